@@ -1,0 +1,159 @@
+//! Kubernetes objects as YAML, the way `kubectl get -o yaml` prints them.
+//!
+//! The API server stores built-in kinds as protobuf, which has field numbers but no names, and custom resources as JSON. This
+//! crate converts both to one tree and prints it:
+//!
+//! | module | job |
+//! |---|---|
+//! | `wire` | splits a protobuf message into fields |
+//! | `schema` | field names and types, from the generated table `fields.txt` |
+//! | `decode` | protobuf and schema to a JSON tree; unknown fields keep their numbers |
+//! | `mask` | hides the contents of Secrets |
+//! | `yaml` | prints the tree |
+//!
+//! Values come from clients, so any bytes are accepted, and the output has no control characters except line breaks.
+
+mod decode;
+mod mask;
+mod schema;
+#[cfg(test)]
+mod tests;
+mod wire;
+mod yaml;
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Map, Value};
+use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline, group_diff_ops};
+
+/// The prefix of a value that the API server has encrypted. The provider's name follows.
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+
+/// Unchanged lines around a change in a diff.
+const CONTEXT: usize = 3;
+
+/// After this time a diff is finished with more changed lines than necessary.
+const DIFF_TIME: Duration = Duration::from_secs(1);
+
+/// Selects the parts that are hidden by default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Show {
+    /// The contents of Secrets.
+    pub secrets: bool,
+    /// `metadata.managedFields`, which is often longer than the rest. `kubectl` hides it too.
+    pub managed_fields: bool,
+}
+
+/// An object as text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rendered {
+    /// The object. Each line ends with a line break.
+    pub yaml: String,
+    /// Whether the object is a Secret, masked or not. Its raw bytes should be hidden too.
+    pub has_secrets: bool,
+}
+
+/// Renders a stored value. None if it is not a Kubernetes object.
+pub fn render(value: &[u8], show: Show) -> Option<Rendered> {
+    Some(Stored::parse(value)?.render(None, show))
+}
+
+/// Renders two versions of a key for comparison. In the second one, masked values that differ from the first are marked as
+/// changed. A side that is not an object is None.
+pub fn render_pair(before: &[u8], after: &[u8], show: Show) -> [Option<Rendered>; 2] {
+    let (old, new) = (Stored::parse(before), Stored::parse(after));
+    let new = new.map(|new| new.render(old.as_ref(), show));
+    [old.map(|old| old.render(None, show)), new]
+}
+
+/// The line diff of two versions of a key, as [`diff_lines`] prints it. An empty value stands for a key that did not exist. None
+/// unless all other sides are objects. Managed fields are included if nothing else differs.
+pub fn diff(before: &[u8], after: &[u8], show: Show) -> Option<String> {
+    let [old, new] = render_pair(before, after, show);
+    if old.is_none() && new.is_none() {
+        return None;
+    }
+    let text = |side: Option<Rendered>, value: &[u8]| {
+        side.map(|side| side.yaml).or_else(|| value.is_empty().then(String::new))
+    };
+    let lines = diff_lines(&text(old, before)?, &text(new, after)?);
+    if lines.is_empty() && before != after && !show.managed_fields {
+        return diff(before, after, Show { managed_fields: true, ..show });
+    }
+    Some(lines)
+}
+
+/// The changed lines of two texts after `- ` and `+ `, with a few unchanged lines around them and `…` between hunks. Empty if
+/// the lines are equal.
+pub fn diff_lines(before: &str, after: &str) -> String {
+    let (old, new): (Vec<&str>, Vec<&str>) = (before.lines().collect(), after.lines().collect());
+    let operations =
+        capture_diff_slices_deadline(Algorithm::Myers, &old, &new, Some(Instant::now() + DIFF_TIME));
+    let mut text = String::new();
+    for hunk in group_diff_ops(operations, CONTEXT) {
+        if !text.is_empty() {
+            text.push_str("…\n");
+        }
+        for change in hunk.iter().flat_map(|operation| operation.iter_changes(&old, &new)) {
+            let sign = match change.tag() {
+                ChangeTag::Equal => "  ",
+                ChangeTag::Delete => "- ",
+                ChangeTag::Insert => "+ ",
+            };
+            text.extend([sign, change.value(), "\n"]);
+        }
+    }
+    text
+}
+
+/// A value that the API server has written.
+enum Stored<'a> {
+    Object(Map<String, Value>),
+    /// The bytes after [`ENCRYPTED`].
+    Encrypted(&'a [u8]),
+}
+
+impl<'a> Stored<'a> {
+    fn parse(value: &'a [u8]) -> Option<Self> {
+        if let Some(rest) = value.strip_prefix(ENCRYPTED) {
+            return Some(Self::Encrypted(rest));
+        }
+        if let Some(envelope) = value.strip_prefix(decode::MAGIC) {
+            return decode::object(envelope).map(Self::Object);
+        }
+        let object: Map<String, Value> = serde_json::from_slice(value).ok()?;
+        let has = |name, is: fn(&Value) -> bool| object.get(name).is_some_and(is);
+        let is_object = has("apiVersion", Value::is_string)
+            && has("kind", Value::is_string)
+            && has("metadata", Value::is_object);
+        is_object.then_some(Self::Object(object))
+    }
+
+    fn render(self, previous: Option<&Self>, show: Show) -> Rendered {
+        let mut object = match self {
+            Self::Object(object) => object,
+            Self::Encrypted(bytes) => {
+                let provider = bytes.iter().take(20).take_while(|byte| byte.is_ascii_alphanumeric());
+                let provider: String = provider.copied().map(char::from).collect();
+                let has_changed = matches!(previous, Some(Self::Encrypted(old)) if *old != bytes);
+                let size = mask::describe(bytes.len(), has_changed);
+                let yaml = format!("# Encrypted by the Kubernetes API server with {provider} ({size})\n");
+                return Rendered { yaml, has_secrets: false };
+            }
+        };
+        let has_secrets = mask::is_secret(&object);
+        if has_secrets && !show.secrets {
+            let previous = match previous {
+                Some(Self::Object(previous)) => Some(previous),
+                _ => None,
+            };
+            mask::secret(&mut object, previous);
+        }
+        if !show.managed_fields
+            && let Some(Value::Object(metadata)) = object.get_mut("metadata")
+        {
+            metadata.remove("managedFields");
+        }
+        Rendered { yaml: yaml::document(&object), has_secrets }
+    }
+}

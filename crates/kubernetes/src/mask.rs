@@ -1,0 +1,55 @@
+//! Hides the contents of Secrets. Only the fields that are known to be harmless stay, so unknown and damaged ones are hidden too.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::{Map, Value};
+
+/// The annotation in which `kubectl apply` keeps a copy of the object, data included.
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+pub(crate) fn is_secret(object: &Map<String, Value>) -> bool {
+    object.get("kind").is_some_and(|kind| kind == "Secret")
+}
+
+/// Replaces each secret value by its size. A value that differs from the one in `previous` is marked, so that a diff shows it.
+pub(crate) fn secret(object: &mut Map<String, Value>, previous: Option<&Map<String, Value>>) {
+    for (name, value) in object {
+        let old = previous.and_then(|previous| previous.get(name));
+        match (name.as_str(), value) {
+            ("apiVersion" | "kind" | "type" | "immutable", _) => {}
+            ("metadata", Value::Object(metadata)) => {
+                for (name, value) in metadata {
+                    let old = old.and_then(|old| old.get(name));
+                    if name.parse::<u32>().is_ok() {
+                        hide(value, old, false);
+                    } else if let Some(copy) = value.get_mut(LAST_APPLIED) {
+                        hide(copy, old.and_then(|old| old.get(LAST_APPLIED)), false);
+                    }
+                }
+            }
+            ("data" | "stringData", Value::Object(entries)) => {
+                for (key, value) in entries {
+                    hide(value, old.and_then(|old| old.get(key)), name == "data");
+                }
+            }
+            (_, value) => hide(value, old, false),
+        }
+    }
+}
+
+fn hide(value: &mut Value, previous: Option<&Value>, is_base64: bool) {
+    let size = match &*value {
+        Value::String(text) if is_base64 => {
+            BASE64_STANDARD.decode(text).map_or(text.len(), |bytes| bytes.len())
+        }
+        Value::String(text) => text.len(),
+        other => other.to_string().len(),
+    };
+    let has_changed = previous.is_some_and(|previous| previous != value);
+    *value = format!("(hidden, {})", describe(size, has_changed)).into();
+}
+
+/// What may be said about a value that cannot be shown.
+pub(crate) fn describe(size: usize, has_changed: bool) -> String {
+    format!("{size} byte{}{}", if size == 1 { "" } else { "s" }, if has_changed { ", changed" } else { "" })
+}

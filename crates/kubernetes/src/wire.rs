@@ -1,0 +1,58 @@
+//! The protobuf wire format, without a schema.
+
+/// The encoded value of a field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wire<'a> {
+    /// A varint, or a number of fixed width.
+    Number(u64),
+    /// A string, bytes or a message.
+    Bytes(&'a [u8]),
+}
+
+/// The fields of a message with their numbers, in stored order. None if the bytes are not a message.
+pub(crate) fn fields(mut rest: &[u8]) -> Option<Vec<(u32, Wire<'_>)>> {
+    let mut fields = Vec::new();
+    while !rest.is_empty() {
+        let tag = u32::try_from(varint(&mut rest)?).ok().filter(|tag| tag >> 3 != 0)?;
+        let value = match tag & 7 {
+            0 => Wire::Number(varint(&mut rest)?),
+            1 => Wire::Number(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?)),
+            2 => {
+                let length = usize::try_from(varint(&mut rest)?).ok()?;
+                Wire::Bytes(rest.split_off(..length)?)
+            }
+            5 => Wire::Number(u32::from_le_bytes(rest.split_off(..4)?.try_into().ok()?).into()),
+            _ => return None,
+        };
+        fields.push((tag >> 3, value));
+    }
+    Some(fields)
+}
+
+fn varint(rest: &mut &[u8]) -> Option<u64> {
+    let mut value = 0;
+    for shift in (0..64).step_by(7) {
+        let byte = *rest.split_off_first()?;
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+/// The bytes of field `wanted`; empty if it is absent.
+pub(crate) fn bytes<'a>(fields: &[(u32, Wire<'a>)], wanted: u32) -> &'a [u8] {
+    match fields.iter().rfind(|(number, _)| *number == wanted) {
+        Some((_, Wire::Bytes(bytes))) => bytes,
+        _ => &[],
+    }
+}
+
+/// The signed number in field `wanted`; 0 if it is absent.
+pub(crate) fn number(fields: &[(u32, Wire<'_>)], wanted: u32) -> i64 {
+    match fields.iter().rfind(|(number, _)| *number == wanted) {
+        Some((_, Wire::Number(number))) => number.cast_signed(),
+        _ => 0,
+    }
+}
