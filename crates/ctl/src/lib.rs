@@ -13,7 +13,6 @@
 //! | `output/` | output formats, one file each |
 //! | `migrate/` | `cairn migrate cluster`, which etcdctl does not have |
 //! | `inspect/` | `cairn status`, `du`, `history`, `get`, `diff` and `undo`, likewise |
-//! | `when` | times as people write them |
 //! | the others | the commands, a file for each family, such as `kv` or `member` |
 #![forbid(unsafe_code)]
 
@@ -46,7 +45,6 @@ mod split_words;
 mod txn;
 mod user;
 mod watch;
-mod when;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
@@ -63,7 +61,14 @@ use failure::{ERROR, Failure};
 pub use completion::described;
 pub use failure::takes_escapes;
 pub use output::table;
-pub use when::when;
+
+/// [`when::parse`] as seconds since 1970.
+///
+/// # Errors
+/// The text is not a time.
+pub fn when(text: &str, now: i64) -> Result<i64, String> {
+    when::parse(text, now).map(|time| time.seconds).map_err(|error| error.to_string())
+}
 
 /// Runs a command line, without the program's name, and returns the exit code.
 pub fn main(line: &[OsString]) -> ExitCode {

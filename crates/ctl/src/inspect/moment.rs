@@ -9,7 +9,7 @@ use crate::client::Error;
 use crate::command::Call;
 use crate::connected::{Connected, connect};
 use crate::failure::{ERROR, Failure};
-use crate::when::when;
+use crate::when;
 
 /// Seconds since 1970.
 pub(super) fn now() -> i64 {
