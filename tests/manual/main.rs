@@ -9,8 +9,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod links;
 mod matching;
 mod page;
+mod reference;
 mod shell;
 
 use std::path::Path;
@@ -64,6 +66,7 @@ const PAGES: &[(&[&str], bool)] = &[
     (&["docs/benchmarks.md"], false),
     // Proxies stand in front of a cluster.
     (&["docs/clusters.md", "docs/proxies.md"], false),
+    (&["docs/getting-started.md"], false),
     (&["docs/http.md"], true),
     (&["docs/inside.md"], true),
     (&["docs/moving.md"], false),
@@ -83,7 +86,7 @@ fn every_page_is_listed() {
         let name = format!("docs/{}", path.file_name().unwrap().to_str().unwrap());
         assert!(
             !shows(&path) || PAGES.iter().any(|(pages, _)| pages.contains(&&*name)),
-            "{name} shows what nobody replays"
+            "{name} has code blocks, but is not in PAGES"
         );
     }
 }

@@ -19,7 +19,7 @@ static CLUSTER_WIDE: [Flag; 1] = [switch("cluster", "use all endpoints from the 
 
 const PUT: &str = r#"Stores a value under a key.
 
-A value that is not given is read from standard input, to its end:
+If the value is omitted, it is read from standard input:
 
   $ etcdctl put key < file
 
@@ -28,10 +28,10 @@ A key or value that begins with '-' looks like a flag. Put '--' before it:
   $ etcdctl put key -- -5
 "#;
 
-const TXN: &str = r#"Does several things at once, or none of them.
+const TXN: &str = r#"Runs several requests in one atomic transaction.
 
-Standard input has three lists, each with an empty line behind it: what is compared; what is done if all of
-that is true; what is done if it is not. Requests are written as on the command line (get, put, del):
+Standard input has three lists, each followed by an empty line: the comparisons, the requests to run if all of
+them are true, and the requests to run otherwise. Write requests as on the command line (get, put, del):
 
   $ etcdctl txn <<'END'
   mod("key1") > "0"
@@ -44,29 +44,30 @@ that is true; what is done if it is not. Requests are written as on the command 
 
   END
 
-Compared may be value, version, create, mod and lease of a key, by =, !=, < and >."#;
+You can compare a key's value, version, create, mod or lease, using =, !=, < or >."#;
 
-const ENDPOINT_STATUS: &str = r#"Asks each endpoint how it is.
+const ENDPOINT_STATUS: &str = r#"Prints the status of each endpoint.
 
-A line of the simple format has the columns of the table format, in the same order, with commas between them."#;
+The simple format has the same columns as the table format, separated by commas."#;
 
 const MEMBER_LIST: &str = r#"Lists all members in the cluster.
 
-A line of the simple format has ID, status, name, peer addresses, client addresses, and whether it is a learner."#;
+The columns of the simple format are ID, status, name, peer URLs, client URLs, and whether the member is a learner."#;
 
-const MEMBER_PROMOTE: &str = r#"Makes a voting member of a learner, once it has caught up with the leader."#;
+const MEMBER_PROMOTE: &str =
+    r#"Promotes a learner to a voting member. The learner must have caught up with the leader."#;
 
-const COMPLETION: &str = r#"Prints the script by which a shell completes command lines of etcdctl.
+const COMPLETION: &str = r#"Prints a shell completion script for etcdctl.
 
   bash        source <(etcdctl completion bash)
   zsh         etcdctl completion zsh > "${fpath[1]}/_etcdctl"
   fish        etcdctl completion fish > ~/.config/fish/completions/etcdctl.fish
   powershell  etcdctl completion powershell | Out-String | Invoke-Expression"#;
 
-const SNAPSHOTS: &str = r#"  # Save the state of the member at the usual address
+const SNAPSHOTS: &str = r#"  # Save a snapshot from the default endpoint
   etcdctl snapshot save backup.db
 
-  # Save it from a member that wants certificates
+  # Save a snapshot from a member that requires a client certificate
   etcdctl --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert=me.crt --key=me.key snapshot save backup.db"#;
 
 /// The root command. Suggestions for unknown names have the order of its subcommands.
@@ -260,7 +261,7 @@ static COMMANDS: [Command; 25] = [
             Command {
                 usage: "remove <memberID>",
                 short: "Removes a member from the cluster",
-                flags: &[switch("if-exists", "Succeed if the member is gone already")],
+                flags: &[switch("if-exists", "Succeed if the member does not exist")],
                 run: Some(|call| Box::pin(member::remove(call))),
                 ..Command::NONE
             },

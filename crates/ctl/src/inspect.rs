@@ -45,64 +45,66 @@ pub(crate) static ROOT: Command =
 const AT: &str =
     "a revision, or a time: 14:05, \"yesterday 14:05\", 2026-12-20T14:05:00Z, or 10m for ten minutes ago";
 
-const STATUS: &str = r#"Shows all members of the cluster: who leads, who is behind and by how many entries, what the stores take, and what
-should be looked at.
+const STATUS: &str = r#"Shows all members of the cluster: the leader, each member's lag in entries, database sizes, and problems that need
+attention.
 
-Any member can be asked; it names the others. One that does not answer is a line, and no failure."#;
+Connect to any member; the others are found in its member list. An unreachable member is shown as a row, and is not an error."#;
 
-const TOP: &str = r#"Shows who reads, writes, lists and watches most, once a second, of all members together.
+const TOP: &str = r#"Shows the busiest prefixes, clients, users or methods across all members, and refreshes once a second.
 
-EVENTS are what watchers are sent. BYTES are those of keys and values. The numbers are those of the last five to ten seconds. Where
-thousands of names are equally busy, MISSING says how much a row may lack; a name with more than a thousandth of all calls always
+EVENTS counts events sent to watchers. BYTES counts keys and values. Rates cover the last 5 to 10 seconds. With 2,000 or more
+different names, a row can be too low, by at most the number under MISSING. A name with more than 0.1% of all requests always
 has a row."#;
 
-const DU: &str = r#"Shows how many keys each part of the key space has, and how much they take.
+const DU: &str = r#"Shows the number and size of the keys under each prefix.
 
-A part is a folder: all keys with the same beginning up to a slash. SIZE is what exists now, with keys, values and some ten
-bytes of numbers for each key. OLD is what a compaction can free: versions that were written over, and deletions. SHARE is
-of both together."#;
+Keys are grouped like directories, by their prefix up to a slash. SIZE is the current data: keys, values and about ten bytes
+of metadata per key. OLD is what a compaction can free: overwritten versions and tombstones. SHARE is the prefix's share of
+SIZE plus OLD."#;
 
-const HISTORY: &str = r#"Shows the versions of a key that are not compacted yet, the newest first."#;
+const HISTORY: &str = r#"Shows the versions of a key that have not been compacted, newest first."#;
 
-const GET: &str = r#"Gets keys as etcdctl does, now or as they were.
+const GET: &str = r#"Gets keys like etcdctl get, optionally at an earlier revision or time.
 
-A time is that of the cluster's members: the last revision that is not later counts."#;
+A time selects the last revision at or before it, by the member's clock. A time without a zone is in the time zone of the
+machine that runs this command."#;
 
-const DIFF: &str = r#"Shows the keys with a prefix that differ between two revisions or times:
+const DIFF: &str = r#"Shows the keys under a prefix that differ between two revisions or times:
 
-  +  it exists only at the later one
-  -  it exists only at the earlier one
-  ~  its value or its lease is another one"#;
+  +  the key was created
+  -  the key was deleted
+  ~  its value or lease was changed"#;
 
-const UNDO: &str = r#"Puts all keys with a prefix back to what they were at a revision or time.
+const UNDO: &str = r#"Restores all keys under a prefix to their state at a revision or time.
 
-Without --yes it writes nothing, and shows what it would put back, change and delete. Its last line is the command that does
-so. Keys that were written after the revision that it has seen stay as they are, unless --overwrite names them.
+Without --yes this is a dry run: it shows which keys it would restore, change and delete, and prints the command that does it.
+That command has --seen, which protects keys that change after the dry run: they are skipped unless --overwrite names them.
+Every key created between --to and the dry run is deleted, regardless of which client wrote it.
 
-A key whose lease is gone is left out, since it would never expire. With --without-lease it comes back for good.
+A key whose lease no longer exists is skipped, because it would never expire. --without-lease restores it without a lease.
 
-Each key changes at once or not at all. Many keys take several transactions, so others may see some of them before the rest."#;
+Each key is changed atomically. A large undo uses several transactions, so other clients may see it partly applied."#;
 
 const UNDO_EXAMPLE: &str = r#"  cairn undo /registry/configmaps/ --to "yesterday 14:05"
   cairn undo /registry/configmaps/ --to 1234 --seen 5678 --yes"#;
 
-const CHECK_CLUSTER: &str = r#"Tries on a running cluster what it promises, and says what to do where something is wrong:
+const CHECK_CLUSTER: &str = r#"Tests a running cluster, and suggests a fix for each problem. It checks that:
 
-  - all members answer, and reads through each of them see the newest write
+  - all members respond, and a read through each of them sees the latest write
   - all members have the same data
-  - a lease ends on time
-  - syncs of the log are fast, clocks agree, and certificates will not end soon
+  - a lease expires on time
+  - WAL syncs are fast, clocks agree, and no certificate expires soon
 
-It takes a few seconds, and writes a few keys below cairn-check/, which are deleted in the end and by a lease if it is
-interrupted. To compare the data each member reads all of its store once. The exit status is 1 if something is wrong."#;
+The check runs for a few seconds. It writes a few keys under cairn-check/ and deletes them afterwards; if it is interrupted,
+their lease expires. To compare the data, each member reads its whole database once. The exit code is 1 if a check fails."#;
 
 static COMMANDS: [Command; 8] = [
     Command {
         usage: "check",
-        short: "Tries what the cluster promises",
+        short: "Tests a running cluster",
         below: &[Command {
             usage: "cluster",
-            short: "Tries whether reads, data, leases, disks, clocks and certificates are as they should be",
+            short: "Checks reads, data consistency, leases, disks, clocks and certificates",
             long: CHECK_CLUSTER,
             run: Some(|call| Box::pin(trial::cluster(call))),
             ..Command::NONE
@@ -111,18 +113,18 @@ static COMMANDS: [Command; 8] = [
     },
     Command {
         usage: "status",
-        short: "Shows how the cluster is, and what should be looked at",
+        short: "Shows the state of all members, and problems that need attention",
         long: STATUS,
         run: Some(|call| Box::pin(overview::status(call))),
         ..Command::NONE
     },
     Command {
         usage: "top",
-        short: "Shows who keeps the cluster busy: by prefix, client, user or method",
+        short: "Shows the load on the cluster by prefix, client, user or method",
         long: TOP,
         flags: &[
-            flag("by", Kind::Text, "prefix", "what calls are added up by: prefix, client, user or method"),
-            flag("limit", Kind::Uint32, "20", "the most rows"),
+            flag("by", Kind::Text, "prefix", "group requests by prefix, client, user or method"),
+            flag("limit", Kind::Uint32, "20", "maximum number of rows"),
             switch("once", "print one page and exit"),
         ],
         run: Some(|call| Box::pin(top::top(call))),
@@ -130,30 +132,30 @@ static COMMANDS: [Command; 8] = [
     },
     Command {
         usage: "du [prefix]",
-        short: "Shows what takes the space: keys and bytes of each part of the key space",
+        short: "Shows the number and size of the keys under each prefix",
         long: DU,
         flags: &[
-            flag("depth", Kind::Uint32, "2", "how many levels below the prefix are shown"),
-            text("separator", "what separates levels, in place of a slash"),
-            switch("all", "show single keys, too"),
+            flag("depth", Kind::Uint32, "2", "number of levels to show below the prefix"),
+            text("separator", "separator between levels, instead of a slash"),
+            switch("all", "also show individual keys"),
         ],
         run: Some(|call| Box::pin(usage::du(call))),
         ..Command::NONE
     },
     Command {
         usage: "history <key>",
-        short: "Shows the versions of a key: when it was written, and when it was deleted",
+        short: "Shows when a key was created, changed and deleted",
         long: HISTORY,
         flags: &[
-            int("limit", "the most versions that are shown (all if 0)"),
-            switch("values", "show the values, too"),
+            int("limit", "maximum number of versions (0 for all)"),
+            switch("values", "also show the values"),
         ],
         run: Some(|call| Box::pin(versions::history(call))),
         ..Command::NONE
     },
     Command {
         usage: "get [options] <key> [range_end]",
-        short: "Gets keys as etcdctl does, now or as they were at any time",
+        short: "Gets keys like etcdctl get, optionally at an earlier revision or time",
         long: GET,
         flags: &GET_FLAGS,
         run: Some(|call| Box::pin(versions::get(call))),
@@ -165,25 +167,25 @@ static COMMANDS: [Command; 8] = [
         long: DIFF,
         flags: &[
             text("from", AT),
-            text("to", "the same; the present if it is not given"),
-            switch("exact", "compare the one key of this name, and not all with this beginning"),
-            switch("values", "show the values, too"),
+            text("to", "a revision or a time, like --from (default: now)"),
+            switch("exact", "treat the argument as a single key, not as a prefix"),
+            switch("values", "also show the values"),
         ],
         run: Some(|call| Box::pin(differences::diff(call))),
         ..Command::NONE
     },
     Command {
         usage: "undo <prefix>",
-        short: "Puts keys back to what they were at a revision or time",
+        short: "Restores keys to their state at a revision or time",
         long: UNDO,
         example: UNDO_EXAMPLE,
         flags: &[
             text("to", AT),
-            switch("exact", "put back the one key of this name, and not all with this beginning"),
-            switch("yes", "write it; without this flag nothing changes"),
-            int("seen", "the revision that a dry run has ended with: what was written later stays"),
-            flag("overwrite", Kind::Words, "", "keys that are put back although they were written later"),
-            switch("without-lease", "put back keys whose lease is gone, and let them stay for good"),
+            switch("exact", "treat the argument as a single key, not as a prefix"),
+            switch("yes", "apply the changes; without this flag, do a dry run"),
+            int("seen", "revision of the dry run; keys that were changed after it are skipped"),
+            flag("overwrite", Kind::Words, "", "keys to restore even if they were changed after --seen"),
+            switch("without-lease", "restore keys whose lease no longer exists, without a lease"),
             flag("max-txn-ops", Kind::Uint32, "128", "--max-txn-ops of the members"),
         ],
         run: Some(|call| Box::pin(undo::undo(call))),

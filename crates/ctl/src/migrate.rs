@@ -37,41 +37,41 @@ static MIGRATE: Command = Command { usage: "migrate", ..Command::NONE };
 
 static CLUSTER: Command = Command {
     usage: "cluster",
-    short: "Moves a running cluster from etcd to Cairn, or back, member by member",
+    short: "Migrates a running cluster from etcd to Cairn or back, one member at a time",
     long: LONG,
     example: EXAMPLE,
     flags: &[
-        flag("dry-run", Holds::Bool, "true", "only check whether anything speaks against the move"),
-        switch("back", "move from Cairn to etcd"),
+        flag("dry-run", Holds::Bool, "true", "only check whether the cluster can be migrated"),
+        switch("back", "migrate from Cairn to etcd"),
         flag(
             "replace",
             Holds::Words,
             "",
-            "NAME=PEER_URL: replace this member by a new one with this peer URL, for a machine that cannot be touched",
+            "NAME=PEER_URL: replace this member with a new one at this peer URL, instead of converting it in place",
         ),
-        flag("wait", Holds::Duration, "1h", "how long to wait for each member to be swapped and to catch up"),
+        flag("wait", Holds::Duration, "1h", "time to wait for each member to be switched and to catch up"),
     ],
     run: Some(|call| Box::pin(cluster(call))),
     ..Command::NONE
 };
 
-const LONG: &str = r#"Moves a running cluster from etcd to Cairn, or back, one member after the other.
+const LONG: &str = r#"Migrates a running cluster from etcd to Cairn or back, one member at a time.
 
-Without --dry-run=false it changes nothing: it checks the cluster, a line for each check, and its exit code is 0 if
-nothing speaks against the move.
+By default this is a dry run: it checks the cluster, prints one line per check, and exits with 0 if the migration can
+proceed.
 
-With --dry-run=false it checks, and then does for each member, the leader last, what can be done from outside: it
-hands leadership away, says what to do on that machine, waits until the member is back and has caught up, and compares
-the data of all members. It stops where anything is in doubt. Started again it goes on from what it finds. While a
-member changes, the cluster tolerates no further failure.
+With --dry-run=false it runs the checks and then handles each member, the leader last. It moves leadership away from
+the member, prints what to do on its machine, waits until the member is back and has caught up, and compares the data
+of all members. It stops if any check fails; run it again to resume. While a member is being switched, it counts as a
+failed member.
 
-Clients need no change, unless --replace gives a member another address. While authentication is on, --user has to
-have the role root."#;
+Clients need no changes unless --replace gives a member a new address. If authentication is enabled, --user must have
+the root role."#;
 
-const EXAMPLE: &str = r#"  # Is the cluster fit to be moved?
+const EXAMPLE: &str = r#"  # Check whether the cluster can be migrated
   cairn migrate cluster --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert=me.crt --key=me.key --user=root
 
-  # Move it, and later back
+  # Migrate it to Cairn, and later back to etcd
   cairn migrate cluster --endpoints=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 --dry-run=false
   cairn migrate cluster --endpoints=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 --dry-run=false --back"#;
 

@@ -14,48 +14,48 @@ pub(crate) const COMMIT: &str = env!("CAIRN_COMMIT");
 const USAGE: &str = "Usage:
 
   cairn [flags]
-    Serve.
+    Start the server.
 
   cairn --version | -v
-    Print the version, and the commit it was built from.
+    Print the version and the commit that it was built from.
 
   cairn --help | -h | help
     Print all flags.
 
   cairn --config-file file
-    Serve as the YAML file says; other flags and the environment are ignored.
+    Start the server with the settings in a YAML file. Other flags and
+    environment variables are ignored.
 
   cairn ctl command
-    Ask a server, as etcdctl does, such as cairn ctl put key value; cairn ctl
-    --help lists the commands.
+    Run an etcdctl command, such as cairn ctl put key value. cairn ctl --help
+    lists the commands.
 
   cairn status | top
   cairn du | history | get | diff | undo
-    Ask a cluster how it is, who keeps it busy, what takes the space, and what
-    has changed, and put it back; each has a --help of its own.
+    Show a cluster's status, load, space usage and key history, or undo changes.
 
   cairn snapshot restore | snapshot status | defrag | hashkv | version
-    Work on files, as etcdutl does; each has a --help of its own. cairn util
-    command prints and exits just as etcdutl.
+    Work on snapshots and stopped members, like etcdutl. cairn util command has
+    exactly etcdutl's output and exit codes.
 
   cairn restore | backup list | backup get | backup verify | backup save
-    Bring back any moment from what --backup-url has; each has a --help of its
-    own.
+    Restore to a point in time from scheduled backups, or inspect them.
 
   cairn cert server | cert peer | cert client
-    Make certificates for trying out TLS, and an authority that signs them.
+    Generate a CA and certificates for testing TLS.
 
   cairn gateway start | grpc-proxy start
-    Stand in front of a cluster, as etcd's proxies do; each has a --help of its
-    own.
+    Start a TCP gateway or a gRPC proxy for a cluster.
 
   cairn migrate export | migrate clean | migrate finish
-    Go back to etcd; remove what a change of server has kept; have a cluster
-    that was etcd's speak the latest version.
+    Convert a member back to etcd; delete the files kept by a migration; raise
+    the cluster version after a migration from etcd.
 
   cairn completion bash | zsh | fish
   cairn man
-    Print what a shell completes command lines by, or the man page.
+    Print a shell completion script, or the man page.
+
+Run a command with --help for its flags.
 ";
 
 /// The maximum width of `--help`.
@@ -64,9 +64,9 @@ const WIDTH: usize = 80;
 /// The output of `--help`.
 pub(crate) fn full() -> String {
     let mut text = USAGE.to_owned();
-    text += "\nA flag can also be given in the environment: ETCD_DATA_DIR for --data-dir.\n\
-             Flags marked with * change nothing; those marked with - are there no more, as\n\
-             in etcd.\n";
+    text += "\nEach flag has an environment variable, such as ETCD_DATA_DIR for --data-dir.\n\
+             Flags marked with * are accepted but have no effect. Flags marked with - have\n\
+             been removed, as in etcd.\n";
     let mut section = "";
     for flag in FLAGS.iter().filter(|flag| !flag.section.is_empty()) {
         if flag.section != section {
@@ -128,7 +128,7 @@ pub(crate) fn holds(kind: Kind) -> String {
         Kind::Urls => "URLs".to_owned(),
         Kind::Origins => "URLs or *".to_owned(),
         Kind::Gates => "name=true,…".to_owned(),
-        Kind::Set | Kind::List => "words".to_owned(),
+        Kind::Set | Kind::List => "list".to_owned(),
     }
 }
 
@@ -154,8 +154,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_of_the_documentation_is_this_one() {
-        testkit::golden::file("tests/golden/flags.md", &markdown());
+    fn reference_page_of_flags_is_current() {
+        testkit::golden::file("../../docs/reference/flags.md", &markdown());
     }
 
     #[test]
@@ -177,24 +177,35 @@ mod tests {
         assert!(version.starts_with("etcd Version: 3.7.4\n"));
     }
 
-    /// All flags as a Markdown table.
+    const INTRODUCTION: &str = "# Flags
+
+<!-- Generated. To update it: UPDATE_GOLDEN=1 cargo test --workspace reference_page -->
+
+These are the flags of the server, as in `cairn --help`. Each can also be set as an environment variable (`ETCD_DATA_DIR` for
+`--data-dir`) or in a configuration file; see [Configuration](../operations.md#configuration).
+";
+
+    /// The reference page: one Markdown table for each section of `--help`.
     fn markdown() -> String {
-        let mut text = String::from("| flag | holds | default | standing | what it does |\n");
-        text += "| --- | --- | --- | --- | --- |\n";
+        let mut text = INTRODUCTION.to_owned();
+        let mut section = None;
         for flag in FLAGS {
-            let standing = match flag.status {
-                Status::Active => "active".to_owned(),
-                Status::Accepted(reason) => format!("accepted: {reason}"),
-                Status::Gone => "gone, as in etcd 3.7".to_owned(),
+            if section.replace(flag.section) != Some(flag.section) {
+                let title = if flag.section.is_empty() { "General" } else { flag.section };
+                let _ = writeln!(
+                    text,
+                    "\n## {title}\n\n| Flag | Value | Default | Description |\n|---|---|---|---|"
+                );
+            }
+            let status = match flag.status {
+                Status::Active => String::new(),
+                Status::Accepted(reason) => format!(" **Has no effect:** {reason}."),
+                Status::Gone => " **Removed,** as in etcd 3.7.".to_owned(),
             };
             let default = if flag.default.is_empty() { String::new() } else { format!("`{}`", flag.default) };
-            let _ = writeln!(
-                text,
-                "| `--{}` | {} | {default} | {standing} | {} |",
-                flag.name,
-                holds(flag.kind),
-                flag.help
-            );
+            let help = flag.help.replace('|', "\\|").replace('<', "&lt;");
+            let _ =
+                writeln!(text, "| `--{}` | {} | {default} | {help}{status} |", flag.name, holds(flag.kind));
         }
         text
     }

@@ -22,54 +22,59 @@ use crate::offline::{self, HashKv};
 /// Where the backups are.
 pub(super) static STORE: [Flag; 3] = [URL, KEY_FILE, CLUSTER];
 
-const URL: Flag = text("url", "where the backups are; $ETCD_BACKUP_URL where none is given");
+const URL: Flag = text("url", "URL of the backups (default: $ETCD_BACKUP_URL)");
 const KEY_FILE: Flag =
-    text("key-file", "the file with which they are encrypted; $ETCD_BACKUP_KEY_FILE where none is given");
-const CLUSTER: Flag = text("cluster", "the cluster's id, where there are backups of several");
-const TIME: Flag = text("time", "the last state that is not later, as 14:05 or 2026-12-20T14:05:00Z");
-const REVISION: Flag = flag("revision", Kind::Int, "0", "the state at this revision");
+    text("key-file", "file with the encryption key of the backups (default: $ETCD_BACKUP_KEY_FILE)");
+const CLUSTER: Flag = text("cluster", "cluster ID, if the URL has backups of several clusters");
+const TIME: Flag = text("time", "point in time, such as 14:05 (local time) or 2026-12-20T14:05:00Z");
+const REVISION: Flag = flag("revision", Kind::Int, "0", "revision to use instead of a time");
 
 /// The subcommands of `backup`.
 pub(super) static COMMANDS: [Command; 6] = [
-    Command::leaf("list", "Lists full backups, and which moments can be restored", list),
+    Command::leaf("list", "Lists full backups and the time ranges that can be restored", list),
     Command {
         usage: "verify",
-        short: "Restores to a scratch folder, and compares hashes",
-        flags: &[switch("all", "every full backup, not only the newest two")],
+        short: "Restores backups to a temporary directory and compares their hashes",
+        flags: &[switch("all", "verify all full backups, not only the newest two")],
         run: Some(verify),
         ..Command::NONE
     },
     Command {
         usage: "save <file>",
-        short: "Writes the state of a moment to a file, as etcdctl snapshot save does",
+        short: "Saves the state at a point in time as an etcd snapshot file",
         flags: &[TIME, REVISION],
         run: Some(save),
         ..Command::NONE
     },
     Command {
         usage: "get <key>",
-        short: "Prints a key as it was, without restoring anything",
+        short: "Prints a key at a point in time, without restoring",
         flags: &[
             TIME,
             REVISION,
-            switch("prefix", "all keys that begin with it"),
-            switch("keys-only", "no values"),
-            switch("print-value-only", "no keys"),
+            switch("prefix", "get all keys with this prefix"),
+            switch("keys-only", "print only the keys"),
+            switch("print-value-only", "print only the values"),
         ],
         run: Some(get),
         ..Command::NONE
     },
     Command {
         usage: "prune",
-        short: "Removes old backups",
+        short: "Deletes old backups",
         flags: &[
-            flag("keep", Kind::Text, "5", "how many to keep, or which: all=2d,daily=7,weekly=4"),
-            switch("dry-run", "only tell which would go"),
+            flag(
+                "keep",
+                Kind::Text,
+                "5",
+                "number of backups to keep, or a policy such as all=2d,daily=7,weekly=4",
+            ),
+            switch("dry-run", "only print what would be deleted"),
         ],
         run: Some(prune),
         ..Command::NONE
     },
-    Command::leaf("delete <name>", "Removes one full backup, and what only it needs", delete),
+    Command::leaf("delete <name>", "Deletes a full backup and the files that only it needs", delete),
 ];
 
 /// The flags of `restore`.
@@ -84,13 +89,8 @@ pub(super) static RESTORE: [Flag; 12] = [
     CLUSTER,
     TIME,
     REVISION,
-    flag(
-        "bump-revision",
-        Kind::Uint,
-        "1000000000",
-        "by how much revisions are to rise, so that none is seen twice",
-    ),
-    switch("dry-run", "only tell what would be restored"),
+    flag("bump-revision", Kind::Uint, "1000000000", "amount to add to the revision, so that none is reused"),
+    switch("dry-run", "only print what would be restored"),
 ];
 
 /// `restore`.

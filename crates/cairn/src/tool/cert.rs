@@ -9,28 +9,28 @@ use tls::{Error, Holder};
 use super::commands::{Call, Command};
 use super::failure::Failure;
 
-const DIR: Flag = flag("dir", Kind::Text, "certs", "the folder for all files");
-const FORCE: Flag = switch("force", "replace a certificate that is there; an authority stays");
+const DIR: Flag = flag("dir", Kind::Text, "certs", "output directory");
+const FORCE: Flag = switch("force", "overwrite an existing certificate; the CA is kept");
 
 /// The subcommands, by what is made.
 pub(super) static KINDS: [Command; 3] = [
     Command {
         usage: "server [<name or address> ...]",
-        short: "For a member or proxy, shown to clients",
-        flags: &[DIR, FORCE, flag("name", Kind::Text, "server", "how its files are called")],
+        short: "Generates a server certificate for a member or proxy",
+        flags: &[DIR, FORCE, flag("name", Kind::Text, "server", "base name of the files")],
         run: Some(run),
         ..Command::NONE
     },
     Command {
         usage: "peer [<name or address> ...]",
-        short: "For a member, shown to other members",
-        flags: &[DIR, FORCE, flag("name", Kind::Text, "peer", "how its files are called")],
+        short: "Generates a peer certificate for a member",
+        flags: &[DIR, FORCE, flag("name", Kind::Text, "peer", "base name of the files")],
         run: Some(run),
         ..Command::NONE
     },
     Command {
         usage: "client <user>",
-        short: "For a client, with the name of its user",
+        short: "Generates a client certificate with the user as its common name",
         flags: &[DIR, FORCE],
         run: Some(run),
         ..Command::NONE

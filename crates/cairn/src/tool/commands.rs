@@ -37,7 +37,7 @@ impl Call {
 
 pub(super) static CAIRN: Command = Command {
     usage: "cairn",
-    short: "Works on the files of stopped members, and on backups",
+    short: "Works on backups and on the data of stopped members",
     shared: &[WRITE_OUT, flag("timeout", Kind::Duration, "0s", TIMEOUT)],
     below: &COMMANDS,
     ..Command::NONE
@@ -52,26 +52,26 @@ pub(super) static ETCDUTL: Command = Command {
 const WRITE_OUT: Flag =
     flag("write-out", Kind::Text, "simple", "set the output format (fields, json, simple, table)")
         .with_letter('w');
-const TIMEOUT: &str = "how long a running member may take to end";
+const TIMEOUT: &str = "time to wait for a running member to exit";
 
 const DATA_DIR: Flag = text("data-dir", "data directory of the member");
-const WAL_DIR: Flag = text("wal-dir", "where its log is, if not within the data directory");
+const WAL_DIR: Flag = text("wal-dir", "WAL directory of the member, if it is not in the data directory");
 
 static COMMANDS: [Command; 10] = [
     Command {
         usage: "snapshot",
-        short: "Restores a backup, or tells what is in one",
+        short: "Restores or inspects a snapshot file",
         below: &[
             Command {
                 usage: "restore <file>",
-                short: "Makes the data directory of a member from a backup",
+                short: "Restores a snapshot file to a new data directory",
                 flags: &RESTORE,
                 run: Some(restore::restore),
                 ..Command::NONE
             },
             Command::leaf(
                 "status <file>",
-                "Tells hash, revision, total keys, total size and version of a backup",
+                "Prints the hash, revision, key count, size and version of a snapshot file",
                 files::status,
             ),
         ],
@@ -79,39 +79,39 @@ static COMMANDS: [Command; 10] = [
     },
     Command {
         usage: "backup",
-        short: "Lists, checks and reads what --backup-url of a cluster has",
+        short: "Lists, verifies and reads the backups at a cluster's --backup-url",
         shared: &backup::STORE,
         below: &backup::COMMANDS,
         ..Command::NONE
     },
     Command {
         usage: "restore [<url>]",
-        short: "Makes the data directory of a member from what --backup-url has, as it was at any moment",
+        short: "Restores a data directory to a point in time from the backups at --backup-url",
         flags: &backup::RESTORE,
         run: Some(backup::restore),
         ..Command::NONE
     },
     Command {
         usage: "defrag",
-        short: "Rewrites a stopped member's store into as little space as it needs",
+        short: "Defragments the database of a stopped member",
         flags: &[DATA_DIR],
         run: Some(files::defragment),
         ..Command::NONE
     },
     Command {
         usage: "hashkv <file>",
-        short: "Hashes the history in a backup or in a stopped member's cairn.redb",
-        flags: &[flag("rev", Kind::Int, "0", "highest revision to hash; the newest where none is given")],
+        short: "Prints the KV history hash of a snapshot file or of a stopped member's cairn.redb",
+        flags: &[flag("rev", Kind::Int, "0", "highest revision to hash (default: the latest)")],
         run: Some(files::hash),
         ..Command::NONE
     },
     Command {
         usage: "migrate",
-        short: "Makes the files of a stopped member fit for another version",
+        short: "Migrates between etcd and Cairn, or checks a target storage version",
         flags: &[
             DATA_DIR,
-            text("target-version", "the version, such as 3.6"),
-            switch("force", "changes nothing: no migration can fail halfway"),
+            text("target-version", "target storage version, such as 3.6"),
+            switch("force", "has no effect; accepted for compatibility with etcdutl"),
         ],
         below: &MIGRATE,
         run: Some(migration::check_version),
@@ -119,68 +119,70 @@ static COMMANDS: [Command; 10] = [
     },
     Command {
         usage: "cert",
-        short: "Makes certificates for trying out TLS, and an authority that signs them",
+        short: "Generates a CA and certificates for testing TLS",
         below: &cert::KINDS,
         ..Command::NONE
     },
     Command { usage: "version", short: "Prints the version", run: Some(version), ..Command::NONE },
     Command::leaf(
         "completion <bash|zsh|fish|powershell>",
-        "Prints the script by which a shell completes command lines",
+        "Prints a shell completion script",
         completion::print,
     ),
-    Command::leaf("man", "Prints the man page, in roff", |_| Ok(man_page::page())),
+    Command::leaf("man", "Prints the man page in roff format", |_| Ok(man_page::page())),
 ];
 
 /// What etcdutl does not have. `cluster` and `finish` are clients of a running cluster, which `main` handles.
 static MIGRATE: [Command; 4] = [
-    Command::leaf("cluster", "Moves a running cluster from etcd to Cairn, or back, member by member", |_| {
-        Err(Failure::args("call it as `cairn migrate cluster`, with all flags behind that"))
-    }),
+    Command::leaf(
+        "cluster",
+        "Migrates a running cluster from etcd to Cairn or back, one member at a time",
+        |_| Err(Failure::args("call it as `cairn migrate cluster`, with all flags behind that")),
+    ),
     Command {
         usage: "export",
-        short: "Writes a member that does not run as etcd 3.5 and later have it",
+        short: "Converts a stopped member's data for etcd 3.5 or later",
         flags: &[
             DATA_DIR,
             WAL_DIR,
-            text("to", "data directory for etcd: nothing, or an empty directory"),
-            switch("in-place", "leave it in the member's data directory, where etcd looks for it"),
+            text("to", "data directory to create for etcd; must be empty or not exist"),
+            switch("in-place", "convert the member's own data directory"),
         ],
         run: Some(migration::export),
         ..Command::NONE
     },
     Command {
         usage: "clean",
-        short: "Removes what changes of server have kept of the one before",
+        short: "Deletes the previous server's files that a migration has kept",
         flags: &[DATA_DIR, WAL_DIR],
         run: Some(migration::clean),
         ..Command::NONE
     },
-    Command::leaf("finish", "Ends the move from etcd: the cluster speaks what all members know", |_| {
+    Command::leaf("finish", "Finishes a migration from etcd by raising the cluster version", |_| {
         Err(Failure::args("call it as `cairn migrate finish`, with all flags behind that"))
     }),
 ];
 
 /// Where a member that is made from a backup is to be, and which members its cluster has.
 pub(super) const NEW_MEMBER: [Flag; 6] = [
-    text("data-dir", "where the data are to be; <name>.etcd where it is not given"),
-    text("wal-dir", "where the log is to be, if not within the data directory"),
+    text("data-dir", "data directory to create (default: <name>.etcd)"),
+    text("wal-dir", "WAL directory to create (default: in the data directory)"),
     flag("name", Kind::Text, "default", "name of the member"),
-    flag("initial-cluster", Kind::Text, "default=http://localhost:2380", "members with their peer URLs"),
-    flag("initial-cluster-token", Kind::Text, "etcd-cluster", "keeps clusters of equal members apart"),
+    flag("initial-cluster", Kind::Text, "default=http://localhost:2380", "members and their peer URLs"),
+    flag("initial-cluster-token", Kind::Text, "etcd-cluster", "token of the restored cluster"),
     flag("initial-advertise-peer-urls", Kind::Text, "http://localhost:2380", "peer URLs of the member"),
 ];
 
 static RESTORE: [Flag; 11] = [
     NEW_MEMBER[0],
     NEW_MEMBER[1],
-    text("etcd-wal-dir", "--wal-dir of the etcd that the file is the database of, if it had one"),
+    text("etcd-wal-dir", "if the file is a stopped etcd's database: that etcd's --wal-dir"),
     NEW_MEMBER[2],
     NEW_MEMBER[3],
     NEW_MEMBER[4],
     NEW_MEMBER[5],
-    switch("skip-hash-check", "take a file without SHA-256, as one copied from a data directory is"),
-    flag("bump-revision", Kind::Uint, "0", "by how much revisions are to rise, so that none is seen twice"),
-    switch("mark-compacted", "compact all that was before the rise; required with it"),
-    flag("initial-memory-map-size", Kind::Uint, "0", "changes nothing: no memory is mapped"),
+    switch("skip-hash-check", "accept a file without a SHA-256, such as a copy from a data directory"),
+    flag("bump-revision", Kind::Uint, "0", "amount to add to the revision, so that none is reused"),
+    switch("mark-compacted", "mark earlier revisions as compacted; required with --bump-revision"),
+    flag("initial-memory-map-size", Kind::Uint, "0", "has no effect: Cairn does not use mmap"),
 ];

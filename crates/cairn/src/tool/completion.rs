@@ -50,7 +50,7 @@ fn command() -> Command {
     let shared: Vec<Arg> = tools.get_arguments().cloned().collect();
     let flags = FLAGS.iter().filter(|flag| flag.name != "help" && !flag.is_gone()).map(arg);
     Command::new("cairn")
-        .about("Serves keys and values as etcd does")
+        .about("An etcd-compatible key-value server")
         .disable_help_subcommand(true)
         .args(flags)
         .subcommands(tools.get_subcommands().cloned().map(|tool| tool.args(shared.clone())))

@@ -30,31 +30,31 @@ cairn \- etcd\-compatible key\-value server
 .RI [ flag ...]
 .SH DESCRIPTION
 .B cairn
-serves keys and values, watches and leases with the API of etcd, alone or as a member of a cluster. It works with
+is a key\-value server with etcd's API, including watches and leases. It runs alone or in a cluster. It works with
 etcd's clients.
 .B cairn ctl
 is such a client, with the commands, flags and output of
 .BR etcdctl ,
 and
 .B cairn util
-works on files as
-.B etcdutl
-does. Called by one of these names, through a link, the binary is that program.
+has those of
+.BR etcdutl .
+When it is invoked through a link with one of these names, the binary behaves like that program.
 .PP
 A flag is written \-\-flag value, \-\-flag=value, or with one dash; a boolean flag is written \-\-flag or
-\-\-flag=false. The last of a repeated flag counts. Flags that are not on the command line are read from the
-environment; with \-\-config\-file, only the YAML file counts.
+\-\-flag=false. If a flag is repeated, the last value is used. Flags that are not on the command line are read from the
+environment; with \-\-config\-file, only the YAML file is used.
 "#;
 
 /// The sections after the commands.
 const TAIL: &str = r#".SH ENVIRONMENT
 .TP
 .B ETCD_*
-Each flag has a variable: ETCD_DATA_DIR for \-\-data\-dir. A variable together with its own flag is an error.
+Each flag has a variable, such as ETCD_DATA_DIR for \-\-data\-dir. Setting both is an error.
 .TP
 .B NOTIFY_SOCKET
-The socket of a service manager, which is notified when clients are served and when the member stops, as systemd's
-Type=notify demands.
+The socket of a service manager, which is notified when the member is ready and when it stops, as required by
+systemd's Type=notify.
 .SH FILES
 .TP
 .IB name .etcd
@@ -62,17 +62,17 @@ The data directory, unless \-\-data\-dir names another one.
 .SH SIGNALS
 .TP
 .BR SIGTERM ", " SIGINT
-Stop in order, within ten seconds.
+Shut down gracefully, within ten seconds.
 .SH EXIT STATUS
 .TP
 .B 0
-It was stopped by a signal, or removed from the cluster.
+The member was stopped by a signal, or removed from the cluster.
 .TP
 .B 1
-It could not start or continue; the last line of the log has the reason, such as an invalid setting.
+The member could not start or continue. The last line of the server log gives the reason, such as an invalid setting.
 .TP
 .B 2
-A flag does not exist, or its value does not parse.
+A flag is unknown, or its value cannot be parsed.
 .SH SEE ALSO
 .BR etcdctl (1)
 "#;
@@ -113,10 +113,10 @@ fn describe(page: &mut String, flag: &Flag) {
     match flag.status {
         Status::Active => {}
         Status::Accepted(reason) => {
-            let _ = writeln!(page, "Changes nothing: {}.", roff(reason));
+            let _ = writeln!(page, "Has no effect: {}.", roff(reason));
         }
         Status::Gone => {
-            let _ = writeln!(page, "Gone, as in etcd 3.7.");
+            let _ = writeln!(page, "Removed, as in etcd 3.7.");
         }
     }
 }

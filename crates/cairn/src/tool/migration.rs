@@ -49,8 +49,8 @@ pub(super) fn finish(args: &[String]) -> Option<ExitCode> {
     };
     if flags.iter().any(|flag| ["-h", "--help"].contains(flag)) {
         return Some(output::print(
-            "Ends the move from etcd: the cluster's version rises to what all members know,\n\
-             and an older etcd cannot join any more.\n\n\
+            "Finishes a migration from etcd by raising the cluster version to the highest one\n\
+             that all members support. Older etcd versions can then no longer join.\n\n\
              Usage: cairn migrate finish [--endpoints URL,...] [etcdctl's flags]\n",
         ));
     }

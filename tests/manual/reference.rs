@@ -1,0 +1,193 @@
+//! Generates `docs/reference/commands.md` and `metrics.md`, and fails if they are out of date. `UPDATE_GOLDEN=1` rewrites
+//! them. `flags.md` is generated next to the table of flags, in `crates/cairn/src/flags/help.rs`.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use tests::Server;
+use tests::support::get;
+
+use crate::links::anchor;
+
+const GENERATED: &str =
+    "<!-- Generated. To update it: UPDATE_GOLDEN=1 cargo test --workspace reference_page -->";
+
+const COMMANDS: &str = "This page has the `--help` of every subcommand. Without a subcommand, `cairn` starts the server; see [Flags](flags.md).
+`cairn ctl` is the same as `etcdctl`. `cairn util` is the same as `etcdutl`, and has the subcommands that work on files.";
+
+const METRICS: &str = "A member serves these metrics at `/metrics`, in Prometheus' text format. Metrics that etcd also has keep etcd's names, types and
+labels; [Differences from etcd](../differences.md#metrics-and-profiling) lists the exceptions.
+
+Some metrics require a flag. `cairn_backup_*` requires `--backup-url`, and is exported only by the leader. `cairn_repair_*` requires
+`--auto-repair`, and `cairn_access_log_*` requires `--access-log`. `cairn_disk_written_bytes_total` and
+`grpc_server_handling_seconds` require `--metrics extensive`.";
+
+const CONDITIONAL: &str =
+    "These metrics appear only in a cluster of several members, or after the first event that they describe.";
+
+/// The prefixes of metric names, with the headings of their tables.
+const GROUPS: [(&str, &str); 9] = [
+    ("cairn_", "Cairn"),
+    ("etcd_server_", "Server"),
+    ("etcd_disk_", "Disk"),
+    ("etcd_mvcc_", "Key-value store"),
+    ("etcd_network_", "Network"),
+    ("grpc_server_", "gRPC"),
+    ("process_", "Process"),
+    ("etcd_debugging_", "Debugging"),
+    ("", "Other"),
+];
+
+fn cairn(args: &[&str]) -> String {
+    let output = Command::new(tests::binary()).args(args).env_clear().output().unwrap();
+    assert!(output.status.success(), "cairn {args:?} failed: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// All subcommands, each as its words, from the bash completion script. The script has a case `PARENT,WORD)` for each
+/// subcommand, followed by `cmd="LABEL"`.
+fn subcommands(script: &str, parent: &str) -> Vec<Vec<String>> {
+    let lines: Vec<&str> = script.lines().map(str::trim).collect();
+    let mut found = Vec::new();
+    for pair in lines.windows(2) {
+        let word = pair[0].strip_prefix(parent).and_then(|rest| rest.strip_prefix(',')?.strip_suffix(')'));
+        let label = pair[1].strip_prefix("cmd=\"").and_then(|rest| rest.strip_suffix('"'));
+        let (Some(word), Some(label)) = (word, label) else { continue };
+        found.push(vec![word.to_owned()]);
+        found.extend(
+            subcommands(script, label).into_iter().map(|below| [vec![word.to_owned()], below].concat()),
+        );
+    }
+    found
+}
+
+#[test]
+fn reference_page_of_commands_is_current() {
+    let mut commands = subcommands(&cairn(&["completion", "bash"]), "cairn");
+    // Cairn's own commands come first. `help` only repeats the others.
+    commands.retain(|words| !words.iter().any(|word| word == "help"));
+    commands.sort_by_key(|words| (words[0] == "ctl", words.clone()));
+    assert!(commands.len() > 60, "only {} commands were found", commands.len());
+
+    let top_level = commands.iter().filter(|words| words.len() == 1);
+    let contents: Vec<String> = top_level.map(|words| format!("[`{0}`](#cairn-{0})", words[0])).collect();
+    let mut page = format!("# Commands\n\n{GENERATED}\n\n{COMMANDS}\n\n{}\n", contents.join(" ·\n"));
+    // Each set of global flags is shown once, with the first command that has it.
+    let mut shown: BTreeMap<String, String> = BTreeMap::new();
+    for words in &commands {
+        let name = format!("cairn {}", words.join(" "));
+        let args: Vec<&str> = words.iter().map(String::as_str).chain(["--help"]).collect();
+        let mut help = cairn(&args);
+        let mut see_also = String::new();
+        if let Some(start) = help.find("\nGlobal Flags:\n") {
+            let end = help[start + 1..].find("\n\n").map_or(help.len(), |length| start + length + 2);
+            let first = shown.entry(help[start..end].to_owned()).or_insert_with(|| name.clone());
+            if *first != name {
+                see_also = format!("\nThe global flags are those of [`{first}`](#{}).\n", anchor(first));
+                help.replace_range(start..end, "");
+            }
+        }
+        let help: Vec<&str> = help.trim().lines().map(str::trim_end).collect();
+        let level = "#".repeat(words.len() + 1);
+        write!(page, "\n{level} {name}\n\n```text\n{}\n```\n{see_also}", help.join("\n")).unwrap();
+    }
+    testkit::golden::file("../docs/reference/commands.md", &page);
+}
+
+struct Metric {
+    kind: String,
+    labels: Vec<String>,
+    help: String,
+}
+
+/// The metrics of a single member with all optional metrics enabled.
+fn exported() -> BTreeMap<String, Metric> {
+    let directory = tempfile::tempdir().unwrap();
+    let backups = directory.path().join("backups");
+    fs::create_dir(&backups).unwrap();
+    let backups = format!("--backup-url=file://{}", backups.display());
+    let access_log = format!("--access-log={}", directory.path().join("access.log").display());
+    let flags = ["--metrics=extensive", "--auto-repair", &backups, &access_log];
+    let server = Server::start(&directory.path().join("data"), &flags).unwrap();
+    // The health check metrics exist after the first probe, and the cluster version after the first election.
+    get(server.client_port(), "/readyz").unwrap();
+    let started = Instant::now();
+    let text = loop {
+        let text = get(server.client_port(), "/metrics").unwrap().body;
+        if text.contains("\netcd_cluster_version{") && text.contains("\netcd_server_is_leader 1") {
+            break text;
+        }
+        assert!(started.elapsed() < tests::TIMEOUT, "the member has no cluster version:\n{text}");
+        std::thread::sleep(Duration::from_millis(20));
+    };
+
+    let mut metrics: BTreeMap<String, Metric> = BTreeMap::new();
+    for family in text.split("# HELP ").skip(1) {
+        let mut lines = family.lines();
+        let (name, help) = lines.next().unwrap().split_once(' ').unwrap();
+        let kind = lines.next().unwrap().rsplit(' ').next().unwrap();
+        let pairs = lines.next().unwrap().split_once('{').map_or("", |(_, pairs)| pairs);
+        let labels = pairs.split("\",").filter_map(|pair| Some(pair.split_once('=')?.0));
+        let labels = labels.filter(|label| *label != "le").map(|label| format!("`{label}`")).collect();
+        metrics.insert(name.to_owned(), Metric { kind: kind.to_owned(), labels, help: help.to_owned() });
+    }
+    metrics
+}
+
+/// Adds the metrics that the sources in a directory declare: a string with the name, followed by one with the help text.
+fn find_declared(directory: &Path, found: &mut BTreeMap<String, String>) {
+    for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            find_declared(&path, found);
+            continue;
+        }
+        let source = fs::read_to_string(&path).unwrap_or_default();
+        let source = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        for parts in source.split('"').collect::<Vec<_>>().windows(3) {
+            let (name, between, help) = (parts[0], parts[1], parts[2]);
+            let is_name = ["cairn_", "etcd_", "grpc_server_"].iter().any(|prefix| name.starts_with(prefix))
+                && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+            if is_name && between.trim() == "," && help.contains(' ') {
+                found.insert(name.to_owned(), help.to_owned());
+            }
+        }
+    }
+}
+
+#[test]
+fn reference_page_of_metrics_is_current() {
+    let mut exported = exported();
+    let mut declared = BTreeMap::new();
+    for entry in fs::read_dir("../crates").unwrap() {
+        find_declared(&entry.unwrap().path().join("src"), &mut declared);
+    }
+    assert!(
+        exported.len() > 100 && declared.len() > 100,
+        "{} and {} metrics",
+        exported.len(),
+        declared.len()
+    );
+    declared.retain(|name, _| !exported.contains_key(name));
+
+    let mut page = format!("# Metrics\n\n{GENERATED}\n\n{METRICS}\n");
+    for (prefix, heading) in GROUPS {
+        writeln!(page, "\n## {heading}\n\n| Name | Type | Labels | Description |\n|---|---|---|---|")
+            .unwrap();
+        exported.retain(|name, Metric { kind, labels, help }| {
+            let belongs = name.starts_with(prefix);
+            if belongs {
+                writeln!(page, "| `{name}` | {kind} | {} | {help} |", labels.join(", ")).unwrap();
+            }
+            !belongs
+        });
+    }
+    writeln!(page, "\n## Conditional metrics\n\n{CONDITIONAL}\n\n| Name | Description |\n|---|---|").unwrap();
+    for (name, help) in declared {
+        writeln!(page, "| `{name}` | {help} |").unwrap();
+    }
+    testkit::golden::file("../docs/reference/metrics.md", &page);
+}
