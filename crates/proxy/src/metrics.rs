@@ -49,7 +49,7 @@ impl Metrics {
                     "etcd_network_client_grpc_sent_bytes_total",
                     "The total number of bytes sent to grpc clients.",
                 ),
-                open: gauge("cairn_client_connections", "Open connections of clients."),
+                open: gauge("cairn_client_connections", "Open client connections."),
             },
             registry,
         }

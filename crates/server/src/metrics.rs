@@ -92,7 +92,7 @@ metrics! {
     wal_write = histogram("etcd_disk_wal_write_duration_seconds",
         "Time to encode a group of records for the write-ahead log.", 0.001, 14);
     // A gauge, as etcd's.
-    wal_bytes = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log.");
+    wal_bytes = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.");
     // See [`Metrics::committed`]. A commit to redb has no phases, as bbolt's has, so both are the same.
     backend_commit = histogram("etcd_disk_backend_commit_duration_seconds",
         "Time of a commit of applied changes to the backend.", 0.001, 14);
@@ -102,15 +102,15 @@ metrics! {
         "Time of a defragmentation of the backend.", 0.1, 13);
     // New in etcd 3.8.
     defrag_blocking = histogram("etcd_disk_backend_defrag_blocking_duration_seconds",
-        "Time for which a defragmentation of the backend kept commits waiting.", 0.001, 14);
+        "Time for which a defragmentation blocked commits.", 0.001, 14);
     backend_snapshot = histogram("etcd_disk_backend_snapshot_duration_seconds",
         "Time to write a snapshot of the backend.", 0.01, 17);
     snap_encoding = histogram("etcd_debugging_snap_save_marshalling_duration_seconds",
-        "Times to encode notes of what the backend covers.", 0.001, 14);
+        "Time to encode a snapshot record for the WAL.", 0.001, 14);
     snap_save = histogram("etcd_debugging_snap_save_total_duration_seconds",
-        "Times to save notes of what the backend covers.", 0.001, 14);
+        "Time to save a snapshot record in the WAL.", 0.001, 14);
     snap_fsync = histogram("etcd_snap_fsync_duration_seconds",
-        "Times of the syncs that make notes of what the backend covers durable.", 0.001, 14);
+        "Time to sync a snapshot record in the WAL.", 0.001, 14);
     hash = histogram("etcd_mvcc_hash_duration_seconds", "Time of a hash over the backend.", 0.01, 15);
     hash_rev = histogram("etcd_mvcc_hash_rev_duration_seconds",
         "Time of a hash over keys and values up to a revision.", 0.01, 15);
@@ -124,8 +124,8 @@ metrics! {
     index_step = histogram("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
         "Time of a step of a compaction.", 0.5, 14);
     compaction_last = gauge("etcd_debugging_mvcc_db_compaction_last",
-        "When the last compaction was over, in seconds since 1970.");
-    compacted_keys = counter("etcd_debugging_mvcc_db_compaction_keys_total", "Versions that compaction took away.");
+        "Unix time at which the last compaction finished.");
+    compacted_keys = counter("etcd_debugging_mvcc_db_compaction_keys_total", "Key versions removed by compaction.");
 
     // Requests.
     apply = times_by("etcd_server_apply_duration_seconds", "Time to apply one committed request.", 100, 20,
@@ -144,9 +144,9 @@ metrics! {
     // A gauge, as etcd's.
     put_size = gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes put by this member.");
     proposals_failed = counter("etcd_server_proposals_failed_total", "Proposals that failed.");
-    read_indexes_failed = counter("etcd_server_read_indexes_failed_total", "Read rounds that failed.");
+    read_indexes_failed = counter("etcd_server_read_indexes_failed_total", "ReadIndex requests that failed.");
     // Longer than a second.
-    slow_read_indexes = counter("etcd_server_slow_read_indexes_total", "Reads that waited long for their round.");
+    slow_read_indexes = counter("etcd_server_slow_read_indexes_total", "Reads that waited over a second for ReadIndex.");
 
     // Leases.
     leases_granted = counter("etcd_debugging_lease_granted_total", "Leases granted.");
@@ -159,33 +159,33 @@ metrics! {
     // Watches.
     watch_streams = gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams.");
     watchers = gauge("etcd_debugging_mvcc_watcher_total", "Watchers on all streams.");
-    slow_watchers = gauge("etcd_debugging_mvcc_slow_watcher_total", "Watchers that are behind the present.");
+    slow_watchers = gauge("etcd_debugging_mvcc_slow_watcher_total", "Unsynced watchers.");
     pending_events = gauge("etcd_debugging_mvcc_pending_events_total", "Events that wait to be sent to watchers.");
     events = counter("etcd_debugging_mvcc_events_total", "Events sent by this member.");
     watch_events = times("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
-        "Time until a response with events has left.", 1000, 14);
+        "Time to send a watch response with events.", 1000, 14);
     watch_event = times("etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
-        "The same, by the events in it.", 1000, 14);
+        "Time to send a watch response, per event.", 1000, 14);
     watch_control = times("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
-        "Time until a response about a watcher has left.", 1000, 14);
+        "Time to send a watch control response.", 1000, 14);
     watch_progress = times("etcd_debugging_server_watch_send_loop_progress_duration_seconds",
-        "Time until a notification of progress has left.", 1000, 14);
+        "Time to send a progress notification.", 1000, 14);
 
     // Clients and health.
     client_received = counter("etcd_network_client_grpc_received_bytes_total",
         "Bytes received on client connections.");
     client_sent = counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent on client connections.");
-    client_connections = gauge("cairn_client_connections", "Open connections of clients.");
-    health_success = counter("etcd_server_health_success", "Health checks that went well.");
+    client_connections = gauge("cairn_client_connections", "Open client connections.");
+    health_success = counter("etcd_server_health_success", "Health checks that succeeded.");
     health_failures = counter("etcd_server_health_failures", "Health checks that failed.");
     alarms_lowered = counter("cairn_server_nospace_alarms_lowered_total",
-        "NOSPACE alarms that this member has lowered by itself, since there was room again.");
+        "NOSPACE alarms that this member cleared automatically.");
 
     // Other members.
     heartbeat_failures = counter("etcd_server_heartbeat_send_failures_total",
-        "Heartbeats that a leader sent late: it is kept waiting, most likely by its disk.");
+        "Heartbeats that the leader sent late, most likely because of a slow disk.");
     snapshot_installs = gauge("etcd_server_snapshot_apply_in_progress_total",
-        "Whether a snapshot of another member is being taken in.");
+        "Whether a snapshot from another member is being applied.");
     learners_promoted = counter("etcd_server_learner_promote_successes", "Learners that were promoted.");
     learners_refused = counters("etcd_server_learner_promote_failures", "Learners that were not promoted.", "Reason");
     round_trip = histograms("etcd_network_peer_round_trip_time_seconds", "Round-trip times to other members.",
@@ -195,8 +195,8 @@ metrics! {
     snapshot_received = histograms("etcd_network_snapshot_receive_total_duration_seconds", "Times to receive snapshots.",
         "From", 0.1, 10);
     snapshot_saved = histogram("etcd_snap_db_save_total_duration_seconds",
-        "Times to receive and save databases that other members have sent.", 0.1, 10);
-    snapshot_synced = histogram("etcd_snap_db_fsync_duration_seconds", "How much of these times went into syncs.", 0.001, 14);
+        "Time to receive and save a snapshot from another member.", 0.1, 10);
+    snapshot_synced = histogram("etcd_snap_db_fsync_duration_seconds", "Time to sync a received snapshot.", 0.001, 14);
 }
 
 /// Creates metrics and registers them. The first test finds names that are taken or malformed.

@@ -85,9 +85,9 @@ pub(crate) struct ProbeMetrics {
 impl ProbeMetrics {
     /// Registers the metrics, once for each registry.
     pub(crate) fn new(registry: &Registry) -> Self {
-        let last = Opts::new("etcd_server_healthcheck", "Whether a check went well the last time.");
+        let last = Opts::new("etcd_server_healthcheck", "Whether the last run of a health check succeeded.");
         let last = GaugeVec::new(last, &["type", "name"]).expect("a valid metric name");
-        let all = Opts::new("etcd_server_healthchecks_total", "Checks by what they came to.");
+        let all = Opts::new("etcd_server_healthchecks_total", "Health checks, by result.");
         let all = IntCounterVec::new(all, &["type", "name", "status"]).expect("a valid metric name");
         registry.register(Box::new(last.clone())).expect("a metric name used once");
         registry.register(Box::new(all.clone())).expect("a metric name used once");

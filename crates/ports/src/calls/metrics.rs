@@ -102,21 +102,21 @@ impl RpcMetrics {
             vector
         };
         const NAMES: [&str; 3] = ["grpc_method", "grpc_service", "grpc_type"];
-        let started = vector("grpc_server_started_total", "Calls begun.", &NAMES);
-        let received = vector("grpc_server_msg_received_total", "Messages received in calls.", &NAMES);
-        let sent = vector("grpc_server_msg_sent_total", "Messages sent in calls.", &NAMES);
+        let started = vector("grpc_server_started_total", "RPCs started.", &NAMES);
+        let received = vector("grpc_server_msg_received_total", "gRPC messages received.", &NAMES);
+        let sent = vector("grpc_server_msg_sent_total", "gRPC messages sent.", &NAMES);
         let failures = vector(
             "etcd_network_server_stream_failures_total",
-            "Streams of clients that failed.",
+            "Client streams that failed.",
             &["Type", "API"],
         );
         let handled = vector(
             "grpc_server_handled_total",
-            "Calls answered.",
+            "RPCs completed.",
             &["grpc_code", "grpc_method", "grpc_service", "grpc_type"],
         );
         let handling = extensive.then(|| {
-            let options = HistogramOpts::new("grpc_server_handling_seconds", "Time from request to answer.");
+            let options = HistogramOpts::new("grpc_server_handling_seconds", "RPC latency.");
             let vector =
                 HistogramVec::new(options.buckets(BUCKETS.to_vec()), &NAMES).expect("a valid metric name");
             registry.register(Box::new(vector.clone())).expect("a metric name used once");
@@ -144,7 +144,7 @@ impl RpcMetrics {
             .collect();
         let requests = Requests::new(vector(
             "etcd_server_client_requests_total",
-            "Calls by the version of the API that the client says it speaks.",
+            "Client requests, by the API version that the client reports.",
             &["type", "client_api_version"],
         ));
         Self { methods, requests }

@@ -12,9 +12,7 @@ const COUNTERS: [Counter; 8] = [
     ("etcd_network_peer_sent_bytes_total", "Bytes sent.", "To", |peer| peer.sent_bytes),
     ("etcd_network_peer_sent_failures_total", "Messages not sent.", "To", |peer| peer.sent_failures),
     ("etcd_network_peer_received_bytes_total", "Bytes received.", "From", |peer| peer.received_bytes),
-    ("etcd_network_peer_received_failures_total", "Messages of no use.", "From", |peer| {
-        peer.received_failures
-    }),
+    ("etcd_network_peer_received_failures_total", "Invalid messages.", "From", |peer| peer.received_failures),
     ("etcd_network_snapshot_send_success", "Snapshots sent.", "To", |peer| peer.snapshots_sent),
     ("etcd_network_snapshot_send_failures", "Snapshots not sent.", "To", |peer| peer.snapshot_send_failures),
     ("etcd_network_snapshot_receive_success", "Snapshots received.", "From", |peer| peer.snapshots_received),
@@ -71,7 +69,7 @@ pub(crate) fn read(member: &Member, registry: &Registry) {
         }
     }
     let active = gauge("etcd_network_active_peers", "Members that can be reached.", &between);
-    let lost = counter("etcd_network_disconnected_peers_total", "Members that were lost.", &between);
+    let lost = counter("etcd_network_disconnected_peers_total", "Peer disconnections.", &between);
     for peer in &peers {
         let other = format!("{:x}", peer.id);
         let labels = [own.as_str(), other.as_str()];

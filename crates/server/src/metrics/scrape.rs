@@ -53,26 +53,26 @@ fn read_elsewhere(member: &Member) -> Registry {
     let to = Readings(Registry::new());
     let raft = member.raft();
     to.gauge("etcd_server_has_leader", "Whether a leader is known.", flag(raft.leader() != 0));
-    to.gauge("etcd_server_is_leader", "Whether this member leads.", flag(raft.is_leader()));
+    to.gauge("etcd_server_is_leader", "Whether this member is the leader.", flag(raft.is_leader()));
     to.gauge("etcd_server_is_learner", "Whether this member is a learner.", flag(member.is_learner()));
     to.gauge("etcd_server_proposals_committed_total", "The committed index.", raft.committed() as f64);
     to.gauge("etcd_server_proposals_applied_total", "The applied index.", raft.applied() as f64);
     to.gauge(
         "etcd_server_proposals_pending",
-        "Proposals that wait for their outcome.",
+        "Proposals that are waiting to be applied.",
         raft.pending() as f64,
     );
-    to.counter("etcd_server_leader_changes_seen_total", "Leaders seen come.", raft.leader_changes() as f64);
-    to.gauge("etcd_server_quota_backend_bytes", "The quota in force.", member.quota() as f64);
+    to.counter("etcd_server_leader_changes_seen_total", "Leader changes seen.", raft.leader_changes() as f64);
+    to.gauge("etcd_server_quota_backend_bytes", "The database quota in bytes.", member.quota() as f64);
     let used = quota::percent(member.backend().size_in_use(), member.quota());
     to.gauge(
         "cairn_server_quota_nearly_reached",
-        "Whether the store takes 80 % of its quota or more.",
+        "Whether the database has reached 80% of its quota.",
         flag(member.quota() > 0 && used >= quota::WARN),
     );
     to.gauge(
         "etcd_disk_defrag_inflight",
-        "Whether a defragmentation runs.",
+        "Whether a defragmentation is running.",
         flag(member.defragmenting() > 0),
     );
     let store = member.store();
@@ -91,17 +91,17 @@ fn read_elsewhere(member: &Member) -> Registry {
     to.gauge("etcd_debugging_mvcc_keys_total", "Live keys.", store.live_keys() as f64);
     to.gauge(
         "etcd_mvcc_db_total_size_in_bytes",
-        "Bytes that the backend's file takes.",
+        "Size of the database file.",
         member.backend().size() as f64,
     );
     to.gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "Bytes of the backend's file that are in use.",
+        "Bytes of the database file that are in use.",
         member.backend().file_in_use() as f64,
     );
     to.gauge(
         "etcd_mvcc_db_open_read_transactions",
-        "States of the backend that somebody reads, the newest included.",
+        "Open read transactions, including the current state.",
         member.backend().open_reads() as f64,
     );
     let ranges = member.metrics().ranges.get() as f64;
@@ -117,7 +117,12 @@ fn read_elsewhere(member: &Member) -> Registry {
         ETCD_VERSION,
     );
     // Cairn has no Go version.
-    to.labelled("etcd_server_go_version", "The version of Go.", "server_go_version", "none");
+    to.labelled(
+        "etcd_server_go_version",
+        "Always none, because Cairn is not written in Go.",
+        "server_go_version",
+        "none",
+    );
     to.labelled("cairn_server_version", "Cairn's own version.", "server_version", env!("CARGO_PKG_VERSION"));
     if let Some(version) = &member.cluster().version {
         // Major and minor only, since patches make no difference to a cluster.
@@ -162,7 +167,7 @@ fn read_elsewhere(member: &Member) -> Registry {
         );
         to.counter(
             "cairn_access_log_lost_lines_total",
-            "Lines that the access log has lost, since its disk is full or too slow.",
+            "Access log lines dropped because the disk was full or too slow.",
             lines(&log.counts.lost),
         );
     }
@@ -208,7 +213,7 @@ fn written(member: &Member) -> IntCounterVec {
 
 /// One sample for each active alarm, as in etcd; none without alarms.
 fn alarms(member: &Member) -> Option<GaugeVec> {
-    let options = Opts::new("etcd_debugging_server_alarms", "Alarms in force, by member and type.");
+    let options = Opts::new("etcd_debugging_server_alarms", "Active alarms, by member and type.");
     let gauges = GaugeVec::new(options, &["server_id", "alarm_type"]).expect("a valid metric name");
     let mut any = false;
     for alarm in member.alarms().get(AlarmType::None.into()) {

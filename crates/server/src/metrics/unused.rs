@@ -8,7 +8,7 @@ use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
 use crate::metrics::histogram::histogram;
 
-const HELP: &str = "Nothing: Cairn has no such thing.";
+const HELP: &str = "Always zero on a member. Exported for compatibility with etcd.";
 
 const COUNTERS: [&str; 3] = [
     "etcd_debugging_store_expires_total",
