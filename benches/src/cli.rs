@@ -38,9 +38,9 @@ Examples:
   benches run --start cairn --binary target/release/cairn --rows load";
 
 const ENDURE: &str = "\
-Half of the calls read, the others put, delete and list objects of 2 to 20 kB, or put keys that expire. Every minute
-has a line. At the end the store is compacted, and the members must have equal hashes, no more memory and disk usage
-than in the first runs, and a store of at most 1.25 times its live data. If not, the exit code is 1.";
+Half of the requests are reads. The others put, delete and list objects of 2 to 20 kB, or put keys with leases. One
+line is printed per minute. After a final compaction, the members must have equal hashes, stable memory and disk
+usage, and a database of at most 1.25 times its live data. Otherwise the exit code is 1.";
 
 /// A command.
 pub(crate) enum Task {
@@ -86,16 +86,14 @@ fn command() -> Command {
     let path = value_parser!(PathBuf);
     let compare = comparing(Command::new("compare"))
         .about("etcd and Cairn alternately in one run: medians, ratios and targets")
-        .arg(flag("no-bare", "leave the bare service out of the rows that it can answer"))
+        .arg(flag("no-bare", "do not measure the bare gRPC service, which stores nothing"))
         .arg(flag("check", "exit with 1 when a target is missed or a row fails"));
     let tails = comparing(Command::new("tails"))
-        .about(
-            "what the slowest hundredth of the calls wait for: what threads do then, and what they always do",
-        )
+        .about("find out what the slowest 1% of requests wait for, by sampling all threads")
         .mut_arg("rows", |rows| rows.default_value(WITH_TAILS))
         .mut_arg("rounds", |rounds| rounds.default_value("1"));
     let run = measuring(Command::new("run"))
-        .about("one system: a running endpoint, or a server started here")
+        .about("measure one system: a running endpoint, or a server that the driver starts")
         .arg(Arg::new("endpoint").long("endpoint").value_name("HOST:PORT").conflicts_with("start"))
         .arg(
             Arg::new("pid")
@@ -129,7 +127,7 @@ fn command() -> Command {
                 .help("what to start [default: as for compare]"),
         );
     let failover = Command::new("failover")
-        .about("how long writes rest when a leader is killed, when it is asked to end, and when it stays")
+        .about("how long writes pause when the leader is killed, is shut down, or keeps running")
         .arg(Arg::new("etcd").long("etcd").value_name("PATH").value_parser(value_parser!(PathBuf)))
         .arg(Arg::new("cairn").long("cairn").value_name("PATH").value_parser(value_parser!(PathBuf)))
         .arg(
@@ -140,7 +138,7 @@ fn command() -> Command {
                 .help("one of the two [default: both]"),
         )
         .arg(count("members", "members of each cluster [default: 3]"))
-        .arg(count("times", "leaders to end, in each of the two ways [default: 30]"))
+        .arg(count("times", "number of times to kill, and to shut down, the leader [default: 30]"))
         .arg(
             Arg::new("json")
                 .long("json")
@@ -153,11 +151,11 @@ fn command() -> Command {
                 .long("scratch")
                 .value_name("DIR")
                 .value_parser(value_parser!(PathBuf))
-                .help("where data goes [default: the temporary directory]"),
+                .help("directory for the data [default: the temporary directory]"),
         );
     let path = value_parser!(PathBuf);
     let takeover = Command::new("takeover")
-        .about("how long Cairn takes to go on with etcd's data directory, and etcd with Cairn's")
+        .about("how long it takes to convert etcd's data directory, and to convert it back")
         .arg(Arg::new("etcd").long("etcd").value_name("PATH").value_parser(path.clone()))
         .arg(Arg::new("cairn").long("cairn").value_name("PATH").value_parser(path.clone()))
         .arg(count("mebibytes", "how much is written first [default: 1024]"))
@@ -166,10 +164,10 @@ fn command() -> Command {
                 .long("scratch")
                 .value_name("DIR")
                 .value_parser(path)
-                .help("where data goes [default: the temporary directory]"),
+                .help("directory for the data [default: the temporary directory]"),
         );
     let endure = Command::new("endure")
-        .about("steady mixed load on three members whose data stay, for days in several runs")
+        .about("soak test: steady mixed load on three members, whose data is kept between runs")
         .after_help(ENDURE)
         .arg(
             Arg::new("data")
@@ -177,15 +175,15 @@ fn command() -> Command {
                 .value_name("DIR")
                 .value_parser(value_parser!(PathBuf))
                 .required(true)
-                .help("data and logs of the members; the next run goes on from there"),
+                .help("data and logs of the members; the next run continues with them"),
         )
         .arg(count("minutes", "time under load [default: 60]"))
-        .arg(gigabytes("live data of each member; a store with less is filled [default: 20]"))
-        .arg(count("rate", "calls per second [default: 500]"))
-        .arg(count("end-every", "minutes after which a member is ended and started again [default: never]"))
+        .arg(gigabytes("live data per member; a smaller database is filled up first [default: 20]"))
+        .arg(count("rate", "requests per second [default: 500]"))
+        .arg(count("end-every", "minutes between restarts of a member [default: never]"))
         .arg(Arg::new("cairn").long("cairn").value_name("PATH").value_parser(value_parser!(PathBuf)));
     let bare = Command::new("bare")
-        .about("be the bare service: KV without storage")
+        .about("run the bare service: the KV API without storage")
         .arg(Arg::new("listen").long("listen").value_name("ADDRESS").required(true))
         .arg(count("server-threads", "single-threaded runtimes [default: one per core]"))
         .arg(
@@ -194,14 +192,17 @@ fn command() -> Command {
                 .value_name("PLACE")
                 .value_parser(value_parser!(u32).range(..quorum::MEMBERS as i64))
                 .requires_all(["leader", "data-dir"])
-                .help("be one of three members; the first leads"),
+                .help("run as one of three members; the first is the leader"),
         )
         .arg(
-            Arg::new("leader").long("leader").value_name("ADDRESS").help("where the leader hears the others"),
+            Arg::new("leader")
+                .long("leader")
+                .value_name("ADDRESS")
+                .help("address on which the leader listens for the other members"),
         )
         .arg(Arg::new("data-dir").long("data-dir").value_name("DIR").value_parser(value_parser!(PathBuf)));
     Command::new("benches")
-        .about("Load driver: measures an etcd-compatible server from outside, and Cairn beside etcd")
+        .about("Load driver: measures an etcd-compatible server from outside, and compares Cairn with etcd")
         .after_help(EXAMPLES)
         .subcommand_required(true)
         .subcommand(compare)
@@ -235,12 +236,12 @@ fn measuring(command: Command) -> Command {
             Arg::new("rows")
                 .long("rows")
                 .value_name("A,B")
-                .help("only these rows [default: all that take no minutes]"),
+                .help("run only these rows [default: all except the long ones]"),
         )
         .arg(gigabytes(
-            "size of the store in the rows about big stores, which fill it once for all; other rows are left out",
+            "database size for the large-database rows, which share one data set; other rows are skipped",
         ))
-        .arg(count("rounds", "times that each row is run [default: 3, quick or with a size 1]"))
+        .arg(count("rounds", "number of runs of each row [default: 3, quick or with a size 1]"))
         .arg(
             Arg::new("seconds")
                 .long("seconds")

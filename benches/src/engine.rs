@@ -265,7 +265,7 @@ impl Gate {
         let Some(window) = self.lock().window else { return Ok(()) };
         match window.end {
             Some(end) if end.elapsed() > LAST_ANSWERS => {
-                bail!("no answer within {} s of the end of the load", LAST_ANSWERS.as_secs())
+                bail!("no response within {} s of the end of the load", LAST_ANSWERS.as_secs())
             }
             None if window.start.elapsed() > LONGEST_WORK => {
                 bail!("the work is not done after {} s", LONGEST_WORK.as_secs())

@@ -70,7 +70,7 @@ impl Way {
 /// A cluster does not start or recover.
 pub(crate) fn run(task: &Task) -> Result<Value> {
     let mut figures = serde_json::Map::new();
-    println!("the longest time without an acknowledged write when the leader goes, default timers");
+    println!("the longest time without an acknowledged write after losing the leader, with default timers");
     println!("{:<8} {:<8} {:>5} {:>9} {:>9} {:>9}  target", "", "", "times", "median", "mean", "worst");
     for (name, program) in &task.systems {
         let mut ways = serde_json::Map::new();
@@ -144,7 +144,7 @@ fn interruption(server: &mut Server, leader: usize, way: Way) -> Result<Duration
         let seen = |since: Instant| acknowledged.borrow().iter().any(|put: &Acknowledged| put.asked >= since);
         let warm = Instant::now();
         while !seen(warm) {
-            ensure!(warm.elapsed() < LIMIT, "no write is acknowledged before the leader goes");
+            ensure!(warm.elapsed() < LIMIT, "no write was acknowledged before the leader was stopped");
             tokio::time::sleep(INTERVAL).await;
         }
         let begun = Instant::now();

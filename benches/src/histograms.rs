@@ -24,7 +24,7 @@ fn read(address: SocketAddr) -> Result<String> {
     write!(socket, "GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
     let mut answer = String::new();
     socket.read_to_string(&mut answer)?;
-    let (_, text) = answer.split_once("\r\n\r\n").context("an answer without a body")?;
+    let (_, text) = answer.split_once("\r\n\r\n").context("a response without a body")?;
     Ok(text.to_owned())
 }
 

@@ -10,17 +10,17 @@
 //! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- compare --members 3 --quick
 //! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- failover           # about 10 minutes
 //! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- takeover           # about 2 minutes
-//! cargo run --release -p benches -- run --start cairn --gigabytes 10                   # rows about a big store
-//! cargo run --release -p benches -- endure --data DIR                                  # an hour, and again
-//! cargo run --release -p benches -- run --endpoint 127.0.0.1:2379                      # whatever serves there
-//! cargo run --release -p benches -- tails                                              # what slow calls wait for
-//! cargo run --release -p benches -- rows                                               # what can be measured
+//! cargo run --release -p benches -- run --start cairn --gigabytes 10                   # rows for a large database
+//! cargo run --release -p benches -- endure --data DIR                                  # a one-hour soak test
+//! cargo run --release -p benches -- run --endpoint 127.0.0.1:2379                      # any running server
+//! cargo run --release -p benches -- tails                                              # what slow requests wait for
+//! cargo run --release -p benches -- rows                                               # list the workloads
 //! ```
 //!
 //! # Rows
 //!
-//! A row is a kind of load ([`rows`]). Each run starts a new server, fills it if necessary, warms up, and then opens
-//! a window ([`engine`]). Only the window counts: answers, their latencies, and the server's CPU time, read from
+//! A row is a workload ([`rows`]). Each run starts a new server, fills it if necessary, warms up, and then opens
+//! a window ([`engine`]). Only the window is measured: responses, their latencies, and the server's CPU time, read from
 //! `/proc` at both ends. Peak memory is measured from the end of the filling, and disk usage when the window closes.
 //!
 //! The most important figure is operations per server CPU second. The driver runs on the same machine, so operations
@@ -29,8 +29,8 @@
 //!
 //! | load | pace | latency counts from |
 //! |---|---|---|
-//! | closed ([`load::closed_loop`]) | each caller waits for its answer | the call |
-//! | open ([`load::offer`]) | a fixed schedule, whatever the server does | the scheduled moment |
+//! | closed ([`load::closed_loop`]) | each client waits for its response | the request |
+//! | open ([`load::offer`]) | a fixed schedule, whatever the server does | the scheduled time |
 //!
 //! With `--members 3` each server is a cluster. Clients use all members, a single client uses the leader, and CPU
 //! time, memory and disk usage are sums. [`failover`] measures how long a change of leader interrupts writes.
@@ -38,7 +38,7 @@
 //! # Limits
 //!
 //! TLS, authentication and networks are not measured: all members run on this machine. The disk cache is not flushed.
-//! Both servers write to the same file system. A row with a failed call or a wrong number of keys is reported as
+//! Both servers write to the same file system. A row with a failed request or a wrong number of keys is reported as
 //! failed and not judged.
 //!
 //! The third server, `bare`, is tonic's KV service without a store ([`bare`]). The difference to it is the cost of
@@ -133,7 +133,7 @@ fn measure(task: &Measure) -> Result<bool> {
                 say(report::row(&outcome));
                 outcomes.push(outcome);
             }
-            None => say(format!("{}: needs a server started by the driver, left out\n", row.name)),
+            None => say(format!("{}: skipped, because it needs a server started by the driver\n", row.name)),
         }
     }
     say(report::verdicts(&outcomes));

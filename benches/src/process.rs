@@ -244,7 +244,7 @@ impl Server {
         let add = MemberAddRequest { peer_ur_ls: vec![format!("http://{peer}")], is_learner: true };
         let at = self.address(self.leader()?);
         let added = run_calls(async { Ok(Connection::open(at).await?.cluster().member_add(add).await?) })?;
-        let id = added.into_inner().member.context("an answer without the new member")?.id;
+        let id = added.into_inner().member.context("the response does not list the new member")?.id;
         self.members.push(Member { client, peer, child: None, added: Some(id) });
         self.spawn(self.size() - 1)?;
         Ok(client)
@@ -287,10 +287,10 @@ impl Server {
     /// # Errors
     /// It has ended by itself, or does not end within a minute.
     pub(crate) fn stop_member(&mut self, member: usize) -> Result<()> {
-        self.signal(member, Signal::TERM).context("it has ended by itself")?;
+        self.signal(member, Signal::TERM).context("the server exited unexpectedly")?;
         let begun = Instant::now();
         while !self.has_ended(member)? {
-            ensure!(begun.elapsed() < STOP_LIMIT, "the server does not end: {}", self.last_words(member));
+            ensure!(begun.elapsed() < STOP_LIMIT, "the server does not exit: {}", self.last_words(member));
             std::thread::sleep(Duration::from_millis(10));
         }
         Ok(())
@@ -366,7 +366,7 @@ impl Server {
     pub(crate) fn check_runs(&mut self, member: usize) -> Result<()> {
         let child = self.members[member].child.as_mut();
         if let Some(status) = child.map(Child::try_wait).transpose()?.flatten() {
-            bail!("the server ended with {status}: {}", self.last_words(member));
+            bail!("the server exited with {status}: {}", self.last_words(member));
         }
         Ok(())
     }
@@ -375,7 +375,7 @@ impl Server {
         while run_calls(ask(self.members[member].client, first)).is_err() {
             self.check_runs(member)?;
             if begun.elapsed() > START_LIMIT {
-                bail!("the server does not answer: {}", self.last_words(member));
+                bail!("the server does not respond: {}", self.last_words(member));
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -523,7 +523,7 @@ mod tests {
             |home: &Path| format!("{:#}", Server::start_in(&program("/bin/false"), home).err().unwrap());
         let ends = || {
             let error = error(home.path());
-            assert!(error.contains("ended with"), "{error}");
+            assert!(error.contains("exited with"), "{error}");
         };
         ends();
         let text = std::fs::read_to_string(home.path().join(ADDRESSES)).unwrap();
@@ -546,7 +546,7 @@ mod tests {
     #[test]
     fn a_server_that_ends_at_once_is_an_error_and_not_a_wait() {
         let error = Server::start(&program("/bin/false")).err().unwrap();
-        assert!(error.to_string().contains("ended with"), "{error}");
+        assert!(error.to_string().contains("exited with"), "{error}");
     }
 
     #[test]

@@ -83,7 +83,7 @@ impl Watch {
         let mut calls = std::mem::take(&mut *self.calls.0.lock().unwrap_or_else(PoisonError::into_inner));
         calls.sort_by_key(|call| call.latency);
         if calls.is_empty() || looks.threads.is_empty() {
-            return "nothing is known of single calls, or the kernel tells nothing of the server's threads\n"
+            return "this row does not time single requests, or the kernel does not report the server's threads\n"
                 .to_owned();
         }
         let slow = calls.split_off(calls.len() - calls.len().div_ceil(100));

@@ -46,8 +46,8 @@ pub(crate) fn run(task: &Task) -> Result<()> {
     server.change_program(&task.cairn);
     let took = server.start_again(First::Read)?;
     let peak = mebibytes(server.probe().peak_rss());
-    println!("etcd to Cairn: {:.1} s until it answers, {peak} MiB of memory at most", took.as_secs_f64());
-    ensure!(held(&server)? == before, "Cairn does not hold what etcd did");
+    println!("etcd to Cairn: {:.1} s until it responds, peak memory {peak} MiB", took.as_secs_f64());
+    ensure!(held(&server)? == before, "Cairn's data differs from etcd's");
 
     server.stop_member(0)?;
     let begun = Instant::now();
@@ -60,7 +60,7 @@ pub(crate) fn run(task: &Task) -> Result<()> {
     server.change_program(&task.etcd);
     server.start_again(First::Read)?;
     println!("Cairn to etcd: {:.1} s", begun.elapsed().as_secs_f64());
-    ensure!(held(&server)? == before, "etcd does not hold what Cairn did");
+    ensure!(held(&server)? == before, "etcd's data differs from Cairn's");
     Ok(())
 }
 

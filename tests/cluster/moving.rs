@@ -80,7 +80,7 @@ async fn migrate_cluster_replaces_members_by_new_ones() -> Result<()> {
     cluster.client(&[0]).await?.put("k", "v", None).await?;
 
     let (is_fit, said) = Migration::start(&cluster.endpoints(&[0]), &[])?.ends().await?;
-    ensure!(is_fit && said.contains("Nothing speaks against the move"), "{said}");
+    ensure!(is_fit && said.contains("The cluster can be migrated"), "{said}");
 
     for (leaving, system, flags) in [(0, Cairn, &[][..]), (1, LaterEtcd, &["--back"][..])] {
         let joining = cluster.expect(system)?;
@@ -103,7 +103,7 @@ async fn migrate_cluster_replaces_members_by_new_ones() -> Result<()> {
         ensure!(client.get("k", None).await?.count() == 1, "{said}");
         let flags = if system == Cairn { &[][..] } else { &["--back"] };
         let (is_fit, checked) = Migration::start(&cluster.endpoints(&[joining]), flags)?.ends().await?;
-        ensure!(is_fit && checked.contains("there is nothing to move"), "{checked}");
+        ensure!(is_fit && checked.contains("there is nothing to migrate"), "{checked}");
         ensure!(client.member_list().await?.members().len() == 1, "{said}");
     }
     Ok(())
@@ -148,7 +148,7 @@ async fn a_member_that_is_changed_out_of_turn_is_noticed() -> Result<()> {
         changed.push(index);
     }
     let (is_done, said) = migration.ends().await?;
-    ensure!(is_done && said.contains("has changed instead"), "{said}\n{}", cluster.log_tails());
+    ensure!(is_done && said.contains("was switched instead"), "{said}\n{}", cluster.log_tails());
     changed.sort_unstable();
     ensure!(changed == [0, 1, 2], "{changed:?}");
     Ok(())

@@ -60,7 +60,7 @@ fn invalid_flags_are_refused() -> Result<()> {
             "grpc-proxy start --experimental-leasing-prefix=x",
             "--experimental-leasing-prefix is not supported",
         ),
-        ("grpc-proxy start --metrics-addr=127.0.0.1:1", "--metrics-addr wants a URL"),
+        ("grpc-proxy start --metrics-addr=127.0.0.1:1", "--metrics-addr requires a URL"),
         ("grpc-proxy start --tls-min-version=TLS1.1", "unexpected TLS version"),
         ("grpc-proxy start --cert=/nosuch", "/nosuch"),
     ] {

@@ -202,7 +202,7 @@ async fn members_are_discovered_from_one_endpoint() -> Result<()> {
         (asked.len() == 3).then_some(())
     })
     .await?;
-    let changed = |line: &String| line.contains("the endpoints of the cluster have changed");
+    let changed = |line: &String| line.contains("the cluster's endpoints have changed");
     assert!(proxy.log().iter().any(changed));
     cluster.kill(0)?;
     wait_for("another one answers", async || client.get("k", None).await.ok()).await?;

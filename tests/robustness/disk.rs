@@ -123,7 +123,7 @@ async fn a_defragmentation_leaves_space_for_writes() -> Result<()> {
     client.compact(revision, Some(CompactionOptions::new().with_physical())).await?;
     disk.fill(12 << 10)?;
     let refused = client.defragment().await.err().context("it is refused")?.to_string();
-    ensure!(refused.contains("free bytes on its disk"), "{refused}");
+    ensure!(refused.contains("bytes of free disk space"), "{refused}");
     client.put("k1", "v", None).await?;
     disk.empty()?;
     client.defragment().await?;

@@ -187,7 +187,7 @@ impl Client {
                 }
                 Ok(Err(status)) if status.code() == Code::DataLoss => return Err(status.into()),
                 Ok(Err(status)) => format!("{:?}: {}", status.code(), status.message()),
-                Err(_) => format!("no answer within {} s", ANSWER_LIMIT.as_secs()),
+                Err(_) => format!("no response within {} s", ANSWER_LIMIT.as_secs()),
             };
             let mut counts = progress.counts();
             counts.failed += 1;

@@ -105,7 +105,7 @@ pub(crate) fn run(task: &Task) -> Result<bool> {
 
     let compaction = CompactionRequest { revision, physical: true };
     run_calls(async { Ok(Connection::open(members[0]).await?.kv().compact(compaction).await?) })?;
-    println!("compacted; at rest after {} s", rest(&server)?.as_secs());
+    println!("compacted; idle after {} s", rest(&server)?.as_secs());
     let checks = compare(task, &members, &filled, &totals, events, revision, &minutes)?;
     let width = checks.iter().map(|check| check.what.len()).max().unwrap_or(0);
     for Check { what, figures, verdict } in &checks {
@@ -293,7 +293,7 @@ fn rest(server: &Server) -> Result<Duration> {
     let begun = Instant::now();
     let (mut disk, mut since) = (measure(server).disk, begun);
     while begun.elapsed() < REST || since.elapsed() < CALM {
-        ensure!(begun.elapsed() < LONGEST_REST, "the store does not come to rest");
+        ensure!(begun.elapsed() < LONGEST_REST, "the database size does not stabilize");
         std::thread::sleep(Duration::from_secs(1));
         let now = measure(server).disk;
         if now != disk {
@@ -355,7 +355,11 @@ fn compare(
 
     let packed = sizes.iter().all(|size| *size <= PACKED);
     let figures = show(sizes.iter().map(|size| format!("{size:.2}")));
-    add("the store is packed", format!("{figures} of its live data, at most {PACKED}"), Some(packed));
+    add(
+        "the database is defragmented",
+        format!("{figures} of its live data, at most {PACKED}"),
+        Some(packed),
+    );
     // A replacement whose put has failed leaves an object out.
     let gone = filled.objects.saturating_sub(count(members, PODS)?);
     let figures = format!("{gone} of {} are gone", filled.objects);

@@ -61,7 +61,7 @@ pub(super) fn check(found: &[KeyValue]) -> Result<(), Status> {
         (sized && object.value.first_chunk() == Some(&number.to_be_bytes())).then_some(())
     };
     if let Some(wrong) = found.iter().find(|object| belongs(object).is_none()) {
-        return Err(Status::data_loss(format!("{:?} has a value that is not its own", wrong.key)));
+        return Err(Status::data_loss(format!("{:?} has the wrong value", wrong.key)));
     }
     if !found.is_sorted_by(|one, next| one.key < next.key) {
         return Err(Status::data_loss("a list is not in order"));
@@ -132,7 +132,7 @@ mod tests {
         assert!(check(&[one.clone(), two.clone()]).is_ok());
         assert!(check(&[two.clone(), one.clone()]).unwrap_err().message().contains("order"));
         for wrong in [two.value.clone(), one.value.slice(..100), Bytes::new()] {
-            assert!(check(&[object(7, wrong)]).unwrap_err().message().contains("not its own"));
+            assert!(check(&[object(7, wrong)]).unwrap_err().message().contains("wrong value"));
         }
     }
 

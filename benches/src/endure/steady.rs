@@ -47,7 +47,7 @@ impl Minutes {
         let file = home.join(FILE);
         let text = if file.exists() { std::fs::read_to_string(&file)? } else { String::new() };
         let all = text.lines().map(parse).collect::<Option<_>>();
-        let all = all.with_context(|| format!("{} holds something else than minutes", file.display()))?;
+        let all = all.with_context(|| format!("{} does not contain per-minute samples", file.display()))?;
         Ok(Minutes { file, all })
     }
 

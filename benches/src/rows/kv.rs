@@ -194,7 +194,7 @@ pub(super) fn compare_and_put(subject: &mut Subject<'_>, settings: &Settings) ->
                 known = match answer.responses.into_iter().next().and_then(|op| op.response) {
                     Some(Response::ResponsePut(_)) => answer.header.map_or(0, |header| header.revision),
                     Some(Response::ResponseRange(range)) => range.kvs.first().map_or(0, |kv| kv.mod_revision),
-                    _ => return Err(Status::data_loss("a txn answered neither of its branches")),
+                    _ => return Err(Status::data_loss("a txn response matches neither branch")),
                 };
                 Ok(Step::Completed)
             })
@@ -226,5 +226,5 @@ fn expect(got: usize, wanted: usize) -> Result<Step, Status> {
     if got == wanted {
         return Ok(Step::Completed);
     }
-    Err(Status::data_loss(format!("{got} keys in an answer that should have {wanted}")))
+    Err(Status::data_loss(format!("{got} keys in a response that should have {wanted}")))
 }

@@ -45,7 +45,7 @@ pub(super) fn keep_alive(subject: &mut Subject<'_>, settings: &Settings) -> Resu
                 send.send(renewal).map_err(|_| Status::unavailable("the keep-alive stream has ended"))?;
                 match answers.message().await? {
                     Some(answer) if answer.ttl > 0 => Ok(Step::Completed),
-                    Some(_) => Err(Status::not_found("the lease has gone")),
+                    Some(_) => Err(Status::not_found("the lease no longer exists")),
                     None => Err(Status::unavailable("the keep-alive stream has ended")),
                 }
             })

@@ -199,6 +199,6 @@ pub(super) fn pods(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
     let p99 = |name: &str| after.quantile_since(&before, name, 0.99);
     sample.set(Metric::LogSync, p99("etcd_disk_wal_fsync_duration_seconds"));
     sample.set(Metric::Commit, p99("etcd_disk_backend_commit_duration_seconds"));
-    ensure!(sample.get(Metric::LogSync).is_some(), "the server tells nothing of its log's syncs");
+    ensure!(sample.get(Metric::LogSync).is_some(), "the server exports no WAL sync metrics");
     Ok(sample)
 }

@@ -127,7 +127,7 @@ impl Subject<'_> {
 
     /// The metrics that all loads have.
     pub(super) fn sample(&self, load: &Load) -> Result<Sample> {
-        ensure!(load.operations > 0, "nothing was answered within the window");
+        ensure!(load.operations > 0, "no request completed within the window");
         let mut sample = Sample::default();
         let operations = load.operations as f64;
         sample.set(Metric::Throughput, operations / load.usage.seconds);

@@ -52,7 +52,7 @@ pub(super) fn snapshot(subject: &mut Subject<'_>, settings: &Settings) -> Result
             while let Some(piece) = pieces.message().await? {
                 last = Some(piece.remaining_bytes);
             }
-            ensure!(last == Some(0), "a snapshot that was cut off");
+            ensure!(last == Some(0), "the snapshot is truncated");
             Ok(())
         })
     })
@@ -200,7 +200,7 @@ fn run(
     begins: impl FnOnce() -> Result<()>,
     mut work: impl FnMut() -> Result<()>,
 ) -> Result<Ran> {
-    let from = opened.recv().context("there were no puts to watch")?.start;
+    let from = opened.recv().context("there were no puts to measure")?.start;
     std::thread::sleep((from + AT_LEAST).saturating_duration_since(Instant::now()));
     begins()?;
     let begun = Instant::now();

@@ -113,11 +113,11 @@ impl Jwt {
         };
         let unreadable = |option: &str, why: String| {
             let path = given(option).unwrap_or_default();
-            format!("auth: a key cannot be read, or is not one for {}: {path}: {why}", method.name)
+            format!("auth: a key cannot be read, or is not valid for {}: {path}: {why}", method.name)
         };
         let check = |public: &PublicKey| {
             let is_fit = public.kind == kind;
-            if is_fit { Ok(()) } else { Err("it is of another kind".to_owned()) }
+            if is_fit { Ok(()) } else { Err("wrong key type".to_owned()) }
         };
         let public = public.map(|file| {
             let key = PublicKey::read_file(&file)?;
@@ -126,7 +126,7 @@ impl Jwt {
         let public = public.transpose().map_err(|why| unreadable("pub-key", why))?;
         let private = private.map(|file| {
             let first = PrivateKey::read_all(&file)?.into_iter().next();
-            let key = first.ok_or("there is none in it")??;
+            let key = first.ok_or("the file contains no key")??;
             check(key.public()).map(|()| key)
         });
         let private = private.transpose().map_err(|why| unreadable("priv-key", why))?;

@@ -3,7 +3,7 @@
 //! # The problem
 //!
 //! Users and permissions can change while a request goes through the log. Whether it is permitted is decided
-//! when it is applied, and must depend on the log alone, so that all members decide alike.
+//! when it is applied, and must depend on the log alone, so that all members reach the same decision.
 //!
 //! # The idea
 //!
@@ -12,11 +12,11 @@
 //! auth revision at which its member identified the user ([`Caller`]). It is checked against the permissions
 //! at the time when it is applied, and refused if its revision is older.
 //!
-//! | the caller | accesses keys | calls that need the role `root` |
+//! | the caller | accesses keys | RPCs that require the `root` role |
 //! |---|---|---|
 //! | authentication is off | yes | yes |
 //! | has no user | error: user name is empty | error: user name is empty |
-//! | has an older revision | error: revision is old | by its current roles |
+//! | has an older revision | error: revision is old | depends on its current roles |
 //! | has the role `root` | yes | yes |
 //! | others | if their roles together cover the whole range | no |
 //!

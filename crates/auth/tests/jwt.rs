@@ -166,16 +166,16 @@ fn invalid_options_are_refused() {
         ),
         (
             &[("sign-method", "ES256"), ("priv-key", "p384.pem")],
-            "auth: a key cannot be read, or is not one for ES256: p384.pem: it is of another kind",
+            "auth: a key cannot be read, or is not valid for ES256: p384.pem: wrong key type",
         ),
         (
             &[("sign-method", "RS256"), ("priv-key", "rsa.pub")],
-            "auth: a key cannot be read, or is not one for RS256: rsa.pub: failed to find any PEM data in key input: it \
+            "auth: a key cannot be read, or is not valid for RS256: rsa.pub: failed to find any PEM data in key input: it \
              holds a public key, and no private key",
         ),
         (
             &[("sign-method", "EdDSA"), ("pub-key", "rsa.pub")],
-            "auth: a key cannot be read, or is not one for EdDSA: rsa.pub: it is of another kind",
+            "auth: a key cannot be read, or is not valid for EdDSA: rsa.pub: wrong key type",
         ),
     ] {
         assert_eq!(jwt(options).unwrap_err(), expected, "{options:?}");

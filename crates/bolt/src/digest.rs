@@ -43,7 +43,9 @@ pub fn is_present(length: u64) -> bool {
 pub fn verify<F: Read + Seek>(file: &mut F) -> Result<u64, Error> {
     let length = file.seek(SeekFrom::End(0))?;
     if !is_present(length) {
-        return Err(Error::Digest("no SHA-256 at its end: cut off, or not from `snapshot save`"));
+        return Err(Error::Digest(
+            "no SHA-256 at the end: the file is truncated, or was not written by `snapshot save`",
+        ));
     }
     let size = length - LENGTH as u64;
     let digest = of(file, size)?;
@@ -79,7 +81,9 @@ pub fn of<F: Read + Seek>(file: &mut F, size: u64) -> Result<[u8; LENGTH], Error
     while rest > 0 {
         let piece = buffer.len().min(usize::try_from(rest).unwrap_or(usize::MAX));
         file.read_exact(&mut buffer[..piece]).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "shorter than it was"),
+            io::ErrorKind::UnexpectedEof => {
+                io::Error::new(error.kind(), "the file shrank while it was being read")
+            }
             _ => error,
         })?;
         hash.update(&buffer[..piece]);

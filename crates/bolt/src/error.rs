@@ -63,15 +63,15 @@ impl fmt::Display for Error {
             Error::NoBucket(name) => write!(f, "no bucket \"{}\"", name.escape_ascii()),
             Error::NestedBucket { bucket, key } => {
                 let (bucket, key) = (bucket.escape_ascii(), key.escape_ascii());
-                write!(f, "bucket \"{bucket}\" holds a bucket \"{key}\": nested buckets are not supported")
+                write!(f, "bucket \"{bucket}\" contains a bucket \"{key}\": nested buckets are not supported")
             }
             Error::OutOfOrder { before, given } => {
                 let (before, given) = (before.escape_ascii(), given.escape_ascii());
                 write!(f, "not in ascending order: \"{given}\" after \"{before}\"")
             }
             Error::Empty => write!(f, "an empty bucket name or key"),
-            Error::TooLong(length, limit) => write!(f, "{length} bytes where at most {limit} are allowed"),
-            Error::Mismatch { .. } => write!(f, "snapshot file: its SHA-256 does not match its bytes"),
+            Error::TooLong(length, limit) => write!(f, "{length} bytes exceed the limit of {limit}"),
+            Error::Mismatch { .. } => write!(f, "snapshot file: SHA-256 mismatch"),
             Error::Digest(why) => write!(f, "snapshot file: {why}"),
         }
     }

@@ -11,7 +11,7 @@
 //! # The format
 //!
 //! All numbers are little endian. A file consists of pages of one size, which is 4096 bytes in files written
-//! here. A larger page continues in the pages right behind it, its *overflow*. Every page begins with a
+//! here. A larger page continues in the pages that follow it, its *overflow*. Every page begins with a
 //! header of 16 bytes:
 //!
 //! | bytes | field | |
@@ -22,19 +22,19 @@
 //! | 12..16 | overflow | number of further pages that belong to this one |
 //!
 //! Elements of 16 bytes follow, then the bytes of their keys and values in the same order. `position`
-//! counts from the first byte of the element itself:
+//! is relative to the first byte of the element itself:
 //!
 //! | branch element | leaf element |
 //! |---|---|
 //! | position u32, key length u32, child page u64 | flags u32 (1: the value is a bucket), position u32, key length u32, value length u32 |
 //!
-//! Pages 0 and 1 are meta pages. Behind the header they contain: magic `0xED0CDAED`, version 2, page size,
+//! Pages 0 and 1 are meta pages. After the header they contain: magic `0xED0CDAED`, version 2, page size,
 //! flags (each u32); the root bucket (page, sequence), the free list's page, the number of pages in use, the
 //! transaction's id (each u64) and an FNV-64a hash of these fields. The valid one with the higher transaction
-//! id counts. The root bucket contains the other buckets: their value is (root page, sequence), or for a
+//! id is used. The root bucket contains the other buckets: their value is (root page, sequence), or for a
 //! small bucket (0, sequence) and its only leaf, *inline*.
 //!
-//! Other pages have no checksum. So a file of `etcdctl snapshot save` ends with a SHA-256 of the whole
+//! Other pages have no checksum. So a file from `etcdctl snapshot save` ends with a SHA-256 of the whole
 //! database: see [`digest`].
 //!
 //! Left out: nested buckets (etcd has none), changes in place, page sizes other than 4096 when writing, and

@@ -104,10 +104,10 @@ impl Meta {
             return Err("wrong magic number");
         }
         if u32_at(bytes, 4) != VERSION {
-            return Err("unknown version of the format");
+            return Err("unknown format version");
         }
         if u64_at(bytes, 56) != fnv(&bytes[..56]) {
-            return Err("wrong checksum of the meta page");
+            return Err("meta page checksum mismatch");
         }
         Ok(Meta {
             page_size: u32_at(bytes, 8),

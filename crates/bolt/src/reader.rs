@@ -153,15 +153,15 @@ fn read_meta<F: Read + Seek>(source: &mut Source<F>, at: u64, id: u64) -> Result
     source.read_at(at, &mut bytes).map_err(|_| "too short, or not readable")?;
     let header = Header::decode(&bytes);
     if header.flags != META_PAGE || header.id != id {
-        return Err("no meta page where one must be");
+        return Err("missing meta page");
     }
     let meta = Meta::decode(&bytes[HEADER..])?;
     if !PAGE_SIZES.contains(&meta.page_size) {
-        return Err("no usual page size");
+        return Err("unsupported page size");
     }
     let fits = meta.pages <= source.length() / u64::from(meta.page_size);
     if !fits {
-        return Err("shorter than its meta page says");
+        return Err("the file is shorter than the size in its meta page");
     }
     Ok(meta)
 }
@@ -179,10 +179,10 @@ fn check_free_list<F: Read + Seek>(source: &mut Source<F>, meta: &Meta) -> Resul
     source.read_at(page * u64::from(meta.page_size), &mut bytes)?;
     let header = Header::decode(&bytes);
     if header.id != page || header.flags != FREE_LIST {
-        return damaged("not the free list that the meta page says it is");
+        return damaged("the meta page does not point to a free list");
     }
     if u64::from(header.overflow) >= meta.pages - page {
-        return damaged("a free list that leaves the file");
+        return damaged("a free list that extends past the end of the file");
     }
     Ok(())
 }

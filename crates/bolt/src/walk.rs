@@ -150,14 +150,14 @@ impl Walk {
         source.read_at(at, &mut header)?;
         let header = Header::decode(&header);
         if header.id != page {
-            return damaged("another page's id");
+            return damaged("the page header has the wrong page ID");
         }
         if u64::from(header.overflow) >= self.pages - page {
-            return damaged("an overflow that leaves the file");
+            return damaged("overflow pages past the end of the file");
         }
         let taken = u64::from(header.overflow) + 1;
         if !self.mark(page, taken) {
-            return damaged("part of two pages");
+            return damaged("the page is referenced twice");
         }
         let size = taken * self.page_size;
         match header.flags {
@@ -165,7 +165,7 @@ impl Walk {
                 self.leaf = Some(Leaf::read(source, page, at, size, header.count)?);
                 Ok(())
             }
-            BRANCH if self.branches.len() == MAX_DEPTH => damaged("a tree of too many levels"),
+            BRANCH if self.branches.len() == MAX_DEPTH => damaged("the tree is too deep"),
             BRANCH if size > MAX_BRANCH => damaged("a branch page of more than 1 MiB"),
             BRANCH if header.count == 0 => damaged("a branch without children"),
             BRANCH => {
@@ -197,7 +197,7 @@ impl Walk {
         source.read_at(at, &mut header)?;
         let header = Header::decode(&header);
         if header.flags != LEAF || header.id != 0 || header.overflow != 0 {
-            return damaged("an inline bucket that is no leaf");
+            return damaged("an inline bucket is not a leaf");
         }
         self.leaf = Some(Leaf::read(source, page, at, length as u64, header.count)?);
         Ok(())
@@ -272,10 +272,10 @@ impl Leaf {
             return damaged("a key or value outside its page");
         }
         if flags & !IS_BUCKET != 0 {
-            return damaged("unknown flags of an element");
+            return damaged("unknown element flags");
         }
         if key_length == 0 || key_length as usize > MAX_KEY || value_length as usize > MAX_VALUE {
-            return damaged("a key or value of impossible length");
+            return damaged("invalid key or value length");
         }
         source.read_to(begin, key_length as usize, key)?;
         self.used = end;

@@ -237,9 +237,9 @@ fn structures_that_bbolt_never_writes_are_errors() {
     let leaf = |id| page(id, 2, &[[0, 16, 1, 1]], b"kv");
     assert_eq!(read(&file_of(&[root(), leaf(3)])).unwrap().len(), 1);
     // A branch element is position, key length, page in two halves.
-    refused(&[root(), page(3, 1, &[[16, 1, 3, 0]], b"a")], "part of two pages");
+    refused(&[root(), page(3, 1, &[[16, 1, 3, 0]], b"a")], "referenced twice");
     refused(&[root(), page(3, 1, &[[16, 1, 2, 0]], b"a")], "nested buckets are not supported");
-    refused(&[root(), page(3, 1, &[[32, 1, 4, 0], [17, 1, 4, 0]], b"ax"), leaf(4)], "part of two pages");
+    refused(&[root(), page(3, 1, &[[32, 1, 4, 0], [17, 1, 4, 0]], b"ax"), leaf(4)], "referenced twice");
     refused(&[root(), page(3, 1, &[], b"")], "without children");
     refused(&[root(), page(3, 1, &[[32, 1, 4, 0], [17, 1, 5, 0]], b"ak"), leaf(4), leaf(5)], "out of order");
     refused(&[root(), page(3, 1, &[[32, 1, 4, 0], [17, 1, 5, 0]], b"ba"), leaf(4), leaf(5)], "out of order");
@@ -250,11 +250,11 @@ fn structures_that_bbolt_never_writes_are_errors() {
     refused(&[root(), branch, leaf(4), last], "branch keys out of order");
     refused(&[root(), page(3, 2, &[[0, 32, 1, 0], [0, 17, 1, 0]], b"aa")], "out of order");
     refused(&[root(), page(3, 2, &[[0, 32, 1, 0], [0, 16, 1, 0]], b"ab")], "outside its page");
-    refused(&[root(), page(3, 2, &[[0, 16, 0, 1]], b"v")], "impossible length");
+    refused(&[root(), page(3, 2, &[[0, 16, 0, 1]], b"v")], "invalid key or value length");
     refused(&[root(), page(3, 2, &[[1, 16, 1, 16]], &[b'n'; 17])], "nested buckets are not supported");
-    refused(&[root(), page(3, 2, &[[4, 16, 1, 1]], b"kv")], "unknown flags");
+    refused(&[root(), page(3, 2, &[[4, 16, 1, 1]], b"kv")], "unknown element flags");
     refused(&[root(), page(3, 16, &[], b"")], "neither a branch nor a leaf");
-    refused(&[root(), page(4, 2, &[], b"")], "another page's id");
+    refused(&[root(), page(4, 2, &[], b"")], "wrong page ID");
     refused(&[page(2, 2, &[[0, 16, 1, 1]], b"kv")], "a pair outside any bucket");
     refused(&[page(2, 2, &[[1, 16, 1, 1]], b"kv")], "header is too short");
     refused(&[page(2, 2, &[[1, 16, 1, 17]], &[b'k'; 18])], "a root page and an inline one");
@@ -263,5 +263,5 @@ fn structures_that_bbolt_never_writes_are_errors() {
     let mut tower = vec![root()];
     tower.extend((3..100).map(|id| page(id, 1, &[[16, 1, id as u32 + 1, 0]], b"a")));
     tower.push(leaf(100));
-    refused(&tower, "too many levels");
+    refused(&tower, "too deep");
 }

@@ -77,13 +77,13 @@ const EXAMPLE: &str = r#"  # Check whether the cluster can be migrated
 
 async fn cluster(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
-        return Err(Failure::args(format!("migrate cluster takes flags alone, not {word:?}")));
+        return Err(Failure::args(format!("migrate cluster accepts only flags, not {word:?}")));
     }
     let (settings, output) = call.settings().await?;
     if output.format != Format::Simple {
         return Err(Failure::new(
             BAD_FEATURE,
-            "migrate cluster writes simple text alone; its exit code tells the result",
+            "migrate cluster supports only the simple output format; use its exit code in scripts",
         ));
     }
     let to = if call.flags.is_set("back") { Kind::Etcd } else { Kind::Cairn };
@@ -96,13 +96,16 @@ async fn cluster(mut call: Call) -> Result<(), Failure> {
         steps.finish_last().await?;
     }
     if !checks::all(&mut steps.members, to).await? {
-        return Err(Failure::new(ERROR, "something speaks against the move, see above; nothing was changed"));
+        return Err(Failure::new(
+            ERROR,
+            "the cluster cannot be migrated, see the STOP lines above; nothing was changed",
+        ));
     }
     if is_dry && steps.is_done().await? {
-        return line(&format!("\nAll members run {to} already: there is nothing to move."));
+        return line(&format!("\nAll members already run {to}: there is nothing to migrate."));
     }
     if is_dry {
-        return line("\nNothing speaks against the move. The same command with --dry-run=false begins it.");
+        return line("\nThe cluster can be migrated. To start, run the same command with --dry-run=false.");
     }
     steps.run().await
 }
@@ -112,7 +115,7 @@ fn replaced(words: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let pairs = words.iter().map(|word| match word.split_once('=') {
         Some((name, url)) if !name.is_empty() && url.contains("://") => Ok((name.to_owned(), url.to_owned())),
         _ => Err(Failure::args(format!(
-            "--replace wants NAME=PEER_URL, such as m1=http://10.0.0.4:2380, not {word:?}"
+            "--replace requires NAME=PEER_URL, such as m1=http://10.0.0.4:2380, not {word:?}"
         ))),
     });
     pairs.collect()

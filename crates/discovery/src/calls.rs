@@ -153,7 +153,7 @@ impl Watch {
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Failure> {
         match self.0.message().await {
             Ok(Some(response)) => Ok(response),
-            Ok(None) => Err(Failure::Passing("the watch has ended".to_owned())),
+            Ok(None) => Err(Failure::Passing("the watch was closed".to_owned())),
             Err(status) => Err(Failure::Passing(status.message().to_owned())),
         }
     }

@@ -22,11 +22,11 @@ pub(crate) fn parse(text: &str) -> Result<String, String> {
     let (scheme, rest) = match text.split_once("://") {
         Some(("http", rest)) => ("http://", rest),
         Some(("https", rest)) => ("https://", rest),
-        Some(_) => return Err(wrong("only http, https, unix and unixs are spoken")),
+        Some(_) => return Err(wrong("only http, https, unix and unixs are supported")),
         None => ("", text),
     };
     let authority = rest.split('/').next().unwrap_or_default();
-    let authority: Authority = authority.parse().map_err(|_| wrong("no host and port"))?;
+    let authority: Authority = authority.parse().map_err(|_| wrong("missing host and port"))?;
     let port = authority.port_u16().ok_or_else(|| wrong("missing port in address"))?;
     Ok(format!("{scheme}{}:{port}", authority.host()))
 }
@@ -84,8 +84,8 @@ mod tests {
         for (text, words) in [
             ("http://a", "missing port in address"),
             ("a", "missing port in address"),
-            ("ftp://a:1", "only http, https, unix and unixs are spoken"),
-            ("", "no host and port"),
+            ("ftp://a:1", "only http, https, unix and unixs are supported"),
+            ("", "missing host and port"),
         ] {
             let error = parse(text).expect_err("it is malformed");
             assert_eq!(error, format!("endpoint {:?}: {words}", without_user(text)));

@@ -228,7 +228,7 @@ impl Joining {
                 tracing::warn!(
                     reason = response.cancel_reason,
                     compact_revision = response.compact_revision,
-                    "the discovery service has ended a watch"
+                    "the discovery service canceled a watch"
                 );
                 // After a compaction the members are read again at once, after any other reason later.
                 return match response.compact_revision {

@@ -36,7 +36,7 @@ impl Clock {
         }
         self.ticked = self.ticked.max(now);
         let time = self.read(now);
-        assert!(time >= before, "the clock of leases went back from {before:?} to {time:?}");
+        assert!(time >= before, "the lease clock went backwards from {before:?} to {time:?}");
         time
     }
 

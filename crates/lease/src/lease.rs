@@ -65,7 +65,7 @@ impl fmt::Display for Error {
             Error::Exists => "lease already exists",
             Error::TtlTooLarge => "too large lease TTL",
             Error::NotPrimary => "not a primary lessor",
-            Error::Expired => "lease has expired and waits for its revocation",
+            Error::Expired => "lease has expired and is being revoked",
         })
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! Every member has every lease, because grants, revocations and checkpoints are log entries. Only one member
 //! measures time: the *primary*, which is the raft leader once it has applied all entries of earlier terms.
-//! Its clock decides when a lease has expired. It then proposes a revocation, and the lease ends when that is
+//! Its clock decides when a lease has expired. It then proposes a revocation, and the lease is deleted when that is
 //! applied, on all members at the same log index.
 //!
 //! A renewal is not in the log. It moves a deadline in the primary's memory and is valid only in the
@@ -19,20 +19,20 @@
 //! of leases to the log as *checkpoints*, and a new primary continues from the last one:
 //!
 //! - of all leases, just before it transfers its leadership or stops ([`Lessor::last_checkpoints`]);
-//! - of a lease that was not renewed for half of its time, and again each time that half of the rest is over,
+//! - of a lease that was not renewed for half of its time, and again whenever half of the remaining time has passed,
 //!   but at least every five minutes: a lease that is renewed in time causes no log entries;
 //! - of all leases in the first seconds of a primary term, after 1 s, 2 s more, 4 s more and so on until they
 //!   are renewed, because the next leader change may follow soon.
 //!
-//! The first renewal after a checkpoint clears it through the log before it is answered. Otherwise a later
-//! primary would expire the renewed lease too early. All renewals of a moment share one entry.
+//! The first renewal after a checkpoint clears it through the log before the response is sent. Otherwise a later
+//! primary would expire the renewed lease too early. Concurrent renewals share one entry.
 //!
-//! A primary may itself stand still: its process is stopped, or its machine suspended or moved. That time counts for no
-//! lease, since no client could renew one ([`Config::longest_gap`]). If another member leads by then, the lease has its
-//! time from that one.
+//! A primary can be paused: its process is stopped, or its machine is suspended or migrated. The pause does not count
+//! against leases, because no client could renew one ([`Config::longest_gap`]). If another member has become the leader
+//! meanwhile, that member's deadlines apply.
 //!
 //! ```text
-//!   ttl 900 s                       what the log says        a new primary gives it
+//!   ttl 900 s                       state in the log         a new primary gives it
 //!   t=0    grant                    ttl 900                  900 s
 //!   t=300  checkpoint 600           ttl 900, left 600        600 s
 //!   t=350  renew: clear, then done  ttl 900                  900 s
@@ -42,8 +42,8 @@
 //! # Deadlines
 //!
 //! Each lease has exactly one slot in a heap, whose time is a lower bound for the deadline. A renewal only
-//! moves the deadline back and does not change the heap: it is one lookup. When a slot comes up and the deadline is later, the slot is queued again. Slots of revoked leases
-//! stay until they come up or outnumber the valid ones.
+//! extends the deadline and does not change the heap, so it costs one lookup. When a slot is due and the deadline
+//! is later, the slot is queued again. Slots of revoked leases stay until they are due or outnumber the valid ones.
 //!
 //! # Left out
 //!

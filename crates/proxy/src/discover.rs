@@ -72,7 +72,9 @@ impl Discovery {
 
     /// Why an endpoint is not trusted, if it is not. Without authorities it only has to accept a connection.
     async fn doubt(&self, settings: &Settings, url: &str) -> Option<String> {
-        let Some(address) = url.strip_prefix("https://") else { return Some("it is insecure".to_owned()) };
+        let Some(address) = url.strip_prefix("https://") else {
+            return Some("the endpoint is insecure".to_owned());
+        };
         let tried = if self.ca.is_empty() { address } else { url };
         web::reach(settings, tried).await.err()
     }

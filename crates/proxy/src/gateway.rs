@@ -79,7 +79,7 @@ impl Config {
                 let remotes = Arc::clone(&remotes);
                 tokio::spawn(async move { remotes.serve(client).await });
             }
-            Err(error) => tracing::warn!(%error, "failed to take in a connection"),
+            Err(error) => tracing::warn!(%error, "failed to accept a connection"),
         };
         listener.accept_each(running.stopping, serve).await;
         monitor.abort();

@@ -69,9 +69,9 @@ impl Config {
     pub(crate) fn new(flags: &Flags) -> Result<Config, String> {
         let resolver = resolver(flags)?;
         if !flags.text("experimental-leasing-prefix").is_empty() {
-            return Err("--experimental-leasing-prefix is not supported by Cairn: each write of a key would wait \
-                        for all proxies that have read it, for as long as a lease where one is gone. Leave it out; \
-                        reads then ask the cluster, and serializable ones are cached"
+            return Err("--experimental-leasing-prefix is not supported by Cairn: every write to a key would wait \
+                        for all proxies that have read it, and for a lease to expire if one of them is down. Remove the flag; \
+                        reads are then forwarded to the cluster, and serializable reads are cached"
                 .to_owned());
         }
         let seconds = |name: &str| flags.duration(name);
@@ -144,7 +144,7 @@ impl Config {
         let metrics_port = match &self.metrics {
             Some((true, _)) if server.is_none() => {
                 return Err(
-                    "--metrics-addr has https, but there is no certificate (--cert-file, --key-file)"
+                    "--metrics-addr uses https, but no certificate is configured (--cert-file, --key-file)"
                         .to_owned(),
                 );
             }
@@ -294,7 +294,7 @@ async fn sync_endpoints(client: Client, interval: Duration) {
         let before = client.endpoints();
         match client.sync_endpoints(Some(Instant::now() + SYNC)).await {
             Ok(()) if client.endpoints() != before => {
-                tracing::info!(endpoints = ?client.endpoints(), "the endpoints of the cluster have changed");
+                tracing::info!(endpoints = ?client.endpoints(), "the cluster's endpoints have changed");
             }
             Ok(()) => {}
             Err(error) => tracing::info!(%error, "Auto sync endpoints failed."),
@@ -328,7 +328,7 @@ fn metrics_address(url: &str) -> Result<Option<(bool, String)>, String> {
         None if url.is_empty() => Ok(None),
         Some(("http", rest)) => Ok(Some((false, address(rest)))),
         Some(("https", rest)) => Ok(Some((true, address(rest)))),
-        _ => Err(format!("--metrics-addr wants a URL such as http://127.0.0.1:2381, not {url:?}")),
+        _ => Err(format!("--metrics-addr requires a URL such as http://127.0.0.1:2381, not {url:?}")),
     }
 }
 

@@ -1,16 +1,16 @@
 //! Proxies for clusters of Cairn or etcd: `gateway` and `grpc-proxy`.
 //!
-//! **Problem.** Many clients in one place cost a cluster a connection, a watch and a read each, and have to know its members.
+//! **Problem.** Every client adds a connection, watches and reads to the cluster's load, and has to know the members' addresses.
 //!
-//! **Idea.** `gateway` forwards bytes. `grpc-proxy` forwards calls without decoding them, with the client's metadata, so that
-//! the cluster checks permissions. It decodes messages only for these:
+//! **Idea.** `gateway` forwards bytes. `grpc-proxy` forwards RPCs without decoding them, with the client's metadata, so that
+//! the cluster checks permissions. It decodes only these requests:
 //!
-//! | call | the proxy |
+//! | request | the proxy |
 //! |---|---|
-//! | serializable `Range` | uses a cached answer, if it has passed on no newer one (`kv`, `cache`) |
-//! | `Watch` | serves equal watchers from one watch of the cluster (`watch/`) |
-//! | `MemberList` | returns proxies, so that clients stay with them (`cluster`) |
-//! | all with keys | adds `--namespace` to each key (`namespace`) |
+//! | serializable `Range` | returns a cached response, unless it has already returned a newer revision (`kv`, `cache`) |
+//! | `Watch` | coalesces identical watchers into one watch on the cluster (`watch/`) |
+//! | `MemberList` | returns the proxies, so that clients keep using them (`cluster`) |
+//! | any request with keys | adds `--namespace` to each key (`namespace`) |
 //!
 //! | module | contents |
 //! |---|---|
@@ -18,11 +18,11 @@
 //! | `discover` | endpoints from SRV records |
 //! | `gateway` | the TCP gateway |
 //! | `grpc_proxy` | the gRPC proxy: flags, start, stop |
-//! | `services` | routes calls |
-//! | `upstream` | calls to the cluster |
+//! | `services` | routes RPCs |
+//! | `upstream` | requests to the cluster |
 //! | `pages` | metrics and health over HTTP |
 //! | `register` | registers the proxy for clients with etcd's resolver |
-//! | `seen` | the newest revision in any answer |
+//! | `seen` | the highest revision in any response |
 #![forbid(unsafe_code)]
 
 mod cache;

@@ -159,7 +159,7 @@ impl Answer for MetricsPort {
         _: &ports::Client,
         _: http::Request<Incoming>,
     ) -> BoxFuture<'static, http::Response<Body>> {
-        Box::pin(async { Status::unimplemented("no gRPC is served at --metrics-addr").into_http() })
+        Box::pin(async { Status::unimplemented("--metrics-addr does not serve gRPC").into_http() })
     }
 
     async fn page(

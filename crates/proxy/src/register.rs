@@ -149,7 +149,7 @@ impl Registry {
         let revoke = LeaseRevokeRequest { id: lease };
         if let Err(error) = self.upstream.client.ask(revoke, Some(Instant::now() + UNREGISTER_TIMEOUT)).await
         {
-            tracing::warn!(%error, "the proxy's entry stays until its lease ends");
+            tracing::warn!(%error, "failed to deregister the proxy; its registration remains until its lease expires");
         }
     }
 }

@@ -40,7 +40,7 @@ impl Seen {
     /// the cluster was restored from a backup.
     pub(crate) fn correct(&self, header: &ResponseHeader, before: i64) {
         if header.revision < before {
-            tracing::warn!(before, now = header.revision, "the cluster's history has gone back");
+            tracing::warn!(before, now = header.revision, "the cluster's revision has decreased");
             self.revision.store(header.revision, Ordering::Release);
             *self.header.lock() = *header;
         }

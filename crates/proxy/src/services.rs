@@ -127,7 +127,8 @@ impl Services {
             return unknown(service, method).into_http();
         }
         if path.path().starts_with("/cairnpb.") && !self.0.upstream.namespace.is_none() {
-            let why = "a proxy with a namespace does not pass on calls about all keys; ask a member";
+            let why =
+                "a proxy with a namespace does not forward requests that cover all keys; connect to a member";
             return Status::unimplemented(why).into_http();
         }
         let log = self.0.payloads.clone().map(|payloads| payloads.of_call(path.path(), remote));

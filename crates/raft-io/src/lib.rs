@@ -1,10 +1,10 @@
-//! What [`raft`] leaves to its caller: a [`Log`] in a file, and a [`Network`] over TCP. Both use the standard library
-//! alone, and are small enough to be read, copied and changed.
+//! Storage and transport for [`raft`]: a [`Log`] in a file, and a [`Network`] over TCP. Both use only the standard
+//! library, and are small enough to be read, copied and changed.
 //!
-//! The README of `cairn-raft` has a whole program with them: a replicated counter in some 60 lines. `raft::guide` explains
+//! The README of `cairn-raft` has a complete example: a replicated counter in about 60 lines. `raft::guide` explains
 //! each step of such a program.
 //!
-//! Nobody is authenticated and nothing is encrypted: use a private network, or carry the messages over TLS yourself.
+//! There is no authentication or encryption: use a private network, or send the messages over TLS yourself.
 
 mod log;
 mod network;

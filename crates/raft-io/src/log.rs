@@ -87,7 +87,7 @@ impl Log {
 
     fn attempt(&mut self, act: impl FnOnce(&mut Log) -> io::Result<()>) -> io::Result<()> {
         if self.failed {
-            return Err(io::Error::other("an earlier write has failed: this process must end"));
+            return Err(io::Error::other("an earlier write failed: this process must exit"));
         }
         let result = act(self);
         self.failed = result.is_err();

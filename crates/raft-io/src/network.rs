@@ -81,7 +81,7 @@ impl fmt::Display for Stranger {
         let Stranger { id, address } = self;
         write!(
             f,
-            "member {id} at {address} is refused: it was started with another list of founders, or is another member"
+            "member {id} at {address} is refused: it was started with a different list of founders, or has a different ID"
         )
     }
 }

@@ -37,7 +37,9 @@ impl Hub {
         };
         let chunk = match history.events(from, to, self.options.step_bytes, &mut filter) {
             Ok(chunk) if chunk.next > from => chunk,
-            Ok(_) => return Err(HistoryError::Failed(format!("no answer for revision {from}"))),
+            Ok(_) => {
+                return Err(HistoryError::Failed(format!("no history was returned for revision {from}")));
+            }
             // Compacted since the step began: this cancels the watchers that needed it. The others continue
             // with the next step.
             Err(HistoryError::Compacted(revision)) if revision > from => {

@@ -61,15 +61,17 @@ fn join_names(names: impl IntoIterator<Item = String>) -> String {
 fn present(all: &[Member]) -> Finding {
     for member in all {
         if let Err(message) = &member.info {
-            return Fail(format!("{} does not answer: {message}", member.name()));
+            return Fail(format!("{} does not respond: {message}", member.name()));
         }
     }
     let leader = all.iter().find(|member| member.leads());
     match leader {
-        Some(leader) => {
-            Pass(format!("{}; {} leads", join_names(all.iter().map(Member::described)), leader.name()))
-        }
-        None => Fail("no member leads".to_owned()),
+        Some(leader) => Pass(format!(
+            "{}; {} is the leader",
+            join_names(all.iter().map(Member::described)),
+            leader.name()
+        )),
+        None => Fail("the cluster has no leader".to_owned()),
     }
 }
 
@@ -93,19 +95,17 @@ fn versions(all: &[Member]) -> Finding {
     };
     let newest = etcds(all).max_by_key(|(version, _)| *version);
     if oldest < (3, 5, 0) {
-        return Fail(format!("{}: bring all members to etcd 3.5 or newer first", old.described()));
+        return Fail(format!("{}: upgrade all members to etcd 3.5 or newer first", old.described()));
     }
     if let Some((_, new)) = newest.filter(|(version, _)| *version >= (3, 8, 0)) {
-        return Fail(format!("{}: Cairn works beside etcd 3.5 to 3.7", new.described()));
+        return Fail(format!("{}: Cairn can share a cluster only with etcd 3.5 to 3.7", new.described()));
     }
     let message = match oldest {
-        (3, 5, ..3) => "may lose an entry when it is killed, so stop it in order (SIGTERM)",
-        (3, 5, ..17) => {
-            "may come to differ after a transaction that writes and then reads a compacted revision"
-        }
-        _ => return Pass("etcd 3.5 to 3.7 and Cairn work in one cluster".to_owned()),
+        (3, 5, ..3) => "can lose an entry if it is killed, so stop it gracefully (SIGTERM)",
+        (3, 5, ..17) => "can diverge after a transaction that writes and then reads a compacted revision",
+        _ => return Pass("etcd 3.5 to 3.7 and Cairn can share a cluster".to_owned()),
     };
-    Note(format!("{} {message}; its last patch release does not", old.described()))
+    Note(format!("{} {message}; the latest patch release fixes this", old.described()))
 }
 
 /// The cluster version decides which etcd can join.
@@ -115,8 +115,8 @@ async fn cluster_version(members: &Members, all: &[Member], to: Kind) -> Finding
         info.enabled.then(|| info.target_version.clone())
     });
     if let Some(version) = downgrade {
-        let message = "let it end, or call `etcdctl downgrade cancel`";
-        return Fail(format!("a downgrade to {version} is under way: {message}"));
+        let message = "wait for it to finish, or run `etcdctl downgrade cancel`";
+        return Fail(format!("a downgrade to {version} is in progress: {message}"));
     }
     for member in all {
         let page = members.page(&member.listed, "/version").await.unwrap_or_default();
@@ -124,14 +124,14 @@ async fn cluster_version(members: &Members, all: &[Member], to: Kind) -> Finding
         let version = rest.split('"').next().unwrap_or_default();
         let minor = version.rsplit_once('.').map_or(version, |(minor, _)| minor);
         return match to {
-            Kind::Cairn if minor == "3.7" => Pass(format!("it speaks etcd {minor}")),
+            Kind::Cairn if minor == "3.7" => Pass(format!("the cluster version is {minor}")),
             Kind::Cairn => {
-                Pass(format!("it speaks etcd {minor}, and goes on so until `cairn migrate finish` is called"))
+                Pass(format!("the cluster version stays {minor} until you run `cairn migrate finish`"))
             }
-            Kind::Etcd => Note(format!("it speaks etcd {minor}: an older etcd cannot join it")),
+            Kind::Etcd => Note(format!("the cluster version is {minor}: an older etcd cannot join")),
         };
     }
-    Note("the version that it speaks is not to be seen from here (/version)".to_owned())
+    Note("cannot read the cluster version from /version".to_owned())
 }
 
 async fn health(members: &Members, all: &[Member]) -> Finding {
@@ -146,7 +146,7 @@ async fn health(members: &Members, all: &[Member]) -> Finding {
         }
     });
     let trouble: Vec<String> = join_all(asked).await.into_iter().flatten().collect();
-    if trouble.is_empty() { Pass("every member answers reads".to_owned()) } else { Fail(join_names(trouble)) }
+    if trouble.is_empty() { Pass("every member serves reads".to_owned()) } else { Fail(join_names(trouble)) }
 }
 
 async fn alarms(members: &Members) -> Finding {
@@ -182,15 +182,15 @@ async fn entries(members: &Members, all: &[Member]) -> Finding {
     let ends = etcds(all).find(|(version, _)| ((3, 7, 0)..(3, 7, 4)).contains(version));
     if let (Some((_, old)), Some((_, new))) = (oldest, ends) {
         let (old, new) = (old.described(), new.described());
-        return Fail(format!("{new} ends at entries that {old} writes when it starts: bring it to 3.7.4"));
+        return Fail(format!("{new} crashes on entries that {old} writes at startup: upgrade it to 3.7.4"));
     }
     for (_, member) in etcds(all) {
         let page = members.page(&member.listed, "/v2/keys").await.unwrap_or_default();
         if page.contains("\"nodes\"") {
-            return Fail(format!("{} holds keys of the v2 API, which Cairn does not have", member.name()));
+            return Fail(format!("{} has keys of the v2 API, which Cairn does not support", member.name()));
         }
     }
-    Pass("every member can apply what the others write".to_owned())
+    Pass("every member can apply the entries of all others".to_owned())
 }
 
 /// The feature gates that are on, from the metrics.
@@ -205,11 +205,11 @@ fn switched_on(page: &str) -> BTreeSet<&str> {
 async fn gates(members: &Members, all: &[Member]) -> Finding {
     let pages = join_all(all.iter().map(|member| members.page(&member.listed, "/metrics"))).await;
     if pages.iter().any(Option::is_none) {
-        return Note("not to be seen from here (/metrics); start each member with those it had".to_owned());
+        return Note("cannot read /metrics; start each member with its current feature gates".to_owned());
     }
     let on: BTreeSet<&str> = pages.iter().flatten().flat_map(|page| switched_on(page)).collect();
     match on.is_empty() {
-        true => Pass("no feature gate is on".to_owned()),
+        true => Pass("no feature gate is enabled".to_owned()),
         false => Pass(format!("{}: all known to Cairn", join_names(on.into_iter().map(str::to_owned)))),
     }
 }
@@ -218,7 +218,7 @@ fn disk(all: &[Member]) -> Finding {
     let sizes = all.iter().filter_map(|member| Some(member.info.as_ref().ok()?.status.db_size));
     let mebibytes = sizes.max().unwrap_or(0) / (1 << 20) + 1;
     Note(format!(
-        "each machine needs {} MiB free beside what is there; look with `df`, it is not to be seen from here",
+        "each machine needs {} MiB of free disk space; check with `df`, because this command cannot",
         2 * mebibytes
     ))
 }
@@ -257,9 +257,9 @@ mod tests {
     #[test]
     fn a_member_that_does_not_answer_prevents_a_migration() {
         let mut all = members(&["3.5.29", "3.5.29"]);
-        assert_eq!(present(&all), Pass("m1 (etcd 3.5.29), m2 (etcd 3.5.29); m1 leads".to_owned()));
+        assert_eq!(present(&all), Pass("m1 (etcd 3.5.29), m2 (etcd 3.5.29); m1 is the leader".to_owned()));
         all[1].info = Err("connection refused".to_owned());
-        assert_eq!(present(&all), Fail("m2 does not answer: connection refused".to_owned()));
+        assert_eq!(present(&all), Fail("m2 does not respond: connection refused".to_owned()));
     }
 
     #[test]

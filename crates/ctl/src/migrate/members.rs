@@ -81,7 +81,7 @@ impl Member {
         match &self.info {
             Ok(ServerInfo { kind: Kind::Etcd, status }) => format!("{name} (etcd {})", status.version),
             Ok(ServerInfo { kind: Kind::Cairn, .. }) => format!("{name} (Cairn)"),
-            Err(_) => format!("{name} (silent)"),
+            Err(_) => format!("{name} (unreachable)"),
         }
     }
 }
@@ -113,7 +113,7 @@ impl Members {
             && let Some(first) = members.endpoints.first()
             && let Err(message) = members.query_endpoint(first).await
         {
-            return Err(Failure::new(BAD_CONNECTION, format!("no endpoint answers; {first}: {message}")));
+            return Err(Failure::new(BAD_CONNECTION, format!("no endpoint responds; {first}: {message}")));
         }
         Ok(members)
     }
@@ -229,8 +229,9 @@ impl Members {
         member: &Listed,
         question: Q,
     ) -> Result<Q::Answer, Error> {
-        let endpoint =
-            self.endpoint(member).ok_or_else(|| Error::Settings("it has no address".to_owned()))?;
+        let endpoint = self
+            .endpoint(member)
+            .ok_or_else(|| Error::Settings("the member has no client URL".to_owned()))?;
         let answer = self.client(&endpoint).await?.ask(question, self.until()).await;
         if answer.is_err() {
             // The next request logs in again: a new server may not know the token.
@@ -285,7 +286,7 @@ impl Members {
                 Some(first) => {
                     self.query(&first.listed).await?.status.header.map_or(0, |header| header.revision)
                 }
-                None => return Err("there is no member".to_owned()),
+                None => return Err("the cluster has no members".to_owned()),
             };
             let asked = members.iter().map(|member| self.ask_one(&member.listed, HashKvRequest { revision }));
             let mut hashes = Vec::new();
@@ -294,7 +295,7 @@ impl Members {
                 match answer {
                     Ok(hash) => hashes.push((hash.compact_revision, hash.hash, member.name())),
                     Err(error) => {
-                        trouble = format!("{} does not tell its hash: {error}", member.name());
+                        trouble = format!("cannot get the hash of {}: {error}", member.name());
                         if DENIED.iter().any(|denied| error.is(*denied)) {
                             return Err(trouble);
                         }
@@ -309,7 +310,7 @@ impl Members {
                 return Ok(revision);
             }
             if Instant::now() > until {
-                let message = "the members compact, and could not be compared".to_owned();
+                let message = "cannot compare the members while they are compacting".to_owned();
                 return Err(if trouble.is_empty() { message } else { trouble });
             }
             sleep(Duration::from_secs(1)).await;

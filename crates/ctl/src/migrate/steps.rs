@@ -36,9 +36,7 @@ pub(super) struct Steps {
 fn stopped(message: impl std::fmt::Display) -> Failure {
     Failure::new(
         ERROR,
-        format!(
-            "{message}\nThe move has stopped here. Started again, the same command goes on from what it finds."
-        ),
+        format!("{message}\nThe migration has stopped. Run the same command again to resume it."),
     )
 }
 
@@ -84,9 +82,9 @@ impl Steps {
         }
         let back = match self.to {
             Kind::Cairn => {
-                "The way back is the same command with --back. `cairn migrate finish` closes it for etcd before 3.7."
+                "To roll back, run the same command with --back. After `cairn migrate finish`, that requires etcd 3.7."
             }
-            Kind::Etcd => "The way to Cairn is the same command without --back.",
+            Kind::Etcd => "To migrate to Cairn, run the same command without --back.",
         };
         line(&format!("\nEvery member runs {}. {back}", self.to))
     }
@@ -116,14 +114,14 @@ impl Steps {
             let leader = self.members.query(&leaving.listed).await.map(|info| info.status.leader);
             if leader.is_ok_and(|leader| leader != 0 && leader != leaving.listed.id) {
                 return line(&format!(
-                    "  leadership has gone from {} to {}",
+                    "  leadership was transferred from {} to {}",
                     leaving.name(),
                     successor.name()
                 ));
             }
             sleep(INTERVAL).await;
         }
-        Err(stopped(format!("{} still leads{last}", leaving.name())))
+        Err(stopped(format!("{} is still the leader{last}", leaving.name())))
     }
 
     /// Asks the operator to change a member's server, and waits for it. If another member changes instead, that will do.
@@ -136,11 +134,11 @@ impl Steps {
                  directory"
             }
             Kind::Etcd => {
-                "    stop Cairn, call `cairn migrate export --in-place --data-dir DIRECTORY`, and start etcd there \
-                 with the settings that it had"
+                "    stop Cairn, run `cairn migrate export --in-place --data-dir DIRECTORY`, and start etcd there \
+                 with its previous settings"
             }
         })?;
-        line(&format!("  Waiting until {name} answers as {} ...", self.to))?;
+        line(&format!("  Waiting until {name} runs {} ...", self.to))?;
         let others: Vec<&Member> = all.iter().filter(|other| other.listed.id != member.listed.id).collect();
         let mut failures = vec![0; others.len()];
         let until = Instant::now() + self.wait;
@@ -150,7 +148,7 @@ impl Steps {
                 if info.id() != member.listed.id {
                     let other = info.id();
                     return Err(stopped(format!(
-                        "at the address of {name} answers another member, {other:x}: was it started on another data \
+                        "the address of {name} is served by member {other:x}: was it started on a different data \
                          directory?"
                     )));
                 }
@@ -163,7 +161,7 @@ impl Steps {
                 self.is_to_move(other) && info.as_ref().is_ok_and(|info| info.kind == self.to)
             });
             if let Some((other, _)) = moved.next() {
-                return line(&format!("  {} has changed instead, and answers as {}", other.name(), self.to));
+                return line(&format!("  {} was switched instead, and now runs {}", other.name(), self.to));
             }
             for (count, info) in failures.iter_mut().zip(info) {
                 *count = if info.is_ok() { 0 } else { *count + 1 };
@@ -174,12 +172,15 @@ impl Steps {
             if let Some(at) = failures.iter().position(|count| *count >= MAX_FAILURES).filter(|_| silent > 1)
             {
                 return Err(stopped(format!(
-                    "{} does not answer while {name} is changed. See to it that both run before anything else",
+                    "{} stopped responding while {name} is being switched. Get both running again before you continue",
                     others[at].name()
                 )));
             }
             if Instant::now() > until {
-                return Err(stopped(format!("{name} does not answer as {} after {:?}", self.to, self.wait)));
+                return Err(stopped(format!(
+                    "{name} is still not running {} after {:?}",
+                    self.to, self.wait
+                )));
             }
             sleep(INTERVAL).await;
         }
@@ -194,10 +195,7 @@ impl Steps {
         }
         self.hand_over(old, all).await?;
         self.members.change(MemberRemoveRequest { id: old.listed.id }).await?;
-        line(&format!(
-            "  {} is removed, and its process ends; clients need the address of {name} now",
-            old.name()
-        ))
+        line(&format!("  {} was removed and will exit; clients now need the address of {name}", old.name()))
     }
 
     fn name_for(&self, old: &str) -> String {
@@ -223,7 +221,7 @@ impl Steps {
             });
             let founders = founders.collect::<Vec<_>>().join(",");
             line(&format!(
-                "  There start {} on an empty data directory, with the usual flags and with",
+                "  Start {} there on an empty data directory, with the usual flags and:",
                 self.to
             ))?;
             line(&format!("    --name={name} --initial-cluster-state=existing"))?;
@@ -241,11 +239,11 @@ impl Steps {
         loop {
             let all = self.query_all().await?;
             let Some(new) = all.iter().find(|member| member.listed.id == id) else {
-                return Err(stopped(format!("{name} is no member any more")));
+                return Err(stopped(format!("{name} is no longer a member")));
             };
             if let Ok(info) = &new.info {
                 if info.kind != self.to {
-                    return Err(stopped(format!("{name} runs {} and not {}", info.kind, self.to)));
+                    return Err(stopped(format!("{name} runs {} instead of {}", info.kind, self.to)));
                 }
                 if !new.listed.is_learner {
                     return Ok(());
@@ -259,7 +257,7 @@ impl Steps {
                 }
             }
             if Instant::now() > until {
-                return Err(stopped(format!("{name} has no vote after {:?}{refusal}", self.wait)));
+                return Err(stopped(format!("{name} is still a learner after {:?}{refusal}", self.wait)));
             }
             sleep(INTERVAL).await;
         }

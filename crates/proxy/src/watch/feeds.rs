@@ -111,7 +111,7 @@ impl Feeds {
                 };
                 // A task, so that it removes its entry even if no watcher waits any more.
                 let checking = tokio::spawn(checking);
-                let given_up = |_| Err(Status::unavailable("the proxy stops"));
+                let given_up = |_| Err(Status::unavailable("the proxy is stopping"));
                 checking.map(move |result| result.unwrap_or_else(given_up)).boxed().shared()
             };
             checks.entry(Arc::clone(kind)).or_insert_with(begin).clone()

@@ -50,7 +50,7 @@ impl Member {
         self.wake_compactor();
         while self.compaction().is_due(revision) {
             if *self.is_stopping().borrow() {
-                return Err(backend::Error::Storage("the member stops".to_owned()));
+                return Err(backend::Error::Storage("the member is stopping".to_owned()));
             }
             std::thread::sleep(BUSY_LOOK);
         }

@@ -50,7 +50,7 @@ async fn rewrite(
         // A client's Defragment is doing the same.
         Ok(()) | Err(Error::Busy) => true,
         Err(error) => {
-            tracing::warn!(%error, "could not rewrite the store; its old file stays in use");
+            tracing::warn!(%error, "failed to defragment the database; keeping the old file");
             false
         }
     }
@@ -63,16 +63,16 @@ fn migrate(member: &Member) -> Result<(), Error> {
     }
     let (began, before) = (Instant::now(), backend.size());
     check_room(member)?;
-    tracing::info!(size = before, "the store is of an earlier version; rewriting it in the present layout");
+    tracing::info!(size = before, "the database has an old format; converting it");
     let mut told = began;
     backend.migrate(|rows, of| {
         if told.elapsed() >= Duration::from_secs(5) {
             told = Instant::now();
-            tracing::info!(rows, of, "rewriting the store");
+            tracing::info!(rows, of, "converting the database");
         }
     })?;
     let after = backend.size();
-    tracing::info!(before, after, took = ?began.elapsed(), "rewrote the store; the copy has the same hash");
+    tracing::info!(before, after, took = ?began.elapsed(), "converted the database; the hash is unchanged");
     Ok(())
 }
 
@@ -89,7 +89,7 @@ fn give_back(member: &Member, soon: u64) -> Result<(), Error> {
     }
     check_room(member)?;
     if backend.reclaim(soon)? {
-        tracing::info!(before, after = backend.size(), "gave free space back to the file system");
+        tracing::info!(before, after = backend.size(), "defragmented the database automatically");
     }
     Ok(())
 }
@@ -116,6 +116,6 @@ fn check_room_with(member: &Member, reserve: u64) -> Result<(), Error> {
     // If the file system does not say, try it.
     let Some(free) = member.disk_free().filter(|free| *free < needed) else { return Ok(()) };
     Err(Error::Storage(format!(
-        "a copy of the store wants {needed} free bytes on its disk, which has {free}"
+        "defragmentation needs {needed} bytes of free disk space, but only {free} are available"
     )))
 }

@@ -90,7 +90,7 @@ pub(crate) async fn monitor(member: &Arc<Member>) {
             Check::Warn => tracing::warn!(
                 "quota-size-bytes" = quota,
                 "size-in-use-bytes" = used,
-                "the store has reached {WARN} % of its quota; at the quota, all writes stop"
+                "the database has reached {WARN}% of its quota; writes will be rejected at 100%"
             ),
             Check::Lower => lower(member, used).await,
         }
@@ -114,12 +114,12 @@ async fn lower(member: &Member, used: u64) {
             tracing::info!(
                 "quota-size-bytes" = member.quota(),
                 "size-in-use-bytes" = used,
-                "there is room again: lowered the alarm NOSPACE, writes go on"
+                "space is available again; cleared the NOSPACE alarm"
             );
         }
         // Both are tried again at the next check.
-        Ok(Err(refused)) => tracing::warn!(?refused, "failed to lower the alarm NOSPACE"),
-        Err(error) => tracing::warn!(%error, "failed to lower the alarm NOSPACE"),
+        Ok(Err(refused)) => tracing::warn!(?refused, "failed to clear the NOSPACE alarm"),
+        Err(error) => tracing::warn!(%error, "failed to clear the NOSPACE alarm"),
     }
 }
 

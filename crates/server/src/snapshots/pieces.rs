@@ -24,7 +24,7 @@ impl<T> Channel<'_, T> {
     pub(super) fn send(&self, message: T) -> io::Result<()> {
         self.runtime.block_on(self.to.send_timeout(message, TIMEOUT)).map_err(|error| {
             io::Error::other(match error {
-                mpsc::error::SendTimeoutError::Closed(_) => "the receiver is gone",
+                mpsc::error::SendTimeoutError::Closed(_) => "the receiver has disconnected",
                 mpsc::error::SendTimeoutError::Timeout(_) => "the receiver has stopped reading",
             })
         })

@@ -56,7 +56,7 @@ impl Snapshots {
                 let taker = Arc::clone(member);
                 let take = move || taker.snapshots().take(&taker, to);
                 if let Err(error) = std::thread::Builder::new().name("snapshot".to_owned()).spawn(take) {
-                    tracing::error!(%error, "no thread to take a snapshot");
+                    tracing::error!(%error, "failed to start a thread to create a snapshot");
                     self.outgoing.lock().ended(to, false, Instant::now());
                     member.inbox().call(move |raft| raft.report_snapshot(to, false));
                 }
@@ -102,7 +102,7 @@ impl Snapshots {
         };
         // Without a thread the database ends early, which fails the transfer.
         if let Err(error) = std::thread::Builder::new().name("snapshot".to_owned()).spawn(read) {
-            tracing::error!(%error, "no thread to read a snapshot");
+            tracing::error!(%error, "failed to start a thread to read a snapshot");
         }
         member.peers().send_snapshot(message, database);
     }
@@ -145,13 +145,13 @@ impl Snapshots {
                 }
             }
             if receiver.inbox().receive(&mut vec![message]) > 0 {
-                return receipt.refused("too many messages wait");
+                return receipt.refused("too many messages are queued");
             }
             receiver.drive();
             receipt.taken();
         });
         if let Err(error) = spawned {
-            tracing::error!(%error, "no thread to read a snapshot");
+            tracing::error!(%error, "failed to start a thread to read a snapshot");
         }
     }
 }
@@ -198,7 +198,7 @@ fn take_state(member: &Member) -> Result<(Snapshot, State), String> {
     let meta = taken.meta().clone();
     while member.inbox().applied_index() < meta.index {
         if *member.is_stopping().borrow() {
-            return Err("the member stops".to_owned());
+            return Err("the member is stopping".to_owned());
         }
         std::thread::sleep(LOOK);
     }
