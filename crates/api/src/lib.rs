@@ -37,6 +37,7 @@ pub mod limits;
 pub mod loggable;
 pub mod raft_request;
 mod txn_request;
+pub mod undo;
 
 pub use human_size::{binary_size, human_size};
 

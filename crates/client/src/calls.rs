@@ -1,9 +1,6 @@
 //! The unary calls, and which of them may be repeated.
 
-use api::cairnpb::{
-    HistoryRequest, HistoryResponse, LocksRequest, LocksResponse, MomentRequest, MomentResponse,
-    OverviewRequest, OverviewResponse, TopRequest, TopResponse, UsageRequest, UsageResponse,
-};
+use api::cairnpb::*;
 use api::etcdserverpb::*;
 use prost::Message;
 
@@ -98,6 +95,7 @@ calls! {
         "Usage" Repeatable UsageRequest -> UsageResponse;
         "History" Repeatable HistoryRequest -> HistoryResponse;
         "Moment" Repeatable MomentRequest -> MomentResponse;
+        "Log" Repeatable LogRequest -> LogResponse;
         "Locks" Repeatable LocksRequest -> LocksResponse;
         "Top" Repeatable TopRequest -> TopResponse;
     }

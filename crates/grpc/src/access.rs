@@ -84,7 +84,7 @@ pub(crate) fn gate(service: &str, method: &str) -> Option<Gate> {
         }
         // They tell of all keys.
         ("cairnpb.Inspect", "Overview" | "Usage" | "History" | "Moment") => Gate::Root,
-        ("cairnpb.Inspect", "Diff" | "Locks" | "Top" | "Curves") => Gate::Root,
+        ("cairnpb.Inspect", "Diff" | "Log" | "Locks" | "Top" | "Curves") => Gate::Root,
         ("grpc.health.v1.Health", "Check" | "List" | "Watch") => Gate::Open,
         // The descriptors of the API are public.
         (service, _) if service.starts_with(crate::reflection::PREFIX) => Gate::Open,
@@ -272,7 +272,7 @@ mod tests {
             "KV/Compact Cluster/MemberAdd Cluster/MemberRemove Cluster/MemberUpdate Cluster/MemberPromote \
              Maintenance/Defragment Maintenance/Hash Maintenance/HashKV Maintenance/Snapshot \
              Maintenance/MoveLeader Maintenance/Downgrade Inspect/Overview Inspect/Usage Inspect/History \
-             Inspect/Moment Inspect/Diff Inspect/Locks Inspect/Top Inspect/Curves"
+             Inspect/Moment Inspect/Diff Inspect/Log Inspect/Locks Inspect/Top Inspect/Curves"
         );
     }
 

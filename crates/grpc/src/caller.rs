@@ -75,6 +75,11 @@ impl Caller {
     fn note_writes(&self, mut operations: Vec<KeyOperation>, revision: i64) {
         operations.retain(KeyOperation::is_write);
         operations.iter_mut().for_each(|operation| operation.revision = revision);
+        if let Some(facts) =
+            self.facts.as_ref().filter(|_| operations.iter().any(KeyOperation::has_changed_keys))
+        {
+            facts.wrote(self.services.member.authors(), revision);
+        }
         if !operations.is_empty() {
             self.note(|learned| {
                 learned.revision = revision;

@@ -13,12 +13,13 @@ use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{
     DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest,
 };
+use apply::{Body, Reply};
 use bytes::Bytes;
 use http::header::USER_AGENT;
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
 use ports::calls::{METHODS, Observer, code_name};
-use server::{AccessEntry, AccessLevel, AccessLog, KeyOperation, OperationKind};
+use server::{AccessEntry, AccessLevel, AccessLog, Authors, KeyOperation, OperationKind, Writer};
 use tonic::{Code, Status};
 
 use crate::access::{ClientAddress, ClientCertificate};
@@ -135,6 +136,25 @@ impl Facts {
         what(&mut self.0.learned.lock());
     }
 
+    /// Records the client as the author of the revision that its proposal created, if there is one.
+    pub(crate) fn proposed(&self, authors: &Authors, reply: &Reply) {
+        match &reply.body {
+            Body::Put(_) => self.wrote(authors, reply.revision),
+            Body::DeleteRange(response) if response.deleted > 0 => self.wrote(authors, reply.revision),
+            Body::Txn(response) if has_changed_keys(response) => self.wrote(authors, reply.revision),
+            Body::LeaseRevoke(_) => {
+                let learned = self.0.learned.lock();
+                authors.revoked(reply.revision, learned.lease, self.0.writer(&learned.user));
+            }
+            _ => {}
+        }
+    }
+
+    /// Records the client as the author of a revision.
+    pub(crate) fn wrote(&self, authors: &Authors, revision: i64) {
+        authors.wrote(revision, self.0.writer(&self.0.learned.lock().user));
+    }
+
     /// Whether there is an access log, so that details are worth the effort.
     pub(crate) fn are_logged(&self) -> bool {
         self.0.observers.log.is_some()
@@ -175,6 +195,11 @@ impl Call {
         Who { number: self.number, address: self.remote.map(|remote| remote.ip()), agent, user }
     }
 
+    fn writer<'a>(&'a self, user: &'a str) -> Writer<'a> {
+        let Who { address, agent, user, .. } = self.who(user);
+        Writer { user, address, user_agent: agent }
+    }
+
     /// An entry of the log that says who calls, and how.
     fn caller(&self) -> AccessEntry<'_> {
         AccessEntry {
@@ -194,6 +219,16 @@ impl Call {
                 operations => operations.iter().any(KeyOperation::is_write),
             }
     }
+}
+
+/// Whether a transaction created a revision.
+fn has_changed_keys(txn: &TxnResponse) -> bool {
+    txn.responses.iter().any(|operation| match &operation.response {
+        Some(Response::ResponsePut(_)) => true,
+        Some(Response::ResponseDeleteRange(response)) => response.deleted > 0,
+        Some(Response::ResponseTxn(inner)) => has_changed_keys(inner),
+        Some(Response::ResponseRange(_)) | None => false,
+    })
 }
 
 /// The text of a header; empty if it is none.

@@ -10,6 +10,7 @@
 
 mod advice;
 mod locks;
+mod log;
 mod overview;
 mod top;
 
@@ -163,6 +164,10 @@ impl Inspect for InspectService {
             let answer = differing.answer(query).await;
             Some((answer, differing))
         }))))
+    }
+
+    async fn log(&self, request: Request<api::cairnpb::LogRequest>) -> Answer<api::cairnpb::LogResponse> {
+        log::log(&self.member, request.into_inner()).await.map(Response::new)
     }
 
     async fn locks(&self, request: Request<LocksRequest>) -> Answer<LocksResponse> {

@@ -129,6 +129,9 @@ async fn propose_counted<C: Command>(
             learned.revision = reply.as_ref().map_or(0, |reply| reply.revision);
             learned.request = request;
         });
+        if let Ok(reply) = &reply {
+            facts.proposed(member.authors(), reply);
+        }
     }
     if let Some(trace) = extensions.get::<Trace>() {
         trace.entry(&entry, began, reply.as_ref().err().map(Status::message));

@@ -54,8 +54,7 @@ pub(crate) fn key(name: &Bytes, lease: i64) -> Bytes {
 
 /// The end of that key.
 pub(crate) fn ending(lease: i64) -> String {
-    let sign = if lease < 0 { "-" } else { "" };
-    format!("/{sign}{:x}", lease.unsigned_abs())
+    api::undo::lock_suffix(lease)
 }
 
 impl LockWaiter {

@@ -26,7 +26,7 @@
 //! - `write`: a transaction keeps its changes apart (`overlay`) and installs them together with the revision
 //!   under one lock. `read`, `select` and `fetch` answer a `query`: they first choose versions by the index
 //!   alone, then read their records into few large buffers (`chunks`).
-//! - `replay` reads history in order of revisions, for watchers that are behind.
+//! - `replay` reads history in order of revisions, for watchers that are behind; `changes` visits it without copying.
 //! - `usage`, `versions` and `differences` answer people: what takes the space, what a key was, and what has changed. They rest
 //!   on the index, which keeps sums (`sizes`) beside its counts.
 //! - `compaction` removes old revisions: for readers at once, on disk in bounded steps.
@@ -46,6 +46,7 @@
 //! Not here: permissions and the validation of requests (`apply`), leases except for their ids (`lease`), and
 //! sending events (`watch`). Nothing here reads a clock.
 
+mod changes;
 mod chunks;
 mod compaction;
 mod differences;
@@ -72,6 +73,7 @@ mod write;
 
 pub use api::etcdserverpb::range_request::{SortOrder, SortTarget};
 pub use api::key_range::KeyRange;
+pub use changes::Change;
 pub use compaction::{CompactError, Progress, ProgressState, compact_revision, compacted_to};
 pub use differences::{Difference, Differences, DifferencesQuery};
 pub use error::ReadError;

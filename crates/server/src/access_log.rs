@@ -118,6 +118,11 @@ impl KeyOperation {
         Self { kind, key, range_end: Bytes::new(), deleted: 0, revision: 0 }
     }
 
+    /// Whether it created a revision, if it was executed.
+    pub fn has_changed_keys(&self) -> bool {
+        self.kind == OperationKind::Put || self.deleted > 0
+    }
+
     /// Whether it writes.
     pub fn is_write(&self) -> bool {
         matches!(self.kind, OperationKind::Put | OperationKind::Delete)

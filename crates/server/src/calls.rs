@@ -4,6 +4,7 @@
 //! these there, and name the path in [`answer`]. Requests are sent by [`peer::client::send`], signed if the members share a
 //! secret, and answers are made by [`go::page`].
 
+mod authors;
 pub(crate) mod hashes;
 pub(crate) mod join;
 pub(crate) mod leases;
@@ -80,6 +81,8 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
         DOWNGRADE_ENABLED => with_cluster_id(member, versions::answer_downgrade(member).await),
         HASH_KV => hashes::answer(member, &request).await,
         SUMS => sums::answer(member),
+        authors::AUTHORS if method != Method::POST => not_allowed(&Method::POST),
+        authors::AUTHORS => authors::answer(member, request.body()),
         // As in etcd, without the header `Allow`.
         LEASES | LEASES_BATCH | LEASES_INTERNAL if method != Method::POST => {
             error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed")

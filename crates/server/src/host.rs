@@ -133,6 +133,7 @@ impl Host for Member {
                 slow::applied(self, &entry.data, &applied.outcome, *took);
             }
         }
+        self.authors.applied(&entry.data, applied);
         // The other members apply the same entry.
         if let Some(log) = self.config().access_log.as_ref().filter(|_| self.raft().is_leader()) {
             log.expired(&entry.data, applied, *took);

@@ -19,7 +19,7 @@
 //! | the comparison of all members' data | `corruption` |
 //! | a member that sets damaged data aside and comes back, with `--auto-repair` | `repair` |
 //! | users, passwords and tokens | `access` |
-//! | who did what to which keys | `access_log` |
+//! | who did what to which keys | `access_log`, `authors` |
 //! | metrics | `metrics` |
 //! | when revisions were written, also before the start | `moments` |
 //! | slow requests, and a disk that does not answer | `slow`, `stall` |
@@ -41,6 +41,7 @@
 
 mod access;
 mod access_log;
+mod authors;
 mod background;
 mod bootstrap;
 mod calls;
@@ -76,6 +77,7 @@ pub use access::{Authenticated, Credentials};
 pub use access_log::{
     AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED, KeyOperation, OperationKind,
 };
+pub use authors::{Authors, LeaseEnd, Writer};
 pub use background::{give_way, run as run_in_background, run_soon};
 pub use bootstrap::StartError;
 pub use bootstrap::first_start::founders;

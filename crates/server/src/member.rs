@@ -44,6 +44,7 @@ pub struct Member {
     snapshots: Snapshots,
     /// The number of running backups.
     backups: AtomicUsize,
+    pub(crate) authors: crate::Authors,
     /// Which revision was current when.
     moments: Moments,
     /// Where that is kept for the next start.
@@ -79,6 +80,7 @@ impl Member {
             engine,
             snapshots: Snapshots::new(config.snapshot_dir()),
             backups: AtomicUsize::new(0),
+            authors: crate::Authors::default(),
             moments: Moments::default(),
             moments_file: Mutex::default(),
             backup_status: Arc::default(),

@@ -289,6 +289,101 @@ fn a_member_describes_itself_as_json() {
     });
 }
 
+#[test]
+fn the_log_lists_every_revision_of_a_range_in_pages() {
+    use api::cairnpb::LogRequest;
+    with_member(|channel, _stop| async move {
+        let (kv, mut inspect) = (KvClient::new(channel.clone()), InspectClient::new(channel));
+        let mut load = Load { kv, record: Record::new(), random: Random::new(3) };
+        for _ in 0..200 {
+            load.write(0).await;
+        }
+        load.kv.compact(CompactionRequest { revision: 20, physical: true }).await.unwrap();
+        for (prefix, limit, oldest_first) in
+            [("", 0, false), ("/a/", 7, false), ("/a/x/", 64, true), ("c", 1, true)]
+        {
+            // For each revision: the numbers of created, changed and deleted keys, and the checksum.
+            let mut expected: BTreeMap<i64, ([i64; 3], api::undo::PlanSum)> = BTreeMap::new();
+            for (key, versions) in load.record.iter().filter(|(key, _)| key.starts_with(prefix.as_bytes())) {
+                for (revision, pair) in versions.iter().filter(|(revision, _)| *revision > 20) {
+                    let (counts, plan) = expected.entry(*revision).or_default();
+                    counts[pair.as_ref().map_or(2, |pair| usize::from(pair.version > 1))] += 1;
+                    plan.add(key, pair.as_ref().map_or(0, |pair| pair.mod_revision));
+                }
+            }
+            let range_end = api::key_range::prefix_end(prefix.as_bytes());
+            let mut request =
+                LogRequest { key: prefix.into(), range_end, limit, oldest_first, ..Default::default() };
+            let mut entries = Vec::new();
+            loop {
+                let page = inspect.log(request.clone()).await.unwrap().into_inner();
+                assert_eq!(page.compact_revision, 20);
+                entries.extend(page.entries);
+                match page.next_revision {
+                    0 => break,
+                    next if oldest_first => request.from_revision = next,
+                    next => request.to_revision = next,
+                }
+            }
+            if !oldest_first {
+                entries.reverse();
+            }
+            for entry in &entries {
+                assert!(entry.prefix.starts_with(prefix.as_bytes()), "{entry:?}");
+                assert!(entry.keys.iter().all(|one| one.key.starts_with(&entry.prefix)), "{entry:?}");
+            }
+            let found = entries.iter().map(|entry| {
+                (
+                    entry.revision,
+                    ([entry.created, entry.changed, entry.deleted], api::undo::PlanSum(entry.plan)),
+                )
+            });
+            assert_eq!(found.collect::<Vec<_>>(), Vec::from_iter(expected), "{prefix}");
+        }
+        for revision in [i64::MIN, -1, i64::MAX] {
+            let request = LogRequest { from_revision: revision, limit: 1, ..Default::default() };
+            let page = inspect.log(request).await.unwrap().into_inner();
+            assert_eq!(page.entries.len(), usize::from(revision < 0));
+        }
+    });
+}
+
+#[test]
+fn the_log_names_the_author_of_each_revision() {
+    with_ports(async |client, _peer, _stop| {
+        let call = async |agent: &str, path: &str, body: Value| {
+            let (request, agent) = (format!("POST /v3/{path}"), [("Host", "x"), ("User-Agent", agent)]);
+            let (status, _, text) =
+                crate::common::ask_with(client, &request, &agent, &body.to_string()).await;
+            assert_eq!(status, 200, "{text}");
+            serde_json::from_str::<Value>(&text).unwrap()
+        };
+        for lease in [10, 11, 12] {
+            call("setup", "lease/grant", json!({"ID": lease, "TTL": 600})).await;
+        }
+        call("putter", "kv/put", json!({"key": "YQ==", "lease": 10})).await;
+        // These change nothing, and their responses have the revision of the put.
+        call("bystander", "kv/deleterange", json!({"key": "Yg=="})).await;
+        call("bystander", "lease/revoke", json!({"ID": 11})).await;
+        call("revoker", "lease/revoke", json!({"ID": 10})).await;
+        let held = call("locker", "lock/lock", json!({"name": "bA==", "lease": 12})).await;
+        call("unlocker", "lock/unlock", json!({"key": held["key"]})).await;
+        let log = call("reader", "inspect/log", json!({"oldest_first": true})).await;
+        let entries = log["entries"].as_array().unwrap().iter();
+        let seen: Vec<Value> = entries
+            .map(|entry| json!([entry["author"]["user_agent"], entry["only_locks"], entry["lease"]]))
+            .collect();
+        let expected = json!([
+            ["putter", null, null],
+            ["revoker", null, "10"],
+            ["locker", true, null],
+            ["unlocker", true, null]
+        ]);
+        assert_eq!(json!(seen), expected);
+        assert_eq!(log["entries"][0]["author"]["address"], "127.0.0.1");
+    });
+}
+
 /// Numbers that a call could take for lengths and counts are no more than a client's wishes.
 #[test]
 fn odd_requests_are_answered() {

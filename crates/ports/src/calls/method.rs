@@ -63,6 +63,7 @@ pub const METHODS: &[(&str, &str, &str)] = &[
     ("cairnpb.Inspect", "History", "unary"),
     ("cairnpb.Inspect", "Moment", "unary"),
     ("cairnpb.Inspect", "Diff", "server_stream"),
+    ("cairnpb.Inspect", "Log", "unary"),
     ("cairnpb.Inspect", "Locks", "unary"),
     ("cairnpb.Inspect", "Top", "unary"),
     ("cairnpb.Inspect", "Curves", "unary"),

@@ -8,7 +8,7 @@ use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 /// Every path below `/v3/`, with its method.
 #[rustfmt::skip]
-pub(super) const PATHS: [(&str, &str); 59] = [
+pub(super) const PATHS: [(&str, &str); 60] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -65,6 +65,7 @@ pub(super) const PATHS: [(&str, &str); 59] = [
     ("inspect/history", "/cairnpb.Inspect/History"),
     ("inspect/moment", "/cairnpb.Inspect/Moment"),
     ("inspect/diff", "/cairnpb.Inspect/Diff"),
+    ("inspect/log", "/cairnpb.Inspect/Log"),
     ("inspect/locks", "/cairnpb.Inspect/Locks"),
     ("inspect/top", "/cairnpb.Inspect/Top"),
     ("inspect/curves", "/cairnpb.Inspect/Curves"),

@@ -1,0 +1,159 @@
+//! The `Log` RPC: one entry for each revision that changed a range.
+//!
+//! The store has its rows in the order of revisions, so a request reads windows of them, backwards or forwards, until it has enough
+//! entries or has read its share. An entry has counts and the first few keys, so its size does not depend on that of the revision.
+
+use std::sync::Arc;
+
+use api::cairnpb::{LogEntry, LogKey, LogRequest, LogResponse};
+use api::error::Error as Etcd;
+use api::undo::{PlanSum, is_lock};
+use bytes::Bytes;
+use mvcc::{Change, KeyRange, ReadError, Store, VersionsQuery};
+use server::Member;
+use tonic::Status;
+
+use super::{ANSWER, apart};
+use crate::status;
+
+/// The revisions that are read at once.
+const WINDOW: i64 = 64;
+
+/// The bytes of records that a request reads. Each revision counts as at least [`MIN_COST`].
+const READ_BYTES: usize = 64 << 20;
+const MIN_COST: usize = 512;
+
+/// The keys that an entry lists, and the bytes after which it lists no more.
+const KEYS: usize = 10;
+const KEY_BYTES: usize = 4 << 10;
+
+pub(super) async fn log(member: &Arc<Member>, request: LogRequest) -> Result<LogResponse, Status> {
+    member.linearize().await.map_err(status::server)?;
+    let store = member.store().clone();
+    let current = store.current_revision();
+    if request.to_revision > current {
+        return Err(status::etcd(Etcd::FutureRev));
+    }
+    let mut response = apart(move || read(&store, &request, current)).await?.map_err(status::store)?;
+    for entry in &mut response.entries {
+        entry.time = member.moments().written(entry.revision).unwrap_or(0);
+        if let Some(end) = member.authors().lease_end(entry.revision) {
+            (entry.lease, entry.lease_expired) = (end.lease, end.has_expired);
+        }
+    }
+    let by_clients = response.entries.iter().filter(|entry| !entry.lease_expired);
+    let revisions: Vec<i64> = by_clients.map(|entry| entry.revision).collect();
+    let (mut authors, unreachable) = member.find_authors(&revisions).await;
+    for entry in &mut response.entries {
+        entry.author = authors.remove(&entry.revision);
+    }
+    Ok(LogResponse { header: Some(member.header(current)), unreachable, ..response })
+}
+
+/// One page of entries, without times and authors.
+fn read(store: &Store, request: &LogRequest, current: i64) -> Result<LogResponse, ReadError> {
+    let range = match request.key.is_empty() {
+        true => KeyRange::all(),
+        false => KeyRange::from_request(&request.key, &request.range_end),
+    };
+    let compact_revision = store.compact_revision().max(0);
+    // The revisions that are still to be read.
+    let mut oldest = request.from_revision.max(compact_revision + 1);
+    let mut newest = if request.to_revision > 0 { request.to_revision } else { current };
+    let limit = super::limit(request.limit);
+    let mut response = LogResponse { compact_revision, ..LogResponse::default() };
+    let (mut read, mut size) = (0, 0);
+    while oldest <= newest {
+        if read >= READ_BYTES {
+            response.next_revision = if request.oldest_first { oldest } else { newest };
+            break;
+        }
+        let window = match request.oldest_first {
+            true => oldest..=newest.min(oldest + WINDOW - 1),
+            false => oldest.max(newest - WINDOW + 1)..=newest,
+        };
+        let mut summaries: Vec<Summary> = Vec::new();
+        read += WINDOW as usize * MIN_COST;
+        store.visit_changes(window, &mut |change| {
+            read += change.length;
+            if range.contains(change.key) {
+                match summaries.last_mut().filter(|last| last.entry.revision == change.revision) {
+                    Some(last) => last.add(store, change),
+                    None => summaries.push(Summary::new(store, change)),
+                }
+            }
+        })?;
+        if request.oldest_first {
+            oldest += WINDOW;
+        } else {
+            newest -= WINDOW;
+            summaries.reverse();
+        }
+        for summary in summaries {
+            if response.entries.len() == limit || size >= ANSWER {
+                response.next_revision = summary.entry.revision;
+                return Ok(response);
+            }
+            let entry = summary.finish(&range);
+            size += prost::Message::encoded_len(&entry);
+            response.entries.push(entry);
+        }
+    }
+    Ok(response)
+}
+
+/// An entry while its changes are read. Its `prefix` is what all keys so far begin with.
+struct Summary {
+    entry: LogEntry,
+    plan: PlanSum,
+    key_bytes: usize,
+}
+
+impl Summary {
+    fn new(store: &Store, first: Change<'_>) -> Summary {
+        let prefix = Bytes::copy_from_slice(first.key);
+        let entry = LogEntry { revision: first.revision, prefix, only_locks: true, ..LogEntry::default() };
+        let mut summary = Summary { entry, plan: PlanSum::default(), key_bytes: 0 };
+        summary.add(store, first);
+        summary
+    }
+
+    fn add(&mut self, store: &Store, change: Change<'_>) {
+        let entry = &mut self.entry;
+        match change.version {
+            0 => entry.deleted += 1,
+            1 => entry.created += 1,
+            _ => entry.changed += 1,
+        }
+        entry.only_locks = entry.only_locks && is_lock(change.key, lease_of(store, change));
+        let common = entry.prefix.iter().zip(change.key).take_while(|(one, other)| one == other).count();
+        entry.prefix.truncate(common);
+        if entry.keys.len() < KEYS && self.key_bytes < KEY_BYTES {
+            self.key_bytes += change.key.len();
+            entry.keys.push(LogKey { key: Bytes::copy_from_slice(change.key), version: change.version });
+        }
+        self.plan.add(change.key, if change.version == 0 { 0 } else { change.revision });
+    }
+
+    /// Shortens the prefix of several keys to a whole folder, unless that has keys outside the requested range.
+    fn finish(self, range: &KeyRange) -> LogEntry {
+        let Summary { mut entry, plan, .. } = self;
+        if entry.created + entry.changed + entry.deleted > 1 {
+            let folder = entry.prefix.iter().rposition(|byte| b"/:".contains(byte)).map(|at| at + 1);
+            if let Some(end) = folder.filter(|end| &entry.prefix[..*end] >= range.start()) {
+                entry.prefix.truncate(end);
+            }
+        }
+        LogEntry { plan: plan.0, ..entry }
+    }
+}
+
+/// The lease that a key has after a put, or had before a deletion.
+fn lease_of(store: &Store, change: Change<'_>) -> i64 {
+    if change.version > 0 || !change.key.last().is_some_and(u8::is_ascii_hexdigit) {
+        return change.lease;
+    }
+    let query = VersionsQuery { key: change.key, before: change.revision, limit: 1, records: None };
+    let before = store.versions(&query).ok().and_then(|found| found.versions.into_iter().next());
+    before.map_or(0, |before| before.info.lease)
+}
