@@ -144,6 +144,8 @@ impl Endpoint {
         // The connector does the TLS handshake, so the channel has none.
         let mut builder = Channel::builder(origin("http")?)
             .origin(origin(if is_secure { "https" } else { "http" })?)
+            .user_agent(settings.user_agent.as_str())
+            .map_err(|error| format!("{}: {error}", settings.user_agent))?
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .keep_alive_timeout(settings.keepalive_timeout);
@@ -156,9 +158,15 @@ impl Endpoint {
         let connector = {
             let (endpoint, failure) = (self.clone(), Arc::clone(&failure));
             let tls = is_secure.then(|| tls.clone());
+            // The channel calls this again when its connection has broken.
+            let (is_single, mut has_dialled) = (settings.single_connection, false);
             service_fn(move |_: Uri| {
+                let is_refused = std::mem::replace(&mut has_dialled, true) && is_single;
                 let (endpoint, tls, failure) = (endpoint.clone(), tls.clone(), Arc::clone(&failure));
                 async move {
+                    if is_refused {
+                        return Err(io::Error::other(format!("the connection to {endpoint} was lost")));
+                    }
                     let dialled = endpoint.dial(tls.as_ref()).await;
                     if let Err(error) = &dialled {
                         let words = endpoint.words(error);

@@ -70,6 +70,15 @@ impl Error {
     pub fn is(&self, error: api::Error) -> bool {
         matches!(self, Error::Refused(status) if status.message() == error.message())
     }
+
+    /// Whether the server gave no result, so that another one might.
+    pub fn is_unavailable(&self) -> bool {
+        match self {
+            Error::Late => true,
+            Error::Refused(status) => status.code() == Code::Unavailable,
+            Error::Settings(_) => false,
+        }
+    }
 }
 
 impl fmt::Display for Error {
@@ -231,6 +240,7 @@ impl Client {
                 None => status,
             };
             self.note(path, attempt, &rpc_words(&status));
+            let is_closed = broken.is_some() && self.inner.settings.single_connection;
             if let Some(cause) = broken {
                 pool.lost(&picked, cause);
             }
@@ -246,7 +256,7 @@ impl Client {
                 continue;
             }
             let elsewhere = endpoints > 1 && last.is(api::Error::NotSupportedForLearner);
-            let again = policy == Policy::Repeatable && status.code() == Code::Unavailable;
+            let again = policy == Policy::Repeatable && status.code() == Code::Unavailable && !is_closed;
             if !elsewhere && !again {
                 return Err(last);
             }

@@ -100,6 +100,9 @@ impl Pool {
 
     /// Replaces a broken connection.
     pub(crate) fn lost(&self, picked: &Picked, cause: String) {
+        if self.state.settings.single_connection {
+            return;
+        }
         *self.state.trouble.lock().unwrap_or_else(PoisonError::into_inner) = cause;
         let mut channels = self.state.channels.lock().unwrap_or_else(PoisonError::into_inner);
         // Another request may have replaced it already.

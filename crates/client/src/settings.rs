@@ -31,6 +31,11 @@ pub struct Settings {
     pub password: String,
     /// A token to use instead.
     pub token: String,
+    /// What the client calls itself in the servers' logs.
+    pub user_agent: String,
+    /// Whether a broken connection stays closed, so that all requests reach the same server process. A caller that has checked
+    /// the server's identity needs this: the address can lead elsewhere later.
+    pub single_connection: bool,
     /// Called for each failed attempt.
     pub report: fn(&FailedAttempt<'_>),
 }
@@ -64,6 +69,8 @@ impl Default for Settings {
             user: String::new(),
             password: String::new(),
             token: String::new(),
+            user_agent: concat!("cairn/", env!("CARGO_PKG_VERSION")).to_owned(),
+            single_connection: false,
             report: |_| {},
         }
     }
