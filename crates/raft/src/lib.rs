@@ -76,6 +76,14 @@
 //!   member 3         x  o              5            durable on member 2 alone.
 //! ```
 //!
+//! # Slow disks
+//!
+//! An election needs two syncs in a row, the candidate's and a voter's, and succeeds however long they last:
+//!
+//! - While its term or vote is being written, a member's election timer is paused and it grants no pre-vote.
+//! - A candidate whose timeout has expired still counts the votes of its term while it asks for pre-votes.
+//! - The timeout grows with the measured duration of the write, and doubles when votes arrive for an abandoned term.
+//!
 //! # What is left out
 //!
 //! Reads by the leader's clock alone, without asking a quorum (leases). They are right only if no clock and no process
@@ -108,6 +116,7 @@ mod role;
 mod status;
 mod stored;
 pub mod testing;
+mod timing;
 mod types;
 
 pub use bootstrap::{bootstrap, cluster_id};

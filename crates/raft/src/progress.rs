@@ -10,6 +10,7 @@
 //!
 //! `matched < next` always, and `matched` never goes back within a term.
 
+use crate::timing::Latency;
 use crate::types::{Index, NodeId};
 use std::collections::VecDeque;
 
@@ -80,6 +81,9 @@ pub(crate) struct Progress {
     pub(crate) commit_sent: Index,
     /// True if the member was heard since the last check of the quorum.
     pub(crate) active: bool,
+    /// Ticks since its last response.
+    pub(crate) silent: u64,
+    pub(crate) latency: Latency,
     /// The newest read round in a response.
     pub(crate) round: u64,
     /// The entries after this one are being read from the disk.
@@ -95,6 +99,8 @@ impl Progress {
             flow: Flow::Probe { waiting: false },
             commit_sent: Index(0),
             active,
+            silent: u64::MAX,
+            latency: Latency::default(),
             round: 0,
             reading: None,
         }

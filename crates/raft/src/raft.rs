@@ -12,6 +12,7 @@ use crate::refusal::{Refusal, TERM_LEAP};
 use crate::rng::Rng;
 use crate::role::{Follower, Role, Round};
 use crate::testing::Witness;
+use crate::timing::{Offers, VoteDelay};
 use crate::types::{ConfState, Entry, HardState, Index, NodeId, PersistId, ReadId, Restored, Snapshot, Term};
 use std::collections::VecDeque;
 
@@ -29,6 +30,8 @@ pub struct Raft {
     pub(crate) election_elapsed: u64,
     /// Ticks after which a campaign begins; drawn anew for each.
     pub(crate) election_timeout: u64,
+    /// Extends the election timeout on slow disks.
+    pub(crate) vote_delay: VoteDelay,
     /// Ticks between two pre-votes after the leader's process has ended, until all members may know that; else zero.
     pub(crate) prevote_retry: u64,
     /// A campaign that waits until a configuration change is applied.
@@ -41,6 +44,9 @@ pub struct Raft {
     pub(crate) changes_given: usize,
     /// Members that should lead, best first.
     pub(crate) preferred: Vec<NodeId>,
+    /// True while this member avoids the leadership: see [`Raft::decline_leadership`].
+    pub(crate) declines: bool,
+    pub(crate) offers: Offers,
     /// False if a follower drops proposals instead of forwarding them.
     pub(crate) forwards: bool,
     /// The last numbers given to a forwarded read and to a read round.
@@ -124,12 +130,15 @@ impl Raft {
             role: Role::Follower(Follower::default()),
             election_elapsed: 0,
             election_timeout: 0,
+            vote_delay: VoteDelay::default(),
             prevote_retry: 0,
             deferred: None,
             incarnation,
             started: false,
             changes_given: 0,
             preferred: Vec::new(),
+            declines: false,
+            offers: Offers::default(),
             forwards: true,
             last_forwarded: 0,
             last_round: 0,
@@ -158,6 +167,7 @@ impl Raft {
                 self.deferred = None;
             }
         }
+        self.offers.tick(self.config.election_ticks);
         match self.role {
             Role::Leader(_) => self.tick_leader(),
             _ => self.tick_election(),
@@ -280,6 +290,9 @@ impl Raft {
                 self.promise(message.from, Body::AppendResponse { index: Index(0), reject: None });
             }
             Body::PreVote(_) => self.send(message.from, Body::PreVoteResponse(self.answer(false))),
+            Body::VoteResponse(_) if self.leader().is_none() => {
+                self.vote_delay.back_off(message.term, self.config.election_ticks);
+            }
             _ => {}
         }
     }
@@ -308,6 +321,10 @@ impl Raft {
         // member's own term, so that the sender catches up.
         let term = if grant { term } else { self.term };
         if pre {
+            // The vote that is being written may still decide the current election, which a new one would abort.
+            if grant && self.is_writing_vote() {
+                return;
+            }
             let body = Body::PreVoteResponse(self.answer(grant));
             self.out.messages.push(Message { to: from, from: self.config.id, term, body });
             return;
@@ -317,6 +334,13 @@ impl Raft {
             self.election_elapsed = 0;
         }
         self.promise(from, Body::VoteResponse(self.answer(grant)));
+    }
+
+    /// True while this member's term or vote is not durable.
+    pub(crate) fn is_writing_vote(&self) -> bool {
+        let durable = self.log.durable();
+        // Planted: hasty-elections.
+        (durable.term, durable.vote) != (self.term, self.vote) && !planted::is("hasty-elections")
     }
 
     /// Appends proposals to the log, or forwards them to the leader. [`Ready::dropped`] names those for which neither
@@ -438,7 +462,7 @@ impl Raft {
     }
 
     /// Tells that the process of member `id` has ended. If that member leads, the voters that are left campaign without
-    /// waiting for an election timeout, in the order of their ids and two ticks apart, so that votes do not split. This
+    /// waiting for an election timeout, preferred leaders first, then by id, two ticks apart, so that votes do not split. This
     /// is a hint: if it is wrong, the leader's next message is accepted as always, and members that still hear the
     /// leader do not vote.
     pub fn leader_gone(&mut self, id: NodeId) {

@@ -9,6 +9,7 @@ mod heartbeats;
 mod interface;
 mod mistakes;
 mod paper;
+mod slow_disks;
 mod store;
 mod support;
 mod testing;

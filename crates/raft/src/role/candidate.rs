@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 pub(crate) struct Candidate {
     pub(crate) round: Round,
     pub(crate) votes: BTreeMap<NodeId, bool>,
+    /// During a pre-vote: the votes of this member's timed-out election in the current term, which it can still win.
+    earlier_votes: BTreeMap<NodeId, bool>,
 }
 
 /// Ticks between the campaigns of two voters after a leader's process has ended.
@@ -38,9 +40,14 @@ impl Round {
 impl Raft {
     /// Counts the election timeout of a follower or candidate.
     pub(crate) fn tick_election(&mut self) {
-        self.election_elapsed += 1;
         self.age_forwarded_reads();
-        if self.election_elapsed < self.election_timeout {
+        let is_writing = self.is_writing_vote() && self.leader().is_none();
+        self.vote_delay.tick(is_writing);
+        if is_writing {
+            return;
+        }
+        self.election_elapsed += 1;
+        if self.election_elapsed < self.extended_election_timeout() {
             return;
         }
         if self.may_campaign() && !self.log.has_unapplied_conf_change() {
@@ -52,17 +59,28 @@ impl Raft {
         }
     }
 
-    /// Schedules this member's campaign to replace `gone`. Voters with lower ids come first, and two ticks are enough
-    /// for each to be heard.
+    fn extended_election_timeout(&self) -> u64 {
+        let election_ticks = self.config.election_ticks;
+        let timeout = match &self.role {
+            // Pre-votes wait for no disk.
+            Role::Candidate(Candidate { round: Round::Pre, .. }) => self.election_timeout,
+            _ => self.vote_delay.extend(self.election_timeout, election_ticks),
+        };
+        timeout + if self.declines { 2 * election_ticks } else { 0 }
+    }
+
+    /// Schedules this member's campaign to replace `gone`. Preferred leaders come first, then voters with lower ids.
+    /// Two ticks are enough for each to be heard.
     pub(crate) fn schedule_campaign(&mut self, gone: NodeId) {
         let me = self.config.id;
-        let before = |id: &NodeId| *id < me && *id != gone && self.membership.is_voter(*id);
+        let order = |id: NodeId| (self.preference(id), id);
+        let before = |id: &NodeId| order(*id) < order(me) && *id != gone && self.membership.is_voter(*id);
         let members = self.membership.members();
         let rank = members.iter().filter(|id| before(id)).count() as u64;
         (self.election_elapsed, self.election_timeout) = (0, CAMPAIGN_GAP_TICKS * rank);
         // Set also where this member knows no members yet: the timeout is drawn anew once a leader is heard.
         self.prevote_retry = CAMPAIGN_GAP_TICKS * members.len().max(1) as u64;
-        if rank == 0 && self.may_campaign() {
+        if rank == 0 && self.may_campaign() && !self.declines {
             let round = if self.config.pre_vote { Round::Pre } else { Round::real() };
             self.try_campaign(round, self.config.election_ticks);
         }
@@ -88,6 +106,11 @@ impl Raft {
 
     fn start_campaign(&mut self, round: Round) {
         self.dirty = true;
+        let earlier_votes = match (&mut self.role, round) {
+            (Role::Candidate(Candidate { round: Round::Pre, earlier_votes: votes, .. }), Round::Pre)
+            | (Role::Candidate(Candidate { votes, .. }), Round::Pre) => std::mem::take(votes),
+            _ => BTreeMap::new(),
+        };
         self.drop_reads();
         self.deferred = None;
         self.election_elapsed = 0;
@@ -98,7 +121,7 @@ impl Raft {
         } else {
             self.prevote_retry = 0;
         }
-        self.role = Role::Candidate(Candidate { round, votes: BTreeMap::new() });
+        self.role = Role::Candidate(Candidate { round, votes: BTreeMap::new(), earlier_votes });
         if round != Round::Pre {
             self.term = self.term.next();
             self.vote = Some(self.config.id);
@@ -158,7 +181,11 @@ impl Raft {
 
     pub(crate) fn step_vote_response(&mut self, from: NodeId, term: Term, reject: bool, pre: bool) {
         let Role::Candidate(candidate) = &self.role else { return };
-        // Responses to the other round or of an earlier term do not count.
+        // `earlier_votes` has this member's own vote only if that is durable.
+        if !pre && term == self.term && candidate.earlier_votes.contains_key(&self.config.id) {
+            return self.count_late_vote(from, !reject);
+        }
+        // Other responses to the other round, or of an earlier term, do not count.
         let round_fits = pre == (candidate.round == Round::Pre);
         let term_fits = term == if pre && !reject { self.term.next() } else { self.term };
         if round_fits && term_fits {
@@ -166,8 +193,16 @@ impl Raft {
         }
     }
 
+    fn count_late_vote(&mut self, from: NodeId, grant: bool) {
+        let Role::Candidate(Candidate { earlier_votes, .. }) = &mut self.role else { return };
+        earlier_votes.entry(from).or_insert(grant);
+        if verdict_jointly(self.membership.sides(), |id| earlier_votes.get(&id).copied()) == Verdict::Won {
+            self.become_leader();
+        }
+    }
+
     fn count_vote(&mut self, from: NodeId, grant: bool) {
-        let Role::Candidate(Candidate { round, votes }) = &mut self.role else { return };
+        let Role::Candidate(Candidate { round, votes, .. }) = &mut self.role else { return };
         votes.entry(from).or_insert(grant);
         let round = *round;
         match verdict_jointly(self.membership.sides(), |id| votes.get(&id).copied()) {

@@ -6,6 +6,7 @@ use crate::planted;
 use crate::raft::Raft;
 use crate::ready::{DropReason, Proposal, ReadOutcome};
 use crate::role::Round;
+use crate::timing::VoteDelay;
 use crate::types::{Entry, Index, NodeId, ReadId, Snapshot, Term};
 
 #[derive(Debug, Default)]
@@ -58,7 +59,7 @@ impl Raft {
             }
             Body::Snapshot(snapshot) => self.step_snapshot(from, snapshot),
             // The leader knows that this log is complete, so there is no pre-vote (thesis §3.10).
-            Body::TimeoutNow => {
+            Body::TimeoutNow if !self.declines => {
                 self.try_campaign(Round::Real { transfer: true }, self.config.election_ticks);
             }
             Body::ReadIndexResponse { index, context } => self.answer_forwarded(&context, index),
@@ -68,6 +69,7 @@ impl Raft {
 
     fn heard_leader(&mut self, leader: NodeId) {
         self.election_elapsed = 0;
+        self.vote_delay = VoteDelay::default();
         if self.prevote_retry > 0 {
             // There is a leader after all.
             self.prevote_retry = 0;

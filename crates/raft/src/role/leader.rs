@@ -1,6 +1,7 @@
 //! The leader: appends, commits, answers reads, changes the configuration, transfers its leadership.
 
 use super::Role;
+use super::transfer::Transfer;
 use crate::membership::{ConfChangeV2, MembershipError};
 use crate::message::{Body, Context};
 use crate::planted;
@@ -9,8 +10,9 @@ use crate::quorum::{Verdict, majority, reached_jointly, verdict_jointly};
 use crate::raft::Raft;
 use crate::read::{Asker, ReadQueue};
 use crate::ready::{DropReason, ReadOutcome};
+use crate::timing::{Latency, VoteDelay};
 use crate::types::{ConfState, Entry, EntryKind, Index, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 #[derive(Debug)]
@@ -31,8 +33,8 @@ pub(crate) struct Leader {
     retiring: Option<Retiring>,
     /// The member whose proposal was appended last.
     pub(crate) last_proposer: NodeId,
-    /// Better leaders that this one has offered its place.
-    offered: BTreeSet<NodeId>,
+    /// The latency of this member's own disk.
+    pub(crate) latency: Latency,
 }
 
 /// A leader that has committed its own removal. It stays until a quorum of the members that are left knows that the
@@ -44,14 +46,6 @@ struct Retiring {
     ticks: u64,
     /// The read round whose heartbeats carry the commit index.
     round: Option<u64>,
-}
-
-#[derive(Debug)]
-pub(crate) struct Transfer {
-    pub(crate) to: NodeId,
-    ticks: u64,
-    /// True if the successor was told to campaign since the last heartbeat.
-    pub(crate) sent_timeout_now: bool,
 }
 
 impl Leader {
@@ -74,9 +68,10 @@ impl Raft {
             uncommitted: self.log.payload(self.log.commit(), self.log.last()),
             retiring: None,
             last_proposer: self.config.id,
-            offered: BTreeSet::new(),
+            latency: Latency::default(),
         };
         self.role = Role::Leader(leader);
+        self.vote_delay = VoteDelay::default();
         self.dirty = true;
         // Entries of earlier terms are committed only together with one of this term (§5.4.2), so the leader appends
         // one.
@@ -87,14 +82,19 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         leader.since_heartbeat += 1;
         leader.since_check += 1;
+        leader.latency.tick(self.log.stable(), self.log.last());
+        for progress in leader.progress.values_mut() {
+            progress.silent = progress.silent.saturating_add(1);
+            progress.latency.tick(progress.matched, self.log.last());
+        }
         if let Some(retiring) = &mut leader.retiring {
             retiring.ticks += 1;
             self.dirty = true;
         }
         if let Some(transfer) = &mut leader.transfer {
-            transfer.ticks += 1;
+            transfer.ticks_left = transfer.ticks_left.saturating_sub(1);
             // The successor has not taken over in time, so this member goes on leading.
-            if transfer.ticks >= self.config.election_ticks && !planted::is("transfer-without-end") {
+            if transfer.ticks_left == 0 && !planted::is("transfer-without-end") {
                 leader.transfer = None;
                 self.dirty = true;
                 self.leave_joint();
@@ -110,6 +110,9 @@ impl Raft {
                 self.dirty = true;
                 return self.become_follower(self.term, None);
             }
+        }
+        if self.declines {
+            self.offer_leadership();
         }
         self.tick_snapshots();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -364,84 +367,10 @@ impl Raft {
         }
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.retiring.as_ref().is_some_and(|r| r.ticks >= self.config.election_ticks) {
-            if let Some(successor) = self.best_successor(Index(0)) {
+            if let Some(successor) = self.best_successor(|_, _| true) {
                 self.send(successor, Body::TimeoutNow);
             }
             self.become_follower(self.term, None);
-        }
-    }
-
-    /// The best voter that has the log up to `needed`: one that was heard lately, and has the most entries.
-    fn best_successor(&self, needed: Index) -> Option<NodeId> {
-        let Role::Leader(leader) = &self.role else { return None };
-        let able = leader
-            .progress
-            .iter()
-            .filter(|(id, progress)| self.membership.voters.contains(id) && progress.matched >= needed);
-        let merit =
-            |id: &NodeId, progress: &Progress| (progress.active, progress.matched, std::cmp::Reverse(*id));
-        able.max_by_key(|(id, progress)| merit(id, progress)).map(|(id, _)| *id)
-    }
-
-    /// Transfers the leadership to a voter whose disk has more entries than this member's; true if there is one. For a
-    /// leader whose disk does not answer: if all disks are slow, nothing is gained, and it goes on leading.
-    pub fn hand_over(&mut self) -> bool {
-        let ahead = self.log.stable().next();
-        let idle = matches!(&self.role, Role::Leader(leader) if leader.transfer.is_none());
-        match self.best_successor(ahead).filter(|_| idle) {
-            Some(successor) => {
-                self.transfer_leader(successor);
-                true
-            }
-            None => false,
-        }
-    }
-
-    /// Names the members that should lead, best first; those that are not named come last. A leader transfers its
-    /// leadership to a better voter that follows it closely, within two election timeouts. It tries that once in a term
-    /// for each, so that a member that cannot lead does no harm. Give all members the same list.
-    pub fn prefer_leaders(&mut self, ids: &[NodeId]) {
-        self.preferred = ids.to_vec();
-    }
-
-    fn offer_leadership(&mut self) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let follows = |id: &NodeId| {
-            let progress = leader.progress.get(id);
-            progress.is_some_and(|progress| progress.active && progress.matched >= self.log.commit())
-        };
-        let better = self.preferred.iter().take_while(|id| **id != self.config.id).copied();
-        let better = better.filter(|id| self.membership.voters.contains(id) && follows(id));
-        let successor = better.into_iter().find(|id| !leader.offered.contains(id));
-        if let Some(successor) = successor.filter(|_| leader.transfer.is_none()) {
-            leader.offered.insert(successor);
-            self.dirty = true;
-            self.start_transfer(successor);
-        }
-    }
-
-    /// Begins a transfer to `to`. Ignored unless that is a voter.
-    pub(crate) fn start_transfer(&mut self, to: NodeId) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let known = self.membership.voters.contains(&to) && leader.progress.contains_key(&to);
-        let same = leader.transfer.as_ref().is_some_and(|transfer| transfer.to == to);
-        if known && !same {
-            leader.transfer = Some(Transfer { to, ticks: 0, sent_timeout_now: false });
-            self.advance_transfer();
-        }
-    }
-
-    /// Tells the successor to campaign as soon as it has the whole log.
-    pub(crate) fn advance_transfer(&mut self) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let last = self.log.last();
-        if let Some(transfer) = &mut leader.transfer
-            && !transfer.sent_timeout_now
-            && leader.progress.get(&transfer.to).is_some_and(|progress| progress.matched == last)
-        {
-            transfer.sent_timeout_now = true;
-            let to = transfer.to;
-            self.send(to, Body::TimeoutNow);
         }
     }
 }

@@ -4,6 +4,7 @@ mod candidate;
 mod follower;
 mod leader;
 mod replicate;
+mod transfer;
 
 pub(crate) use candidate::{Candidate, Round};
 pub(crate) use follower::Follower;

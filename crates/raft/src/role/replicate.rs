@@ -88,6 +88,9 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         // The sender is no member, or not any more.
         let Some(progress) = leader.progress.get_mut(&from) else { return };
+        if body.is_answer() {
+            progress.silent = 0;
+        }
         match body {
             Body::AppendResponse { index, reject: None } => {
                 progress.active = true;

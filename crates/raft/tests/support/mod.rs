@@ -330,6 +330,11 @@ impl Disk {
 }
 
 impl Member {
+    /// The number of writes that are not durable.
+    pub fn pending_writes(&self) -> usize {
+        self.writes.len()
+    }
+
     /// The oldest write becomes durable. False if there is none.
     fn write(&mut self) -> bool {
         let Some(persist) = self.writes.pop_front() else { return false };
