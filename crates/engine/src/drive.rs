@@ -81,7 +81,12 @@ pub(crate) fn ask<H: Host, T>(host: &H, question: impl FnOnce(&Raft) -> T) -> T 
 /// Tells raft all that waits, and has done what it returns.
 fn run_raft<H: Host>(host: &H, node: &mut Node) {
     let engine = host.engine();
+    let before = node.raft().recovery();
     node.tell(engine.inbox.take(), host.now());
+    let recovery = node.raft().recovery();
+    if recovery != before {
+        host.recovery_changed(recovery);
+    }
     engine.status.set_alone(node.votes_alone());
     while let Some(ready) = node.ready() {
         host.observe_ready(&ready);

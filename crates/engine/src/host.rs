@@ -6,7 +6,7 @@ use std::time::Duration;
 use apply::snapshot::Installed;
 use apply::{Applied, Cluster, Failure, Machine};
 use parking_lot::{Mutex, MutexGuard};
-use raft::{Entry, Message, NodeId, PersistId, Raft, Ready, Refusal, Snapshot};
+use raft::{Entry, Message, NodeId, PersistId, Raft, Ready, Recovery, Refusal, Snapshot};
 use wal::DiskFile;
 
 use crate::engine::Engine;
@@ -33,6 +33,10 @@ pub trait Host: Sized {
 
     /// Raft has refused a message.
     fn refused(&self, from: NodeId, why: Refusal);
+
+    /// This member's [`Raft::recovery`] has begun, changed or ended. The host records on disk that one is under way
+    /// before it returns, and calls [`crate::Node::begin_recovery`] at the next start if it finds that record.
+    fn recovery_changed(&self, recovery: Option<Recovery>);
 
     /// True if one of the peers is an etcd member.
     fn has_etcd_peer(&self) -> bool;

@@ -68,6 +68,11 @@ impl Node {
         })
     }
 
+    /// Continues the recovery of an earlier process: see [`Raft::begin_recovery`].
+    pub fn begin_recovery(&mut self) {
+        self.raft.begin_recovery();
+    }
+
     /// Raft, to be asked.
     pub fn raft(&self) -> &Raft {
         &self.raft

@@ -17,6 +17,8 @@
 //!   leader of that term, or not at all, so that a deposed leader cannot act through the next one;
 //! - if a connection shows that the leader's process has ended, there is an election at once
 //!   ([`Raft::leader_gone`](crate::Raft::leader_gone));
+//! - a member that learns that it has lost entries does not panic: it stops voting until the leader has sent them again
+//!   ([`Raft::recovery`](crate::Raft::recovery));
 //! - while a member leads, no message of an unknown member makes its followers follow another leader;
 //! - messages are made once per [`Raft::ready`](crate::Raft::ready): a hundred proposals are one append.
 

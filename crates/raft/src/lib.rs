@@ -110,6 +110,7 @@ pub mod quorum;
 mod raft;
 mod read;
 mod ready;
+mod recovery;
 mod refusal;
 mod rng;
 mod role;
@@ -128,6 +129,7 @@ pub use membership::{Change, ChangeKind, ConfChange, ConfChangeV2, MembershipErr
 pub use message::{Body, Context, Message, Rejection, VoteReply, VoteRequest};
 pub use raft::Raft;
 pub use ready::{DropReason, LogRead, Persist, Proposal, ReadOutcome, Ready, RoleKind, SoftState};
+pub use recovery::Recovery;
 pub use refusal::Refusal;
 pub use status::{FlowKind, PeerStatus, Status};
 pub use stored::Stored;

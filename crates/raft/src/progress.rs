@@ -8,7 +8,7 @@
 //!     +---- arrived, failed, timed out, or an ack reaches our log --+
 //! ```
 //!
-//! `matched < next` always, and `matched` never goes back within a term.
+//! `matched < next` always, and within a term `matched` goes back only if the member reports lost entries.
 
 use crate::timing::Latency;
 use crate::types::{Index, NodeId};
@@ -168,6 +168,17 @@ impl Progress {
         self.next = self.matched.next();
         self.commit_sent = self.commit_sent.min(self.matched);
         self.flow = Flow::Probe { waiting: false };
+    }
+
+    /// Forgets all acknowledgements. The next append finds out where the member's log ends.
+    pub(crate) fn forget_matched(&mut self) {
+        if self.matched == Index(0) {
+            return;
+        }
+        if !matches!(self.flow, Flow::Snapshot { .. }) {
+            self.probe();
+        }
+        (self.matched, self.commit_sent) = (Index(0), Index(0));
     }
 
     /// The sender of a snapshot at `index` says that it arrived. The append after the next heartbeat will show.

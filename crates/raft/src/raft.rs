@@ -8,6 +8,7 @@ use crate::message::{Body, Message, VoteReply, VoteRequest};
 use crate::planted;
 use crate::quorum::{Verdict, verdict_jointly};
 use crate::ready::{DropReason, Proposal, ReadOutcome, Ready, SoftState};
+use crate::recovery::Recovering;
 use crate::refusal::{Refusal, TERM_LEAP};
 use crate::rng::Rng;
 use crate::role::{Follower, Role, Round};
@@ -34,6 +35,8 @@ pub struct Raft {
     pub(crate) vote_delay: VoteDelay,
     /// Ticks between two pre-votes after the leader's process has ended, until all members may know that; else zero.
     pub(crate) prevote_retry: u64,
+    /// Set while this member lacks entries that it has acknowledged.
+    pub(crate) recovering: Option<Recovering>,
     /// A campaign that waits until a configuration change is applied.
     pub(crate) deferred: Option<Deferred>,
     /// Tells the reads that this process has forwarded from those of an earlier one.
@@ -132,6 +135,7 @@ impl Raft {
             election_timeout: 0,
             vote_delay: VoteDelay::default(),
             prevote_retry: 0,
+            recovering: None,
             deferred: None,
             incarnation,
             started: false,
@@ -167,6 +171,7 @@ impl Raft {
                 self.deferred = None;
             }
         }
+        self.tick_recovery();
         self.offers.tick(self.config.election_ticks);
         match self.role {
             Role::Leader(_) => self.tick_leader(),
@@ -202,6 +207,13 @@ impl Raft {
         self.dirty = true;
         if let Some(refusal) = self.refusal(&message) {
             self.out.refused.push((message.from, refusal));
+            if refusal == Refusal::LostEntries {
+                self.begin_recovery();
+                self.step_recovering(&message);
+            }
+            return;
+        }
+        if self.step_recovering(&message) {
             return;
         }
         if let Body::VoteResponse(answer) | Body::PreVoteResponse(answer) = &message.body

@@ -34,7 +34,7 @@ pub enum Refusal {
     /// It acknowledges what this leader has not sent. As [`Refusal::SecondLeader`].
     NeverSent,
     /// A leader commits entries that this member has acknowledged and does not have: the disk of this member was lost or
-    /// rolled back. Stop this process, remove the member, and let it join with a new id and an empty disk.
+    /// rolled back. Or a copy of this member has acknowledged them. It stops voting and begins a [`Raft::recovery`].
     LostEntries,
 }
 
@@ -49,7 +49,7 @@ impl fmt::Display for Refusal {
             Refusal::NeverSent => "an answer to what was never sent",
             Refusal::LostEntries => {
                 "more is committed than this member's log holds: if the sender leads the cluster, the disk of this \
-                 member was lost or rolled back; remove the member and add it again under a new id"
+                 member was lost or rolled back, or a copy of it has run; it does not vote until it has caught up"
             }
         })
     }

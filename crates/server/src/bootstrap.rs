@@ -46,6 +46,7 @@ use wal::{Disk, Guard, RealDisk, Recovered, Wal, WalError};
 use crate::bootstrap::first_start::FirstStart;
 use crate::bootstrap::no_sync::NoSync;
 use crate::config::{Config, has_wal};
+use crate::leadership::lost_entries;
 use crate::membership::versions;
 use crate::snapshots;
 
@@ -257,7 +258,9 @@ fn restore_node(config: &Config, id: u64, seed: u64, restored: Restored) -> Resu
         limits,
         ..settings
     };
-    Node::new(settings, restored).map_err(|error| StartError::Raft(error.to_string()))
+    let mut node = Node::new(settings, restored).map_err(|error| StartError::Raft(error.to_string()))?;
+    lost_entries::resume(config, &mut node)?;
+    Ok(node)
 }
 
 /// Tells whoever looks for etcd's `member/snap/db` how to make a backup. The member does without it on a full disk.

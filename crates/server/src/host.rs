@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 use apply::snapshot::Installed;
 use apply::{Failure, Machine, Rejection};
 use engine::{AppliedEntry, Engine, Error, Host, Leadership, Pace, Synced};
-use raft::{Body, EntryKind, Message, NodeId, Raft, Refusal, Snapshot};
+use raft::{Body, EntryKind, Message, NodeId, Raft, Recovery, Refusal, Snapshot};
 use wal::DiskFile;
 
 use crate::access::auth_log;
 use crate::background;
+use crate::leadership::lost_entries;
 use crate::member::Member;
 use crate::membership::peer_events;
 use crate::metrics::op_counters;
@@ -48,6 +49,10 @@ impl Host for Member {
 
     fn refused(&self, from: NodeId, why: Refusal) {
         self.peers().refused(from, why);
+    }
+
+    fn recovery_changed(&self, recovery: Option<Recovery>) {
+        lost_entries::record(self, recovery);
     }
 
     fn has_etcd_peer(&self) -> bool {

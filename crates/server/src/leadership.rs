@@ -15,6 +15,7 @@
 
 pub(crate) mod forward;
 pub(crate) mod leases;
+pub(crate) mod lost_entries;
 pub(crate) mod renewals;
 pub(crate) mod transfer;
 
@@ -36,6 +37,8 @@ pub(crate) struct Leadership {
     /// The times of the last heartbeats, by receiver.
     heartbeats: Mutex<BTreeMap<NodeId, Instant>>,
     pub(crate) renewals: ForwardedRenewals,
+    /// The reason why this member cannot recover its lost entries.
+    recovery_failure: watch::Sender<Option<String>>,
 }
 
 impl Default for Leadership {
@@ -45,6 +48,7 @@ impl Default for Leadership {
             elected: Mutex::default(),
             heartbeats: Mutex::default(),
             renewals: ForwardedRenewals::default(),
+            recovery_failure: watch::Sender::new(None),
         }
     }
 }

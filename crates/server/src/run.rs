@@ -26,6 +26,7 @@ use crate::config::Config;
 use crate::corruption;
 use crate::flush_thread;
 use crate::joining;
+use crate::leadership::lost_entries;
 use crate::member::Member;
 use crate::membership::peer_events;
 use crate::membership::shared_secret;
@@ -314,6 +315,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
     };
     tokio::select! {
         () = working => {}
+        () = lost_entries::monitor(member, failures) => {}
         () = member.stopping() => {}
     }
 }

@@ -263,6 +263,8 @@ impl Host for Member {
         panic!("a lone member refused {from:?}: {why}");
     }
 
+    fn recovery_changed(&self, _recovery: Option<raft::Recovery>) {}
+
     fn has_etcd_peer(&self) -> bool {
         false
     }

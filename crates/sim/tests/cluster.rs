@@ -15,6 +15,15 @@ fn no_invariant_breaks_under_faults() {
     assert!(summary.fewest_kinds >= 6, "a run had too few kinds of faults: {summary}");
 }
 
+#[test]
+fn clusters_survive_slow_rolled_back_and_cloned_disks() {
+    let mut wrong = Vec::new();
+    testkit::seeds::run(Bounds::of(of(1..21)), sim::cluster::with_bad_disks, |seed, result, _| {
+        wrong.extend(result.err().map(|error| format!("seed {seed}: {error}")));
+    });
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
 /// Cuts each subset of the six links of three members, for three different times.
 #[test]
 fn all_64_link_masks_heal_to_one_leader_within_ten_election_timeouts() {

@@ -86,9 +86,9 @@ impl Raft {
         }
     }
 
-    /// True if this member is a voter, as far as it knows, and is not installing a snapshot.
+    /// True if this member is a voter, as far as it knows, and is neither installing a snapshot nor recovering.
     fn may_campaign(&self) -> bool {
-        self.membership.is_voter(self.config.id) && !self.log.is_installing()
+        self.membership.is_voter(self.config.id) && !self.log.is_installing() && self.recovering.is_none()
     }
 
     /// Campaigns if this member may, or as soon as the committed configuration changes are applied: a quorum of an

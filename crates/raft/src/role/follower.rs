@@ -14,6 +14,8 @@ pub(crate) struct Follower {
     pub(crate) leader: Option<NodeId>,
     /// Reads that wait for the leader's answer.
     pub(crate) forwarded: Vec<ForwardedRead>,
+    /// An append of this leader has shown that both logs are equal up to here.
+    matched: Index,
 }
 
 #[derive(Debug)]
@@ -35,7 +37,7 @@ impl Raft {
         self.deferred = None;
         self.election_elapsed = 0;
         self.draw_election_timeout();
-        self.role = Role::Follower(Follower { leader, forwarded: Vec::new() });
+        self.role = Role::Follower(Follower { leader, ..Follower::default() });
     }
 
     /// Gives up a leader that was not heard for an election timeout, where this member cannot replace it.
@@ -54,7 +56,7 @@ impl Raft {
                 self.step_append(from, (prev_index, prev_term), entries, commit);
             }
             Body::Heartbeat { commit, context } => {
-                self.log.commit_to(commit);
+                self.step_heartbeat_commit(from, commit);
                 self.send(from, Body::HeartbeatResponse { context });
             }
             Body::Snapshot(snapshot) => self.step_snapshot(from, snapshot),
@@ -79,6 +81,17 @@ impl Raft {
         follower.leader = Some(leader);
     }
 
+    /// A heartbeat commits what the leader believes this member has. A disk that was rolled back may have other entries
+    /// there, so the logs must be known to match: by an entry of the leader's term, or by an append to this process.
+    fn step_heartbeat_commit(&mut self, leader: NodeId, commit: Index) {
+        let Role::Follower(follower) = &self.role else { return };
+        if self.log.last_term() == self.term || commit <= follower.matched.max(self.log.commit()) {
+            self.log.commit_to(commit);
+        } else {
+            self.request_probe(leader);
+        }
+    }
+
     fn step_append(&mut self, from: NodeId, prev: (Index, Term), entries: Vec<Entry>, commit: Index) {
         // Committed entries match any leader's: the message is old.
         if prev.0 < self.log.commit() {
@@ -86,6 +99,9 @@ impl Raft {
             return self.promise(from, Body::AppendResponse { index, reject: None });
         }
         if let Some(matched) = self.log.append(prev, entries) {
+            if let Role::Follower(follower) = &mut self.role {
+                follower.matched = follower.matched.max(matched);
+            }
             // Entries after the last one of this message may differ from the leader's.
             self.log.commit_to(commit.min(matched));
             self.promise(from, Body::AppendResponse { index: matched, reject: None });
@@ -184,7 +200,7 @@ impl Raft {
     /// Forwards a read to the leader. The leader returns the context, which identifies this process, so that an answer
     /// to an earlier process of this member is not taken for one to this one.
     pub(crate) fn forward_read(&mut self, id: ReadId) -> bool {
-        let Role::Follower(Follower { leader: Some(leader), forwarded }) = &mut self.role else {
+        let Role::Follower(Follower { leader: Some(leader), forwarded, .. }) = &mut self.role else {
             return false;
         };
         if forwarded.len() >= self.config.limits.reads {

@@ -10,6 +10,7 @@ use crate::quorum::{Verdict, majority, reached_jointly, verdict_jointly};
 use crate::raft::Raft;
 use crate::read::{Asker, ReadQueue};
 use crate::ready::{DropReason, ReadOutcome};
+use crate::recovery::is_recovery_request;
 use crate::timing::{Latency, VoteDelay};
 use crate::types::{ConfState, Entry, EntryKind, Index, NodeId};
 use std::collections::BTreeMap;
@@ -301,9 +302,12 @@ impl Raft {
 
     /// Takes a read of another member. Only a leader answers; the follower drops the read after an election timeout.
     pub(crate) fn step_read_index(&mut self, from: NodeId, context: Context) {
+        self.dirty = true;
+        if is_recovery_request(&context) && self.step_recovery_request(from, &context) {
+            return;
+        }
         let Role::Leader(leader) = &mut self.role else { return };
         if from != self.config.id {
-            self.dirty = true;
             let _ = leader.ask(Asker::Other(from, context));
         }
     }

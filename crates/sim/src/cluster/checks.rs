@@ -144,6 +144,8 @@ pub(crate) struct Checks {
     pub(crate) changed_confs: Vec<(u64, ConfState)>,
     /// The logs of disks that are no longer in a machine, by member.
     pub(crate) removed_disks: BTreeMap<u64, LogMirror>,
+    /// A member whose disk was copied, and the two machines that have acknowledged entries in its name.
+    pub(crate) copied: Option<(u64, [usize; 2])>,
     hashes: HashMap<(i64, i64, bool), u32>,
     pub(crate) model: Model,
     /// The log that is known to be durable on each machine.
@@ -188,6 +190,7 @@ impl Checks {
             confs: BTreeMap::from([(0, ConfState::default())]),
             changed_confs: Vec::new(),
             removed_disks: BTreeMap::new(),
+            copied: None,
             hashes: HashMap::new(),
             model: Model::default(),
             durable: vec![LogMirror::default(); machines],
@@ -479,7 +482,11 @@ impl Checks {
     /// An acknowledged entry is on the disks of a quorum.
     pub(crate) fn check_acknowledged(&self, index: u64, slots: &BTreeMap<u64, usize>) -> Checked {
         let Some(committed) = self.committed.get(index as usize - 1) else { return Ok(()) };
-        let has = |id: &NodeId| self.log(*id, slots).is_some_and(|log| log.holds(index, committed.term));
+        let has = |id: &NodeId| {
+            let copies = self.copied.iter().filter(|(copied, _)| *copied == id.0);
+            let copies = copies.flat_map(|(_, machines)| machines.map(|machine| &self.durable[machine]));
+            copies.chain(self.log(*id, slots)).any(|log| log.holds(index, committed.term))
+        };
         // The quorum may be that of a configuration just before or after the one at the entry: a leader counts by the one
         // that it has applied.
         let quorum =

@@ -43,7 +43,7 @@ pub(crate) enum DiskFailure {
     Full,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct State {
     names: BTreeMap<PathBuf, Inode>,
     durable_names: BTreeMap<PathBuf, Inode>,
@@ -246,6 +246,11 @@ impl Disk {
     /// Whether it was damaged since the last call.
     pub(crate) fn take_damage(&self) -> bool {
         std::mem::take(&mut self.state.lock().is_damaged)
+    }
+
+    /// An independent copy, with the page cache, as in a snapshot of a virtual machine.
+    pub(crate) fn image(&self) -> Disk {
+        Disk { state: Arc::new(Mutex::new(self.state.lock().clone())), process: self.process }
     }
 
     /// The same disk, for the process that is started next.

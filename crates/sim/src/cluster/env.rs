@@ -26,6 +26,8 @@ pub(crate) struct Env {
     pub(crate) sync_delay: Vec<Time>,
     /// Added to each run of entries that is applied, by machine.
     pub(crate) apply_delay: Vec<Time>,
+    /// The durable record that a member has lost entries, by machine.
+    pub(crate) is_recovering: Vec<bool>,
     /// Out of a thousand answers to clients.
     pub(crate) lost_answers: u64,
     /// The first broken invariant since the last check.
@@ -46,6 +48,7 @@ impl Env {
             starts: vec![0; machines],
             sync_delay: vec![0; machines],
             apply_delay: vec![0; machines],
+            is_recovering: vec![false; machines],
             lost_answers: 0,
             violation: None,
         }

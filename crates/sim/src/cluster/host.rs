@@ -7,7 +7,7 @@ use apply::{Failure, Machine};
 use engine::{AppliedEntry, Engine, Error, Host, Leadership, Pause, RequestId, Synced};
 use parking_lot::{Mutex, MutexGuard};
 use peer::AppendBatcher;
-use raft::{Body, Message, NodeId, Persist, Raft, Ready, Refusal, Snapshot};
+use raft::{Body, Message, NodeId, Persist, Raft, Ready, Recovery, Refusal, Snapshot};
 use wal::DiskFile;
 
 use super::checks::{Checked, Violation, ensure};
@@ -40,12 +40,19 @@ impl Host for Thread<'_> {
     /// Does nothing: `queue_messages` has sent them, and the network's delay covers this step.
     fn send_queued(&self) {}
 
-    /// No simulated member breaks the protocol. A removed one may go on sending for a while.
+    /// No simulated member breaks the protocol. A removed one may go on sending for a while, and one whose disk was
+    /// copied may lack entries.
     fn refused(&self, from: NodeId, why: Refusal) {
-        if why != Refusal::UnknownSender {
+        let was_copied = || self.env(|env| env.checks.copied.is_some_and(|(id, _)| id == self.member.id));
+        if why != Refusal::UnknownSender && !(why == Refusal::LostEntries && was_copied()) {
             let what = format!("member {:x} refused member {:x}: {why}", self.member.id, from.0);
             self.env(|env| env.check(Err(Violation(what))));
         }
+    }
+
+    fn recovery_changed(&self, recovery: Option<Recovery>) {
+        let machine = self.member.process_id.0;
+        self.env(|env| env.is_recovering[machine] = recovery.is_some());
     }
 
     fn has_etcd_peer(&self) -> bool {

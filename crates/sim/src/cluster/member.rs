@@ -212,7 +212,7 @@ impl Member {
         first_unsynced: Option<u64>,
         env: &mut Env,
     ) -> Result<Member, Halt> {
-        let Env { plan, random, checks, .. } = env;
+        let Env { plan, random, checks, is_recovering, .. } = env;
         let plan = &*plan;
         let options = backend::Options {
             cache_bytes: 1 << 20,
@@ -280,8 +280,11 @@ impl Member {
         let restored =
             Restored { hard_state: recovered.hard_state, snapshot, entries: recovered.entries, applied };
         let stored = restored.hard_state;
-        let node = Node::new(config, restored)
+        let mut node = Node::new(config, restored)
             .map_err(|error| Violation(format!("member {} cannot start: {error}", identity.id)))?;
+        if is_recovering[process_id.0] {
+            node.begin_recovery();
+        }
         let started = node.raft().hard_state();
         ensure!(
             started.term > stored.term || (started.term, started.vote) == (stored.term, stored.vote),

@@ -55,6 +55,7 @@
 //! | `world` | machines, processes, clients, and the event loop |
 //! | `faults`, `joining` | the handling of faults, and of machines that find their cluster by themselves |
 //! | `healing`, `leader_changes`, `links`, `backups` | runs of their own: lost disks, a lease under many leaders, cut links, a store of backups that fails |
+//! | `bad_disks` | runs of their own: slow disks on all members, a rolled-back disk, a cloned disk |
 //! | `seeds` | many seeds, and planted bugs |
 //!
 //! # The faults
@@ -64,7 +65,8 @@
 //! of the runs one member misses the end and returns when nobody writes any more. A quarter of the runs also starts machines with
 //! `--join` and no data, which lose disks or find them damaged, lose names, and must become and stay one cluster (`joining`).
 //! After another quarter, leaders that die write backups to a store that fails: all that was committed must be in one, and
-//! whatever comes back must be what members had (`backups`).
+//! whatever comes back must be what members had (`backups`). The last quarter has slow disks on all members, with a bound
+//! on the time until a write is committed, or a disk that is rolled back or cloned (`bad_disks`).
 //!
 //! Known, and as in etcd: of two members of which one is removed and stops before the other has heard that the removal is committed, the
 //! other waits for ever.
@@ -72,6 +74,7 @@
 mod admissions;
 mod applicants;
 mod backups;
+mod bad_disks;
 mod checks;
 mod disk;
 mod env;
@@ -118,6 +121,9 @@ pub fn run(seed: u64) -> Result<Report, String> {
         if seed % 4 == 1 {
             backups::run(seed)?;
         }
+        if seed % 4 == 3 {
+            [bad_disks::slow, bad_disks::rolled_back, bad_disks::cloned][(seed / 4 % 3) as usize](seed)?;
+        }
         Ok(report)
     })
 }
@@ -129,6 +135,17 @@ pub fn run(seed: u64) -> Result<Report, String> {
 /// A description of what was wrong.
 pub fn join(seed: u64) -> Result<u64, String> {
     describe_failure(|| healing::run(seed))
+}
+
+/// Runs only the histories in which all disks are slow, or one is rolled back or cloned.
+///
+/// # Errors
+/// A description of what was wrong.
+pub fn with_bad_disks(seed: u64) -> Result<(), String> {
+    describe_failure(|| bad_disks::slow(seed)).map_err(|error| format!("slow disks: {error}"))?;
+    describe_failure(|| bad_disks::rolled_back(seed))
+        .map_err(|error| format!("rolled-back disk: {error}"))?;
+    describe_failure(|| bad_disks::cloned(seed)).map_err(|error| format!("cloned disk: {error}"))
 }
 
 /// Turns a violation or a panic into text.

@@ -85,6 +85,8 @@ pub const PLANTED: &[(&str, &str)] = &[
     ("apply-out-of-order", "two entries change places on their way to the machine"),
     ("commit-old-term", "an entry of an old term is committed by counting"),
     ("vote-for-shorter-log", "5.4.1: a vote for a log that lacks committed entries"),
+    ("vote-after-loss", "a member that knows that it has lost entries goes on voting"),
+    ("hasty-elections", "the election timer runs while a vote is being written"),
     ("commit-beyond-match", "heartbeats carry a commit index beyond the match"),
     ("truncate-on-old-append", "5.3: an old append cuts the log"),
     ("read-without-round", "a read index without a round of heartbeats"),

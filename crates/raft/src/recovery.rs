@@ -1,0 +1,145 @@
+//! Recovery of a member that lacks entries which the leader believes it has.
+//!
+//! This happens when a disk is rolled back, or when a copy of the member has acknowledged entries in its name. A vote of
+//! such a member could elect a leader that lacks committed entries. The member recovers in two steps:
+//!
+//! 1. It ignores all messages, and sends the leader a `MsgReadIndex` with a special context. The leader forgets what the
+//!    member has acknowledged, and responds once a quorum *without* the member has confirmed the leadership. So the
+//!    member follows no deposed leader, even if it has also forgotten a later term, and the read index covers every
+//!    entry that was committed with its lost acknowledgements.
+//! 2. It follows the leader, and acknowledges what is on its disk. It neither votes nor campaigns until the log is
+//!    committed and durable here up to the read index.
+//!
+//! To etcd and to earlier versions the request is an ordinary read. They respond, but do not send the entries again.
+
+use crate::message::{Body, Context, Message};
+use crate::planted;
+use crate::raft::Raft;
+use crate::refusal::TERM_LEAP;
+use crate::role::Role;
+use crate::types::{Index, NodeId, Term};
+
+/// The prefix of the context. A number follows, so it is longer than the context of any read.
+const REQUEST: &[u8] = b"lost entries";
+
+/// The number of confirmed requests after which the leader is assumed not to understand them.
+const MAX_ATTEMPTS: u32 = 10;
+
+/// The state of a member that has lost entries: see [`Raft::recovery`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Recovery {
+    /// It waits for a leader that a quorum of the other members confirms, or is catching up with one.
+    InProgress,
+    /// The leader does not send the entries again: it is an etcd member or of an earlier version. Stop this member,
+    /// and either replace it, or start it again once another member leads.
+    Unsupported,
+}
+
+#[derive(Debug)]
+pub(crate) struct Recovering {
+    step: Step,
+    attempts: u32,
+}
+
+#[derive(Debug)]
+enum Step {
+    /// It waits for the response to this request.
+    Confirm(Context),
+    /// It needs the log up to this index.
+    CatchUp(Index),
+}
+
+pub(crate) fn is_recovery_request(context: &[u8]) -> bool {
+    context.len() == REQUEST.len() + size_of::<u64>() && context.starts_with(REQUEST)
+}
+
+impl Raft {
+    /// `Some` from the moment at which this member learns that it has lost entries ([`crate::Refusal::LostEntries`])
+    /// until it has received them again. Meanwhile it does not vote, and counts for no quorum that decides about its
+    /// recovery. Record this on disk, and call [`Raft::begin_recovery`] after a restart.
+    pub fn recovery(&self) -> Option<Recovery> {
+        let state = |recovering: &Recovering| match recovering.attempts > MAX_ATTEMPTS {
+            true => Recovery::Unsupported,
+            false => Recovery::InProgress,
+        };
+        self.recovering.as_ref().map(state)
+    }
+
+    /// Declares that this member may have lost entries: an earlier process did not finish its [`Raft::recovery`], or the
+    /// disk was restored from an image. It needs a quorum of the other members to recover.
+    pub fn begin_recovery(&mut self) {
+        // Planted: vote-after-loss.
+        if matches!(self.recovering, Some(Recovering { step: Step::Confirm(_), .. }))
+            || planted::is("vote-after-loss")
+        {
+            return;
+        }
+        self.dirty = true;
+        self.become_follower(self.term, None);
+        let attempts = self.recovering.as_ref().map_or(0, |recovering| recovering.attempts);
+        self.recovering = Some(Recovering { step: Step::Confirm(self.new_recovery_context()), attempts });
+    }
+
+    /// Handles a message during a recovery. Returns false if it is to be processed as usual.
+    pub(crate) fn step_recovering(&mut self, message: &Message) -> bool {
+        let Some(Recovering { step, attempts }) = &mut self.recovering else { return false };
+        let Step::Confirm(request) = step else {
+            return matches!(message.body, Body::Vote(_) | Body::PreVote(_));
+        };
+        match &message.body {
+            _ if message.term < self.term => {}
+            Body::Heartbeat { .. } => {
+                let context = Context::clone(request);
+                self.send_recovery_request(message.from, context);
+            }
+            Body::ReadIndexResponse { index, context } if context == request => {
+                *step = Step::CatchUp(*index);
+                *attempts = attempts.saturating_add(1);
+                self.become_follower(message.term.min(Term(self.term.0 + TERM_LEAP)), None);
+            }
+            _ => {}
+        }
+        true
+    }
+
+    /// Ends the recovery if this member has caught up.
+    pub(crate) fn tick_recovery(&mut self) {
+        let complete = self.log.commit().min(self.log.stable());
+        let has_leader = self.leader().is_some();
+        self.recovering.take_if(|recovering| {
+            matches!(recovering.step, Step::CatchUp(index) if index <= complete) && has_leader
+        });
+    }
+
+    /// Asks the leader to compare the logs again, without waiting for a response.
+    pub(crate) fn request_probe(&mut self, leader: NodeId) {
+        let context = self.new_recovery_context();
+        self.send_recovery_request(leader, context);
+    }
+
+    fn new_recovery_context(&mut self) -> Context {
+        self.last_forwarded += 1;
+        [REQUEST, &self.incarnation.wrapping_add(self.last_forwarded).to_be_bytes()].concat().into()
+    }
+
+    fn send_recovery_request(&mut self, to: NodeId, context: Context) {
+        let body = Body::ReadIndex { context };
+        self.out.messages.push(Message { to, from: self.config.id, term: Term(0), body });
+    }
+
+    /// Forgets what `from` has acknowledged to this leader. Returns true if the request needs no read round.
+    pub(crate) fn step_recovery_request(&mut self, from: NodeId, context: &Context) -> bool {
+        let Role::Leader(leader) = &mut self.role else { return true };
+        let Some(progress) = leader.progress.get_mut(&from) else { return true };
+        progress.forget_matched();
+        // Of two voters, one is no quorum. But no other leader can have been elected without this member's vote.
+        let voters = &self.membership.voters;
+        let is_pair = voters.len() == 2 && voters.contains(&self.config.id) && !self.membership.is_joint();
+        if is_pair {
+            let (index, context) = (self.log.last(), Context::clone(context));
+            self.send(from, Body::ReadIndexResponse { index, context });
+        }
+        is_pair
+    }
+}
