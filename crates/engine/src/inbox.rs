@@ -150,7 +150,7 @@ impl Inbox {
         self.add(|inputs| inputs.transfer = Some(to));
     }
 
-    /// Adds the ticks for which the clock has meant to sleep. Those of several calls count as those of one, so that a process
+    /// Adds ticks of the clock. Those of several calls count as those of one, so that a process
     /// that was paused does not campaign at once. `stalled`: the process has not run for an election timeout or more.
     pub fn tick(&self, ticks: u64, stalled: bool) {
         self.add(|inputs| {

@@ -28,11 +28,11 @@ fn revokes(gap: u64) -> usize {
 
 const _: () = assert!(REVOKES_PER_TICK as u64 <= MAX_GAP / 2);
 
-/// Adds ticks of time for raft, as [`crate::Inbox::tick`] does. A leader also proposes to revoke expired leases, and
+/// Adds a tick of time for raft, as [`crate::Inbox::tick`] does. A leader also proposes to revoke expired leases, and
 /// checkpoints of others. Call [`crate::drive`] afterwards.
-pub fn tick<H: Host>(host: &H, ticks: u64, stalled: bool) {
+pub fn tick<H: Host>(host: &H, stalled: bool) {
     let engine = host.engine();
-    engine.inbox.tick(ticks, stalled);
+    engine.inbox.tick(1, stalled);
     lost_leader::tick(host);
     if !engine.status.is_leader() {
         return;

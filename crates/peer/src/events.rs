@@ -54,11 +54,6 @@ pub trait Events: Send + Sync + 'static {
     /// True if this member was removed from the cluster.
     fn is_removed(&self, id: u64) -> bool;
 
-    /// This member reads what is sent to it from now on.
-    fn listens(&self, id: u64) {
-        let _ = id;
-    }
-
     /// Messages to this member were lost.
     fn unreachable(&self, id: u64);
 

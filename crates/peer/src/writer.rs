@@ -44,7 +44,6 @@ impl StreamBody {
             "remote-peer-id" = id,
             "established TCP streaming connection with remote peer"
         );
-        hub.events.listens(link.id);
         let (beat, sent) = (hub.beats(), Instant::now());
         let (taken, buffer) = Default::default();
         Some(StreamBody {

@@ -1,12 +1,10 @@
 //! The thread that gives ticks to raft and to leases.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use backup::unix_time;
-use engine::Pace;
 
 use crate::member::Member;
 use crate::membership::peer_events;
@@ -17,42 +15,19 @@ const YOUTH: Duration = Duration::from_secs(5);
 /// The ticks that are left of it. A leader answers a new connection with a heartbeat within one.
 const REMAINING: u64 = 3;
 
-/// The clock of a member, which sleeps for several ticks while nothing happens ([`Pace`]).
-#[derive(Default)]
-pub(crate) struct Clock {
-    thread: OnceLock<Thread>,
-    is_needed: AtomicBool,
-}
-
-impl Clock {
-    /// Has it tick soon: there is no leader any more, or a member waits for a heartbeat.
-    pub(crate) fn end_rest(&self) {
-        self.is_needed.store(true, Ordering::Release);
-        if let Some(thread) = self.thread.get() {
-            thread.unpark();
-        }
-    }
-}
-
-/// Ticks until `stop` is set and the thread is unparked.
+/// Ticks until `stop` is set and the thread is unparked. An idle member ticks as often as a busy one: every skipped
+/// heartbeat would shorten the pause that the cluster tolerates without an election.
 pub(crate) fn run(member: &Arc<Member>, stop: &AtomicBool) {
-    let clock = member.clock();
-    clock.thread.get_or_init(std::thread::current);
     let tick = member.config().heartbeat;
     let mut last = Instant::now();
     let mut young = member.config().initial_election_tick_advance;
-    let (mut pace, mut ticks) = (Pace::default(), 1);
     while !stop.load(Ordering::Acquire) {
-        if clock.is_needed.swap(false, Ordering::AcqRel) {
-            ticks = 1;
-        }
-        let (waited, rest) = (last.elapsed(), tick.saturating_mul(ticks));
-        if waited < rest {
-            std::thread::park_timeout(rest - waited);
+        let Some(late) = last.elapsed().checked_sub(tick) else {
+            std::thread::park_timeout(tick.saturating_sub(last.elapsed()));
             continue;
-        }
+        };
         last = Instant::now();
-        engine::tick(&**member, u64::from(ticks), waited > member.config().election_timeout);
+        engine::tick(&**member, late > member.config().election_timeout);
         if young {
             young = !advance_clock(member);
         }
@@ -63,10 +38,6 @@ pub(crate) fn run(member: &Arc<Member>, stop: &AtomicBool) {
         member.stall().report(member.now(), member.config().election_timeout);
         peer_events::disconnect_removed(member);
         member.drive();
-        ticks = match young {
-            true => 1,
-            false => pace.next(member.raft(), member.config().election_ticks()),
-        };
     }
 }
 

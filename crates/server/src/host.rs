@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use apply::snapshot::Installed;
 use apply::{Failure, Machine, Rejection};
-use engine::{AppliedEntry, Engine, Error, Host, Leadership, Pace, Synced};
+use engine::{AppliedEntry, Engine, Error, Host, Leadership, Synced};
 use raft::{Body, EntryKind, Message, NodeId, Raft, Recovery, Refusal, Snapshot};
 use wal::DiskFile;
 
@@ -37,8 +37,7 @@ impl Host for Member {
         } else {
             failpoints::hit("raftBeforeFollowerSend");
         }
-        let (interval, rest) = (self.config().heartbeat, Pace::longest(self.config().election_ticks()));
-        let late = self.leadership().late_heartbeats(&messages, interval, rest);
+        let late = self.leadership().late_heartbeats(&messages, self.config().heartbeat);
         self.metrics().heartbeat_failures.inc_by(late);
         self.peers().queue(messages, |id| raft.can_defer_append(id));
     }

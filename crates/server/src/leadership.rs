@@ -65,16 +65,15 @@ impl Leadership {
         self.leader.send_replace(now.leader);
     }
 
-    /// Counts heartbeats that leave late. They are due every `interval`, or after as many as `rest` if nothing happens, and
-    /// late if raft has to wait.
-    pub(crate) fn late_heartbeats(&self, messages: &[Message], interval: Duration, rest: u32) -> u64 {
+    /// Counts heartbeats that leave late. They are due every `interval`, and late after two.
+    pub(crate) fn late_heartbeats(&self, messages: &[Message], interval: Duration) -> u64 {
         let is_heartbeat = |message: &&Message| matches!(message.body, Body::Heartbeat { .. });
         let mut heartbeats = messages.iter().filter(is_heartbeat).peekable();
         if heartbeats.peek().is_none() {
             return 0;
         }
         let now = Instant::now();
-        let limit = interval.saturating_mul(rest.saturating_add(1));
+        let limit = interval.saturating_mul(2);
         let mut failures = 0;
         let mut sent = self.heartbeats.lock();
         for heartbeat in heartbeats {

@@ -19,7 +19,6 @@ use tokio::sync::watch;
 
 use crate::access::auth_log::AuthLog;
 use crate::access::passwords::Passwords;
-use crate::clock_thread::Clock;
 use crate::compaction::Compaction;
 use crate::config::Config;
 use crate::leadership::Leadership;
@@ -57,7 +56,6 @@ pub struct Member {
     leadership: Leadership,
     auth_log: AuthLog,
     clearings: Clearings,
-    clock: Clock,
     /// Removed members whose connections are still open, and the times of their removal.
     leaving: Mutex<Vec<(u64, Instant)>>,
     compaction: Compaction,
@@ -88,7 +86,6 @@ impl Member {
             admissions: Admissions::default(),
             leadership: Leadership::default(),
             clearings: Clearings::default(),
-            clock: Clock::default(),
             leaving: Mutex::default(),
             compaction: Compaction::new(),
             stall: Stall::default(),
@@ -250,10 +247,6 @@ impl Member {
 
     pub(crate) fn auth_log(&self) -> &AuthLog {
         &self.auth_log
-    }
-
-    pub(crate) fn clock(&self) -> &Clock {
-        &self.clock
     }
 
     pub(crate) fn leadership(&self) -> &Leadership {

@@ -84,22 +84,12 @@ impl Events for PeerEvents {
         self.member().is_some_and(|member| member.cluster().removed.contains(&id))
     }
 
-    /// One that has just started learns of its leader by a heartbeat.
-    fn listens(&self, _: u64) {
-        if let Some(member) = self.member().filter(|member| member.raft().is_leader()) {
-            member.clock().end_rest();
-        }
-    }
-
     fn unreachable(&self, id: u64) {
         self.tell(move |raft| raft.report_unreachable(NodeId(id)));
     }
 
     fn gone(&self, id: u64) {
         self.tell(move |raft| raft.leader_gone(NodeId(id)));
-        if let Some(member) = self.member() {
-            member.clock().end_rest();
-        }
     }
 
     fn snapshot_sent(&self, to: u64, arrived: bool) {

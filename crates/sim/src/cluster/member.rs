@@ -133,9 +133,6 @@ pub(crate) struct Member {
     pub(crate) log_reader: LogReader,
     pub(crate) flusher: RefCell<Flusher>,
     pub(crate) last_tick: Cell<Time>,
-    /// The ticks for which the clock sleeps now.
-    pub(crate) rest: Cell<u32>,
-    pub(crate) pace: RefCell<engine::Pace>,
     /// Set where machines find their cluster by themselves.
     pub(crate) join_tasks: Option<JoinTasks>,
     /// Time zero of the batchers' clock.
@@ -326,8 +323,6 @@ impl Member {
             log_writer: RefCell::new(LogWriter::new(wal)),
             flusher: RefCell::new(Flusher::new(now)),
             last_tick: Cell::new(clock.read(env.queue.now)),
-            rest: Cell::new(1),
-            pace: RefCell::default(),
             join_tasks: identity.name.clone().map(|name| JoinTasks::new(identity.id, name)),
             started: Instant::now(),
             batchers: RefCell::default(),

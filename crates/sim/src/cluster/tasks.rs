@@ -141,11 +141,9 @@ impl Member {
         let clock = self.clock.get();
         let (now, timeout) = thread.env(|env| (clock.read(env.now()), env.plan.election_timeout()));
         let elapsed = now - self.last_tick.replace(now);
-        engine::tick(thread, u64::from(self.rest.get()), elapsed > timeout);
-        let (tick, election_ticks) = thread.env(|env| (env.plan.tick, env.plan.election_ticks));
-        let rest = self.pace.borrow_mut().next(self.engine.status(), election_ticks);
-        self.rest.set(rest);
-        thread.after(|_| clock.real_time(u64::from(rest) * tick), MemberEvent::Tick);
+        let tick = thread.env(|env| env.plan.tick);
+        engine::tick(thread, elapsed > tick + timeout);
+        thread.after(|_| clock.real_time(tick), MemberEvent::Tick);
     }
 
     fn write(&self, thread: &Thread<'_>) -> Done {
