@@ -4,8 +4,10 @@
 //! Messages are read and written by `simple-dns`, the file by `resolv-conf`. `hickory-resolver` would do all of it, and bring 40
 //! further crates, for what is left here: asking one server after the other, in Go's words where that fails.
 
+mod cache;
 mod hosts;
 
+pub use cache::lookup_cached;
 pub use hosts::{addresses, lookup};
 
 use std::fmt;

@@ -124,7 +124,7 @@ async fn socket(place: &Place, limit: Duration) -> io::Result<Socket> {
     match place {
         Place::Network(..) => {
             let mut connector = HttpConnector::new_with_resolver(service_fn(async |name: Name| {
-                dns::lookup(name.as_str(), 0).await.map(Vec::into_iter)
+                dns::lookup_cached(name.as_str(), 0).await.map(Vec::into_iter)
             }));
             // What is sent is put together beforehand: waiting to fill a segment only delays it.
             connector.set_nodelay(true);
