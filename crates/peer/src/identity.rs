@@ -14,7 +14,12 @@ pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 pub(crate) const DATABASE_CRC: HeaderName = HeaderName::from_static("x-cairn-database-crc32c");
 /// Ours: tells a Cairn member from an etcd member.
 pub(crate) const CAIRN: HeaderName = HeaderName::from_static("x-cairn-version");
+/// Ours: [`Settings::process`], in requests and in the responses that open streams.
+pub(crate) const PROCESS: HeaderName = HeaderName::from_static("x-cairn-process");
 
+/// The text of a 409 for a copy of a member.
+pub(crate) const COPY: &str = "another process with this member ID is running at the member's peer URL; this one was \
+                               probably started from a copy of its data directory, and should be stopped";
 /// The text of a 412 for a member that is too old or too new.
 pub(crate) const INCOMPATIBLE: &str = "incompatible version";
 /// The text of a 412 for a member of another cluster.
@@ -48,6 +53,7 @@ pub(crate) fn introduction(settings: &Settings) -> HeaderMap {
     headers.insert(MIN_VERSION, HeaderValue::from_static(settings.min_cluster_version));
     headers.insert(CLUSTER_ID, hex_value(settings.cluster_id));
     headers.insert(CAIRN, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
+    headers.insert(PROCESS, hex_value(settings.process));
     if let Ok(urls) = HeaderValue::from_str(&settings.urls.join(",")) {
         headers.insert(PEER_URLS, urls);
     }
@@ -82,6 +88,11 @@ pub(crate) fn check(settings: &Settings, headers: &HeaderMap) -> Result<(), &'st
         return Err(OTHER_CLUSTER);
     }
     Ok(())
+}
+
+/// The sender's process; `None` for etcd and for earlier releases.
+pub(crate) fn process(headers: &HeaderMap) -> Option<u64> {
+    parse_id(text(headers, &PROCESS))
 }
 
 /// The sender's peer URLs, if there are any.

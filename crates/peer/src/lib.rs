@@ -35,6 +35,9 @@
 //! end are dialled again for ever. If a host *refuses* connections after all its streams have ended, the process there is
 //! dead, and the others need not wait for an election timeout ([`Events::gone`]). A peer that is silent may be alive.
 //!
+//! A copy of a member, started from a cloned disk, has the same id. Each process therefore sends a random number. While a
+//! stream from a peer's address is open, requests of any other process with that peer's id are refused.
+//!
 //! # Sending a batch
 //!
 //! ```text

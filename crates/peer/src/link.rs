@@ -61,6 +61,8 @@ struct Connectivity {
     reading: usize,
     /// Since when there is at least one.
     since: Option<Instant>,
+    /// The address at which the newest one was opened, and the process that responded there.
+    source: Option<(Address, Option<u64>)>,
     /// Since when there are both.
     both_since: Option<Instant>,
     disconnects: u64,
@@ -280,6 +282,23 @@ impl Link {
             drop(connectivity);
             self.redial.notify_waiters();
         }
+    }
+
+    /// Notes where a new stream from the peer comes from.
+    pub(crate) fn reached_at(&self, address: &Address, process: Option<u64>) {
+        self.connectivity.lock().source = Some((address.clone(), process));
+    }
+
+    /// The address and the process of the peer, while a stream from it is open.
+    fn source(&self) -> Option<(Address, Option<u64>)> {
+        let connectivity = self.connectivity.lock();
+        connectivity.source.clone().filter(|_| connectivity.reading > 0)
+    }
+
+    /// True if `process` claims to be this peer while another one is running at the peer's address.
+    pub(crate) fn is_copy(&self, process: Option<u64>) -> bool {
+        let original = self.source().and_then(|(_, original)| original);
+        original.zip(process).is_some_and(|(original, process)| original != process)
     }
 
     /// Notes the end of a stream from the peer.

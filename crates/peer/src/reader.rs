@@ -111,6 +111,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
                     "established stream"
                 );
                 last_error.clear();
+                link.reached_at(&address, stream.process);
                 link.opened(true);
                 let since = Instant::now();
                 let failure = stream.read(&hub, &link, kind).await;
@@ -162,6 +163,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
 struct Stream {
     connection: Pin<Box<Fuse<Driver>>>,
     body: Incoming,
+    process: Option<u64>,
 }
 
 async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<Stream, Failure> {
@@ -184,7 +186,7 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
     let answer = timeout(settings.read_timeout, drive_with(connection.as_mut(), answer));
     let (head, body) = answer.await.unwrap_or(Err(Failure::Silent))?.into_parts();
     check_version(settings.version, &head.headers)?;
-    Ok(Stream { connection, body })
+    Ok(Stream { connection, body, process: identity::process(&head.headers) })
 }
 
 /// Notes whether the peer knows the secret of this cluster's members. If all of them do, nobody else is believed.

@@ -197,6 +197,7 @@ fn stream(hub: &Arc<Hub>, request: &Request<Incoming>, path: &str) -> Answer {
     let mut answer = attach(hub, request.headers(), path);
     answer.headers_mut().insert(CLUSTER_ID, hex_value(hub.settings.cluster_id));
     answer.headers_mut().insert(VERSION, HeaderValue::from_static(hub.settings.version));
+    answer.headers_mut().insert(identity::PROCESS, hex_value(hub.settings.process));
     answer
 }
 
@@ -231,6 +232,9 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> Answer {
         let text = "ignored streaming request; ID mismatch";
         tracing::warn!("remote-peer-id-from" = who, "remote-peer-id-header" = to, "{text}");
         return refuse(StatusCode::PRECONDITION_FAILED, "to field mismatch");
+    }
+    if let Err((code, why)) = refuse_copy(hub, from, headers) {
+        return refuse(code, &why);
     }
     link.is_etcd.store(!headers.contains_key(&identity::CAIRN), Ordering::Relaxed);
     match StreamBody::attach(Arc::clone(hub), link, kind) {
@@ -360,9 +364,19 @@ fn check_sender(hub: &Arc<Hub>, headers: &HeaderMap) -> Result<(), (StatusCode, 
     if let Some(from) = identity::parse_id(identity::text(headers, &FROM))
         && !hub.events.is_removed(from)
     {
+        refuse_copy(hub, from, headers)?;
         hub.add(from, &identity::peer_urls(headers), false);
     }
     Ok(())
+}
+
+/// Refuses a copy of a running member. It would take over the member's streams, and vote and acknowledge in its name.
+fn refuse_copy(hub: &Hub, from: u64, headers: &HeaderMap) -> Result<(), (StatusCode, String)> {
+    if !hub.member(from).is_some_and(|link| link.is_copy(identity::process(headers))) {
+        return Ok(());
+    }
+    hub.refused(from, &"two processes use this member ID; only the one at the member's peer URL is accepted");
+    Err((StatusCode::CONFLICT, identity::COPY.to_owned()))
 }
 
 // ---------------------------------------------------------------- other paths

@@ -1,5 +1,6 @@
 //! The settings of a member's peers.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,6 +12,8 @@ use crate::secret::Secret;
 pub struct Settings {
     /// The id of this member.
     pub id: u64,
+    /// A random number that distinguishes this process from a copy of the member.
+    pub process: u64,
     /// The cluster's id. Requests with another one are refused.
     pub cluster_id: u64,
     /// The peer URLs that this member advertises, `http://host:port` or the like.
@@ -49,6 +52,7 @@ impl Settings {
     ) -> Settings {
         Settings {
             id,
+            process: RandomState::new().hash_one(id),
             cluster_id,
             urls,
             version: "3.7.4",

@@ -123,3 +123,24 @@ fn peers_connect_in_any_order_of_starts() {
     assert_eq!(status.len(), 1);
     assert!(status[0].sent_bytes > 0 && status[0].received_bytes > 0, "{status:?}");
 }
+
+#[test]
+fn a_copy_of_a_running_member_gets_no_stream_and_is_not_heard() {
+    let (one, two) = pair();
+    two.wait_for_streams(&one);
+    one.wait_for_streams(&two);
+    wait_until("member 1 reads from the original", || one.peers.active_since(2).is_some());
+    let copy = Member::start(2);
+    copy.add_peer(&one);
+    copy.peers.send(vec![message(2, 1, 1, Body::AppendResponse { index: Index(9), reject: None })]);
+    copy.record.wait("its message is refused", |seen| seen.unreachable.contains(&1));
+    wait_until("its streams are refused", || one.peers.status()[0].received_failures > 4);
+    assert_eq!((copy.peers.active_since(1), one.record.seen().messages.len()), (None, 0));
+    one.peers.send(vec![heartbeat(1, 2, 0)]);
+    two.record.wait("the original gets the message", |seen| !seen.messages.is_empty());
+    assert_eq!(two.peers.status()[0].disconnects, 0);
+
+    // The member may have moved.
+    two.peers.stop();
+    wait_until("the copy is accepted", || copy.peers.active_since(1).is_some());
+}
