@@ -88,6 +88,7 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
         host.recovery_changed(recovery);
     }
     engine.status.set_alone(node.votes_alone());
+    engine.status.set_apply_stall(node.apply_stall());
     while let Some(ready) = node.ready() {
         host.observe_ready(&ready);
         handle_ready(host, node.raft(), ready);

@@ -23,6 +23,8 @@ pub type Call = Box<dyn FnOnce(&mut Raft) + Send>;
 pub struct Inputs {
     /// The process has not run for an election timeout or more: [`Raft::stalled`].
     pub stalled: bool,
+    /// Whether the other members cannot connect to this one, if that has changed.
+    pub unreachable: Option<bool>,
     /// How far the log is applied, each time with the configuration changes that were among the last entries, except for
     /// those that the machine refused.
     pub applied: Vec<(Vec<ConfChangeV2>, Index)>,
@@ -143,6 +145,11 @@ impl Inbox {
             inner.is_due = true;
             inner.inputs.calls.push(Box::new(call));
         }
+    }
+
+    /// Adds whether the other members cannot connect to this one. It then avoids the leadership.
+    pub fn set_unreachable(&self, unreachable: bool) {
+        self.add(|inputs| inputs.unreachable = Some(unreachable));
     }
 
     /// Asks for a transfer of leadership.

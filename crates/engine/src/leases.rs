@@ -34,7 +34,8 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     let engine = host.engine();
     engine.inbox.tick(1, stalled);
     lost_leader::tick(host);
-    if !engine.status.is_leader() {
+    // A leader that cannot apply entries cannot renew leases either, so it must not expire them.
+    if !engine.status.is_leader() || engine.status.apply_stall() >= engine.election_ticks {
         return;
     }
     let now = host.now();

@@ -46,8 +46,9 @@
 //!
 //! # What a node adds to a raft
 //!
-//! - A leader whose disk does not answer for an election timeout transfers its leadership to a member whose disk has more
-//!   entries. If all disks are slow there is none, and it stays.
+//! - A leader whose disk does not answer for an election timeout transfers its leadership to a member whose disk is known
+//!   to be faster. If all disks are slow there is none, and it stays.
+//! - A member declines the leadership while it cannot apply entries, or while the others cannot connect to it.
 //! - Proposals of other members wait while no leader accepts them.
 //! - The only voter leads at once when it starts.
 //! - The commit index of a configuration change is synced, and a leader applies the change only when a majority has that

@@ -11,6 +11,10 @@ use crate::inbox::Inputs;
 const MAX_HELD_BYTES: usize = 16 << 20;
 const MAX_HELD: Duration = Duration::from_secs(5);
 
+/// Election timeouts without progress in applying entries after which a leader offers its place to the others. These
+/// decline after one, so the leadership moves only to a member that applies its entries.
+const MAX_APPLY_STALL: u64 = 3;
+
 /// [`Raft`], and what a member adds to it: see "What a node adds to a raft" in the description of this crate.
 #[derive(Debug)]
 pub struct Node {
@@ -24,6 +28,11 @@ pub struct Node {
     /// The last committed change of the configuration whose commit index is not yet given to the disk.
     configured: Option<Index>,
     applied: Index,
+    /// The last index that was returned to be applied or installed.
+    handed: Index,
+    /// Ticks for which entries have waited to be applied while none was.
+    apply_stall: u64,
+    is_unreachable: bool,
     /// Set until this index is applied: the last committed configuration change that was in the log at the start. Before
     /// that, this member does not know whether it is the only voter.
     starts_at: Option<Index>,
@@ -61,6 +70,9 @@ impl Node {
             unsynced: VecDeque::new(),
             configured: None,
             applied,
+            handed: applied,
+            apply_stall: 0,
+            is_unreachable: false,
             starts_at: Some(starts_at),
             held: Vec::new(),
             held_bytes: 0,
@@ -76,6 +88,11 @@ impl Node {
     /// Raft, to be asked.
     pub fn raft(&self) -> &Raft {
         &self.raft
+    }
+
+    /// Ticks for which entries have waited to be applied while none was.
+    pub(crate) fn apply_stall(&self) -> u64 {
+        self.apply_stall
     }
 
     /// True if this member is the only voter.
@@ -97,7 +114,13 @@ impl Node {
             changes.iter().for_each(|change| _ = self.raft.apply_conf_change(change));
             self.raft.applied(index);
             self.applied = index;
+            self.apply_stall = 0;
         }
+        self.is_unreachable = inputs.unreachable.unwrap_or(self.is_unreachable);
+        // The leader renews all leases, for which it must apply its log and be reachable.
+        let leads = self.raft.leader() == Some(self.id);
+        let limit = self.election_ticks * if leads { MAX_APPLY_STALL } else { 1 };
+        self.raft.decline_leadership(self.is_unreachable || self.apply_stall >= limit);
         if let Some(id) = inputs.persisted {
             let durable = self.unsynced.partition_point(|(write, _)| *write <= id);
             self.unsynced.drain(..durable);
@@ -127,6 +150,7 @@ impl Node {
 
     fn tick(&mut self) {
         self.now += 1;
+        self.apply_stall += u64::from(self.applied < self.handed);
         self.raft.tick();
         // A leader whose disk does not answer delays the whole cluster, unless all disks are as slow.
         if self.unsynced.front().is_some_and(|(_, since)| self.now - since >= self.election_ticks) {
@@ -188,6 +212,8 @@ impl Node {
         }
         ready.committed = self.confirm(ready.committed);
         assert!(ready.install.is_none() || self.unconfirmed.is_none(), "only followers install snapshots");
+        let installed = ready.install.as_ref().map(|snapshot| snapshot.meta.index);
+        self.handed = ready.committed.last().map(|entry| entry.index).or(installed).unwrap_or(self.handed);
         Some(ready)
     }
 

@@ -25,6 +25,7 @@ pub struct RaftStatus {
     alone: AtomicBool,
     leader_changes: AtomicU64,
     pending: AtomicU64,
+    apply_stall: AtomicU64,
 }
 
 impl RaftStatus {
@@ -61,6 +62,15 @@ impl RaftStatus {
     /// Proposals that are not answered.
     pub fn pending(&self) -> u64 {
         self.pending.load(Ordering::Relaxed)
+    }
+
+    /// Ticks for which committed entries have waited to be applied while none was.
+    pub fn apply_stall(&self) -> u64 {
+        self.apply_stall.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_apply_stall(&self, ticks: u64) {
+        self.apply_stall.store(ticks, Ordering::Relaxed);
     }
 
     pub(crate) fn leadership(&self) -> Leadership {

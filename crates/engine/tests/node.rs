@@ -56,26 +56,69 @@ fn a_write_that_needs_no_sync_delays_no_message() {
     assert_eq!(sent(&receive(&mut node, 2, 1, append((1, 1), vec![], 1))).len(), 1);
 }
 
-#[test]
-fn a_leader_with_a_stalled_disk_transfers_after_an_election_timeout() {
+/// The leader of three members. Its first entry is durable on the others, and not here.
+fn leader() -> Node {
     let mut node = member(3);
     tell(&mut node, |inbox| inbox.call(Raft::campaign));
     receive(&mut node, 2, 1, Body::PreVoteResponse(VoteReply::default()));
     persisted(&mut node, 1);
     receive(&mut node, 2, 1, Body::VoteResponse(VoteReply::default()));
     assert_eq!(node.raft().leader(), Some(NodeId(1)));
-    // Its first entry is durable on the others, and not here.
     for id in [2, 3] {
         receive(&mut node, id, 1, Body::AppendResponse { index: Index(1), reject: None });
     }
-    for _ in 0..9 {
-        assert!(!sent(&tick(&mut node)).contains(&&Body::TimeoutNow));
+    node
+}
+
+/// The tick, of the next 100, at which a leader with responsive followers starts a transfer.
+fn transfers_at(node: &mut Node) -> Option<u64> {
+    (1..=100).find(|_| {
+        let transfers = sent(&tick(node)).contains(&&Body::TimeoutNow);
         for id in [2, 3] {
-            receive(&mut node, id, 1, Body::HeartbeatResponse { context: [].into() });
+            receive(node, id, 1, Body::HeartbeatResponse { context: [].into() });
         }
-    }
-    assert!(sent(&tick(&mut node)).contains(&&Body::TimeoutNow));
+        transfers
+    })
+}
+
+#[test]
+fn a_leader_with_a_stalled_disk_transfers_after_an_election_timeout() {
+    let mut node = leader();
+    assert_eq!(transfers_at(&mut node), Some(10));
     assert_eq!(node.raft().status().transferee, Some(NodeId(2)));
+}
+
+#[test]
+fn a_leader_that_cannot_apply_transfers_after_three_election_timeouts() {
+    let mut node = leader();
+    assert_eq!(indexes(&persisted(&mut node, 2).committed), [1]);
+    assert_eq!(transfers_at(&mut node), Some(31));
+}
+
+#[test]
+fn an_unreachable_leader_transfers_at_once() {
+    let mut node = leader();
+    persisted(&mut node, 2);
+    applied(&mut node, 1, &[]);
+    assert_eq!(transfers_at(&mut node), None);
+    tell(&mut node, |inbox| inbox.set_unreachable(true));
+    assert_eq!(transfers_at(&mut node), Some(1));
+}
+
+#[test]
+fn a_follower_that_cannot_apply_declines_a_transfer() {
+    let mut node = member(3);
+    receive(&mut node, 2, 1, append((0, 0), vec![entry(1)], 1));
+    assert_eq!(indexes(&persisted(&mut node, 1).committed), [1]);
+    for _ in 0..10 {
+        tick(&mut node);
+        receive(&mut node, 2, 1, heartbeat());
+    }
+    receive(&mut node, 2, 1, Body::TimeoutNow);
+    assert_eq!(node.raft().status().role, RoleKind::Follower);
+    applied(&mut node, 1, &[]);
+    receive(&mut node, 2, 1, Body::TimeoutNow);
+    assert_eq!(node.raft().status().role, RoleKind::Candidate);
 }
 
 fn propose(bytes: usize) -> Body {

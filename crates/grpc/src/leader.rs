@@ -3,6 +3,9 @@
 //! Without a leader such a call waits for the election, for an election timeout at most, and is then refused: whoever is
 //! refused comes again at once. An open stream ends only after three election timeouts without a leader, since opening
 //! all streams again costs more than a short election.
+//!
+//! A member whose disk hangs still hears its leader, but delivers no events. It counts as having none
+//! ([`Member::is_stalled`]).
 
 use std::sync::Arc;
 
@@ -28,8 +31,14 @@ pub(crate) fn is_required(headers: &HeaderMap) -> bool {
 
 /// Waits for a leader, for an election timeout at most. False if there is none.
 pub(crate) async fn is_there(member: &Member) -> bool {
-    member.raft().leader() != 0
-        || tokio::time::timeout(member.config().election_timeout, member.wait_for_leader()).await.is_ok()
+    if member.raft().leader() != 0 && !member.is_stalled() {
+        return true;
+    }
+    let follows = async {
+        member.wait_for_stalled(false).await;
+        member.wait_for_leader().await;
+    };
+    tokio::time::timeout(member.config().election_timeout, follows).await.is_ok()
 }
 
 /// Ends streams that require a leader when there is none for too long.
@@ -55,8 +64,17 @@ impl LeaderWatch {
                 }
             }
         };
+        let stall = async {
+            loop {
+                member.wait_for_stalled(true).await;
+                self.end_streams();
+                // A stream that was being opened may be bound just afterwards, so this repeats.
+                let _ = tokio::time::timeout(limit, member.wait_for_stalled(false)).await;
+            }
+        };
         tokio::select! {
             () = lose => {}
+            () = stall => {}
             () = member.stopping() => {}
         }
     }

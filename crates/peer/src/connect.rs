@@ -88,6 +88,12 @@ impl Address {
         Ok(Address { is_secure, place: Place::Network(host, uri.port_u16().unwrap_or(usual)) })
     }
 
+    /// The inverse of [`Address::of`].
+    pub(crate) fn url(&self) -> String {
+        let scheme = if matches!(self.place, Place::File(_)) { "unix" } else { "http" };
+        format!("{scheme}{}://{self}", if self.is_secure { "s" } else { "" })
+    }
+
     /// The value of the Host header.
     pub(crate) fn authority(&self) -> String {
         match &self.place {

@@ -281,6 +281,19 @@ impl Peers {
         self.0.hub.link(id)?.active_since()
     }
 
+    /// The URL of an open stream from a member. It is known to work, unlike the URLs in the member list.
+    pub fn connected_url(&self, id: u64) -> Option<String> {
+        Some(self.0.hub.link(id)?.connected_address()?.url())
+    }
+
+    /// True if this member is connected to peers, but none of them is connected to it. If that lasts, they have a wrong
+    /// address for it.
+    pub fn is_unreachable(&self) -> bool {
+        let links = self.0.hub.links();
+        !links.iter().any(|link| link.is_listening())
+            && links.iter().any(|link| link.active_since().is_some())
+    }
+
     /// True if a member has proved that it knows this one's secret.
     pub fn shares_secret(&self, id: u64) -> bool {
         self.0.hub.member(id).is_some_and(|link| link.shares_secret.load(Ordering::Relaxed))

@@ -295,6 +295,16 @@ impl Link {
         connectivity.source.clone().filter(|_| connectivity.reading > 0)
     }
 
+    /// The address of an open stream from the peer.
+    pub(crate) fn connected_address(&self) -> Option<Address> {
+        self.source().map(|(address, _)| address)
+    }
+
+    /// True if the peer has opened a stream to read from this member.
+    pub(crate) fn is_listening(&self) -> bool {
+        self.append.is_attached() || self.message.is_attached()
+    }
+
     /// True if `process` claims to be this peer while another one is running at the peer's address.
     pub(crate) fn is_copy(&self, process: Option<u64>) -> bool {
         let original = self.source().and_then(|(_, original)| original);
@@ -326,7 +336,7 @@ impl Link {
     /// Notes a refused connection. True if that shows that the peer's process has ended: there were streams, none is
     /// left, and all its addresses refuse connections.
     pub(crate) fn refused_at(&self, address: &Address) -> bool {
-        if self.append.is_attached() || self.message.is_attached() {
+        if self.is_listening() {
             return false;
         }
         let addresses = self.addresses.lock().all.clone();

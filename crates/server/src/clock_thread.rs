@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use backup::unix_time;
 
+use crate::leadership::fitness::Fitness;
 use crate::member::Member;
 use crate::membership::peer_events;
 
@@ -21,6 +22,7 @@ pub(crate) fn run(member: &Arc<Member>, stop: &AtomicBool) {
     let tick = member.config().heartbeat;
     let mut last = Instant::now();
     let mut young = member.config().initial_election_tick_advance;
+    let mut fitness = Fitness::default();
     while !stop.load(Ordering::Acquire) {
         let Some(late) = last.elapsed().checked_sub(tick) else {
             std::thread::park_timeout(tick.saturating_sub(last.elapsed()));
@@ -36,6 +38,7 @@ pub(crate) fn run(member: &Arc<Member>, stop: &AtomicBool) {
         }
         member.moments().note(unix_time());
         member.stall().report(member.now(), member.config().election_timeout);
+        fitness.tick(member);
         peer_events::disconnect_removed(member);
         member.drive();
     }

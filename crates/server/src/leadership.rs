@@ -7,12 +7,14 @@
 //!
 //! A leader that does not hear from a majority within an election timeout steps down (CheckQuorum). One that is shut down, is
 //! removed, or whose disk does not answer for an election timeout transfers its leadership first ([`transfer`]): it brings its
-//! successor up to date and tells it to campaign at once.
+//! successor up to date and tells it to campaign at once. So does a leader that cannot apply entries, or to which no other
+//! member can connect ([`fitness`]).
 //!
 //! When a leader's process dies, its kernel closes the connections. The peers' thread sees that within milliseconds and tells
 //! raft. Followers then campaign without waiting for an election timeout, in the order of their ids and two ticks apart, so
 //! that votes do not split. This hint decides when a member campaigns, never which one wins.
 
+pub(crate) mod fitness;
 pub(crate) mod forward;
 pub(crate) mod leases;
 pub(crate) mod lost_entries;
@@ -37,6 +39,8 @@ pub(crate) struct Leadership {
     /// The times of the last heartbeats, by receiver.
     heartbeats: Mutex<BTreeMap<NodeId, Instant>>,
     pub(crate) renewals: ForwardedRenewals,
+    /// See [`crate::Member::is_stalled`].
+    stalled: watch::Sender<bool>,
     /// The reason why this member cannot recover its lost entries.
     recovery_failure: watch::Sender<Option<String>>,
 }
@@ -48,6 +52,7 @@ impl Default for Leadership {
             elected: Mutex::default(),
             heartbeats: Mutex::default(),
             renewals: ForwardedRenewals::default(),
+            stalled: watch::Sender::new(false),
             recovery_failure: watch::Sender::new(None),
         }
     }

@@ -72,7 +72,7 @@ impl Member {
             }
             let leader = self.await_leader(until).await?;
             if leader.id != self.id() {
-                for url in &leader.peer_urls {
+                for url in &self.urls_of(&leader) {
                     let limit = self.attempt_timeout(until);
                     let asked = leases::ask_time_to_live(self.credentials(), url, request, limit).await?;
                     if let Some(response) = asked {
@@ -128,7 +128,7 @@ impl Member {
                     result => return result,
                 }
             } else {
-                for url in &leader.peer_urls {
+                for url in &self.urls_of(&leader) {
                     match promote::ask(self.credentials(), url, id, token, left(until)).await {
                         Err(ChangeError::Unforeseen(words)) => {
                             tracing::warn!(error = words, "failed to forward a member promote request");
@@ -139,6 +139,12 @@ impl Member {
             }
             self.pause(AGAIN, until).await?;
         }
+    }
+
+    /// The URLs to try for a request to the leader: that of its open stream if there is one, since the member list may have
+    /// stale or unreachable ones.
+    pub(super) fn urls_of(&self, leader: &Other) -> Vec<String> {
+        self.peers().connected_url(leader.id).map_or_else(|| leader.peer_urls.clone(), |url| vec![url])
     }
 
     /// The leader; waits until there is one.

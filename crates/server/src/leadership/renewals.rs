@@ -92,7 +92,7 @@ impl Member {
         if leader.id == self.id() {
             return tokio::time::timeout(limit, self.renew_leases_here(ids)).await.ok()?.ok();
         }
-        for url in &leader.peer_urls {
+        for url in &self.urls_of(&leader) {
             // After an election timeout there may be another leader: a paused one must not keep a short lease from being
             // renewed at its successor.
             if let Ok(Some(renewed)) = ask_to_renew(self.credentials(), url, ids, limit).await {
