@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use backup::unix_time;
 
 use crate::leadership::fitness::Fitness;
+use crate::leadership::preferred::PreferredLeaders;
 use crate::member::Member;
 use crate::membership::peer_events;
 
@@ -22,7 +23,7 @@ pub(crate) fn run(member: &Arc<Member>, stop: &AtomicBool) {
     let tick = member.config().heartbeat;
     let mut last = Instant::now();
     let mut young = member.config().initial_election_tick_advance;
-    let mut fitness = Fitness::default();
+    let (mut fitness, mut preferred) = (Fitness::default(), PreferredLeaders::default());
     while !stop.load(Ordering::Acquire) {
         let Some(late) = last.elapsed().checked_sub(tick) else {
             std::thread::park_timeout(tick.saturating_sub(last.elapsed()));
@@ -39,6 +40,7 @@ pub(crate) fn run(member: &Arc<Member>, stop: &AtomicBool) {
         member.moments().note(unix_time());
         member.stall().report(member.now(), member.config().election_timeout);
         fitness.tick(member);
+        preferred.tick(member);
         peer_events::disconnect_removed(member);
         member.drive();
     }

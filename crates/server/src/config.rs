@@ -76,6 +76,8 @@ pub struct Config {
     /// leader, not for a whole election timeout, before it campaigns.
     #[default(true)]
     pub initial_election_tick_advance: bool,
+    /// `--preferred-leaders`: the names of the members that should lead, best first.
+    pub preferred_leaders: Vec<String>,
     /// `--auto-promote`: learners become voters once they have caught up.
     pub auto_promote: bool,
     /// `--auto-replace`: machines without data may join by themselves, and replace dead members.

@@ -11,13 +11,14 @@
 //! member can connect ([`fitness`]).
 //!
 //! When a leader's process dies, its kernel closes the connections. The peers' thread sees that within milliseconds and tells
-//! raft. Followers then campaign without waiting for an election timeout, in the order of their ids and two ticks apart, so
+//! raft. Followers then campaign without waiting for an election timeout, [`preferred`] leaders first, then by id, two ticks apart, so
 //! that votes do not split. This hint decides when a member campaigns, never which one wins.
 
 pub(crate) mod fitness;
 pub(crate) mod forward;
 pub(crate) mod leases;
 pub(crate) mod lost_entries;
+pub(crate) mod preferred;
 pub(crate) mod renewals;
 pub(crate) mod transfer;
 

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod access;
+mod availability;
 mod cluster;
 mod corruption;
 mod forged_messages;

@@ -216,6 +216,8 @@ pub(crate) const FLAGS: &[Flag] = &[
         "Host names or peer URLs of the cluster's machines; use the same list on all of them. A machine without data creates the cluster with the others or joins it, replacing its former member if there is one. Replaces --initial-cluster. Enables --auto-promote and --auto-replace unless they are set to false."),
     row(CAIRNS, "cluster-size", Unsigned, "0", Active,
         "Number of machines, from the start of the --join list, that create the cluster. 0 means all of them, and requires at least two."),
+    row(CAIRNS, "preferred-leaders", List, "", Active,
+        "Names of the members that should lead, best first. Any other member leads only while none of these can. Give all members the same list."),
     row(CAIRNS, "auto-promote", Bool, "false", Active,
         "While this member is the leader, promote learners to voters as soon as they have caught up."),
     row(CAIRNS, "auto-replace", Bool, "false", Active,

@@ -1,0 +1,102 @@
+//! Clusters with a preferred leader, a stale peer URL, or a data directory from the past.
+
+use std::net::TcpListener;
+use std::path::Path;
+
+use api::etcdserverpb::LeaseGrantRequest;
+use server::{Config, Renewed};
+
+use crate::support::{
+    MemberSetup, RunningMember, find, leader, ready, restart, start_cluster, start_cluster_with, wait_until,
+};
+
+fn copy_directory(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
+        match entry.file_type().unwrap().is_dir() {
+            true => copy_directory(&entry.path(), &to.join(entry.file_name())),
+            false => _ = std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap(),
+        }
+    }
+}
+
+fn stop_all(members: Vec<RunningMember>) {
+    members.into_iter().for_each(|running| _ = running.stop());
+}
+
+#[test]
+fn the_best_running_member_of_preferred_leaders_leads() {
+    let directory = tempfile::tempdir().unwrap();
+    let prefer =
+        |config| Config { preferred_leaders: ["c", "unknown", "b"].map(String::from).to_vec(), ..config };
+    let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], prefer);
+    wait_until("c leads", || members[2].member().raft().is_leader());
+    let setup = members.remove(2).stop();
+    wait_until("b leads", || members[1].member().raft().is_leader());
+    members.push(RunningMember::start(&setup, setup.listen(), prefer(setup.config(&[]))).unwrap());
+    wait_until("c leads again", || members[2].member().raft().is_leader());
+    stop_all(members);
+}
+
+#[test]
+fn a_member_with_an_old_data_directory_catches_up() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let setup = members.remove((leader(&members) + 1) % 3).stop();
+    let image = directory.path().join("image");
+    copy_directory(&setup.data_dir, &image);
+    let follower = restart(&setup);
+    wait_until("it writes", || follower.put("k", "v").is_ok());
+    follower.stop();
+    std::fs::remove_dir_all(&setup.data_dir).unwrap();
+    std::fs::rename(&image, &setup.data_dir).unwrap();
+
+    let follower = restart(&setup);
+    wait_until("it has the write again", || find(follower.member(), "k").is_some());
+    wait_until("it votes again", || !setup.data_dir.join("member/lost-entries").exists());
+    members.push(follower);
+    stop_all(members);
+}
+
+#[test]
+fn a_recorded_loss_keeps_a_member_from_voting_until_the_others_have_a_quorum() {
+    let directory = tempfile::tempdir().unwrap();
+    let setups: Vec<MemberSetup> =
+        start_cluster(directory.path(), &["a", "b", "c"]).into_iter().map(RunningMember::stop).collect();
+    let record = setups[0].data_dir.join("member/lost-entries");
+    std::fs::write(&record, "").unwrap();
+    let mut members = vec![restart(&setups[0]), restart(&setups[1])];
+    let received =
+        || members[0].member().peers().status().iter().map(|peer| peer.received_bytes).sum::<u64>();
+    wait_until("b has asked for several votes", || received() > 400);
+    assert!(members.iter().all(|running| running.member().raft().leader() == 0) && record.exists());
+    members.push(restart(&setups[2]));
+    wait_until("it has recovered", || !record.exists());
+    ready(&members);
+    stop_all(members);
+}
+
+#[test]
+fn leases_are_renewed_although_a_member_with_a_stale_peer_url_is_elected() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let grant = async |member: std::sync::Arc<server::Member>| {
+        member.propose(LeaseGrantRequest { id: 7, ttl: 600 }).await.is_ok()
+    };
+    wait_until("the lease is granted", || members[0].run(grant));
+    let setup = members.remove(0).stop();
+    // Keeps the old port from other tests. It accepts no connection.
+    let _old_port = setup.listen();
+    let moved =
+        RunningMember::start(&setup, TcpListener::bind("127.0.0.1:0").unwrap(), setup.config(&[])).unwrap();
+    wait_until("it writes", || moved.put("k", "v").is_ok());
+    members.push(moved);
+    members[leader(&members)].member().transfer_leader(members[2].id());
+    // A write waits for the end of the transfer.
+    wait_until("the transfer is over", || members[0].put("k", "w").is_ok());
+    for running in &members {
+        let renew = async |member: std::sync::Arc<server::Member>| member.renew_leases(&[7]).await;
+        wait_until("the lease is renewed", || running.run(renew) == Ok(vec![Renewed::For(600)]));
+    }
+    stop_all(members);
+}
