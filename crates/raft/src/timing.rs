@@ -51,12 +51,13 @@ pub(crate) struct Latency {
 
 impl Latency {
     /// Counts a tick at which the member has the log up to `durable`, and the leader's log ends at `last`.
-    pub(crate) fn tick(&mut self, durable: Index, last: Index) {
+    /// `is_idle`: the leader's whole log is committed and on its own disk.
+    pub(crate) fn tick(&mut self, durable: Index, last: Index, is_idle: bool) {
         match self.timed.take() {
             Some((index, age)) if durable < index => self.timed = Some((index, age + 1)),
             Some((_, age)) => self.measured = age + 1,
             // The measurement fades while the cluster is idle: it may date from a time when the member was down.
-            None => self.measured = self.measured.saturating_sub(1),
+            None => self.measured = self.measured.saturating_sub(u64::from(is_idle)),
         }
         if self.timed.is_none() && durable < last {
             self.timed = Some((last, 0));

@@ -83,10 +83,11 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         leader.since_heartbeat += 1;
         leader.since_check += 1;
-        leader.latency.tick(self.log.stable(), self.log.last());
+        let is_idle = self.log.stable().min(self.log.commit()) == self.log.last();
+        leader.latency.tick(self.log.stable(), self.log.last(), is_idle);
         for progress in leader.progress.values_mut() {
             progress.silent = progress.silent.saturating_add(1);
-            progress.latency.tick(progress.matched, self.log.last());
+            progress.latency.tick(progress.matched, self.log.last(), is_idle);
         }
         if let Some(retiring) = &mut leader.retiring {
             retiring.ticks += 1;

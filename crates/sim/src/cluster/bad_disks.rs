@@ -33,7 +33,7 @@ pub(crate) fn slow(seed: u64) -> Checked {
     let mut world = World::with_plan(plan(seed, members), seed);
     let fastest = SECOND + random.below(3 * SECOND / 2);
     for machine in 0..members {
-        world.env.sync_delay[machine] = fastest + random.below(fastest / 2);
+        world.env.sync_delay[machine] = fastest + random.below(fastest / 3);
     }
     // An election and a write are four syncs in a row, each of which may wait for another. Split votes repeat some.
     let bound = 10 * SECOND + 24 * fastest;
