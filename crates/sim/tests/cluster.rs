@@ -24,6 +24,13 @@ fn clusters_survive_slow_rolled_back_and_cloned_disks() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
+#[test]
+fn a_short_pause_of_an_idle_leader_causes_no_election() {
+    for seed in of(1..6) {
+        assert_eq!(sim::cluster::with_short_pauses(seed), Ok(()), "seed {seed}");
+    }
+}
+
 /// Cuts each subset of the six links of three members, for three different times.
 #[test]
 fn all_64_link_masks_heal_to_one_leader_within_ten_election_timeouts() {

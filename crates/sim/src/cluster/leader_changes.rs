@@ -93,6 +93,32 @@ pub(crate) fn expire_a_lease(seed: u64) -> Checked {
     Ok(())
 }
 
+/// Pauses the leader of an idle cluster for three quarters of an election timeout, at random moments. It must stay.
+pub(crate) fn pause_an_idle_leader(seed: u64) -> Checked {
+    let mut random = Random::new(seed ^ 0x1d1e);
+    let plan = Plan {
+        members: 3,
+        clients: 0,
+        readers: 0,
+        lease_clients: 0,
+        watchers: 0,
+        faults: Vec::new(),
+        ..Plan::from_seed(seed)
+    };
+    let pause = plan.election_timeout() * 3 / 4;
+    let mut world = World::with_plan(plan, seed);
+    world.begin();
+    world.until(10 * SECOND)?;
+    let term = world.primary_term();
+    for _ in 0..20 {
+        let leader = world.leader().filter(|_| world.primary_term() == term);
+        ensure!(leader.is_some(), "a pause of {pause} us caused an election{}", world.describe_members());
+        world.slots[leader.unwrap_or_default()].paused_until = world.env.queue.now + pause;
+        world.until(world.env.queue.now + 3 * SECOND + random.below(SECOND))?;
+    }
+    Ok(())
+}
+
 impl World {
     /// Starts another term, perhaps of the same leader. Returns when its leader has started the clocks of leases.
     fn change_leader(&mut self, change: Change, random: &mut Random) -> Checked {

@@ -148,6 +148,14 @@ pub fn with_bad_disks(seed: u64) -> Result<(), String> {
     describe_failure(|| bad_disks::cloned(seed)).map_err(|error| format!("cloned disk: {error}"))
 }
 
+/// Runs a history in which the leader of an idle cluster is paused for less than an election timeout, again and again.
+///
+/// # Errors
+/// A description of what was wrong.
+pub fn with_short_pauses(seed: u64) -> Result<(), String> {
+    describe_failure(|| leader_changes::pause_an_idle_leader(seed))
+}
+
 /// Turns a violation or a panic into text.
 fn describe_failure<T>(run: impl FnOnce() -> Result<T, checks::Violation>) -> Result<T, String> {
     match catch_unwind(AssertUnwindSafe(run)) {
