@@ -1,53 +1,66 @@
-//! A folder of objects, in a file system or in a store that speaks S3.
+//! A folder of objects, in a file system or in a bucket (S3, Google Cloud Storage, Azure Blob Storage).
 //!
-//! Objects are written once and never changed. A conditional write keeps two leaders from writing the same name; stores that
-//! ignore the condition lose nothing, since names follow from the contents.
+//! A write succeeds only if the object then holds exactly the given bytes. A status that is open to interpretation, such as
+//! 409, never counts as success. Optional features of a bucket (conditional writes, bulk deletes) are used until the bucket
+//! rejects them.
+
+mod aws_profile;
+mod bucket;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use http::Uri;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
-use object_store::{
-    Error as StoreError, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload, RetryConfig,
-};
+use object_store::{Error as StoreError, ObjectStore, ObjectStoreExt as _, PutMode};
 use tokio::sync::mpsc;
 
 use crate::error::Error;
 use crate::folder;
-use crate::http::Connector;
+use crate::http::is_unsupported;
+use bucket::{Bucket, Environment, Service};
 
-/// The most that stores take as parts of one upload (S3's number), less some room.
+/// The maximum number of parts of one upload: S3's limit, less a margin.
 const MOST_PARTS: u64 = 9_000;
 
-/// The smallest part; S3 takes none below 5 MiB but the last.
+/// The smallest part; S3 requires 5 MiB for all but the last.
 const SMALLEST_PART: u64 = 8 << 20;
 
 /// The folder with the ids of uploads under way.
 const UPLOADS: &str = "upload";
 
 const BEGINS: &str =
-    "a backup URL begins with file:// or s3://, as in file:///srv/backups or s3://bucket/path";
+    "a backup URL begins with file://, s3://, gs:// or az://, as in file:///srv/backups or s3://bucket/path";
 
-/// How long a request is tried again before it counts as failed.
-const RETRY: Duration = Duration::from_secs(30);
+/// How often a write is attempted when the bucket reports a conflict with an object that does not exist.
+const CONFLICTS: usize = 3;
 
 /// A folder of objects.
 #[derive(Clone)]
 pub struct Objects {
     store: Arc<dyn ObjectStore>,
-    /// Uploads in parts, where a dead leader's can be left over.
+    /// Multipart uploads, if the store has them.
     parts: Option<Arc<dyn MultipartStore>>,
+    /// The same bucket without bulk deletes, if `store` uses them.
+    single_deletes: Option<Arc<dyn ObjectStore>>,
+    rejected: Arc<Rejected>,
     /// The folder in a file system.
     dir: Option<PathBuf>,
     prefix: Path,
+}
+
+/// The optional features that a bucket has rejected.
+#[derive(Default)]
+struct Rejected {
+    conditional_writes: AtomicBool,
+    bulk_deletes: AtomicBool,
 }
 
 impl std::fmt::Debug for Objects {
@@ -60,50 +73,53 @@ impl std::fmt::Debug for Objects {
 pub type Pieces = mpsc::Receiver<Result<Bytes, String>>;
 
 impl Objects {
-    /// The folder at a URL: `file:///srv/backups`, or `s3://bucket/path?endpoint=…&region=…`. Credentials for S3 come from
-    /// `AWS_…` variables, from the files that these name, or from the machine's role. Nothing is dialled yet.
+    /// The folder at a URL: `file:///srv/backups`, `s3://bucket/path?endpoint=…&region=…`, `gs://bucket/path` or
+    /// `az://container/path?account_name=…`. Credentials and proxies come from the environment. No connection is made yet.
     ///
     /// # Errors
-    /// The URL is wrong.
+    /// The URL is invalid, or a file that it or the environment names.
     pub fn open(url: &str, tls: &tls::Client) -> Result<Objects, Error> {
+        Objects::open_in(url, tls, &Environment::of_process())
+    }
+
+    fn open_in(url: &str, tls: &tls::Client, environment: &Environment) -> Result<Objects, Error> {
         let wrong = |why: &str| Error::Settings(format!("{}: {why}", without_query(url)));
         let (scheme, rest) = url.split_once("://").ok_or_else(|| wrong(BEGINS))?;
-        match scheme {
+        let service = match scheme {
             "file" if rest.starts_with('/') => {
                 let dir = PathBuf::from(rest);
                 let prefix = Path::from_absolute_path(&dir).map_err(|error| wrong(&error.to_string()))?;
-                let store = Arc::new(LocalFileSystem::new());
-                Ok(Objects { store, parts: None, dir: Some(dir), prefix })
+                return Ok(Objects {
+                    dir: Some(dir),
+                    prefix,
+                    ..Objects::of(Arc::new(LocalFileSystem::new()))
+                });
             }
-            "file" => Err(wrong("a folder has three slashes and its whole path, as in file:///srv/backups")),
-            "s3" => {
-                let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-                let (bucket, path) = place.split_once('/').unwrap_or((place, ""));
-                if bucket.is_empty() {
-                    return Err(wrong("there is no bucket, as in s3://bucket/path"));
-                }
-                let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
-                for (key, value) in form_urlencoded::parse(query.as_bytes()) {
-                    builder = builder.with_config(option(&key).map_err(|why| wrong(&why))?, &*value);
-                }
-                check_address(&builder).map_err(wrong)?;
-                let retry = RetryConfig { max_retries: 5, retry_timeout: RETRY, ..RetryConfig::default() };
-                let builder = builder
-                    .with_http_connector(Connector(tls.clone()))
-                    .with_retry(retry)
-                    .with_allow_http(true);
-                let store = Arc::new(builder.build().map_err(|error| wrong(&error.to_string()))?);
-                let prefix =
-                    Path::parse(path.trim_matches('/')).map_err(|error| wrong(&error.to_string()))?;
-                Ok(Objects { parts: Some(store.clone()), store, dir: None, prefix })
+            "file" => {
+                return Err(wrong(
+                    "a folder has three slashes and its whole path, as in file:///srv/backups",
+                ));
             }
-            _ => Err(wrong(BEGINS)),
+            "s3" => Service::S3,
+            "gs" => Service::Google,
+            "az" => Service::Azure,
+            _ => return Err(wrong(BEGINS)),
+        };
+        let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (name, path) = place.split_once('/').unwrap_or((place, ""));
+        if name.is_empty() {
+            return Err(wrong(&format!("there is no bucket, as in {scheme}://bucket/path")));
         }
+        let prefix = Path::parse(path.trim_matches('/')).map_err(|error| wrong(&error.to_string()))?;
+        let Bucket { store, parts, single_deletes } =
+            Bucket::open(service, name, query, environment, tls).map_err(|why| wrong(&why))?;
+        Ok(Objects { parts: Some(parts), single_deletes, prefix, ..Objects::of(store) })
     }
 
     /// The objects of a store of any kind, such as one that fails for a test.
     pub fn of(store: Arc<dyn ObjectStore>) -> Objects {
-        Objects { store, parts: None, dir: None, prefix: Path::default() }
+        let (rejected, prefix) = Default::default();
+        Objects { store, parts: None, single_deletes: None, rejected, dir: None, prefix }
     }
 
     /// The folder below this one.
@@ -119,53 +135,79 @@ impl Objects {
     /// Creates the folder in a file system.
     pub(crate) fn prepare(&self) -> Result<(), Error> {
         let Some(dir) = &self.dir else { return Ok(()) };
-        folder::create(dir).map_err(|error| Error::Local(format!("cannot create {}: {error}", dir.display())))
+        folder::create(dir).map_err(|error| folder_error(format!("cannot create {}: {error}", dir.display())))
     }
 
-    /// Writes an object. If there is one of this name already, it is the same.
+    /// Writes an object. An existing one with other bytes is replaced.
     pub(crate) async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
         if let Some(dir) = &self.dir {
             return put_file(dir.join(name), bytes.len() as u64, [Ok(bytes.into())]).await;
         }
-        let path = self.path(name);
-        let payload = PutPayload::from(bytes);
-        let create = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
-        let written = match self.store.put_opts(&path, payload.clone(), create).await {
-            Err(StoreError::AlreadyExists { .. } | StoreError::Precondition { .. }) => return Ok(()),
-            Err(StoreError::NotImplemented { .. } | StoreError::NotSupported { .. }) => {
-                self.store.put(&path, payload).await
-            }
-            written => written,
-        };
-        written.map(drop).map_err(Error::store("write", name))
+        self.put_object(&self.path(name), bytes.into()).await.map_err(Error::store("write", name))
     }
 
-    /// Writes an object of `size` bytes as it is being made, in parts if it is large. Returns nothing before it is there.
+    /// Tries a conditional write first: some buckets require the condition, and some roles may not overwrite.
+    async fn put_object(&self, path: &Path, bytes: Bytes) -> Result<(), StoreError> {
+        let overwrite = async || self.store.put(path, bytes.clone().into()).await.map(drop);
+        if self.rejected.conditional_writes.load(Ordering::Relaxed) {
+            return overwrite().await;
+        }
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let conflict = match self.store.put_opts(path, bytes.clone().into(), PutMode::Create.into()).await
+            {
+                Ok(_) => return Ok(()),
+                Err(error @ (StoreError::AlreadyExists { .. } | StoreError::Precondition { .. })) => error,
+                Err(error) if is_unsupported(&error) => {
+                    overwrite().await?;
+                    self.rejected.conditional_writes.store(true, Ordering::Relaxed);
+                    return Ok(());
+                }
+                Err(error) => return Err(error),
+            };
+            // The library reports 409 like 412, although S3 has written nothing then. Only the object itself is proof.
+            match async { self.store.get(path).await?.bytes().await }.await {
+                Ok(found) if found == bytes => return Ok(()),
+                Ok(_) => return overwrite().await,
+                Err(StoreError::NotFound { .. }) if attempts < CONFLICTS => {}
+                Err(StoreError::NotFound { .. }) => {
+                    let source = format!("the bucket reports a conflict, but has no such object: {conflict}");
+                    return Err(StoreError::Generic { store: "bucket", source: source.into() });
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Writes an object while it is being produced, in parts if it is large. It has `size` bytes, or fewer if the last piece
+    /// is empty.
     pub(crate) async fn put_pieces(&self, name: &str, size: u64, mut pieces: Pieces) -> Result<(), Error> {
         if let Some(dir) = &self.dir {
             return put_file(dir.join(name), size, std::iter::from_fn(move || pieces.blocking_recv())).await;
         }
         let part = SMALLEST_PART.max(size.div_ceil(MOST_PARTS).next_multiple_of(1 << 20));
+        let mut content = Content { name, size, pieces, rest: Bytes::new(), received: 0, is_closed: false };
         match &self.parts {
             Some(parts) if size > part => {
-                let part = usize::try_from(part).map_err(Error::local)?;
-                self.put_parts(&**parts, name, part, pieces).await
+                self.put_parts(&**parts, usize::try_from(part).map_err(Error::local)?, content).await
             }
             _ => {
-                let whole = next_part(&mut pieces, usize::try_from(size).map_err(Error::local)?).await?;
+                // Asking for one more byte waits for the producer to finish or fail.
+                let whole = content.next_part(usize::try_from(size + 1).map_err(Error::local)?).await?;
                 self.put(name, whole.unwrap_or_default().into()).await
             }
         }
     }
 
-    /// Uploads in parts. The id of the upload is written first, so that the next leader can end it if this one dies.
+    /// A multipart upload. Its id is stored first, so that the next leader can abort it if this one dies.
     async fn put_parts(
         &self,
         store: &dyn MultipartStore,
-        name: &str,
         part: usize,
-        mut pieces: Pieces,
+        mut content: Content<'_>,
     ) -> Result<(), Error> {
+        let name = content.name;
         let path = self.path(name);
         let words = || Error::store("write", name);
         let id = store.create_multipart(&path).await.map_err(words())?;
@@ -173,7 +215,7 @@ impl Objects {
         let written = async {
             self.put(&note, id.clone().into_bytes()).await?;
             let mut done = Vec::new();
-            while let Some(bytes) = next_part(&mut pieces, part).await? {
+            while let Some(bytes) = content.next_part(part).await? {
                 done.push(store.put_part(&path, &id, done.len(), bytes.into()).await.map_err(words())?);
             }
             store.complete_multipart(&path, &id, done).await.map(drop).map_err(words())
@@ -185,7 +227,7 @@ impl Objects {
         written
     }
 
-    /// Ends the uploads that a dead leader has left.
+    /// Aborts the uploads that a dead leader has left.
     pub(crate) async fn end_stale_uploads(&self) -> Result<(), Error> {
         if let Some(dir) = &self.dir {
             folder::remove_unfinished(dir)
@@ -249,7 +291,7 @@ impl Objects {
     /// The folders in this one.
     pub(crate) async fn folders(&self) -> Result<Vec<String>, Error> {
         if let Some(dir) = &self.dir {
-            // The library takes a missing folder for an empty one, and says less of one that it may not read.
+            // The library treats a missing folder as empty, and does not name the cause if it cannot read one.
             let words = |error| Error::Local(format!("cannot read {}: {error}", dir.display()));
             std::fs::read_dir(dir).map_err(words)?;
         }
@@ -260,7 +302,7 @@ impl Objects {
         let name = |path: &Path| path.filename().map(str::to_owned);
         let mut names: BTreeSet<String> = found.common_prefixes.iter().filter_map(name).collect();
         if names.is_empty() {
-            // Some stores do not tell folders.
+            // Some stores do not return common prefixes.
             let objects = self.list("").await?;
             names = objects.iter().filter_map(|one| Some(one.name.split_once('/')?.0.to_owned())).collect();
         }
@@ -272,18 +314,19 @@ impl Objects {
         self.delete_all(&[name.to_owned()]).await.1.map_or(Ok(()), Err)
     }
 
-    /// Removes objects, a thousand with each request where the store can do that. Returns the names of those that this has removed,
-    /// and why the store has refused others.
+    /// Removes objects, in bulk if the bucket supports that. Returns the names of the removed ones, and the first error.
     pub(crate) async fn delete_all(&self, names: &[String]) -> (Vec<String>, Option<Error>) {
-        let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-        let mut results = self.store.delete_stream(stream::iter(paths).boxed());
-        let (mut removed, mut refused) = (BTreeSet::new(), None);
-        while let Some(result) = results.next().await {
-            match result {
-                Ok(path) => drop(removed.insert(path)),
-                Err(StoreError::NotFound { .. }) => {}
-                Err(error) => drop(refused.get_or_insert(error)),
-            }
+        let paths: Vec<Path> = names.iter().map(|name| self.path(name)).collect();
+        let store = match &self.single_deletes {
+            Some(single) if self.rejected.bulk_deletes.load(Ordering::Relaxed) => single,
+            _ => &self.store,
+        };
+        let (mut removed, mut refused) = delete_paths(&**store, paths.clone()).await;
+        if let Some(single) = &self.single_deletes
+            && refused.as_ref().is_some_and(is_unsupported)
+        {
+            (removed, refused) = delete_paths(&**single, paths).await;
+            self.rejected.bulk_deletes.store(refused.is_none(), Ordering::Relaxed);
         }
         let removed = names.iter().filter(|name| removed.contains(&self.path(name))).cloned().collect();
         let what = match names {
@@ -294,6 +337,30 @@ impl Objects {
     }
 }
 
+/// Returns the removed paths, and the first error.
+async fn delete_paths(store: &dyn ObjectStore, paths: Vec<Path>) -> (BTreeSet<Path>, Option<StoreError>) {
+    let mut results = store.delete_stream(stream::iter(paths).map(Ok).boxed());
+    let (mut removed, mut refused) = (BTreeSet::new(), None);
+    while let Some(result) = results.next().await {
+        match result {
+            Ok(path) => drop(removed.insert(path)),
+            Err(StoreError::NotFound { .. }) => {}
+            Err(error) => drop(refused.get_or_insert(error)),
+        }
+    }
+    (removed, refused)
+}
+
+/// Adds the usual cause of EROFS: under systemd, a service sees most directories as read-only.
+fn folder_error(message: String) -> Error {
+    Error::Local(match message.contains("Read-only file system") {
+        true => {
+            format!("{message}; under systemd, add the folder to ReadWritePaths= with `systemctl edit cairn`")
+        }
+        false => message,
+    })
+}
+
 /// Writes a file, on a thread that may wait for the disk.
 async fn put_file(
     path: PathBuf,
@@ -301,10 +368,10 @@ async fn put_file(
     pieces: impl IntoIterator<Item = Result<Bytes, String>> + Send + 'static,
 ) -> Result<(), Error> {
     let writing = tokio::task::spawn_blocking(move || folder::write(&path, size, pieces));
-    writing.await.map_err(Error::local)?.map_err(Error::Local)
+    writing.await.map_err(Error::local)?.map_err(folder_error)
 }
 
-/// Ends an upload in parts. False if the store may still have it, so that its id is needed again.
+/// Aborts a multipart upload. False if the store may still have it, so that its id is needed again.
 async fn is_ended(store: &dyn MultipartStore, path: &Path, id: &str) -> bool {
     matches!(store.abort_multipart(path, &id.to_owned()).await, Ok(()) | Err(StoreError::NotFound { .. }))
 }
@@ -319,73 +386,41 @@ pub(crate) struct Object {
     pub(crate) written: i64,
 }
 
-/// The next part of an upload: `size` bytes, fewer at the end, none behind it.
-async fn next_part(pieces: &mut Pieces, size: usize) -> Result<Option<Bytes>, Error> {
-    let mut part = BytesMut::with_capacity(size);
-    // All pieces but the last have one size, of which a part is a multiple. So all parts but the last are equal, as some
-    // stores want them.
-    while part.len() < size {
-        match pieces.recv().await {
-            Some(piece) => part.extend_from_slice(&piece.map_err(Error::Local)?),
-            None => break,
+/// The content of an object that is being produced.
+struct Content<'a> {
+    name: &'a str,
+    size: u64,
+    pieces: Pieces,
+    /// What is left of the last piece.
+    rest: Bytes,
+    received: u64,
+    /// True if the last piece was empty, which allows an end before `size`.
+    is_closed: bool,
+}
+
+impl Content<'_> {
+    /// The next `length` bytes, fewer at the end, and none after it. Some servers require equal parts.
+    async fn next_part(&mut self, length: usize) -> Result<Option<Bytes>, Error> {
+        let mut part = BytesMut::with_capacity(length);
+        while part.len() < length {
+            if self.rest.is_empty() {
+                let piece = self.pieces.recv().await.transpose().map_err(Error::Local)?;
+                self.received += piece.as_ref().map_or(0, |piece| piece.len() as u64);
+                let Content { name, size, received, .. } = *self;
+                // A producer that stops early must not leave a truncated object.
+                if received > size || piece.is_none() && received < size && !self.is_closed {
+                    return Err(Error::Local(format!("cannot write {name}: got {received} of {size} bytes")));
+                }
+                let Some(piece) = piece else { break };
+                (self.is_closed, self.rest) = (piece.is_empty(), piece);
+            }
+            part.extend_from_slice(&self.rest.split_to(self.rest.len().min(length - part.len())));
         }
+        Ok((!part.is_empty()).then(|| part.freeze()))
     }
-    Ok((!part.is_empty()).then(|| part.freeze()))
-}
-
-/// The option of S3 with this name in a URL. Secrets do not belong there: command lines and logs are read by many.
-fn option(key: &str) -> Result<AmazonS3ConfigKey, String> {
-    use AmazonS3ConfigKey::{AccessKeyId, Bucket, SecretAccessKey, Token};
-    let found = key.to_ascii_lowercase().parse().map_err(|_| format!("unknown option {key:?}"))?;
-    match found {
-        AccessKeyId | SecretAccessKey | Token => Err(format!(
-            "{key} does not belong into a URL; set AWS_{}",
-            key.trim_start_matches("aws_").to_uppercase()
-        )),
-        Bucket => Err("the bucket stands before the path, as in s3://bucket/path".to_owned()),
-        found => Ok(found),
-    }
-}
-
-/// Checks what the library puts together to URLs: it panics at one that is none.
-fn check_address(builder: &AmazonS3Builder) -> Result<(), &'static str> {
-    let given = |key| builder.get_config_value(&key).unwrap_or_default();
-    let endpoint = given(AmazonS3ConfigKey::Endpoint);
-    if !endpoint.is_empty() && !endpoint.parse::<Uri>().is_ok_and(|uri| uri.scheme().is_some()) {
-        return Err("an endpoint begins with https:// or http://, as in endpoint=https://s3.example.com");
-    }
-    let (region, bucket) = (given(AmazonS3ConfigKey::Region), given(AmazonS3ConfigKey::Bucket));
-    let made = format!("https://x{region}/{bucket}").parse::<Uri>();
-    made.map(drop).map_err(|_| "the bucket or the region has characters that no URL may have")
 }
 
 /// A URL without what follows `?`.
 fn without_query(url: &str) -> &str {
     url.split('?').next().unwrap_or(url)
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-
-    use super::*;
-
-    #[test]
-    fn a_slip_in_a_url_is_told_before_anything_is_dialled() {
-        for (url, expected) in [
-            ("/srv/backups", "begins with file://"),
-            ("file://srv", "three slashes"),
-            ("s3:///path", "no bucket"),
-            ("s3://b?endpont=http://127.0.0.1:1", "unknown option \"endpont\""),
-            ("s3://b?endpoint=127.0.0.1:1", "begins with https://"),
-            ("s3://b?endpoint=localhost", "begins with https://"),
-            ("s3://my bucket/path", "characters"),
-            ("s3://b?region=eu central", "characters"),
-            ("s3://b?secret_access_key=x", "AWS_SECRET_ACCESS_KEY"),
-        ] {
-            let error = Objects::open(url, &tls::Client::default()).unwrap_err().to_string();
-            assert!(error.contains(expected), "{url}: {error}");
-        }
-        Objects::open("s3://b/path?endpoint=http://127.0.0.1:1&region=x", &tls::Client::default()).unwrap();
-    }
 }

@@ -1,0 +1,211 @@
+//! Profiles in `~/.aws/credentials` and `~/.aws/config`, which `object_store` does not read.
+//!
+//! The order is that of the AWS SDKs: a profile named in the URL, keys or a web identity in the environment, the profile in
+//! `AWS_PROFILE` or the default one, and last the role of the container or the machine.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::{fs, io};
+
+use async_trait::async_trait;
+use object_store::CredentialProvider;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential};
+
+use super::bucket::Environment;
+
+/// Sources of credentials that need more than the two files.
+const UNSUPPORTED: [&str; 4] = ["role_arn", "credential_process", "sso_session", "sso_start_url"];
+
+type Settings = BTreeMap<String, String>;
+
+/// Who chose the profile.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Chosen {
+    Url,
+    Environment,
+    Default,
+}
+
+/// A profile, as it was when the bucket was opened.
+pub(super) struct Profile {
+    files: Files,
+    chosen: Chosen,
+    /// True if the environment has credentials that take precedence.
+    is_overridden: bool,
+    settings: Settings,
+}
+
+impl Profile {
+    /// The profile to use, if there is one.
+    ///
+    /// # Errors
+    /// The profile was asked for by name, is needed for credentials, and cannot be read.
+    pub(super) fn find(in_url: Option<String>, environment: &Environment) -> Result<Option<Profile>, String> {
+        let (name, chosen) = match (in_url, environment.get("AWS_PROFILE")) {
+            (Some(name), _) => (name, Chosen::Url),
+            (None, Some(name)) => (name.to_owned(), Chosen::Environment),
+            (None, None) => ("default".to_owned(), Chosen::Default),
+        };
+        let path = |variable, name| match environment.get(variable) {
+            Some(path) => Some(PathBuf::from(path)),
+            None => environment.get("HOME").map(|home| [home, ".aws", name].iter().collect()),
+        };
+        let config = path("AWS_CONFIG_FILE", "config");
+        let files = Files { name, config, credentials: path("AWS_SHARED_CREDENTIALS_FILE", "credentials") };
+        let is_overridden = chosen != Chosen::Url
+            && ["AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE"]
+                .iter()
+                .any(|name| environment.get(name).is_some());
+        match files.read() {
+            Ok(settings) => Ok(Some(Profile { files, chosen, is_overridden, settings })),
+            Err(_) if chosen == Chosen::Default || is_overridden => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&str> {
+        self.settings.get(key).map(String::as_str)
+    }
+
+    /// Adds the settings that the environment has not set.
+    ///
+    /// # Errors
+    /// The profile was asked for by name, and its credentials are of an unsupported kind.
+    pub(super) fn configure(self, mut builder: AmazonS3Builder) -> Result<AmazonS3Builder, String> {
+        let mut has_credentials = !self.is_overridden;
+        let unsupported = UNSUPPORTED.iter().find(|key| self.get(key).is_some());
+        match (self.get("web_identity_token_file").zip(self.get("role_arn")), unsupported) {
+            _ if self.is_overridden => {}
+            (Some((token_file, role)), _) => {
+                if builder.get_config_value(&Key::AccessKeyId).is_some() {
+                    return Err(format!(
+                        "unset AWS_ACCESS_KEY_ID to use the AWS profile {:?}",
+                        self.files.name
+                    ));
+                }
+                builder = builder
+                    .with_config(Key::WebIdentityTokenFile, token_file)
+                    .with_config(Key::RoleArn, role);
+            }
+            (None, None) if self.get("aws_access_key_id").is_some() => {
+                self.files.keys(&self.settings)?;
+                builder = builder.with_credentials(Arc::new(self.files.clone()));
+            }
+            (None, Some(key)) if self.chosen != Chosen::Default => {
+                return Err(format!(
+                    "the AWS profile {:?} uses {key}, which is not supported; use a profile with access keys or \
+                     web_identity_token_file, or the role of the machine",
+                    self.files.name
+                ));
+            }
+            (None, _) => has_credentials = false,
+        }
+        if let Some(region) = self.get("region") {
+            builder = builder.with_config(Key::DefaultRegion, region);
+        }
+        // A default profile that is not otherwise used must not redirect backups to another server.
+        if let Some(endpoint) = self.get("endpoint_url")
+            && (has_credentials || self.chosen != Chosen::Default)
+            && builder.get_config_value(&Key::Endpoint).is_none()
+        {
+            builder = builder.with_endpoint(endpoint);
+        }
+        Ok(builder)
+    }
+}
+
+/// The files of a profile. They are read for each request, so that keys can be rotated without a restart.
+#[derive(Clone, Debug)]
+struct Files {
+    name: String,
+    config: Option<PathBuf>,
+    credentials: Option<PathBuf>,
+}
+
+impl Files {
+    fn read(&self) -> Result<Settings, String> {
+        let (prefixed, plain) = (format!("profile {}", self.name), self.name.as_str());
+        let in_config: &[&str] = if plain == "default" { &[plain, &prefixed] } else { &[&prefixed] };
+        let (mut found, mut searched) = (None::<Settings>, Vec::new());
+        for (path, headers) in [(&self.config, in_config), (&self.credentials, &[plain])] {
+            let Some(path) = path else { continue };
+            searched.push(path.display().to_string());
+            match fs::read_to_string(path) {
+                Ok(text) => {
+                    if let Some(settings) = section(&text, headers) {
+                        found.get_or_insert_default().extend(settings);
+                    }
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
+            }
+        }
+        found.ok_or_else(|| match searched.is_empty() {
+            true => format!("there is no AWS profile {plain:?}: set HOME or AWS_SHARED_CREDENTIALS_FILE"),
+            false => format!("there is no AWS profile {plain:?} in {}", searched.join(" or ")),
+        })
+    }
+
+    fn keys(&self, settings: &Settings) -> Result<AwsCredential, String> {
+        let required = |key: &str| {
+            // The library panics if it cannot put a value into a header.
+            let value = settings.get(key).filter(|value| value.bytes().all(|byte| byte.is_ascii_graphic()));
+            value.cloned().ok_or_else(|| format!("the AWS profile {:?} has no valid {key}", self.name))
+        };
+        Ok(AwsCredential {
+            key_id: required("aws_access_key_id")?,
+            secret_key: required("aws_secret_access_key")?,
+            token: settings
+                .contains_key("aws_session_token")
+                .then(|| required("aws_session_token"))
+                .transpose()?,
+        })
+    }
+}
+
+#[async_trait]
+impl CredentialProvider for Files {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        let keys = self.read().and_then(|settings| self.keys(&settings));
+        keys.map(Arc::new).map_err(|why| object_store::Error::Generic { store: "S3", source: why.into() })
+    }
+}
+
+/// The settings in the sections of an INI file that have one of these headers; none without such a section.
+fn section(text: &str, headers: &[&str]) -> Option<Settings> {
+    let (mut found, mut is_inside) = (None::<Settings>, false);
+    // The indentation of a key without a value, such as `s3 =`. Lines that are indented further belong to it.
+    let mut parent = None;
+    for line in text.trim_start_matches('\u{feff}').lines() {
+        let indentation = line.len() - line.trim_start().len();
+        let line = [" #", " ;", "\t#", "\t;"]
+            .iter()
+            .fold(line, |line, mark| line.split(mark).next().unwrap_or(line));
+        let line = line.trim();
+        if line.is_empty()
+            || line.starts_with(['#', ';'])
+            || parent.is_some_and(|parent| indentation > parent)
+        {
+            continue;
+        }
+        parent = None;
+        if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            is_inside = headers.contains(&header.split_whitespace().collect::<Vec<_>>().join(" ").as_str());
+            if is_inside {
+                found.get_or_insert_default();
+            }
+        } else if let Some((key, value)) = line.split_once('=') {
+            match (value.trim(), &mut found) {
+                ("", _) => parent = Some(indentation),
+                (value, Some(settings)) if is_inside => {
+                    settings.insert(key.trim().to_ascii_lowercase(), value.to_owned());
+                }
+                _ => {}
+            }
+        }
+    }
+    found
+}

@@ -1,0 +1,306 @@
+//! Configures the client of a bucket. Options in the URL take precedence over the environment, and the environment over an
+//! AWS profile.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Uri;
+use hyper_util::client::proxy::matcher::Matcher;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key};
+use object_store::azure::{AzureConfigKey as AzureKey, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey as GoogleKey};
+use object_store::multipart::MultipartStore;
+use object_store::{ObjectStore, RetryConfig};
+
+use super::aws_profile::Profile;
+use crate::http::Connector;
+
+/// How long a request is retried before it fails.
+const RETRY: Duration = Duration::from_secs(30);
+
+const BUCKET_IN_QUERY: &str = "the bucket goes before the path, as in s3://bucket/path";
+
+/// The names that Azure's tools use in connection strings and in the environment, with the library's keys.
+const AZURE_NAMES: [(&str, &str, AzureKey); 4] = [
+    ("AccountName", "AZURE_STORAGE_ACCOUNT", AzureKey::AccountName),
+    ("AccountKey", "AZURE_STORAGE_KEY", AzureKey::AccessKey),
+    ("SharedAccessSignature", "AZURE_STORAGE_SAS_TOKEN", AzureKey::SasKey),
+    ("BlobEndpoint", "AZURE_STORAGE_SERVICE_ENDPOINT", AzureKey::Endpoint),
+];
+
+/// The protocol of a bucket.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Service {
+    S3,
+    Google,
+    Azure,
+}
+
+/// Environment variables. An empty one counts as unset.
+#[derive(Default)]
+pub(super) struct Environment(BTreeMap<String, String>);
+
+impl FromIterator<(String, String)> for Environment {
+    fn from_iter<All: IntoIterator<Item = (String, String)>>(variables: All) -> Environment {
+        Environment(variables.into_iter().filter(|(_, value)| !value.is_empty()).collect())
+    }
+}
+
+impl Environment {
+    pub(super) fn of_process() -> Environment {
+        std::env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+            .collect()
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// The variables with this prefix that the library knows.
+    fn settings<Key: FromStr>(&self, prefix: &str) -> Vec<(Key, &str)> {
+        let ours = self.0.iter().filter(|(name, _)| name.starts_with(prefix));
+        ours.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.as_str())))
+            .collect()
+    }
+}
+
+/// The options in a URL, by their names in lower case.
+struct Options(BTreeMap<String, String>);
+
+impl Options {
+    fn parse(query: &str) -> Options {
+        let pairs = form_urlencoded::parse(query.as_bytes());
+        Options(pairs.map(|(name, value)| (name.to_ascii_lowercase(), value.into_owned())).collect())
+    }
+
+    /// Removes an option that Cairn implements itself.
+    fn take(&mut self, name: &str) -> Option<String> {
+        self.0.remove(name).filter(|value| !value.is_empty())
+    }
+
+    /// The remaining options, as the library's keys. `variable` names the place for a secret: URLs appear in logs and in
+    /// process lists.
+    fn settings<Key: FromStr>(
+        self,
+        variable: impl Fn(&Key) -> Option<&'static str>,
+    ) -> Result<Vec<(Key, String)>, String> {
+        let setting = |(name, value): (String, String)| {
+            let key = name.parse().map_err(|_| format!("unknown option {name:?}"))?;
+            match variable(&key) {
+                Some(variable) => {
+                    Err(format!("{name} is a secret and does not belong in a URL; set {variable}"))
+                }
+                None => Ok((key, value)),
+            }
+        };
+        self.0.into_iter().map(setting).collect()
+    }
+}
+
+/// The clients of a bucket.
+pub(super) struct Bucket {
+    pub(super) store: Arc<dyn ObjectStore>,
+    pub(super) parts: Arc<dyn MultipartStore>,
+    /// A client that deletes one object per request, for servers without bulk deletes.
+    pub(super) single_deletes: Option<Arc<dyn ObjectStore>>,
+}
+
+impl Bucket {
+    /// # Errors
+    /// An option is invalid, or a file with credentials or certificates.
+    pub(super) fn open(
+        service: Service,
+        name: &str,
+        query: &str,
+        environment: &Environment,
+        tls: &tls::Client,
+    ) -> Result<Bucket, String> {
+        let mut options = Options::parse(query);
+        let mut connector =
+            Connector { tls: tls.clone(), proxies: Arc::new(proxies(&mut options, environment)) };
+        let mut ca_bundle = options.take("ca_bundle");
+        let mut profile = None;
+        if service == Service::S3 {
+            profile = Profile::find(options.take("profile"), environment)?;
+            let of_profile = profile.as_ref().and_then(|profile| profile.get("ca_bundle"));
+            ca_bundle = ca_bundle.or(environment.get("AWS_CA_BUNDLE").or(of_profile).map(str::to_owned));
+        }
+        if let Some(file) = ca_bundle {
+            let settings = tls::Settings { trusted_ca_file: Some(file.into()), ..tls::Settings::default() };
+            connector.tls = tls::Client::new(settings).map_err(|error| format!("the CA bundle: {error}"))?;
+        }
+        match service {
+            Service::S3 => s3(name, options, environment, profile, connector),
+            Service::Google => google(name, options, environment, connector),
+            Service::Azure => azure(name, options, environment, connector),
+        }
+    }
+
+    fn of(store: impl ObjectStore + MultipartStore) -> Bucket {
+        let store = Arc::new(store);
+        Bucket { parts: store.clone(), store, single_deletes: None }
+    }
+}
+
+fn proxies(options: &mut Options, environment: &Environment) -> Matcher {
+    let variable = |name: &str| {
+        environment
+            .get(name)
+            .or_else(|| environment.get(&name.to_ascii_lowercase()))
+            .unwrap_or_default()
+            .to_owned()
+    };
+    let given = options.take("proxy_url");
+    Matcher::builder()
+        .http(given.clone().unwrap_or_else(|| variable("HTTP_PROXY")))
+        .https(given.unwrap_or_else(|| variable("HTTPS_PROXY")))
+        .no(options.take("proxy_excludes").unwrap_or_else(|| variable("NO_PROXY")))
+        .build()
+}
+
+fn s3(
+    name: &str,
+    options: Options,
+    environment: &Environment,
+    profile: Option<Profile>,
+    connector: Connector,
+) -> Result<Bucket, String> {
+    let mut builder = AmazonS3Builder::new();
+    for (key, value) in environment.settings("AWS_") {
+        builder = builder.with_config(key, value);
+    }
+    if let Some(profile) = profile {
+        builder = profile.configure(builder)?;
+    }
+    let given = options.settings(|key| match key {
+        S3Key::AccessKeyId => Some("AWS_ACCESS_KEY_ID"),
+        S3Key::SecretAccessKey => Some("AWS_SECRET_ACCESS_KEY"),
+        S3Key::Token => Some("AWS_SESSION_TOKEN"),
+        _ => None,
+    })?;
+    for (key, value) in given {
+        builder = match key {
+            S3Key::Bucket => return Err(BUCKET_IN_QUERY.to_owned()),
+            // The library prefers this key, which AWS_ENDPOINT_URL_S3 may have set.
+            S3Key::Endpoint if !value.is_empty() => builder.with_config(S3Key::S3Endpoint, value),
+            key => builder.with_config(key, value),
+        };
+    }
+    let setting = |key| builder.get_config_value(&key);
+    check_endpoint(setting(S3Key::S3Endpoint).or(setting(S3Key::Endpoint)))?;
+    check_names(&setting(S3Key::Region).unwrap_or_default(), name)?;
+    let builder = builder
+        .with_bucket_name(name)
+        .with_http_connector(connector)
+        .with_retry(retry())
+        .with_allow_http(true);
+    let store = builder.clone().build().map_err(|error| error.to_string())?;
+    let single = builder.with_credentials(Arc::clone(store.credentials())).with_disable_bulk_delete(true);
+    let single = single.build().map_err(|error| error.to_string())?;
+    Ok(Bucket { single_deletes: Some(Arc::new(single)), ..Bucket::of(store) })
+}
+
+fn google(
+    name: &str,
+    mut options: Options,
+    environment: &Environment,
+    connector: Connector,
+) -> Result<Bucket, String> {
+    let mut builder = GoogleCloudStorageBuilder::new();
+    for (key, value) in environment.settings("GOOGLE_") {
+        builder = builder.with_config(key, value);
+    }
+    if let Some(endpoint) = options.take("endpoint") {
+        builder = builder.with_base_url(endpoint.trim_end_matches('/'));
+    }
+    let given = options.settings(|key| match key {
+        GoogleKey::ServiceAccountKey => Some("GOOGLE_SERVICE_ACCOUNT_KEY"),
+        GoogleKey::BearerToken => Some("GOOGLE_BEARER_TOKEN"),
+        _ => None,
+    })?;
+    for (key, value) in given {
+        if key == GoogleKey::Bucket {
+            return Err(BUCKET_IN_QUERY.to_owned());
+        }
+        builder = builder.with_config(key, value);
+    }
+    check_endpoint(builder.get_config_value(&GoogleKey::BaseUrl))?;
+    check_names("", name)?;
+    let builder = builder.with_bucket_name(name).with_http_connector(connector).with_retry(retry());
+    builder.build().map(Bucket::of).map_err(|error| error.to_string())
+}
+
+fn azure(
+    name: &str,
+    options: Options,
+    environment: &Environment,
+    connector: Connector,
+) -> Result<Bucket, String> {
+    let mut builder = MicrosoftAzureBuilder::new();
+    let connection = environment.get("AZURE_STORAGE_CONNECTION_STRING").unwrap_or_default();
+    let field =
+        |name: &str| connection.split(';').find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='));
+    if let (Some(account), Some(suffix)) = (field("AccountName"), field("EndpointSuffix")) {
+        builder = builder.with_endpoint(format!("https://{account}.blob.{suffix}"));
+    }
+    for (in_connection, variable, key) in AZURE_NAMES {
+        if let Some(value) = environment.get(variable).or_else(|| field(in_connection)) {
+            builder = builder.with_config(key, value);
+        }
+    }
+    if let Some(endpoint) = environment.get("IDENTITY_ENDPOINT") {
+        builder = builder.with_msi_endpoint(endpoint);
+    }
+    for (key, value) in environment.settings("AZURE_") {
+        builder = builder.with_config(key, value);
+    }
+    let given = options.settings(|key| match key {
+        AzureKey::AccessKey => Some("AZURE_STORAGE_ACCOUNT_KEY"),
+        AzureKey::SasKey => Some("AZURE_STORAGE_SAS_TOKEN"),
+        AzureKey::Token => Some("AZURE_STORAGE_TOKEN"),
+        AzureKey::ClientSecret => Some("AZURE_CLIENT_SECRET"),
+        AzureKey::EncryptionKey => Some("AZURE_STORAGE_ENCRYPTION_KEY"),
+        AzureKey::FabricSessionToken => Some("AZURE_FABRIC_SESSION_TOKEN"),
+        _ => None,
+    })?;
+    for (key, value) in given {
+        if key == AzureKey::ContainerName {
+            return Err("the container goes before the path, as in az://container/path".to_owned());
+        }
+        builder = builder.with_config(key, value);
+    }
+    let Some(account) = builder.get_config_value(&AzureKey::AccountName) else {
+        return Err("there is no storage account: add ?account_name=NAME, or set AZURE_STORAGE_ACCOUNT_NAME"
+            .to_owned());
+    };
+    check_endpoint(builder.get_config_value(&AzureKey::Endpoint))?;
+    check_names(&account, name)?;
+    let builder = builder
+        .with_container_name(name)
+        .with_http_connector(connector)
+        .with_retry(retry())
+        .with_allow_http(true);
+    builder.build().map(Bucket::of).map_err(|error| error.to_string())
+}
+
+fn retry() -> RetryConfig {
+    RetryConfig { max_retries: 5, retry_timeout: RETRY, ..RetryConfig::default() }
+}
+
+/// The library panics at the first request if the endpoint is not a URL.
+fn check_endpoint(endpoint: Option<String>) -> Result<(), &'static str> {
+    match endpoint.map(|endpoint| endpoint.parse::<Uri>()) {
+        None => Ok(()),
+        Some(Ok(uri)) if matches!(uri.scheme_str(), Some("http" | "https")) => Ok(()),
+        Some(_) => Err("an endpoint begins with https:// or http://, as in endpoint=https://s3.example.com"),
+    }
+}
+
+/// Likewise for the names that become parts of the host and the path.
+fn check_names(in_host: &str, bucket: &str) -> Result<(), &'static str> {
+    let url = format!("https://x{in_host}/{bucket}").parse::<Uri>();
+    url.map(drop).map_err(|_| "the bucket, region or account has characters that are not allowed in a URL")
+}

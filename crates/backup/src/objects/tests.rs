@@ -1,0 +1,391 @@
+//! The bucket layer against a small S3 server on 127.0.0.1. `scripts/test-backups` runs it against real emulators.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use http::{HeaderMap, Method, Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+
+use super::*;
+use crate::http::Connector;
+
+const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "environment"), ("AWS_SECRET_ACCESS_KEY", "secret")];
+
+/// A request that the server has received.
+#[derive(Clone)]
+struct Seen {
+    method: Method,
+    uri: String,
+    headers: HeaderMap,
+}
+
+impl Seen {
+    fn is_conditional(&self) -> bool {
+        self.headers.contains_key("if-none-match")
+    }
+
+    fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", |value| value.to_str().unwrap())
+    }
+}
+
+/// Returns the status with which a request is refused, given the number of earlier requests.
+type Refusal = Box<dyn Fn(&Seen, usize) -> Option<u16> + Send>;
+
+struct State {
+    objects: BTreeMap<String, Bytes>,
+    seen: Vec<Seen>,
+    refusal: Refusal,
+}
+
+struct Server {
+    endpoint: String,
+    state: Arc<Mutex<State>>,
+}
+
+impl Server {
+    async fn start(refusal: impl Fn(&Seen, usize) -> Option<u16> + Send + 'static) -> Server {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let state = State { objects: BTreeMap::new(), seen: Vec::new(), refusal: Box::new(refusal) };
+        let server = Server { endpoint, state: Arc::new(Mutex::new(state)) };
+        let state = Arc::clone(&server.state);
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let state = Arc::clone(&state);
+                let service = hyper::service::service_fn(move |request| respond(Arc::clone(&state), request));
+                tokio::spawn(
+                    hyper::server::conn::http1::Builder::new()
+                        .serve_connection(TokioIo::new(socket), service),
+                );
+            }
+        });
+        server
+    }
+
+    async fn plain() -> Server {
+        Server::start(|_, _| None).await
+    }
+
+    fn open(&self) -> Objects {
+        open(&format!("s3://b?endpoint={}", self.endpoint), &KEYS).unwrap()
+    }
+
+    fn object(&self, name: &str) -> Option<Bytes> {
+        self.state.lock().objects.get(&format!("/b/{name}")).cloned()
+    }
+
+    fn seen(&self) -> Vec<Seen> {
+        self.state.lock().seen.clone()
+    }
+
+    fn last(&self) -> Seen {
+        self.seen().pop().unwrap()
+    }
+}
+
+async fn respond(
+    state: Arc<Mutex<State>>,
+    request: Request<Incoming>,
+) -> Result<Response<Full<Bytes>>, Infallible> {
+    let (head, body) = request.into_parts();
+    let body = body.collect().await.unwrap().to_bytes();
+    let path = head.uri.path().to_owned();
+    let seen = Seen { method: head.method, uri: head.uri.to_string(), headers: head.headers };
+    let mut state = state.lock();
+    let (status, body) = match ((state.refusal)(&seen, state.seen.len()), &seen.method) {
+        (Some(status), _) => (status, Bytes::new()),
+        (None, &Method::PUT) if seen.is_conditional() && state.objects.contains_key(&path) => {
+            (412, Bytes::new())
+        }
+        (None, &Method::PUT) => {
+            state.objects.insert(path, body);
+            (200, Bytes::new())
+        }
+        (None, &Method::DELETE) => {
+            state.objects.remove(&path);
+            (204, Bytes::new())
+        }
+        (None, _) => state.objects.get(&path).map_or((404, Bytes::new()), |found| (200, found.clone())),
+    };
+    state.seen.push(seen);
+    let response = Response::builder().status(status).header("etag", "\"1\"");
+    Ok(response.header("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT").body(Full::new(body)).unwrap())
+}
+
+fn open(url: &str, variables: &[(&str, &str)]) -> Result<Objects, Error> {
+    let environment = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
+    Objects::open_in(url, &tls::Client::default(), &environment)
+}
+
+/// Every status at each of the first requests of a write, with every earlier state of the object.
+#[tokio::test]
+async fn a_write_succeeds_only_if_the_object_holds_its_bytes() {
+    for before in [None, Some("new"), Some("old"), Some("")] {
+        for status in [304, 400, 403, 404, 405, 409, 412] {
+            for refused in [0..1, 1..2, 2..3, 0..2, 0..100] {
+                let case = format!("{before:?}, {status} to requests {refused:?}");
+                let server =
+                    Server::start(move |_, number| refused.contains(&number).then_some(status)).await;
+                server.state.lock().objects.extend(before.map(|bytes| ("/b/a".to_owned(), bytes.into())));
+                if server.open().put("a", b"new".to_vec()).await.is_ok() {
+                    assert_eq!(server.object("a"), Some("new".into()), "{case}");
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_conflict_without_an_object_is_retried() {
+    let server = Server::start(|_, number| (number == 0).then_some(409)).await;
+    server.open().put("a", b"new".to_vec()).await.unwrap();
+    assert_eq!(server.object("a"), Some("new".into()));
+
+    let server = Server::start(|seen, _| (seen.method == Method::PUT).then_some(409)).await;
+    let error = server.open().put("a", b"new".to_vec()).await.unwrap_err().to_string();
+    assert!(error.contains("409") && error.contains("no such object"), "{error}");
+}
+
+#[tokio::test]
+async fn an_equal_object_is_not_overwritten_and_another_one_is() {
+    let server = Server::plain().await;
+    let objects = server.open();
+    for (bytes, overwrites) in [("one", 0), ("one", 0), ("two", 1)] {
+        objects.put("a", bytes.into()).await.unwrap();
+        assert_eq!(server.object("a"), Some(bytes.into()));
+        let seen = server.seen();
+        assert_eq!(
+            seen.iter().filter(|seen| seen.method == Method::PUT && !seen.is_conditional()).count(),
+            overwrites
+        );
+    }
+}
+
+#[tokio::test]
+async fn rejected_features_are_tried_once() {
+    let is_optional = |seen: &Seen| seen.is_conditional() || seen.uri.ends_with("?delete");
+    for status in [400, 405, 501] {
+        let server = Server::start(move |seen, _| is_optional(seen).then_some(status)).await;
+        let objects = server.open();
+        for name in ["a", "b", "c"] {
+            objects.put(name, name.into()).await.unwrap();
+            assert_eq!(server.object(name), Some(name.into()));
+        }
+        let names = ["a".to_owned(), "b".to_owned()];
+        let (removed, refused) = objects.delete_all(&names).await;
+        assert!(removed == names && refused.is_none(), "{status}: {removed:?} {refused:?}");
+        objects.folder("").delete("c").await.unwrap();
+        assert!(server.state.lock().objects.is_empty());
+        assert_eq!(server.seen().iter().filter(|seen| is_optional(seen)).count(), 2, "{status}");
+    }
+}
+
+fn pieces(all: &[&'static str]) -> Pieces {
+    let (send, pieces) = mpsc::channel(all.len());
+    all.iter().for_each(|&piece| send.try_send(Ok(piece.into())).unwrap());
+    pieces
+}
+
+#[tokio::test]
+async fn a_producer_that_stops_early_leaves_no_object() {
+    for (all, expected) in [
+        (&["half", "full"][..], Some("halffull")),
+        (&["half", ""], Some("half")),
+        (&["half"], None),
+        (&["", "half"], None),
+        (&["half", "full", "x"], None),
+    ] {
+        let server = Server::plain().await;
+        let written = server.open().put_pieces("a", 8, pieces(all)).await;
+        assert_eq!(
+            (written.is_ok(), server.object("a")),
+            (expected.is_some(), expected.map(Bytes::from)),
+            "{all:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn parts_are_equal_whatever_the_pieces() {
+    let pieces = pieces(&["a", "bcdefgh", "ij"]);
+    let mut content =
+        Content { name: "a", size: 10, pieces, rest: Bytes::new(), received: 0, is_closed: false };
+    for expected in [Some("abc"), Some("def"), Some("ghi"), Some("j"), None] {
+        assert_eq!(content.next_part(3).await.unwrap(), expected.map(Bytes::from));
+    }
+}
+
+#[tokio::test]
+async fn the_endpoint_in_the_url_takes_precedence() {
+    for variable in ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"] {
+        let (named, other) = (Server::plain().await, Server::plain().await);
+        let variables = [KEYS[0], KEYS[1], (variable, other.endpoint.as_str())];
+        let objects = open(&format!("s3://b?endpoint={}", named.endpoint), &variables).unwrap();
+        objects.put("a", Vec::new()).await.unwrap();
+        assert_eq!((named.seen().len(), other.seen().len()), (1, 0), "{variable}");
+        open("s3://b", &variables).unwrap().put("a", Vec::new()).await.unwrap();
+        assert_eq!(other.seen().len(), 1, "{variable}");
+    }
+}
+
+#[tokio::test]
+async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
+    let (server, home) = (Server::plain().await, tempfile::tempdir().unwrap());
+    let folder = home.path().join(".aws");
+    std::fs::create_dir(&folder).unwrap();
+    let write_keys = |team: &str| {
+        let text = format!(
+            "[default]\naws_access_key_id=usual\naws_secret_access_key=s\n\n; comment\r\n[ team ]\r\n  \
+             AWS_ACCESS_KEY_ID = {team} # comment\r\n  aws_secret_access_key = s\r\n  aws_session_token = t==\r\n\
+             [half]\naws_access_key_id=x\n"
+        );
+        std::fs::write(folder.join("credentials"), text).unwrap();
+    };
+    write_keys("first");
+    let config = format!(
+        "[profile team]\nregion = north\ns3 =\n  region = nested\nendpoint_url = {}\n[team]\nregion = wrong\n\
+         [profile sso]\nsso_session = x\n",
+        server.endpoint
+    );
+    std::fs::write(folder.join("config"), config).unwrap();
+    // Credentials that are not found would be requested here.
+    let base = [("HOME", home.path().to_str().unwrap()), ("AWS_METADATA_ENDPOINT", &server.endpoint)];
+    let with = |query: &str, more: &[(&str, &str)]| open(&format!("s3://b?{query}"), &[&base, more].concat());
+    let (endpoint, team) = (format!("endpoint={}", server.endpoint), ("AWS_PROFILE", "team"));
+    for (query, variables, key, region) in [
+        (endpoint.as_str(), &[][..], "usual", "us-east-1"),
+        (&endpoint, &KEYS, "environment", "us-east-1"),
+        (&endpoint, &[KEYS[0], KEYS[1], ("AWS_PROFILE", "missing")], "environment", "us-east-1"),
+        ("", &[team], "first", "north"),
+        ("", &[team, ("AWS_REGION", "south"), ("AWS_ACCESS_KEY_ID", "")], "first", "south"),
+        ("", &[team, KEYS[0], KEYS[1]], "environment", "north"),
+        ("profile=team&region=west", &KEYS, "first", "west"),
+    ] {
+        with(query, variables).unwrap().put("a", Vec::new()).await.unwrap();
+        let last = server.last();
+        let signature = last.header("authorization");
+        let is_right =
+            signature.contains(&format!("={key}/")) && signature.contains(&format!("/{region}/s3/"));
+        assert!(is_right, "{query} {variables:?}: {signature}");
+        assert_eq!(last.header("x-amz-security-token"), if key == "first" { "t==" } else { "" });
+    }
+
+    let objects = with("", &[team]).unwrap();
+    write_keys("rotated");
+    objects.put("a", Vec::new()).await.unwrap();
+    assert!(server.last().header("authorization").contains("=rotated/"));
+
+    for (name, expected) in [
+        ("missing", "no AWS profile \"missing\" in"),
+        ("sso", "uses sso_session"),
+        ("half", "aws_secret_access_key"),
+    ] {
+        let error = with("", &[("AWS_PROFILE", name)]).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn local_and_excluded_hosts_bypass_the_proxy() {
+    let proxies =
+        Matcher::builder().all("http://proxy.example:3128").no(".internal.example, 10.0.0.0/8").build();
+    let connector = Connector { tls: tls::Client::default(), proxies: Arc::new(proxies) };
+    for (host, is_proxied) in [
+        ("s3.example", true),
+        ("192.0.2.1", true),
+        ("s3.internal.example", false),
+        ("10.1.2.3:9000", false),
+        ("localhost:9000", false),
+        ("127.0.0.1", false),
+        ("[::1]", false),
+        ("169.254.0.1", false),
+    ] {
+        assert_eq!(
+            connector.proxy(&format!("http://{host}/").parse().unwrap()).is_some(),
+            is_proxied,
+            "{host}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn errors_name_their_cause() {
+    let server = Server::plain().await;
+    let variables = [("AWS_METADATA_ENDPOINT", server.endpoint.as_str())];
+    server.state.lock().refusal = Box::new(|_, _| Some(404));
+    let objects = open(&format!("s3://b?endpoint={}", server.endpoint), &variables).unwrap();
+    let error = objects.get("a").await.unwrap_err();
+    assert!(!error.is_missing() && error.to_string().contains("AWS_SECRET_ACCESS_KEY"), "{error}");
+
+    // A bound socket that does not listen refuses connections.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let objects = open(&format!("s3://b?endpoint=http://{}", closed.local_addr().unwrap()), &KEYS).unwrap();
+    let error = objects.get("a").await.unwrap_err().to_string();
+    assert!(error.contains("Connection refused"), "{error}");
+
+    let error = folder_error(std::io::Error::from_raw_os_error(30).to_string()).to_string();
+    assert!(error.contains("ReadWritePaths="), "{error}");
+}
+
+#[test]
+fn invalid_urls_are_refused_before_any_connection() {
+    for (url, expected) in [
+        ("/srv/backups", "begins with file://"),
+        ("ftp://b", "begins with file://"),
+        ("file://srv", "three slashes"),
+        ("s3:///path", "no bucket"),
+        ("s3://b?endpont=http://127.0.0.1:1", "unknown option \"endpont\""),
+        ("s3://b?endpoint=127.0.0.1:1", "begins with https://"),
+        ("s3://b?endpoint=localhost", "begins with https://"),
+        ("s3://my bucket/path", "characters"),
+        ("s3://b?region=eu central", "characters"),
+        ("s3://b?secret_access_key=x", "AWS_SECRET_ACCESS_KEY"),
+        ("s3://b?profile=p", "no AWS profile"),
+        ("s3://b?ca_bundle=/no/such/file", "/no/such/file"),
+        ("gs://", "no bucket"),
+        ("gs://b?region=x", "unknown option"),
+        ("gs://b?endpoint=x", "begins with https://"),
+        ("gs://b?bearer_token=x", "GOOGLE_BEARER_TOKEN"),
+        ("gs://b?service_account=/no/such/file", "/no/such/file"),
+        ("az://c", "account_name"),
+        ("az://c?account_name=a b", "characters"),
+        ("az://c?account_name=a&endpoint=x", "begins with https://"),
+        ("az://c?account_name=a&sas_token=x", "AZURE_STORAGE_SAS_TOKEN"),
+    ] {
+        let error = open(url, &[]).unwrap_err().to_string();
+        assert!(error.contains(expected), "{url}: {error}");
+    }
+    let error = open("s3://b", &[("AWS_ENDPOINT_URL_S3", "no url")]).unwrap_err().to_string();
+    assert!(error.contains("begins with https://"), "{error}");
+}
+
+#[tokio::test]
+async fn azure_accepts_the_variables_of_its_tools() {
+    let server = Server::plain().await;
+    let connection = format!(
+        "DefaultEndpointsProtocol=http;AccountName=one;AccountKey=a2V5;BlobEndpoint={};",
+        server.endpoint
+    );
+    let url = format!("az://b?endpoint={}", server.endpoint);
+    let identity = ("AZURE_MSI_ENDPOINT", server.endpoint.as_str());
+    for (url, variables, account) in [
+        ("az://b", &[identity, ("AZURE_STORAGE_CONNECTION_STRING", connection.as_str())][..], "one"),
+        (&url, &[identity, ("AZURE_STORAGE_ACCOUNT", "two"), ("AZURE_STORAGE_KEY", "a2V5")], "two"),
+        (
+            &url,
+            &[identity, ("AZURE_STORAGE_ACCOUNT_NAME", "three"), ("AZURE_STORAGE_ACCOUNT_KEY", "a2V5")],
+            "three",
+        ),
+    ] {
+        open(url, variables).unwrap().put(account, "x".into()).await.unwrap();
+        assert!(server.last().header("authorization").starts_with(&format!("SharedKey {account}:")));
+        assert_eq!(server.object(account), Some("x".into()));
+    }
+}
