@@ -19,7 +19,7 @@ pub fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
             return Ok(written.into_iter().map(|address| (address, port).into()).collect());
         }
     }
-    Ok((host, port).to_socket_addrs()?.collect())
+    Ok((&*crate::zone::unescaped(host), port).to_socket_addrs()?.collect())
 }
 
 /// [`addresses`], without blocking the thread.

@@ -6,9 +6,11 @@
 
 mod cache;
 mod hosts;
+mod zone;
 
 pub use cache::lookup_cached;
 pub use hosts::{addresses, lookup};
+pub use zone::without_zone;
 
 use std::fmt;
 use std::io;

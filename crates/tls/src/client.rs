@@ -101,7 +101,7 @@ impl Client {
         let ready = self.ready.now_or_before().map_err(|error| io::Error::other(error.to_string()))?;
         let host = self.expected.as_deref().unwrap_or(host);
         // Certificates have names without the dot that makes them full ones.
-        let host = host.strip_suffix('.').unwrap_or(host);
+        let host = dns::without_zone(host.strip_suffix('.').unwrap_or(host));
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("no host name: {host:?}")))?;
         let why = Why::default();
