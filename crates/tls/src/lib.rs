@@ -26,6 +26,7 @@
 //! | `certificate`, `extensions` | the fields of a certificate |
 //! | `names` | the names in a certificate, and those that an authority may sign |
 //! | `key` | signatures in handshakes |
+//! | `key_exchange` | X25519MLKEM768 |
 //! | `trust` | whether a certificate is trusted |
 //! | `verify` | the checks during a handshake, for rustls |
 //! | `address` | whether a peer connects from an address in its certificate |
@@ -48,6 +49,7 @@ mod connection_limit;
 mod error;
 mod extensions;
 mod key;
+mod key_exchange;
 mod listener;
 mod material;
 mod names;

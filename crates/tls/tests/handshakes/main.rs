@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustls::{CipherSuite, ProtocolVersion};
+use rustls::{CipherSuite, NamedGroup, ProtocolVersion};
 use tempfile::TempDir;
 use tests::authority::{Authority, Pair, Subject, replace};
 use tls::{
@@ -290,6 +290,31 @@ async fn client_certificates_are_reloaded_too() {
         .issue(Subject { common_name: "ann the second", ..ANN })
         .write(certificates.dir.path(), "client");
     assert_eq!(name().await, "ann the second");
+}
+
+#[tokio::test]
+async fn tls_1_3_uses_the_post_quantum_key_exchange() {
+    let certificates = Certificates::new();
+    for (version, expected) in
+        [(Version::Tls13, NamedGroup::X25519MLKEM768), (Version::Tls12, NamedGroup::X25519)]
+    {
+        let limited = |settings| Settings { versions: Versions { min: version, max: version }, ..settings };
+        let (open, ann) = (certificates.open(), certificates.client(ANN));
+        for (serving, calling) in [(limited(open.clone()), ann.clone()), (open, limited(ann))] {
+            let Stream::Tls(stream, _) = meet(&server(serving), calling, "localhost").await.through() else {
+                panic!("plain")
+            };
+            assert_eq!(stream.get_ref().1.negotiated_key_exchange_group().unwrap().name(), expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_zone_of_an_address_is_not_part_of_its_name() {
+    let certificates = Certificates::new();
+    let settings = certificates.of("server", Subject { names: &["fe80::1"], ..Subject::default() });
+    let serving = server(Settings { trusted_ca_file: None, ..settings });
+    meet(&serving, certificates.nobody(), "fe80::1%25eth0").await.through();
 }
 
 #[tokio::test]
