@@ -1,8 +1,8 @@
 //! Sends spans to an OpenTelemetry collector: OTLP over gRPC.
 //!
 //! The messages have only the fields that are sent. Spans leave in batches, as often as with Go's exporter. While the
-//! collector cannot be reached, one batch and the queue are kept, and later spans are lost. A batch that it does not take is given up,
-//! so that others come through.
+//! collector cannot be reached, one batch and the queue are kept, and later spans are lost. A batch that it does not accept is
+//! dropped, so that later ones are not blocked.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const BATCH: usize = 512;
 const DELAY: Duration = Duration::from_secs(5);
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// How often a batch is sent to a collector that answers, and does not take it. That is a minute, as with Go's exporter.
+/// How often a batch is sent to a collector that is reachable but does not accept it. That is a minute, as with Go's exporter.
 const TRIES: u32 = 12;
 
 /// How long a member that stops waits for the last batch.
@@ -64,7 +64,7 @@ struct Exporter {
     held: Vec<Span>,
     /// The collector did not answer, so `held` is sent again.
     is_away: bool,
-    /// How often the collector has answered, and not taken `held`.
+    /// How often `held` was sent and not accepted.
     refusals: u32,
 }
 
@@ -105,8 +105,8 @@ impl Exporter {
         let message = Export { resource_spans: vec![ResourceSpans { resource, scope_spans: vec![spans] }] };
         let sent = timeout(LIMIT, self.export(message)).await;
         let failure = sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("it took too long"))).err();
-        // An error with a source comes from this side: nobody has answered.
-        self.refusals += u32::from(failure.as_ref().is_some_and(|status| status.source().is_none()));
+        // Any failure after connecting may be caused by this batch, so it counts.
+        self.refusals += u32::from(failure.as_ref().is_some_and(|status| !is_unreachable(status)));
         let again = failure.as_ref().is_some_and(may_succeed_later) && self.refusals < TRIES;
         let was_away = std::mem::replace(&mut self.is_away, again);
         if !self.is_away {
@@ -146,8 +146,16 @@ fn may_succeed_later(failure: &Status) -> bool {
         | Code::DataLoss => true,
         // Too much at the moment if the answer says when to come again, else too much for ever.
         Code::ResourceExhausted => has(failure.details(), b"google.rpc.RetryInfo"),
-        _ => failure.source().is_some(),
+        // The connection was lost. A stream that the other side has reset has one of the other codes.
+        Code::Unknown => failure.source().is_some(),
+        _ => is_unreachable(failure),
     }
+}
+
+/// True if no connection could be made.
+fn is_unreachable(failure: &Status) -> bool {
+    std::iter::successors(failure.source(), |&error| error.source())
+        .any(|error| error.is::<tonic::ConnectError>())
 }
 
 fn has(bytes: &[u8], part: &[u8]) -> bool {

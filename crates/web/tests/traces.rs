@@ -20,7 +20,8 @@ use web::Access;
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const SPAN: &str = "00f067aa0ba902b7";
 
-/// The messages that the collector received. It refuses those with the word `too-large`, as it does with what is above its limit.
+/// The messages that the collector received. It refuses those with the word `too-large`, as it does with what is above its limit,
+/// and resets the stream of those with the word `reset-it`.
 async fn collect(listener: TcpListener, taken: UnboundedSender<(String, Bytes)>) {
     while let Ok((stream, _)) = listener.accept().await {
         let taken = taken.clone();
@@ -30,13 +31,17 @@ async fn collect(listener: TcpListener, taken: UnboundedSender<(String, Bytes)>)
                 let path = request.uri().path().to_owned();
                 let body = request.into_body().collect().await.unwrap().to_bytes();
                 let status = if holds(&body, b"too-large") { "8" } else { "0" };
+                let is_reset = holds(&body, b"reset-it");
                 taken.send((path, body)).unwrap();
+                if is_reset {
+                    return Err("reset");
+                }
                 let mut trailers = http::HeaderMap::new();
                 trailers.insert("grpc-status", status.parse().unwrap());
                 let empty = Frame::data(Bytes::from_static(&[0; 5]));
                 let frames = tokio_stream::iter([empty, Frame::trailers(trailers)].map(Ok::<_, Infallible>));
                 let answer = http::Response::builder().header("content-type", "application/grpc");
-                Ok::<_, Infallible>(answer.body(StreamBody::new(frames)).unwrap())
+                Ok(answer.body(StreamBody::new(frames)).unwrap())
             }
         });
         let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
@@ -120,19 +125,28 @@ fn calls_that_clients_trace_are_sent_to_the_collector() {
 /// A batch that the collector never takes would keep all later ones back.
 #[test]
 fn what_the_collector_refuses_is_not_sent_again() {
+    is_not_sent_again("too-large");
+}
+
+#[test]
+fn what_a_gateway_resets_is_not_sent_again() {
+    is_not_sent_again("reset-it");
+}
+
+fn is_not_sent_again(word: &'static str) {
     with_collector(1_000_000, async |mut kv, mut spans, stop| {
         let mut read = async |key: &'static str| {
             kv.range(RangeRequest { key: key.into(), ..RangeRequest::default() }).await.unwrap();
         };
-        read("too-large").await;
-        while !holds(&sent(&mut spans).await, b"too-large") {}
+        read(word).await;
+        while !holds(&sent(&mut spans).await, word.as_bytes()) {}
         read("later").await;
         stop();
         let mut told = sent(&mut spans).await;
         while !holds(&told, b"later") {
-            assert!(!holds(&told, b"too-large"));
+            assert!(!holds(&told, word.as_bytes()));
             told = sent(&mut spans).await;
         }
-        assert!(!holds(&told, b"too-large"));
+        assert!(!holds(&told, word.as_bytes()));
     });
 }
