@@ -6,6 +6,10 @@
 //!
 //! Every member notes revisions, so that a new leader can go on. Only the leader compacts. [`Schedule`] gets the time
 //! as an argument.
+//!
+//! These notes use the monotonic clock and are lost at a restart. During the first period after a start, the revision comes
+//! from the member's stored map of times instead. Otherwise a member that restarts more often than its period would never
+//! compact.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,10 +37,9 @@ enum Schedule {
         period: Duration,
         /// The revisions at the beginning of the turns. After one period, the first is of one period ago.
         noted: VecDeque<i64>,
-        /// The time of the last compaction, or of the start.
-        since: Duration,
-        /// The time from then to the next one.
-        wait: Duration,
+        started: Duration,
+        /// The time of the last compaction.
+        last: Option<Duration>,
         done: i64,
     },
     Revision {
@@ -50,7 +53,7 @@ impl Schedule {
         match kind {
             AutoCompaction::Off => None,
             AutoCompaction::Periodic(period) => {
-                Some(Self::Periodic { period, noted: VecDeque::new(), since: now, wait: period, done: 0 })
+                Some(Self::Periodic { period, noted: VecDeque::new(), started: now, last: None, done: 0 })
             }
             AutoCompaction::Revision(kept) => Some(Self::Revision { kept, done: 0 }),
         }
@@ -75,19 +78,26 @@ impl Schedule {
         }
     }
 
-    /// The revision to compact at the end of a turn, if this member leads and there is one.
-    fn due(&mut self, now: Duration, leads: bool, current: i64) -> Option<i64> {
+    /// The revision to compact at the end of a turn, if this member leads and there is one. `recall` returns the revision
+    /// that was current so long ago, if that is known.
+    fn due(
+        &self,
+        now: Duration,
+        leads: bool,
+        current: i64,
+        recall: impl FnOnce(Duration) -> Option<i64>,
+    ) -> Option<i64> {
         if !leads {
             return None;
         }
         match self {
-            Self::Periodic { period, noted, since, wait, done } => {
-                let revision = *noted.front()?;
-                if now.saturating_sub(*since) < *wait || revision == *done {
+            Self::Periodic { period, noted, started, last, done } => {
+                if last.is_some_and(|last| now.saturating_sub(last) < (*period).min(HOUR)) {
                     return None;
                 }
-                *wait = (*period).min(HOUR);
-                Some(revision)
+                let is_noted = now.saturating_sub(*started) >= *period;
+                let revision = if is_noted { *noted.front()? } else { recall(*period)? };
+                (revision > *done).then_some(revision)
             }
             Self::Revision { kept, done } => {
                 let revision = current.saturating_sub(*kept);
@@ -99,7 +109,7 @@ impl Schedule {
     /// Notes that `revision` is compacted.
     fn done(&mut self, now: Duration, revision: i64) {
         match self {
-            Self::Periodic { since, done, .. } => (*since, *done) = (now, revision),
+            Self::Periodic { last, done, .. } => (*last, *done) = (Some(now), revision),
             Self::Revision { done, .. } => *done = revision,
         }
     }
@@ -119,7 +129,12 @@ pub(crate) async fn run(member: &Arc<Member>) {
         tokio::time::sleep(schedule.pause()).await;
         let (leads, current) = (member.raft().is_leader(), member.store().current_revision());
         let began = member.now();
-        let Some(revision) = schedule.due(began, leads, current) else { continue };
+        let recall = |ago: Duration| {
+            // The map counts whole seconds, so round towards more history.
+            let ago = i64::try_from(ago.as_secs()).ok()?.checked_add(2)?;
+            member.revision_at(backup::unix_time() - ago).ok().map(|moment| moment.revision)
+        };
+        let Some(revision) = schedule.due(began, leads, current, recall) else { continue };
         tracing::info!(revision, retention = kept, "starting auto {name} compaction");
         let request = CompactionRequest { revision, ..CompactionRequest::default() };
         let failure = match member.propose(request).await {
@@ -164,13 +179,15 @@ mod tests {
         held: bool,
         leads: bool,
         fails: bool,
+        /// The stored map of times, if the member has one.
+        stored: Option<Vec<(Duration, i64)>>,
     }
 
     impl World {
         fn new(kind: AutoCompaction) -> Self {
             let now = Duration::from_secs(1_000_000);
             let schedule = Schedule::new(kind, now).unwrap();
-            World { schedule, now, revision: 0, held: false, leads: true, fails: false }
+            World { schedule, now, revision: 0, held: false, leads: true, fails: false, stored: None }
         }
 
         /// What is compacted in so many turns, and in which of them (from 1).
@@ -179,8 +196,13 @@ mod tests {
             for turn in 1..=turns {
                 self.revision += i64::from(!self.held);
                 self.schedule.note(self.revision);
+                self.stored.iter_mut().for_each(|stored| stored.push((self.now, self.revision)));
                 self.now += self.schedule.pause();
-                let Some(revision) = self.schedule.due(self.now, self.leads, self.revision) else { continue };
+                let recall =
+                    |ago| Some(self.stored.as_ref()?.iter().rfind(|(time, _)| *time + ago <= self.now)?.1);
+                let Some(revision) = self.schedule.due(self.now, self.leads, self.revision, recall) else {
+                    continue;
+                };
                 compacted.push((turn, revision));
                 if !self.fails {
                     self.schedule.done(self.now, revision);
@@ -220,6 +242,29 @@ mod tests {
         let mut world = World::new(AutoCompaction::Periodic(24 * HOUR));
         assert_eq!(world.turns(240), [(240, 1)]);
         assert_eq!(world.turns(10), [(10, 10)]);
+    }
+
+    #[test]
+    fn the_retention_holds_however_often_a_member_restarts() {
+        for (period, period_turns) in [(5 * MINUTE, 10), (24 * HOUR, 240)] {
+            for uptime in [1, 3, 9, 80, 239, 250] {
+                let mut world = World::new(AutoCompaction::Periodic(period));
+                world.stored = Some(Vec::new());
+                let mut compacted = 0;
+                for turn in 1..=1000 {
+                    compacted = world.turns(1).last().map_or(compacted, |(_, revision)| *revision);
+                    let kept = world.revision - compacted + 1;
+                    let is_right = kept >= period_turns.min(turn) && kept <= period_turns + 11;
+                    assert!(
+                        is_right,
+                        "{period:?}, restarted every {uptime} turns: {kept} revisions in turn {turn}"
+                    );
+                    if turn % uptime == 0 {
+                        world.schedule = Schedule::new(AutoCompaction::Periodic(period), world.now).unwrap();
+                    }
+                }
+            }
+        }
     }
 
     #[test]
