@@ -1,12 +1,14 @@
-# Values have the names of Bitnami's chart for etcd, where that has the like.
+# Values that also exist in Bitnami's etcd chart have the same names.
+# A new value also needs its default in `cairn.addedValues` (templates/_helpers.tpl), for `helm upgrade --reuse-values`.
 
-# Members. More or fewer with `helm upgrade`: a new one joins, and one that goes is removed first.
+# The number of members. Change it with `helm upgrade --reuse-values`: new members join, and surplus ones are removed from
+# the cluster before their pods stop.
 replicaCount: 3
 
 image:
   registry: ""
   repository: cairn
-  # The chart's appVersion, if empty.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
@@ -17,56 +19,79 @@ clusterDomain: cluster.local
 
 auth:
   rbac:
-    # Users have to log in, if there is a password for root: here, or under a key of a secret that exists. Whoever changes
-    # it in the cluster changes it here, too.
+    # Authentication is enabled if root has a password, either here or in an existing Secret. If you change the password in
+    # the cluster, change it here too.
     create: true
     rootPassword: ""
     existingSecret: ""
     existingSecretPasswordKey: etcd-root-password
-  # The secret that members share, with which machines join. The chart makes one, unless there is one under this key.
+  # The cluster secret, which members need to join and to sign peer requests. It is generated unless existingSecret is set.
   members:
     existingSecret: ""
     existingSecretKey: cluster-secret
-    # Hears members without the secret too: before it is taken away, or a release that knows none comes back.
+    # Also accept unsigned peer requests. Set this before you remove the secret or roll back to a release without one.
     acceptUnsigned: false
-  # Certificates by cert-manager, for clients and for members.
+  # With an issuer, cert-manager issues the certificates, and TLS is enabled for clients and peers.
   certManager:
     issuerName: ""
     issuerKind: Issuer
   client:
-    # TLS for clients; certManager includes it.
+    # TLS for clients, with the certificate in existingSecret.
     secureTransport: false
     existingSecret: ""
-    # Whether clients need a certificate.
+    # Require client certificates.
     enableAuthentication: false
     certFilename: tls.crt
     certKeyFilename: tls.key
     caFilename: ca.crt
   peer:
-    # TLS among members, who then need a certificate; certManager includes it.
+    # Mutual TLS between members, with the certificate in existingSecret.
     secureTransport: false
     existingSecret: ""
-    # The common name of the certificates in existingSecret, if their authority signs for clients too.
+    # The common name of that certificate. Set it if the same CA also signs client certificates.
     commonName: ""
     certFilename: tls.crt
     certKeyFilename: tls.key
     caFilename: ca.crt
 
 persistence:
-  # Without it, data lasts as long as a pod; the others give it back to a new one.
+  # If false, a member's data is lost with its pod, and the new pod copies it from the other members.
   enabled: true
-  # `-` for volumes that no class provides.
+  # Use `-` for volumes without a storage class.
   storageClass: ""
   accessModes: [ReadWriteOnce]
   size: 8Gi
   annotations: {}
 
-# A member that was removed cannot come back with its data, so the volume goes with it.
+# A removed member cannot rejoin with its old data, so scaling down deletes its volume.
 persistentVolumeClaimRetentionPolicy:
   whenScaled: Delete
   whenDeleted: Retain
 
-# Settings of all members: variables such as ETCD_QUOTA_BACKEND_BYTES.
+backup:
+  # Enables backups: s3://bucket/path?region=…, gs://bucket/path or az://container/path?account_name=…
+  url: ""
+  # Instead of url: a PersistentVolumeClaim for backups. With more than one member it must be ReadWriteMany.
+  existingClaim: ""
+  # The flags --backup-schedule, --backup-retention, --backup-compression and --backup-drill-schedule. Empty means Cairn's default.
+  schedule: ""
+  retention: ""
+  compression: ""
+  drillSchedule: ""
+  # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID, GOOGLE_SERVICE_ACCOUNT_KEY or
+  # AZURE_STORAGE_ACCOUNT_KEY. For a workload identity, set serviceAccount.name instead.
+  credentialsSecret: ""
+  # A Secret with the CA of the bucket's server under the key ca.crt.
+  caSecret: ""
+  # A Secret with encryption keys, and their names in it. The first key encrypts; the others decrypt older backups.
+  keySecret: ""
+  keyNames: [key]
+
+serviceAccount:
+  # An existing ServiceAccount for the members' pods.
+  name: ""
+
+# Environment variables for all members, such as ETCD_QUOTA_BACKEND_BYTES.
 extraEnvVars: []
 
 resources: {}
@@ -90,8 +115,10 @@ containerSecurityContext:
   capabilities: {drop: [ALL]}
   seccompProfile: {type: RuntimeDefault}
 
-# A member that waits for the others, or copies much data, is alive and not ready.
 livenessProbe:
+  # Off by default: a member exits by itself when it cannot continue. The probe connects to the peer port, which is closed
+  # while a damaged member waits to be repaired, so it would restart that member.
+  enabled: false
   periodSeconds: 10
   timeoutSeconds: 5
   failureThreshold: 6
@@ -102,7 +129,7 @@ readinessProbe:
 
 pdb:
   create: true
-  # If both are empty, as many may be missing as leave a quorum, and always one.
+  # If both are empty, the budget is the number of members that the quorum can spare, and at least one.
   minAvailable: ""
   maxUnavailable: ""
 

@@ -1,3 +1,19 @@
+{{/*
+The defaults of the values that were added after the first release. `helm upgrade --reuse-values` ignores the new values.yaml,
+so every template begins by including this.
+*/}}
+{{- define "cairn.defaults" -}}
+{{- $_ := merge .Values (include "cairn.addedValues" . | fromYaml) -}}
+{{- end -}}
+
+{{- define "cairn.addedValues" -}}
+auth:
+  members: {existingSecretKey: cluster-secret}
+  peer: {commonName: ""}
+backup: {keyNames: [key]}
+serviceAccount: {name: ""}
+{{- end -}}
+
 {{/* A value as a text. Whole numbers keep all their digits: YAML's come here as 1.2345678e+07. */}}
 {{- define "cairn.plain" -}}
 {{- if kindIs "float64" . -}}
@@ -85,7 +101,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{ ternary "https" "http" (not (empty (include "cairn.certificates" .))) }}
 {{- end -}}
 
-{{/* The secret with root's password; empty where nobody logs in. */}}
+{{/* The Secret with root's password; empty without authentication. */}}
 {{- define "cairn.passwordSecret" -}}
 {{- if .Values.auth.rbac.create -}}
 {{- if .Values.auth.rbac.existingSecret -}}

@@ -1,3 +1,4 @@
+{{- include "cairn.defaults" . }}
 {{- if .Values.auth.certManager.issuerName }}
 {{- $root := . }}
 {{- $name := include "cairn.fullname" . }}

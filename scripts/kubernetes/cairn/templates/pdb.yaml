@@ -1,3 +1,4 @@
+{{- include "cairn.defaults" . }}
 {{- if .Values.pdb.create }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -1,3 +1,4 @@
+{{- include "cairn.defaults" . }}
 {{- /* Members that an upgrade takes away leave the cluster first, or it would go on counting them. */}}
 {{- $before := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "cairn.fullname" .) }}
 {{- $replicas := int (dig "spec" "replicas" .Values.replicaCount ($before | default dict)) }}

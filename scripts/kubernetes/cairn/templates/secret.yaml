@@ -1,3 +1,4 @@
+{{- include "cairn.defaults" . }}
 {{- if not .Values.auth.members.existingSecret }}
 {{- $name := include "cairn.membersSecret" . }}
 {{- $before := lookup "v1" "Secret" .Release.Namespace $name | default dict }}
@@ -6,7 +7,7 @@ kind: Secret
 metadata:
   name: {{ $name }}
   labels: {{ include "cairn.labels" . | nindent 4 }}
-# Who renders the chart without a cluster would make another secret each time. That fails, instead of parting the members.
+# Rendering without access to the cluster generates a new secret each time. Applying it fails instead of splitting the members.
 immutable: true
 data:
   {{ .Values.auth.members.existingSecretKey }}: {{ dig "data" .Values.auth.members.existingSecretKey (randAlphaNum 48 | b64enc) $before }}

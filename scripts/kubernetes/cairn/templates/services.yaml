@@ -1,3 +1,4 @@
+{{- include "cairn.defaults" . }}
 {{- $ports := .Values.service.ports }}
 apiVersion: v1
 kind: Service

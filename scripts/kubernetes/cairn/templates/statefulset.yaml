@@ -1,3 +1,4 @@
+{{- include "cairn.defaults" . }}
 {{- $client := include "cairn.certificates" (dict "root" . "kind" "client") }}
 {{- $peer := include "cairn.certificates" (dict "root" . "kind" "peer") }}
 {{- $clients := include "cairn.scheme" (dict "root" . "kind" "client") }}
@@ -7,6 +8,14 @@
 {{- $ports := .Values.service.ports }}
 {{- if lt (int .Values.replicaCount) 1 }}
 {{- fail "replicaCount has to be 1 or more; `helm uninstall` stops all members and keeps their volumes" }}
+{{- end }}
+{{- $backup := .Values.backup }}
+{{- if and $backup.url $backup.existingClaim }}
+{{- fail "set either backup.url or backup.existingClaim" }}
+{{- else if hasPrefix "file:" (toString $backup.url) }}
+{{- fail "a folder in a pod is not shared and is lost with it; set backup.existingClaim instead of a file:// URL" }}
+{{- else if and (not $backup.url) (not $backup.existingClaim) (or $backup.schedule $backup.retention $backup.compression $backup.drillSchedule $backup.credentialsSecret $backup.caSecret $backup.keySecret) }}
+{{- fail "the backup values have no effect without backup.url or backup.existingClaim" }}
 {{- end }}
 {{- $machines := list }}
 {{- range until (int .Values.replicaCount) }}
@@ -38,6 +47,9 @@ spec:
     spec:
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets: {{ toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.serviceAccount.name }}
+      serviceAccountName: {{ include "cairn.text" . }}
       {{- end }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
@@ -100,16 +112,32 @@ spec:
             {{- with include "cairn.peerName" $ }}
             - --peer-cert-allowed-cn={{ . }}
             {{- end }}
-            # The authority vouches for a member; the address of its pod is a new one each time.
+            # Pods change their addresses, so the certificate alone identifies a member.
             - --peer-skip-client-san-verification=true
             {{- end }}
             {{- end }}
+            {{- if $backup.existingClaim }}
+            - --backup-url=file:///backups
+            {{- end }}
+            {{- range $flag, $value := dict "url" $backup.url "schedule" $backup.schedule "retention" $backup.retention "compression" $backup.compression "drill-schedule" $backup.drillSchedule }}
+            {{- if include "cairn.given" $value }}
+            {{- /* YAML reads `off` as false. */}}
+            - {{ printf "--backup-%s=%s" $flag (ternary "off" (include "cairn.plain" $value) (eq (toString $value) "false")) | quote }}
+            {{- end }}
+            {{- end }}
+            {{- if $backup.keySecret }}
+            - --backup-key-file=/backup-keys/{{ join ",/backup-keys/" $backup.keyNames }}
+            {{- end }}
+          {{- with $backup.credentialsSecret }}
+          envFrom:
+            - secretRef: {name: {{ include "cairn.text" . }}}
+          {{- end }}
           env:
             - name: POD_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            # Machines join with it, and members sign what they ask of each other.
+            # Members need it to join, and sign their peer requests with it.
             - name: MEMBERS_SECRET
               valueFrom:
                 secretKeyRef:
@@ -117,6 +145,10 @@ spec:
                   key: {{ .Values.auth.members.existingSecretKey }}
             - name: ETCD_CLUSTER_SECRET
               value: $(MEMBERS_SECRET){{ if .Values.auth.members.acceptUnsigned }},unsigned{{ end }}
+            {{- if $backup.caSecret }}
+            # Trusted in addition to the public CAs in the image.
+            - {name: SSL_CERT_FILE, value: /certs/backup/ca.crt}
+            {{- end }}
             {{- range .Values.extraEnvVars }}
             {{- $variable := . }}
             {{- if hasKey . "value" }}
@@ -128,9 +160,11 @@ spec:
             - {name: client, containerPort: {{ $ports.client }}}
             - {name: peer, containerPort: {{ $ports.peer }}}
             - {name: metrics, containerPort: {{ $ports.metrics }}}
+          {{- if .Values.livenessProbe.enabled }}
           livenessProbe:
             tcpSocket: {port: peer}
-            {{- toYaml .Values.livenessProbe | nindent 12 }}
+            {{- toYaml (omit .Values.livenessProbe "enabled") | nindent 12 }}
+          {{- end }}
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             {{- toYaml .Values.readinessProbe | nindent 12 }}
@@ -145,8 +179,29 @@ spec:
             {{- if $peer }}
             - {name: peer-certs, mountPath: /certs/peer, readOnly: true}
             {{- end }}
-      {{- if or $client $peer (not .Values.persistence.enabled) }}
+            {{- if $backup.existingClaim }}
+            - {name: backups, mountPath: /backups}
+            {{- end }}
+            {{- if $backup.keySecret }}
+            - {name: backup-keys, mountPath: /backup-keys, readOnly: true}
+            {{- end }}
+            {{- if $backup.caSecret }}
+            - {name: backup-ca, mountPath: /certs/backup, readOnly: true}
+            {{- end }}
+      {{- if or $client $peer (not .Values.persistence.enabled) $backup.existingClaim $backup.keySecret $backup.caSecret }}
       volumes:
+        {{- with $backup.existingClaim }}
+        - name: backups
+          persistentVolumeClaim: {claimName: {{ include "cairn.text" . }}}
+        {{- end }}
+        {{- with $backup.keySecret }}
+        - name: backup-keys
+          secret: {secretName: {{ include "cairn.text" . }}}
+        {{- end }}
+        {{- with $backup.caSecret }}
+        - name: backup-ca
+          secret: {secretName: {{ include "cairn.text" . }}}
+        {{- end }}
         {{- if not .Values.persistence.enabled }}
         - name: data
           emptyDir: {}

@@ -1,3 +1,4 @@
+{{- include "cairn.defaults" . }}
 {{- with .Values.auth.rbac }}
 {{- if and .create .rootPassword (not .existingSecret) }}
 apiVersion: v1
@@ -11,7 +12,7 @@ data:
 {{- end }}
 {{- if include "cairn.passwordSecret" . }}
 ---
-# Root gets a password, and everybody has to log in. Where that is so already, the command changes nothing.
+# Sets root's password and enables authentication. If it is enabled already, the command changes nothing.
 apiVersion: batch/v1
 kind: Job
 metadata:
