@@ -13,6 +13,7 @@ pub(crate) mod gates;
 mod idle;
 mod join;
 pub(crate) mod load;
+mod paths;
 pub(crate) mod secret;
 mod security;
 mod settled;

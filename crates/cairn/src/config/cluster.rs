@@ -16,11 +16,19 @@ impl Config {
     /// # Errors
     /// etcd's message for what is wrong.
     pub(crate) fn initial_members(&self, initial_cluster: &str) -> Result<Members, String> {
+        let name = &self.member.name;
+        let with_cause = |message: String| match name.as_str() {
+            "" => format!("{message}; --name is empty"),
+            _ if name.contains([',', '=']) => {
+                format!("{message}; --name must not contain , or = (it is {name:?})")
+            }
+            _ => message,
+        };
         let members = parse(initial_cluster)
-            .map_err(|message| format!("error setting up initial cluster: {message}"))?;
+            .map_err(|message| with_cause(format!("error setting up initial cluster: {message}")))?;
         // A member that joins was added to the cluster before, possibly with other URLs.
         let is_new = self.member.cluster_state == ClusterState::New;
-        check(&members, &self.member.name, is_new.then_some(&self.advertise_peer_urls))?;
+        check(&members, name, is_new.then_some(&self.advertise_peer_urls)).map_err(with_cause)?;
         Ok(members)
     }
 }

@@ -20,7 +20,8 @@ impl Discovery {
     /// # Errors
     /// etcd's message if several ways to find the members are given, or one of them incompletely.
     pub(crate) fn new(given: &Given, source: Source) -> Result<Discovery, String> {
-        if given.text("discovery-fallback") == "proxy" {
+        // etcd ignores this key in a file, and its old sample files have it.
+        if source == Source::CommandLine && given.text("discovery-fallback") == "proxy" {
             return Err("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\""
                 .to_owned());
         }

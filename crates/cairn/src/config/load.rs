@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
-use super::{Config, Source, UNSET_ADVERTISE, cleaned, gates, idle, secret, yaml};
+use super::{Config, Source, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret, yaml};
 use crate::flags::{self, Given, help, parse, retired::deprecation};
 use crate::note::{Level, Note};
 
@@ -154,6 +154,7 @@ fn from_sources(
         );
         Source::File
     };
+    paths::resolve(&mut given, env, system, notes).map_err(Refusal::Flags)?;
     let (mut config, starting) = Config::new(&given, source, system, notes).map_err(|message| {
         Refusal::Flags(match given.line_of(&message) {
             Some(line) => format!("{file}, line {line}: {message}"),

@@ -347,6 +347,12 @@ mod tests {
             ("auto-compaction-retention: 1000", "auto-compaction-retention", "1000", 0),
             ("auto-compaction-retention: 1e+06", "auto-compaction-retention", "1000000", 0),
             ("auto-compaction-retention: 1.5h", "auto-compaction-retention", "1.5h", 0),
+            ("auto-compaction-retention: 7d", "auto-compaction-retention", "168h0m0s", 0),
+            ("auto-compaction-retention: 1.5d30m", "auto-compaction-retention", "36h30m0s", 0),
+            ("compact-hash-check-time: 1d", "compact-hash-check-time", "24h", 0),
+            ("auth-token-ttl: 1d", "auth-token-ttl", "86400", 0),
+            ("quota-backend-bytes: 8GiB", "quota-backend-bytes", "8589934592", 0),
+            ("max-request-bytes: 1.5 Mi", "max-request-bytes", "1572864", 0),
             ("heartbeat-interval: \"100\"", "heartbeat-interval", "100", 0),
             ("heartbeat-interval: 200ms", "heartbeat-interval", "200", 0),
             ("election-timeout: 1.5s", "election-timeout", "1500", 0),
@@ -458,7 +464,7 @@ mod tests {
             (
                 "quota-backend-bytes: 8GB",
                 1,
-                "quota-backend-bytes: expected a whole number such as 1000, without a unit, found \"8GB\"",
+                "quota-backend-bytes: expected a number of bytes such as 1000, or a size such as 8GiB, found \"8GB\"",
             ),
             (
                 "max-concurrent-streams: 1e10",

@@ -1,7 +1,7 @@
 //! Converts a YAML value to the value of a flag.
 //!
 //! etcd's reader requires numbers as numbers, durations as nanoseconds, some lists as lists and others as text with
-//! commas. All of that is accepted, and also other forms with a clear meaning: `"100"` for 100, `30s`, one word for a
+//! commas. All of that is accepted, and also other forms with a clear meaning: `"100"` for 100, `30s`, `7d`, `8GiB`, one word for a
 //! list, a list for text with commas, a mapping for feature gates.
 
 use std::rc::Rc;
@@ -84,7 +84,7 @@ fn integer(word: &str) -> Option<i128> {
     if number.abs() < 1e21 { number.to_string().parse().ok() } else { None }
 }
 
-/// A number for a flag, if it is in the flag's range. A flag that counts a unit of time also accepts a duration.
+/// A number for a flag, if it is in the flag's range. A flag for time also accepts a duration, and one for bytes a size.
 fn counted(flag: &Flag, word: &str) -> Option<i128> {
     let of_duration = || {
         let unit = match flag.kind {
@@ -92,18 +92,43 @@ fn counted(flag: &Flag, word: &str) -> Option<i128> {
             Kind::Seconds => 1_000_000_000,
             _ => return None,
         };
-        let nanos = number::duration(word).ok()?;
+        let nanos = with_days(word)?;
         (nanos % unit == 0).then_some(i128::from(nanos / unit))
     };
-    let number = integer(word).or_else(of_duration)?;
+    let number = integer(word).or_else(of_duration).or_else(|| size(word).filter(|_| counts_bytes(flag)))?;
     flag.kind.range().contains(&number).then_some(number)
+}
+
+fn counts_bytes(flag: &Flag) -> bool {
+    flag.name.ends_with("-bytes") || flag.name.ends_with("-budget")
+}
+
+/// Bytes with a binary unit: `8GiB`, or `8Gi` as in Kubernetes. `GB` is refused, since programs disagree about its meaning.
+fn size(word: &str) -> Option<i128> {
+    let word = word.strip_suffix('B').unwrap_or(word);
+    let units = [("Ki", 10), ("Mi", 20), ("Gi", 30), ("Ti", 40)];
+    let (number, shift) =
+        units.into_iter().find_map(|(unit, shift)| Some((word.strip_suffix(unit)?, shift)))?;
+    let bytes = number.trim_end().parse::<f64>().ok()? * (1_u64 << shift) as f64;
+    (0.0..1e18).contains(&bytes).then_some(bytes as i128)
+}
+
+/// A duration as on the command line, in nanoseconds. It may begin with days of 24 hours: `7d`, `1d12h`.
+fn with_days(word: &str) -> Option<i64> {
+    let word = word.replace(' ', "");
+    let Some((days, rest)) = word.split_once('d') else { return number::duration(&word).ok() };
+    if !days.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') || rest.starts_with(['-', '+']) {
+        return None;
+    }
+    let rest = if rest.is_empty() { 0 } else { number::duration(rest).ok()? };
+    number::duration(&format!("{days}h")).ok()?.checked_mul(24)?.checked_add(rest)
 }
 
 /// Nanoseconds, or a duration as on the command line.
 fn duration(word: &str) -> Option<i64> {
     match integer(word) {
         Some(nanos) => i64::try_from(nanos).ok(),
-        None => number::duration(&word.replace(' ', "")).ok(),
+        None => with_days(word),
     }
 }
 
@@ -123,6 +148,9 @@ fn text(flag: &Flag, node: &Node) -> Option<String> {
     let is_pairs = matches!(flag.kind, Kind::Gates) || flag.name == "initial-cluster";
     let is_list = is_pairs || matches!(flag.kind, Kind::Urls | Kind::Origins | Kind::Set);
     match &node.data {
+        Data::Scalar(text) if flag.name == "auto-compaction-retention" && text.contains('d') => {
+            Some(with_days(text).map_or_else(|| text.clone(), go::duration::show))
+        }
         // A template may have written a large number with an exponent.
         Data::Scalar(text) if flag.name == "auto-compaction-retention" && text.contains(['e', '_', '.']) => {
             Some(integer(text).map_or_else(|| text.clone(), |number| number.to_string()))
@@ -170,6 +198,9 @@ fn wrong(flag: &Flag, node: &Node) -> String {
     };
     let wanted = match flag.kind {
         Kind::Bool => "true or false",
+        Kind::Unsigned | Kind::Signed if counts_bytes(flag) => {
+            "a number of bytes such as 1000, or a size such as 8GiB"
+        }
         Kind::Unsigned | Kind::Millis | Kind::Seconds => "a whole number such as 1000, without sign or unit",
         Kind::Unsigned32 => "a whole number up to 4294967295, without sign or unit",
         Kind::Signed => "a whole number such as 1000, without a unit",
