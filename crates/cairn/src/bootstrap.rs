@@ -199,11 +199,14 @@ pub(crate) fn wait<T>(future: impl Future<Output = T>) -> Result<T, String> {
     runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(unheard)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(unheard)?;
-        tokio::select! {
+        ctl::default_signals::suspend();
+        let result = tokio::select! {
             output = future => Ok(output),
             _ = interrupt.recv() => Err("received signal interrupt while waiting for other members".to_owned()),
             _ = terminate.recv() => Err("received signal terminated while waiting for other members".to_owned()),
-        }
+        };
+        ctl::default_signals::restore();
+        result
     })
 }
 

@@ -1,21 +1,22 @@
-//! No core files of a server: they would hold passwords, private keys and all values.
+//! Prevents core files of a server: they would contain passwords, private keys and all values.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// With this variable, developers get core files all the same.
+/// With this variable, developers get core files.
 const ALLOW: &str = "CAIRN_CORE_FILES";
 
-/// The limit at which Linux writes no core file, nor hands it to a program that would keep it. To such programs 0 is no
-/// limit.
+/// The limit at which Linux neither writes a core file nor pipes it to a program. A limit of 0 does not stop the pipe.
 const NONE: u64 = 1;
 
-/// Keeps the kernel from writing a core file of this process.
+/// Keeps the kernel from dumping the memory of this process.
 pub(crate) fn forbid() {
-    if std::env::var_os(ALLOW).is_some() {
-        return;
-    }
+    // The hard limit stays, so that `prlimit --core` can allow core files while the process runs.
     let Rlimit { maximum, .. } = getrlimit(Resource::Core);
-    // The maximum stays, so that `prlimit --core` can allow them while the process runs. If this fails, the limit stays, too.
-    let current = Some(maximum.map_or(NONE, |maximum| maximum.min(NONE)));
-    let _ = setrlimit(Resource::Core, Rlimit { current, maximum });
+    if std::env::var_os(ALLOW).is_some() {
+        let _ = setrlimit(Resource::Core, Rlimit { current: maximum, maximum });
+    } else if setrlimit(Resource::Core, Rlimit { current: Some(NONE), maximum }).is_err() {
+        // The hard limit is 0. This is not the first choice, since it also locks out debuggers and profilers.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+    }
 }

@@ -12,6 +12,7 @@
 //! | `output` | prints to standard output |
 //! | `logging`, `note` | writes the log in etcd's format |
 //! | `systemd` | notifies the service manager |
+//! | `k0s` | leaves the file by which k0s recognizes a member |
 //! | `tool` | the subcommands |
 //! | `offline` | work on the files of a stopped member |
 //! | `proxies` | runs `gateway` and `grpc-proxy` |
@@ -22,6 +23,7 @@ mod core_files;
 mod flags;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+mod k0s;
 mod listeners;
 mod logging;
 mod memory;
@@ -138,8 +140,9 @@ fn log_refusal(notes: &[Note], last: Option<&Note>) {
     if notes.is_empty() && last.is_none() {
         return;
     }
-    if logging::start(&logging::Options::default()).is_ok() {
-        notes.iter().chain(last).for_each(logging::note);
+    match logging::start(&logging::Options::default()) {
+        Ok(()) => notes.iter().chain(last).for_each(logging::note),
+        Err(error) => eprintln!("{error}"),
     }
 }
 

@@ -181,8 +181,15 @@ struct Log {
 /// Starts the log, for `tracing` events and panics.
 ///
 /// # Errors
-/// An output cannot be opened, or the log is already started.
+/// No thread can be started, an output cannot be opened, or the log is already started.
 pub(crate) fn start(options: &Options) -> Result<(), String> {
+    // The log needs a thread, like everything else. Without this check the process would fail with no message.
+    std::thread::Builder::new().spawn(|| ()).map(|probe| drop(probe.join())).map_err(|error| {
+        format!(
+            "cannot start a thread: {error}; check the limit of processes (ulimit -u, pids.max, TasksMax=) and that the \
+             seccomp profile allows clone3, which Docker before 20.10.10 does not"
+        )
+    })?;
     let outputs = options.open()?;
     let (level, format) = (options.level, options.settled_format());
     let log = Log { level, format, queue: Queue::start(outputs, QUEUE_BYTES, dropped) };

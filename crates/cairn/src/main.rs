@@ -10,5 +10,8 @@ fn main() -> ExitCode {
     // for each first touch, which costs single puts time and doubles the memory.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
+    if std::process::id() == 1 {
+        ctl::default_signals::restore();
+    }
     cairn::main()
 }

@@ -37,7 +37,8 @@ pub(crate) fn run(args: &[String]) -> ExitCode {
 fn serve(proxy: Proxy, args: &[String]) -> Result<(), String> {
     core_files::forbid();
     let level = if proxy.is_debugged() { Level::Debug } else { Level::Info };
-    logging::start(&logging::Options { level, ..logging::Options::default() })?;
+    logging::start(&logging::Options { level, ..logging::Options::default() })
+        .inspect_err(|error| eprintln!("{error}"))?;
     tracing::info!(?args, "Running: ");
     let unheard = |error| format!("cannot start a runtime: {error}");
     let runtime = Builder::new_multi_thread().enable_all().build().map_err(unheard)?;
@@ -45,6 +46,7 @@ fn serve(proxy: Proxy, args: &[String]) -> Result<(), String> {
     runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(unheard)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(unheard)?;
+        ctl::default_signals::suspend();
         let stopping = async move {
             let name = tokio::select! {
                 _ = interrupt.recv() => "interrupt",

@@ -117,6 +117,8 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
         let _on = runtime.enter();
         (signal(SignalKind::interrupt()).map_err(unheard)?, signal(SignalKind::terminate()).map_err(unheard)?)
     };
+    ctl::default_signals::suspend();
+    crate::k0s::leave_marker(&server.member().config().snapshot_dir());
     server
         .serve(move |shard| ports.clone().serve(shard))
         .map_err(|error| format!("cannot start a runtime: {error}"))?;
@@ -160,7 +162,7 @@ fn welcome(addresses: &[(&str, String, bool)], data_dir: &Path, has_console: boo
     )
 }
 
-/// Logs that HTTP proxies in the environment are not used. etcd connects to its peers through them, which is rarely
+/// Logs that HTTP proxies in the environment are not used for peers. etcd does use them, which is rarely
 /// intended.
 fn log_unused_proxies() {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
@@ -169,7 +171,7 @@ fn log_unused_proxies() {
     if !names.is_empty() {
         tracing::info!(
             environment = names.join(","),
-            "proxies from the environment are not used; members connect to each other directly"
+            "proxies from the environment are used only for backups; members connect to each other directly"
         );
     }
 }

@@ -26,6 +26,7 @@ mod commands;
 mod completion;
 mod concurrency;
 mod connected;
+pub mod default_signals;
 mod endpoint;
 mod failure;
 mod global_flags;

@@ -17,7 +17,9 @@ impl Signals {
     /// The system refuses.
     pub(crate) fn catch() -> Result<Signals, Failure> {
         let (interrupt, terminate) = (SignalKind::interrupt(), SignalKind::terminate());
-        Ok(Signals { interrupt: signal(interrupt)?, terminate: signal(terminate)? })
+        let signals = Signals { interrupt: signal(interrupt)?, terminate: signal(terminate)? };
+        crate::default_signals::suspend();
+        Ok(signals)
     }
 
     /// Waits for a signal.

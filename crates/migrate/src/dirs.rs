@@ -55,8 +55,13 @@ pub(crate) fn store(member: &Path) -> PathBuf {
     member.join("cairn.redb")
 }
 
+/// True if a member's directory has a database of etcd. An empty file is none: it is a marker for tools such as k0s.
+pub fn has_database(member: &Path) -> bool {
+    database(member).metadata().is_ok_and(|file| file.len() > 0)
+}
+
 pub(crate) fn is_etcd(member: &Path) -> bool {
-    database(member).exists() && !store(member).exists()
+    has_database(member) && !store(member).exists()
 }
 
 pub(crate) fn is_cairn(member: &Path) -> bool {

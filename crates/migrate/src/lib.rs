@@ -43,7 +43,7 @@ mod takeover;
 mod test_member;
 
 pub use database_file::check_complete;
-pub use dirs::MemberDirs;
+pub use dirs::{MemberDirs, has_database};
 pub use disk_space::check_free_space;
 pub use error::Error;
 pub use etcd::is_unused;

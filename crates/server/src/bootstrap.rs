@@ -332,7 +332,7 @@ fn refuse_foreign(config: &Config, member_dir: &Path) -> Result<(), StartError> 
         return Err(StartError::NotOurs(config.data_dir.clone(), what));
     }
     let bolt = member_dir.join("snap").join("db");
-    if bolt.exists() && config.backend_path().exists() && !migrate::is_unused(&bolt) {
+    if migrate::has_database(member_dir) && config.backend_path().exists() && !migrate::is_unused(&bolt) {
         let what = format!(
             "there is a database of etcd, {}, beside Cairn's store. If etcd has run here since Cairn did, stop it, call \
              `cairn migrate export --in-place --data-dir {}`, which keeps what both have written, and start again. If \
@@ -343,7 +343,7 @@ fn refuse_foreign(config: &Config, member_dir: &Path) -> Result<(), StartError> 
         );
         return Err(StartError::NotOurs(config.data_dir.clone(), what));
     }
-    if bolt.exists() && !config.backend_path().exists() {
+    if migrate::has_database(member_dir) && !config.backend_path().exists() {
         let what = format!(
             "it belongs to etcd, whose database is {}; start without --no-takeover to go on with it",
             bolt.display()

@@ -95,7 +95,7 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
         path => match path.strip_prefix(PROMOTE) {
             Some(_) if method != Method::POST => not_allowed(&Method::POST),
             Some(id) => with_cluster_id(member, promote::answer(member, id, request.headers()).await),
-            None => not_found(),
+            None => go::page::to_clean_path(&request).unwrap_or_else(not_found),
         },
     }
 }

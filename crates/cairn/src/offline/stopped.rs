@@ -17,7 +17,11 @@ pub(crate) fn store(data_dir: &Path) -> Result<(PathBuf, impl Sized), Error> {
     let path = member.join("cairn.redb");
     if let Err(error) = path.metadata() {
         let etcds = member.join("snap").join("db");
-        return Err(if etcds.exists() { Error::Foreign(etcds) } else { Error::Io("stat", path, error) });
+        return Err(if migrate::has_database(&member) {
+            Error::Foreign(etcds)
+        } else {
+            Error::Io("stat", path, error)
+        });
     }
     let alone = RealDisk.lock(&member).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => Error::InUse(data_dir.to_owned()),

@@ -1,0 +1,159 @@
+//! What containers, service managers and supervisors expect of the process.
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+const CAIRN: &str = env!("CARGO_BIN_EXE_cairn");
+const ANY_PORT: &str = "http://127.0.0.1:0";
+const FIRST_PROCESS: [&str; 4] = ["unshare", "--pid", "--fork", "--kill-child"];
+const NOBODY: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
+
+/// A process that is killed when this is dropped.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// True if this user may run a program behind these words.
+fn is_possible(before: &[&str]) -> bool {
+    let works = Command::new(before[0]).args(&before[1..]).args([CAIRN, "--version"]).output();
+    let works = works.is_ok_and(|output| output.status.success());
+    if !works {
+        eprintln!("SKIPPED: cannot run the binary with {before:?}");
+    }
+    works
+}
+
+fn command(directory: &Path, before: &[&str]) -> Command {
+    let mut command = Command::new("env");
+    command.args(before).arg(CAIRN).current_dir(directory).stderr(Stdio::piped());
+    command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+    command
+}
+
+fn member(directory: &Path, before: &[&str]) -> Command {
+    let mut command = command(directory, before);
+    command.args(["--data-dir=data", "--listen-client-urls", ANY_PORT, "--advertise-client-urls", ANY_PORT]);
+    command.args(["--listen-peer-urls", ANY_PORT]);
+    command
+}
+
+/// Starts a member and waits until it serves.
+fn serving(command: &mut Command) -> Running {
+    let mut running = Running(command.spawn().unwrap());
+    let (mut log, mut lines) = (BufReader::new(running.0.stderr.as_mut().unwrap()), String::new());
+    while !lines.contains("ready to serve client requests") {
+        assert_ne!(log.read_line(&mut lines).unwrap(), 0, "{lines}");
+    }
+    running
+}
+
+/// Sends SIGTERM to the child of `unshare`, and returns the exit code.
+fn terminate_first_process(mut running: Running) -> Option<i32> {
+    let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", running.0.id())).unwrap();
+    kill_process(Pid::from_raw(children.trim().parse().unwrap()).unwrap(), Signal::TERM).unwrap();
+    running.0.wait().unwrap().code()
+}
+
+#[test]
+fn sigterm_ends_the_first_process_of_a_container() {
+    if !is_possible(&FIRST_PROCESS) {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    // A client that has no handler of its own, and waits for a server.
+    let server = UnixListener::bind(directory.path().join("socket")).unwrap();
+    let line = ["ctl", "watch", "key", "--endpoints=unix://socket", "--dial-timeout=60s"];
+    let client = Running(command(directory.path(), &FIRST_PROCESS).args(line).spawn().unwrap());
+    let _connection = server.accept().unwrap();
+    assert_eq!(terminate_first_process(client), Some(143));
+
+    // A member that is still starting: it waits for its configuration.
+    assert!(Command::new("mkfifo").arg(directory.path().join("fifo")).status().unwrap().success());
+    let starting =
+        Running(command(directory.path(), &FIRST_PROCESS).arg("--config-file=fifo").spawn().unwrap());
+    let _writer = fs::File::options().write(true).open(directory.path().join("fifo")).unwrap();
+    assert_eq!(terminate_first_process(starting), Some(143));
+
+    // One that serves shuts down cleanly.
+    assert_eq!(terminate_first_process(serving(&mut member(directory.path(), &FIRST_PROCESS))), Some(0));
+}
+
+#[test]
+fn core_files_are_off_under_any_limit_unless_allowed() {
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+    for (limit, allow, expected) in [
+        ("--core=0:unlimited", "A=1", ("1", true)),
+        ("--core=0", "A=1", ("0", false)),
+        ("--core=0:unlimited", "CAIRN_CORE_FILES=1", ("unlimited", true)),
+    ] {
+        let before = [&["env", allow, "prlimit", limit][..], &NOBODY].concat();
+        if !is_possible(&before) {
+            return;
+        }
+        let directory = tempfile::tempdir().unwrap();
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o777)).unwrap();
+        let running = serving(&mut member(directory.path(), &before));
+        let path = format!("/proc/{}/limits", running.0.id());
+        let limits = fs::read_to_string(&path).unwrap();
+        let soft = limits.split_once("core file size").unwrap().1.split_whitespace().next().unwrap();
+        // The files of a process that cannot be dumped belong to root.
+        assert_eq!((soft, fs::metadata(&path).unwrap().uid() != 0), expected, "{limit} {allow}");
+    }
+}
+
+#[test]
+fn a_start_without_threads_names_the_cause() {
+    let directory = tempfile::tempdir().unwrap();
+    // No machine has room for a stack of this size.
+    let output = member(directory.path(), &["RUST_MIN_STACK=1000000000000000000"]).output().unwrap();
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert_eq!((output.status.code(), output.status.signal()), (Some(1), None), "{log}");
+    assert!(log.contains("cannot start a thread"), "{log}");
+    assert!(!directory.path().join("data").exists());
+}
+
+#[test]
+fn k0s_gets_an_empty_marker_that_is_no_database_and_no_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let marker = directory.path().join("data/member/snap/db");
+    drop(serving(&mut member(directory.path(), &[])));
+    assert!(!marker.exists(), "a script that copies this file has to fail");
+    for before in [&["_K0S_MANAGED=yes"][..], &["_K0S_MANAGED=yes"], &[]] {
+        drop(serving(&mut member(directory.path(), before)));
+        assert_eq!(fs::metadata(&marker).unwrap().len(), 0);
+    }
+    let line = ["snapshot", "restore", "data/member/snap/db", "--skip-hash-check", "--data-dir=restored"];
+    let output = command(directory.path(), &[]).args(line).output().unwrap();
+    assert!(!output.status.success() && !directory.path().join("restored").exists(), "{output:?}");
+
+    // An operator may create it before the first start.
+    fs::remove_dir_all(directory.path().join("data")).unwrap();
+    fs::create_dir_all(marker.parent().unwrap()).unwrap();
+    fs::write(&marker, "").unwrap();
+    serving(&mut member(directory.path(), &[]));
+}
+
+#[test]
+fn the_peer_port_redirects_paths_with_extra_slashes() {
+    let directory = tempfile::tempdir().unwrap();
+    let _running = serving(member(directory.path(), &[]).arg("--listen-peer-urls=unix://peer:1"));
+    for path in ["/version", "/members", "/raft/probing"] {
+        let mut connection = UnixStream::connect(directory.path().join("peer:1")).unwrap();
+        write!(connection, "GET /{path} HTTP/1.1\r\nHost: peer\r\nConnection: close\r\n\r\n").unwrap();
+        let mut response = String::new();
+        connection.read_to_string(&mut response).unwrap();
+        assert!(response.to_ascii_lowercase().contains(&format!("\r\nlocation: {path}\r\n")), "{response}");
+    }
+}
