@@ -89,7 +89,7 @@ async fn leases_members_and_status() -> Result<()> {
     assert_eq!(client.leases().await?.leases().len(), 1);
     assert_eq!(client.member_list().await?.members().len(), tests::support::count("CAIRN_TEST_MEMBERS", 1));
     let status = client.status().await?;
-    assert_eq!(status.version(), "3.7.4");
+    assert_eq!(status.version(), "3.7.5");
     assert_ne!(status.leader(), 0);
     Ok(())
 }

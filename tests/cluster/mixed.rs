@@ -2,7 +2,7 @@
 //! the end all members have the same data.
 //!
 //! Needs real etcd in the directory in `CAIRN_ETCD_BIN_DIR`. Without it these tests print that they were skipped, and
-//! pass. `scripts/install-etcd` installs 3.7.4, and 3.5.1 on request. `CAIRN_TEST_SYSTEM` has no effect here.
+//! pass. `scripts/install-etcd` installs 3.7.5, and 3.5.1 on request. `CAIRN_TEST_SYSTEM` has no effect here.
 
 use std::process::Command;
 use std::time::Instant;

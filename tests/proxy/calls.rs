@@ -29,7 +29,7 @@ async fn every_service_is_there() -> Result<()> {
         client.put("k", "v", None).await?;
         assert_eq!(client.get("k", None).await?.kvs()[0].value(), b"v");
         assert_eq!(client.member_list().await?.members().len(), 1);
-        assert_eq!(client.status().await?.version(), "3.7.4");
+        assert_eq!(client.status().await?.version(), "3.7.5");
         assert!(
             client
                 .alarm(etcd_client::AlarmAction::Get, etcd_client::AlarmType::None, None)

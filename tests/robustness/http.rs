@@ -34,7 +34,7 @@ async fn health_and_version() -> Result<()> {
         assert_eq!((answer.status, answer.body.as_str()), (405, "Method Not Allowed\n"), "{path}");
         assert_eq!(answer.header("allow"), Some("GET"));
     }
-    let version = r#"{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}"#;
+    let version = r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#;
     for port in [port, server.peer_port()] {
         let answer = get(port, "/version")?;
         assert_eq!((answer.status, answer.body.as_str()), (200, version));
@@ -74,7 +74,7 @@ async fn the_same_paths_by_http_2_on_the_same_port() -> Result<()> {
     let mut channel = tonic::transport::Endpoint::from_shared(server.endpoint())?.connect().await?;
     for (path, status, body) in [
         ("/health", 200, r#"{"health":"true","reason":""}"#),
-        ("/version", 200, r#"{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}"#),
+        ("/version", 200, r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#),
         ("/nothing", 404, "404 page not found\n"),
     ] {
         let asked =
@@ -172,7 +172,7 @@ const PRESENT: &[&str] = &[
     "etcd_server_read_indexes_failed_total",
     "etcd_server_slow_apply_total",
     "etcd_server_slow_read_indexes_total",
-    "etcd_server_version{server_version=\"3.7.4\"}",
+    "etcd_server_version{server_version=\"3.7.5\"}",
     "os_fd_limit",
     "os_fd_used",
     "process_cpu_seconds_total",

@@ -64,7 +64,7 @@ async fn forged_requests_on_the_peer_port_are_refused() -> Result<()> {
     let port = server.peer_port();
     let other = OtherClient::start(&server).await?;
     let cluster = get(port, "/members")?.header("x-etcd-cluster-id").context("a cluster's id")?.to_owned();
-    let versions = [("X-Server-Version", "3.7.4"), ("X-Min-Cluster-Version", "3.0.0")];
+    let versions = [("X-Server-Version", "3.7.5"), ("X-Min-Cluster-Version", "3.0.0")];
     let of = |cluster| [&versions[..], &[("X-Etcd-Cluster-ID", cluster), ("X-Server-From", "77")]].concat();
     let (stranger, insider) = (of("deadbeef"), of(cluster.as_str()));
 
@@ -173,7 +173,7 @@ async fn with_a_secret_nobody_speaks_for_a_member_that_is_down() -> Result<()> {
         let (dead, term) = (cluster.id(1), 1_000);
         let from = format!("{dead:x}");
         let headers = [
-            ("X-Server-Version", "3.7.4"),
+            ("X-Server-Version", "3.7.5"),
             ("X-Min-Cluster-Version", "3.0.0"),
             ("X-Etcd-Cluster-ID", id.as_str()),
             ("X-Server-From", from.as_str()),

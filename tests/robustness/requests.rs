@@ -273,7 +273,7 @@ impl Storm {
         let cluster =
             get(port, "/members")?.header("x-etcd-cluster-id").context("a cluster's id")?.to_owned();
         let headers = [
-            ("X-Server-Version", "3.7.4"),
+            ("X-Server-Version", "3.7.5"),
             ("X-Min-Cluster-Version", "3.0.0"),
             ("X-Etcd-Cluster-ID", cluster.as_str()),
             ("X-Server-From", "1234"),

@@ -45,7 +45,7 @@ async fn default_limits_equal_etcds() -> Result<()> {
     assert_eq!(refusal(client.put("k", vec![b'v'; 1_572_864], None).await).0, 3);
     let status = client.status().await?;
     assert_eq!(status.db_size_quota(), 2 << 30);
-    assert_eq!(status.version(), "3.7.4");
+    assert_eq!(status.version(), "3.7.5");
     Ok(())
 }
 

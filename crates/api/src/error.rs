@@ -1,7 +1,7 @@
 //! The errors of etcd's API, each with its code and text.
 //!
 //! Client libraries and scripts compare both, the text byte for byte, so this table is part of the protocol. The enum, the
-//! codes, the texts and the list of all variants are generated from it. `tests/errors.rs` compares them with etcd 3.7.4's list.
+//! codes, the texts and the list of all variants are generated from it. `tests/errors.rs` compares them with etcd 3.7.5's list.
 
 use std::fmt;
 

@@ -1,6 +1,6 @@
 //! etcd's messages and services, its errors, and its key ranges.
 //!
-//! etcd 3.7.4 defines everything that clients and members exchange: packages, messages, field numbers, the paths of the
+//! etcd 3.7.5 defines everything that clients and members exchange: packages, messages, field numbers, the paths of the
 //! methods, and the code and text of every error. This crate has these definitions and no logic, so that every crate can
 //! depend on it without depending on others.
 //!
@@ -42,7 +42,7 @@ pub mod undo;
 pub use human_size::{binary_size, human_size};
 
 /// The version of etcd whose API, log, peer protocol and files are implemented.
-pub const ETCD_VERSION: &str = "3.7.4";
+pub const ETCD_VERSION: &str = "3.7.5";
 
 /// All of `proto/` as an encoded `google.protobuf.FileDescriptorSet`, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -1,4 +1,4 @@
-//! `proto/` has the packages, messages, numbers, types and method signatures of etcd 3.7.4.
+//! `proto/` has the packages, messages, numbers, types and method signatures of etcd 3.7.5.
 //!
 //! The lists in `tests/data` are from etcd's own files. Every row must exist, and nothing without a row. Messages without
 //! fields have no rows, so they are listed here. Cairn's own package is another matter.
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 const MESSAGES: &str = include_str!("data/messages.tsv");
 const RPCS: &str = include_str!("data/rpcs.tsv");
 
-/// The messages of etcd 3.7.4 that have no fields.
+/// The messages of etcd 3.7.5 that have no fields.
 const FIELDLESS: [&str; 12] = [
     "etcdserverpb AuthDisableRequest",
     "etcdserverpb AuthEnableRequest",

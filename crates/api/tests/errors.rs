@@ -2,7 +2,7 @@
 
 use api::Error;
 
-/// etcd 3.7.4's list: the code's name and the text, in its order.
+/// etcd 3.7.5's list: the code's name and the text, in its order.
 const TABLE: &str = include_str!("data/errors.tsv");
 
 #[test]

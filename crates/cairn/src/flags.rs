@@ -1,6 +1,6 @@
 //! The flags of the command line.
 //!
-//! One table (`table.rs`) lists all flags of etcd 3.7.4. The parsers of the command line, the environment and the
+//! One table (`table.rs`) lists all flags of etcd 3.7.5. The parsers of the command line, the environment and the
 //! configuration file use it, and so do `--help` and the documentation.
 //!
 //! Most flags are [`Status::Active`]. Flags for parts of etcd that Cairn does not have are [`Status::Accepted`], so
@@ -352,7 +352,7 @@ mod tests {
 
     use super::*;
 
-    /// etcd 3.7.4's flags: section, flag, default.
+    /// etcd 3.7.5's flags: section, flag, default.
     const THEIRS: &str = include_str!("../tests/data/flags.tsv");
 
     #[test]

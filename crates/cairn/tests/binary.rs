@@ -16,7 +16,7 @@ fn text(bytes: &[u8]) -> String {
 fn version_comes_first_as_etcds() {
     let output = cairn(&["--version"]);
     let stdout = text(&output.stdout);
-    assert_eq!(stdout.lines().next(), Some("etcd Version: 3.7.4"));
+    assert_eq!(stdout.lines().next(), Some("etcd Version: 3.7.5"));
     assert!(stdout.contains(concat!("\nCairn Version: ", env!("CARGO_PKG_VERSION"), "\n")));
     assert_eq!((output.status.code(), text(&output.stderr).as_str()), (Some(0), ""));
     for short in ["-v", "-V"] {

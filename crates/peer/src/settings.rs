@@ -55,7 +55,7 @@ impl Settings {
             process: RandomState::new().hash_one(id),
             cluster_id,
             urls,
-            version: "3.7.4",
+            version: "3.7.5",
             min_cluster_version: "3.0.0",
             snapshot_dir,
             tls: tls::Client::default(),

@@ -50,7 +50,7 @@ fn streams_are_refused_to_strangers() {
         assert_eq!((answer.status, answer.text()), (status, text), "{path} {headers:?}");
         if path.starts_with("/raft/stream/") {
             assert!(answer.head.contains("x-etcd-cluster-id: c1a5\r\n"), "{}", answer.head);
-            assert!(answer.head.contains("x-server-version: 3.7.4\r\n"), "{}", answer.head);
+            assert!(answer.head.contains("x-server-version: 3.7.5\r\n"), "{}", answer.head);
         }
     }
     let answer = ask(&one, "POST", stream, &headers(2, 1), b"");

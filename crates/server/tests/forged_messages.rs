@@ -27,7 +27,7 @@ fn post(running: &RunningMember, message: Message) -> u16 {
         let mut request = client::post("/raft", "application/protobuf", message.encode());
         let headers = request.headers_mut();
         headers.insert("x-server-from", HeaderValue::from_static("99"));
-        headers.insert("x-server-version", HeaderValue::from_static("3.7.4"));
+        headers.insert("x-server-version", HeaderValue::from_static("3.7.5"));
         headers.insert("x-min-cluster-version", HeaderValue::from_static("3.0.0"));
         headers.insert("x-etcd-cluster-id", HeaderValue::from_str(&cluster).unwrap());
         let (tls, limit) = (tls::Client::default(), Duration::from_secs(20));

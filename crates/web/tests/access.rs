@@ -171,7 +171,7 @@ async fn set_up(channel: &Channel) -> [String; 2] {
     [admin.token, eve]
 }
 
-/// Every method of etcd 3.7.4 is denied without permission, and so are Cairn's own.
+/// Every method of etcd 3.7.5 is denied without permission, and so are Cairn's own.
 #[test]
 fn every_method_is_denied_without_permission() {
     let rows = include_str!("../../api/tests/data/rpcs.tsv");

@@ -27,7 +27,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Streaming};
 use web::Access;
 
-/// etcd 3.7.4's metrics: name, type, labels.
+/// etcd 3.7.5's metrics: name, type, labels.
 const ETCD: &str = include_str!("data/metrics.tsv");
 
 /// Metrics without a sample before a member has sent or received a snapshot. The tests of `server` check them.
@@ -76,7 +76,7 @@ const UNCHANGED: [&str; 36] = [
     "process_virtual_memory_max_bytes",
 ];
 
-/// The queries of etcd 3.7.4's mixin, in the rules and panels below `contrib/mixin`: the metric, the labels that it selects or
+/// The queries of etcd 3.7.5's mixin, in the rules and panels below `contrib/mixin`: the metric, the labels that it selects or
 /// groups by, and the selected values. (`job`, `instance` and `up` are Prometheus' own.)
 const MIXIN: [(&str, &[(&str, &str)]); 25] = [
     ("etcd_disk_backend_commit_duration_seconds_bucket", &[("le", "+Inf")]),

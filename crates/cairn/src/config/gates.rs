@@ -7,7 +7,7 @@ use server::Feature;
 
 use crate::flags::number;
 
-/// The gates with their stages and defaults. The defaults are those of etcd 3.7.4, except for `CompactHashCheck`,
+/// The gates with their stages and defaults. The defaults are those of etcd 3.7.5, except for `CompactHashCheck`,
 /// which costs next to nothing here.
 const GATES: [(&str, &str, bool); 12] = [
     ("AllAlpha", ALPHA, false),

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::{FLAGS, Kind, Status};
 
 /// The version of etcd whose API, flags and files Cairn implements. Clients derive from it what the server supports.
-pub(crate) const ETCD_VERSION: &str = "3.7.4";
+pub(crate) const ETCD_VERSION: &str = "3.7.5";
 
 /// The commit of the sources, or `none` if it is unknown.
 pub(crate) const COMMIT: &str = env!("CAIRN_COMMIT");
@@ -174,7 +174,7 @@ mod tests {
         let version = version();
         let names: Vec<&str> = version.lines().map(|line| line.split(": ").next().unwrap()).collect();
         assert_eq!(names, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch", "Cairn Version"]);
-        assert!(version.starts_with("etcd Version: 3.7.4\n"));
+        assert!(version.starts_with("etcd Version: 3.7.5\n"));
     }
 
     const INTRODUCTION: &str = "# Flags

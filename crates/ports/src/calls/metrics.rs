@@ -352,7 +352,7 @@ mod tests {
         start(put, Some("3.7"));
         start(watch, Some("3.7"));
         start(put, None);
-        for odd in ["", "latest", "3.7.4.2.3.4.5.6.7.8"] {
+        for odd in ["", "latest", "3.7.5.2.3.4.5.6.7.8"] {
             start(put, Some(odd));
         }
         let count =
