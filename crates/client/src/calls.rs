@@ -93,6 +93,9 @@ calls! {
     "cairnpb.Inspect" {
         "Overview" Repeatable OverviewRequest -> OverviewResponse;
         "Usage" Repeatable UsageRequest -> UsageResponse;
+        "Largest" Repeatable LargestRequest -> UsageResponse;
+        "Search" Repeatable SearchRequest -> UsageResponse;
+        "Members" Repeatable MembersRequest -> MembersResponse;
         "History" Repeatable HistoryRequest -> HistoryResponse;
         "Moment" Repeatable MomentRequest -> MomentResponse;
         "Log" Repeatable LogRequest -> LogResponse;

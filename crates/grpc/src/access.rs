@@ -82,6 +82,9 @@ pub(crate) fn gate(service: &str, method: &str) -> Option<Gate> {
         ("v3electionpb.Election", "Campaign" | "Proclaim" | "Leader" | "Observe" | "Resign") => {
             Gate::CheckedLater
         }
+        // The key is checked later.
+        ("cairnpb.Inspect", "Render") => Gate::User,
+        ("cairnpb.Inspect", "Largest" | "Search" | "Members") => Gate::Root,
         // They tell of all keys.
         ("cairnpb.Inspect", "Overview" | "Usage" | "History" | "Moment") => Gate::Root,
         ("cairnpb.Inspect", "Diff" | "Log" | "Locks" | "Top" | "Curves") => Gate::Root,
@@ -98,6 +101,7 @@ pub(crate) fn needs_current_users(member: &Member, service: &str, method: &str, 
     match (service, method) {
         // It must be answered without a leader, at once.
         ("etcdserverpb.Maintenance", "Status") | ("cairnpb.Inspect", "Overview" | "Top" | "Curves") => false,
+        ("cairnpb.Inspect", "Members") => false,
         ("etcdserverpb.Auth", "Authenticate" | "AuthStatus") => false,
         // Authentication may have been enabled.
         _ if gate == Gate::Root => true,
@@ -271,7 +275,8 @@ mod tests {
             root.join(" "),
             "KV/Compact Cluster/MemberAdd Cluster/MemberRemove Cluster/MemberUpdate Cluster/MemberPromote \
              Maintenance/Defragment Maintenance/Hash Maintenance/HashKV Maintenance/Snapshot \
-             Maintenance/MoveLeader Maintenance/Downgrade Inspect/Overview Inspect/Usage Inspect/History \
+             Maintenance/MoveLeader Maintenance/Downgrade Inspect/Overview Inspect/Usage Inspect/Largest \
+             Inspect/Search Inspect/Members Inspect/History \
              Inspect/Moment Inspect/Diff Inspect/Log Inspect/Locks Inspect/Top Inspect/Curves"
         );
     }

@@ -9,9 +9,11 @@
 //! revisions in transactions, and needs nothing from the server that others do not have.
 
 mod advice;
+mod cluster;
 mod locks;
 mod log;
 mod overview;
+mod render;
 mod top;
 
 use std::pin::Pin;
@@ -23,9 +25,12 @@ use api::cairnpb::{
     LocksRequest, LocksResponse, MomentRequest, MomentResponse, OverviewRequest, OverviewResponse,
     TopRequest, TopResponse, Usage, UsageRequest, UsageResponse, Version,
 };
+use api::cairnpb::{
+    LargestRequest, MembersRequest, MembersResponse, RenderRequest, RenderResponse, SearchRequest,
+};
 use api::error::Error as Etcd;
 use bytes::Bytes;
-use mvcc::{DifferencesQuery, KeyRange, Record, Sizes, UsageQuery, VersionsQuery};
+use mvcc::{DifferencesQuery, KeyRange, Record, SearchQuery, Sizes, UsageQuery, VersionsQuery};
 use server::Member;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
@@ -33,6 +38,8 @@ use tonic::{Request, Response, Status};
 use crate::access::{LongCall, Right};
 use crate::facts::Observers;
 use crate::{Answer, status};
+
+pub(crate) use cluster::report_to_peers;
 
 /// How many parts, versions or locks an answer has if the client does not say.
 const LIMIT: usize = 1_000;
@@ -65,11 +72,13 @@ impl Inspect for InspectService {
     }
 
     async fn usage(&self, request: Request<UsageRequest>) -> Answer<UsageResponse> {
-        let UsageRequest { prefix, depth, separator, limit, from, folders_only } = request.into_inner();
+        let UsageRequest { prefix, depth, separator, limit, from, folders_only, guess_folders } =
+            request.into_inner();
         let separator = if separator.is_empty() { Bytes::from_static(b"/") } else { separator };
         let query = UsageQuery {
             prefix: prefix.clone(),
             separator,
+            guess_folders,
             depth: depth.max(1) as usize,
             folders_only,
             from,
@@ -77,13 +86,32 @@ impl Inspect for InspectService {
         };
         let store = self.member.store().clone();
         let found = apart(move || store.usage(&query)).await?;
-        let parts = found.parts.into_iter().map(|part| usage(part.name, part.is_key, &part.sizes));
-        Ok(Response::new(UsageResponse {
-            header: Some(self.member.header(found.revision)),
-            total: Some(usage(prefix, false, &found.total)),
-            parts: parts.collect(),
-            next: found.next,
-        }))
+        Ok(Response::new(listing(&self.member, prefix, found)))
+    }
+
+    async fn largest(&self, request: Request<LargestRequest>) -> Answer<UsageResponse> {
+        let LargestRequest { prefix, limit, from, children } = request.into_inner();
+        let query = SearchQuery { prefix: prefix.clone(), from, limit: self::limit(limit) };
+        let store = self.member.store().clone();
+        let found =
+            apart(move || if children { store.largest_children(&query) } else { store.largest_keys(&query) });
+        Ok(Response::new(listing(&self.member, prefix, found.await?)))
+    }
+
+    async fn search(&self, request: Request<SearchRequest>) -> Answer<UsageResponse> {
+        let SearchRequest { prefix, text, limit, from } = request.into_inner();
+        let query = SearchQuery { prefix: prefix.clone(), from, limit: self::limit(limit) };
+        let store = self.member.store().clone();
+        let found = apart(move || store.search(&query, &text)).await?;
+        Ok(Response::new(listing(&self.member, prefix, found)))
+    }
+
+    async fn members(&self, request: Request<MembersRequest>) -> Answer<MembersResponse> {
+        Ok(Response::new(cluster::members(&self.member, request.extensions()).await))
+    }
+
+    async fn render(&self, request: Request<RenderRequest>) -> Answer<RenderResponse> {
+        render::render(&self.member, request).await.map(Response::new)
     }
 
     async fn history(&self, request: Request<HistoryRequest>) -> Answer<HistoryResponse> {
@@ -174,15 +202,32 @@ impl Inspect for InspectService {
         let LocksRequest { prefix, limit } = request.into_inner();
         let member = Arc::clone(&self.member);
         let found = apart(move || locks::of(&member, &prefix, self::limit(limit))).await?;
-        found.map(Response::new).map_err(status::store)
+        let mut found = found.map_err(status::store)?;
+        locks::add_leaders_ttls(&self.member, &mut found.locks).await;
+        Ok(Response::new(found))
     }
 
     async fn top(&self, request: Request<TopRequest>) -> Answer<TopResponse> {
-        top::top(&self.member, &self.observers.load, request.into_inner()).map(Response::new)
+        let (_, extensions, request) = request.into_parts();
+        let found = match request.whole_cluster {
+            true => cluster::top(&self.member, &self.observers.load, request, &extensions).await,
+            false => top::top(&self.member, &self.observers.load, request),
+        };
+        found.map(Response::new)
     }
 
     async fn curves(&self, _: Request<CurvesRequest>) -> Answer<CurvesResponse> {
         Ok(Response::new(top::curves(&self.member, &self.observers.load)))
+    }
+}
+
+/// The response that lists folders and keys below `prefix`.
+fn listing(member: &Member, prefix: Bytes, found: mvcc::Usage) -> UsageResponse {
+    UsageResponse {
+        header: Some(member.header(found.revision)),
+        total: Some(usage(prefix, false, &found.total)),
+        parts: found.parts.into_iter().map(|part| usage(part.name, part.is_key, &part.sizes)).collect(),
+        next: found.next,
     }
 }
 

@@ -5,6 +5,7 @@
 //! **Idea.** Each thread counts in a table of its own ([`Slot`]), with one lookup a call. When a table is full, or somebody asks, it
 //! is added up by each of the four names ([`heaviest`]). These keep the names with the most calls in fixed memory and know how far they
 //! may be wrong. They begin anew every five seconds, so what was heavy yesterday hides nothing; answers cover the last five to ten.
+//! Single keys are too many for that table, so each thread keeps its own heaviest keys, which are merged on request.
 //!
 //! | module | contents |
 //! |---|---|
@@ -38,6 +39,9 @@ const SLOT_ROWS: usize = 1_000;
 
 /// The bytes of a name that count. Longer ones with the same beginning are one.
 const NAME_BYTES: usize = 128;
+
+/// The same for single keys.
+const KEY_BYTES: usize = 256;
 
 /// What somebody did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,13 +97,16 @@ pub(crate) enum By {
     Client,
     User,
     Method,
+    Key,
 }
 
-/// The folder of a key: two names deep at most, with the separator at its end. Empty for a key that is in none.
+/// The folder of a key: two names deep at most, with the separator at its end. A key without slashes is in the folder
+/// that ends at its first other separator, if it has one.
 ///
 /// ```text
 /// /registry/pods/default/web   /registry/pods/
 /// app/colour                   app/
+/// session:17                   session:
 /// colour
 /// ```
 pub(crate) fn folder(key: &[u8]) -> &[u8] {
@@ -109,6 +116,10 @@ pub(crate) fn folder(key: &[u8]) -> &[u8] {
     let mut end = 0;
     for _ in 0..names {
         end = ends.next().unwrap_or(end);
+    }
+    if end == 0 {
+        let colon = key.iter().position(|byte| *byte == b':');
+        end = colon.or_else(|| key.iter().position(|byte| b"-_.|".contains(byte))).map_or(0, |at| at + 1);
     }
     &key[..end]
 }
@@ -129,7 +140,7 @@ struct State {
 struct Slice {
     began: Instant,
     total: Counts,
-    /// In the order of [`By`].
+    /// In the order of [`By`], without keys.
     heaviest: [Heaviest; 4],
 }
 
@@ -146,6 +157,8 @@ pub(crate) struct Slot {
     counts: HashMap<Box<[u8]>, Counts>,
     /// The name under construction.
     name: Vec<u8>,
+    /// The heaviest keys of the current slice and of the one before.
+    keys: [Heaviest; 2],
     times: Times,
 }
 
@@ -198,6 +211,13 @@ impl Load {
     pub(crate) fn tick(&self, time: i64, db_size: u64) {
         let mut state = self.state.lock();
         self.gather(&mut state);
+        for slot in &self.slots {
+            let mut slot = slot.lock();
+            let current = std::mem::take(&mut slot.keys[0]);
+            let expired = std::mem::replace(&mut slot.keys[1], current);
+            drop(slot);
+            drop(expired);
+        }
         let State { now, before, curves } = &mut *state;
         let (calls, took) = (now.total, now.began.elapsed());
         *before = std::mem::replace(now, Slice::new());
@@ -211,7 +231,13 @@ impl Load {
         let slices = [&state.before, &state.now];
         let mut counts = Counts::default();
         slices.iter().for_each(|slice| counts += slice.total);
-        let (mut rows, error) = heaviest::merged(slices.map(|slice| &slice.heaviest[by as usize]));
+        let (mut rows, error) = if by == By::Key {
+            // Copies, so that no thread waits for the merge.
+            let keys: Vec<Heaviest> = self.slots.iter().flat_map(|slot| slot.lock().keys.clone()).collect();
+            heaviest::merged(&keys.iter().collect::<Vec<_>>())
+        } else {
+            heaviest::merged(&slices.map(|slice| &slice.heaviest[by as usize]))
+        };
         rows.truncate(limit);
         Top { seconds: state.before.began.elapsed().as_secs_f64(), rows, total: Row { counts, error } }
     }
@@ -256,14 +282,17 @@ impl Slot {
 
     /// Counts operations on keys, each by itself. The bytes count for the first.
     pub(crate) fn add_operations(&mut self, who: Who<'_>, operations: &[KeyOperation], bytes: usize) {
-        let mut counts = Counts { bytes: bytes as u64, ..Counts::default() };
+        let mut counts = Counts::default();
         for (at, operation) in operations.iter().enumerate() {
+            let mut one = Counts { bytes: if at == 0 { bytes as u64 } else { 0 }, ..Counts::default() };
             match operation.kind {
-                OperationKind::Put | OperationKind::Delete => counts.writes += 1,
-                OperationKind::Range if operation.range_end.is_empty() => counts.reads += 1,
-                OperationKind::Range => counts.lists += 1,
+                OperationKind::Put | OperationKind::Delete => one.writes = 1,
+                OperationKind::Range if operation.range_end.is_empty() => one.reads = 1,
+                OperationKind::Range => one.lists = 1,
                 OperationKind::Watch => {}
             }
+            self.keys[0].add(&operation.key[..operation.key.len().min(KEY_BYTES)], one);
+            counts += one;
             let here = folder(&operation.key);
             // Neighbours in one folder are counted together.
             if operations.get(at + 1).is_none_or(|next| folder(&next.key) != here) {
@@ -306,7 +335,7 @@ fn parts(name: &[u8]) -> [&[u8]; 4] {
 pub(crate) fn shown(by: By, name: &[u8]) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     match (by, name) {
-        (By::Folder | By::User, name) => text(name),
+        (By::Folder | By::User | By::Key, name) => text(name),
         (By::Method, &[number, ..]) => {
             let method = METHODS.get(usize::from(number));
             method.map(|(service, method, _)| format!("{service}/{method}")).unwrap_or_default()
@@ -341,6 +370,8 @@ mod tests {
             ("app/colour", "app/"),
             ("app/a/b/c", "app/a/"),
             ("colour", ""),
+            ("user-session:17:a", "user-session:"),
+            ("job_17", "job_"),
             ("/", "/"),
             ("", ""),
         ] {
@@ -374,8 +405,26 @@ mod tests {
         };
         assert_eq!(top(By::Folder), rows(&[("a/", 2), ("", 1)]));
         assert_eq!(top(By::Client), rows(&[("10.0.0.7 etcdctl", 3), ("unix etcdctl", 1)]));
+        assert_eq!(top(By::Key), rows(&[("a/b", 1), ("a/c", 1), ("d", 1)]));
         assert_eq!(top(By::User), rows(&[("ann", 3), ("", 1)]));
         assert_eq!(top(By::Method), rows(&[("etcdserverpb.KV/Put", 4)]));
+    }
+
+    #[test]
+    fn a_hot_key_is_found_among_many_and_forgotten_after_two_slices() {
+        let load = Load::new(1);
+        let who = Who { number: 0, address: None, agent: b"", user: "" };
+        for number in 0..10_000 {
+            let key = if number % 100 == 0 { "hot".to_owned() } else { format!("cold-{number}") };
+            load.slot(|slot| {
+                slot.add_operations(who, &[KeyOperation::on(OperationKind::Put, key.into())], 1)
+            });
+        }
+        load.tick(5, 0);
+        let (name, row) = load.top(By::Key, 1).rows.remove(0);
+        assert_eq!((&name[..], row.counts.writes, row.error), (&b"hot"[..], 100, 0));
+        load.tick(10, 0);
+        assert!(load.top(By::Key, 1).rows.is_empty());
     }
 
     #[test]

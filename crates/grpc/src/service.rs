@@ -134,6 +134,7 @@ impl Services {
         let cluster = ClusterService { member: Arc::clone(&member) };
         let auth = AuthService { member: Arc::clone(&member) };
         let maintenance = MaintenanceService { member: Arc::clone(&member) };
+        crate::inspect::report_to_peers(&member, Arc::clone(&observers));
         let inspect = InspectService { member: Arc::clone(&member), observers: Arc::clone(&observers) };
         Self {
             metrics,

@@ -27,7 +27,7 @@
 //!   under one lock. `read`, `select` and `fetch` answer a `query`: they first choose versions by the index
 //!   alone, then read their records into few large buffers (`chunks`).
 //! - `replay` reads history in order of revisions, for watchers that are behind; `changes` visits it without copying.
-//! - `usage`, `versions` and `differences` answer people: what takes the space, what a key was, and what has changed. They rest
+//! - `usage`, `search`, `versions` and `differences` answer people: what takes the space, what a key was, and what has changed. They rest
 //!   on the index, which keeps sums (`sizes`) beside its counts.
 //! - `compaction` removes old revisions: for readers at once, on disk in bounded steps.
 //! - `hash` computes the checksum of the history; `open` rebuilds the index from the rows, also for a
@@ -64,6 +64,7 @@ mod record;
 mod replay;
 mod revision;
 mod runs;
+mod search;
 mod select;
 mod sizes;
 mod store;
@@ -87,6 +88,7 @@ pub use read::Selected;
 pub use record::Record;
 pub use replay::History;
 pub use revision::Revision;
+pub use search::SearchQuery;
 pub use sizes::Sizes;
 pub use store::{Prepared, Store, Writer};
 pub use usage::{Part, Usage, UsageQuery};

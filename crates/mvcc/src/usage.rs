@@ -20,6 +20,8 @@ pub struct UsageQuery {
     pub prefix: Bytes,
     /// What separates levels. Several in a row count as one.
     pub separator: Bytes,
+    /// Also groups keys that do not use the separator, see [`Listing::guess_folder`].
+    pub guess_folders: bool,
     /// How many levels below the prefix are listed, each folder before what is in it.
     pub depth: usize,
     /// Leaves out single keys.
@@ -58,20 +60,32 @@ pub struct Part {
 const KEYS_PER_CALL: usize = 200_000;
 
 /// The most bytes of names in an answer.
-const BYTES_PER_CALL: usize = 1 << 20;
+pub(crate) const BYTES_PER_CALL: usize = 1 << 20;
+
+/// How many keys must share a beginning for it to be guessed as a folder: one that ends with a colon, and any other.
+const MIN_KEYS_AT_COLON: usize = 2;
+const MIN_KEYS: usize = 10;
 
 impl Store {
     /// Lists the parts below a prefix, with the sizes of each.
     pub fn usage(&self, query: &UsageQuery) -> Usage {
-        let (revision, index) = {
-            let state = self.shared.state.read();
-            (state.current, state.index.clone())
-        };
-        let total = index.sizes(&KeyRange::prefix(&query.prefix));
-        let mut listing = Listing { query, index: &index, parts: Vec::new(), bytes: 0, next: Bytes::new() };
-        listing.run();
-        Usage { revision, total, parts: listing.parts, next: listing.next }
+        let (revision, index) = self.current_index();
+        let (parts, next) = list(&index, query);
+        Usage { revision, total: index.sizes(&KeyRange::prefix(&query.prefix)), parts, next }
     }
+
+    /// The current revision, and a snapshot of the index at it.
+    pub(crate) fn current_index(&self) -> (i64, Index) {
+        let state = self.shared.state.read();
+        (state.current, state.index.clone())
+    }
+}
+
+/// One page of parts, and where the next one begins.
+pub(crate) fn list(index: &Index, query: &UsageQuery) -> (Vec<Part>, Bytes) {
+    let mut listing = Listing { query, index, parts: Vec::new(), bytes: 0, next: Bytes::new() };
+    listing.run();
+    (listing.parts, listing.next)
 }
 
 struct Listing<'a> {
@@ -111,7 +125,8 @@ impl Listing<'_> {
     fn visit<'k>(&mut self, key: &'k [u8], sizes: impl Fn() -> Sizes) -> Visited<'k> {
         let mut begin = self.query.prefix.len();
         for level in 1..=self.query.depth {
-            let Some(end) = folder_end(key, begin, &self.query.separator) else {
+            let end = folder_end(key, begin, &self.query.separator);
+            let Some(end) = end.or_else(|| self.guess_folder(key, begin)) else {
                 let is_listed = self.query.folders_only || self.list(key, true, sizes());
                 return if is_listed { Visited::Key } else { Visited::Full };
             };
@@ -129,6 +144,31 @@ impl Listing<'_> {
             begin = end;
         }
         Visited::Key
+    }
+
+    /// The end of a folder for a key that has no separator after `begin`.
+    ///
+    /// A folder is a prefix, so it must be decided in the same way for all keys in it. Therefore the first key with that prefix
+    /// decides: it must have no separator left either, and must have the same boundary.
+    fn guess_folder(&self, key: &[u8], begin: usize) -> Option<usize> {
+        if !self.query.guess_folders {
+            return None;
+        }
+        let separator = &self.query.separator;
+        let (end, min_keys) = boundary(key, begin, separator)?;
+        let mut keys = 0;
+        self.index.walk(&KeyRange::prefix(&Bytes::copy_from_slice(&key[..end])), |other, _| {
+            let agrees = || {
+                folder_end(other, begin, separator).is_none()
+                    && boundary(other, begin, separator) == Some((end, min_keys))
+            };
+            if keys == 0 && !agrees() {
+                return ControlFlow::Break(());
+            }
+            keys += 1;
+            if keys < min_keys { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        (keys == min_keys).then_some(end)
     }
 
     /// Adds a part. False if there is no room for it.
@@ -168,6 +208,22 @@ fn folder_end(key: &[u8], begin: usize, separator: &[u8]) -> Option<usize> {
     Some(at + found + separator.len())
 }
 
+/// Where a guessed folder of a key could end, and how many keys it needs: after the first colon; or, if the key has no separator
+/// at all, after the first `-`, `_`, `.` or `|`, or between a word and a number.
+fn boundary(key: &[u8], begin: usize, separator: &[u8]) -> Option<(usize, usize)> {
+    let name = &key[begin..];
+    let after = |marks: &[u8]| (1..name.len()).find(|&at| marks.contains(&name[at])).map(|at| begin + at + 1);
+    if let Some(end) = after(b":") {
+        return Some((end, MIN_KEYS_AT_COLON));
+    }
+    if key.windows(separator.len()).any(|window| window == separator) {
+        return None;
+    }
+    let word = name.iter().take_while(|byte| byte.is_ascii_alphabetic()).count();
+    let before_number = (word >= 3 && name.get(word).is_some_and(u8::is_ascii_digit)).then_some(begin + word);
+    Some((after(b"-_.|").or(before_number)?, MIN_KEYS))
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -193,6 +249,7 @@ mod tests {
         UsageQuery {
             prefix: Bytes::copy_from_slice(prefix.as_bytes()),
             separator: Bytes::from_static(b"/"),
+            guess_folders: false,
             depth,
             folders_only: false,
             from: Bytes::new(),
@@ -250,6 +307,53 @@ mod tests {
                     }
                 }
                 assert_eq!(parts, whole, "depth {depth}, limit {limit}");
+            }
+        }
+    }
+
+    #[test]
+    fn keys_without_slashes_get_folders_on_request() {
+        let many =
+            ["job-", "key", "/pods/web-", "my-app/"].map(|name| (0..10).map(move |at| format!("{name}{at}")));
+        let few = ["user:1:a", "user:1:b", "user:2", "one:1", "two-1", "two-2", "/pods/sys:a", "/pods/sys:b"];
+        let keys: Vec<String> = many.into_iter().flatten().chain(few.map(str::to_owned)).collect();
+        let store = store(&keys.iter().map(String::as_str).collect::<Vec<_>>());
+        let guessed = |prefix| listed(&store.usage(&UsageQuery { guess_folders: true, ..query(prefix, 1) }));
+        assert_eq!(
+            guessed(""),
+            "/pods/ 12, job- 10, key 10, my-app/ 10, one:1* 1, two-1* 1, two-2* 1, user: 3"
+        );
+        assert_eq!(guessed("user:"), "user:1: 2, user:2* 1");
+        assert!(guessed("/pods/").starts_with("/pods/sys: 2, /pods/web-0* 1, "));
+        assert!(listed(&store.usage(&query("user", 1))).starts_with("user:1:a* 1"));
+    }
+
+    #[test]
+    fn guessed_folders_contain_each_key_once() {
+        for seed in 0..30 {
+            let mut random = testkit::Random::new(seed);
+            let pieces = ["abc", "a", "1", "2", ":", "-", "/", "."];
+            let mut key =
+                || (0..=random.below(5)).map(|_| pieces[random.below(8) as usize]).collect::<String>();
+            let keys: BTreeSet<String> = (0..400).map(|_| key()).collect();
+            let store = store(&keys.iter().map(String::as_str).collect::<Vec<_>>());
+            for prefix in ["", "abc", "a-"] {
+                let (mut parts, mut from) = (Vec::new(), Bytes::new());
+                loop {
+                    let page =
+                        store.usage(&UsageQuery { guess_folders: true, limit: 7, from, ..query(prefix, 1) });
+                    parts.extend(page.parts);
+                    from = page.next;
+                    if from.is_empty() {
+                        break;
+                    }
+                }
+                for key in keys.iter().filter(|key| key.starts_with(prefix)).map(String::as_bytes) {
+                    let has = |part: &&Part| {
+                        if part.is_key { part.name == key } else { key.starts_with(&part.name) }
+                    };
+                    assert_eq!(parts.iter().filter(has).count(), 1, "seed {seed}: {}", key.escape_ascii());
+                }
             }
         }
     }

@@ -11,6 +11,7 @@ pub(crate) mod leases;
 pub(crate) mod members;
 pub(crate) mod promote;
 pub(crate) mod repair;
+pub(crate) mod reports;
 pub(crate) mod sums;
 pub(crate) mod versions;
 
@@ -80,6 +81,7 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
         MEMBERS => with_cluster_id(member, members::answer(member.cluster().members.values())),
         DOWNGRADE_ENABLED => with_cluster_id(member, versions::answer_downgrade(member).await),
         HASH_KV => hashes::answer(member, &request).await,
+        reports::REPORT => reports::answer(member, &request).await,
         SUMS => sums::answer(member),
         authors::AUTHORS if method != Method::POST => not_allowed(&Method::POST),
         authors::AUTHORS => authors::answer(member, request.body()),

@@ -83,6 +83,7 @@ pub use bootstrap::StartError;
 pub use bootstrap::first_start::founders;
 pub use bootstrap::identity::{cluster_id, member_id};
 pub use bootstrap::log_id::bind_log;
+pub use calls::reports::{ReportError, Reports};
 pub use calls::versions::answer as answer_version;
 pub use config::{AutoCompaction, Backups, ClusterState, Config, Feature, Traces};
 pub use engine::{Error, MAX_SHARDS, RaftStatus};

@@ -60,6 +60,8 @@ pub struct Member {
     leaving: Mutex<Vec<(u64, Instant)>>,
     compaction: Compaction,
     metrics: Metrics,
+    /// Produces this member's reports for the consoles of its peers.
+    pub reports: crate::Reports,
     stall: Stall,
     passwords: Passwords,
     /// The number of running defragmentations.
@@ -88,6 +90,7 @@ impl Member {
             clearings: Clearings::default(),
             leaving: Mutex::default(),
             compaction: Compaction::new(),
+            reports: crate::Reports::default(),
             stall: Stall::default(),
             metrics: Metrics::new(),
             passwords: Passwords::new(config.bcrypt_cost),

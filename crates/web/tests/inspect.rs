@@ -8,6 +8,7 @@ use api::cairnpb::{
     CurvesRequest, DiffRequest, Difference, HistoryRequest, LocksRequest, MomentRequest, OverviewRequest,
     TopBy, TopRequest, TopRow, Usage, UsageRequest, Version,
 };
+use api::cairnpb::{LargestRequest, MembersRequest, RenderRequest, SearchRequest, UsageResponse};
 use api::etcdserverpb::kv_client::KvClient;
 use api::etcdserverpb::lease_client::LeaseClient;
 use api::etcdserverpb::request_op::Request as Operation;
@@ -181,6 +182,77 @@ fn usage_history_and_differences_are_those_of_the_record() {
         let refused = inspect.diff(old).await.unwrap().into_inner().message().await.unwrap_err();
         assert_eq!(refused.message(), "etcdserver: mvcc: required revision has been compacted");
     });
+}
+
+#[test]
+fn keys_are_found_by_size_name_and_load() {
+    with_member(|channel, _stop| async move {
+        let (mut kv, mut inspect) = (KvClient::new(channel.clone()), InspectClient::new(channel));
+        for (key, size) in
+            [("/a/Web", 300), ("/a/db", 200), ("/b/web", 400), ("s:1", 1), ("s:2", 2), ("s:2", 2)]
+        {
+            kv.put(PutRequest { key: key.into(), value: vec![0; size].into(), ..Default::default() })
+                .await
+                .unwrap();
+        }
+        let names = |found: tonic::Response<UsageResponse>| -> Vec<Bytes> {
+            found.into_inner().parts.into_iter().map(|part| part.name).collect()
+        };
+        let largest = LargestRequest { limit: 2, ..Default::default() };
+        assert_eq!(names(inspect.largest(largest).await.unwrap()), ["/b/web", "/a/Web"]);
+        let children = LargestRequest { children: true, ..Default::default() };
+        assert_eq!(names(inspect.largest(children).await.unwrap()), ["/a/", "/b/", "s:"]);
+        let search = SearchRequest { text: "wEb".into(), ..Default::default() };
+        assert_eq!(names(inspect.search(search).await.unwrap()), ["/a/Web", "/b/web"]);
+        let hottest = TopRequest { by: TopBy::Key.into(), limit: 1, whole_cluster: true };
+        // Only the last seconds count.
+        let top = loop {
+            kv.range(RangeRequest { key: "s:2".into(), ..Default::default() }).await.unwrap();
+            let top = inspect.top(hottest).await.unwrap().into_inner();
+            if !top.rows.is_empty() {
+                break top;
+            }
+        };
+        assert_eq!((&top.rows[0].key[..], top.rows.len(), top.members), (&b"s:2"[..], 1, 1));
+        let members = inspect.members(MembersRequest {}).await.unwrap().into_inner().members;
+        assert_eq!(members[0].overview.as_ref().unwrap().keys, 5);
+    });
+}
+
+#[test]
+fn a_secret_is_rendered_masked_for_users_who_may_read_it() {
+    use crate::common::users::{Admin, signed, with_users};
+    with_users(
+        |_| (),
+        async |channel| {
+            let mut kv = KvClient::new(channel.clone());
+            for (key, data) in [("mine", "b2xk"), ("mine", "bmV3"), ("other", "bmV3")] {
+                let secret =
+                    json!({"apiVersion": "v1", "kind": "Secret", "metadata": {}, "data": {"a": data}});
+                let put =
+                    PutRequest { key: key.into(), value: secret.to_string().into(), ..Default::default() };
+                kv.put(put).await.unwrap();
+            }
+            let mut users = Admin::of(&channel).await;
+            users.add_role("reader", &[("mine", "")]).await;
+            users.add_user("ann", "reader").await;
+            users.enable().await;
+            let token = users.log_in("ann").await;
+            let mut inspect = InspectClient::new(channel);
+            let mut render = async |request| inspect.render(signed(request, &token)).await;
+            let mine = RenderRequest { key: "mine".into(), ..Default::default() };
+            let both =
+                render(RenderRequest { with_previous: true, ..mine.clone() }).await.unwrap().into_inner();
+            assert!(both.has_secrets && both.yaml.contains("a: (hidden, 3 bytes, changed)\n"), "{both:?}");
+            assert!(both.previous_yaml.contains("a: (hidden, 3 bytes)\n"), "{both:?}");
+            let old =
+                render(RenderRequest { revision: 2, show_secrets: true, ..mine }).await.unwrap().into_inner();
+            assert!(old.yaml.contains("a: b2xk\n") && old.previous_yaml.is_empty(), "{old:?}");
+            let refused =
+                render(RenderRequest { key: "other".into(), ..Default::default() }).await.unwrap_err();
+            assert_eq!(refused.code(), tonic::Code::PermissionDenied);
+        },
+    );
 }
 
 #[test]
@@ -420,7 +492,7 @@ fn top_tells_who_did_how_much() {
         kv.range(all).await.unwrap();
         let mut inspect = InspectClient::new(channel);
         let mut top = async |by: TopBy| {
-            let request = TopRequest { by: by.into(), limit: 0 };
+            let request = TopRequest { by: by.into(), ..Default::default() };
             let answer = inspect.top(request).await.unwrap().into_inner();
             assert!(answer.seconds > 0.0 && answer.rows.iter().all(|row| row.error == 0));
             answer.rows

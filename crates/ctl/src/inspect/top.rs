@@ -159,7 +159,7 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     if matches!(output.format, Format::Fields | Format::Protobuf) {
         return Err(sheet::unsupported());
     }
-    let request = TopRequest { by: by.into(), limit: ROWS };
+    let request = TopRequest { by: by.into(), limit: ROWS, ..TopRequest::default() };
     let clients = all_members(&settings, request, call.timeout()).await?;
     let is_once = call.flags.is_set("once");
     let is_redrawn = !is_once && output.format != Format::Json && is_screen();

@@ -1,6 +1,7 @@
-//! Who keeps this member busy, and its last hour.
+//! The busiest clients and keys of this member, and its last hour.
 
 use api::cairnpb::{CurvesResponse, Point, TopBy, TopRequest, TopResponse, TopRow};
+use bytes::Bytes;
 use server::Member;
 use tonic::Status;
 
@@ -15,18 +16,25 @@ pub(super) fn top(member: &Member, load: &Load, request: TopRequest) -> Result<T
         Ok(TopBy::Client) => By::Client,
         Ok(TopBy::User) => By::User,
         Ok(TopBy::Method) => By::Method,
-        Err(_) => {
-            return Err(Status::invalid_argument("it is counted by prefix, client, user and method alone"));
-        }
+        Ok(TopBy::Key) => By::Key,
+        Err(_) => return Err(Status::invalid_argument("`by` must be PREFIX, CLIENT, USER, METHOD or KEY")),
     };
-    let limit = if request.limit == 0 { ROWS } else { request.limit as usize };
-    let load::Top { seconds, rows, total } = load.top(by, limit);
+    let load::Top { seconds, rows, total } = load.top(by, limit(&request));
+    let named = |(name, counted): (Vec<u8>, Row)| {
+        let row = row(load::shown(by, &name), counted);
+        if by == By::Key { TopRow { key: name.into(), ..row } } else { row }
+    };
     Ok(TopResponse {
         header: Some(member.header(0)),
         seconds,
-        rows: rows.into_iter().map(|(name, counted)| row(load::shown(by, &name), counted)).collect(),
+        rows: rows.into_iter().map(named).collect(),
         total: Some(row(String::new(), total)),
+        ..TopResponse::default()
     })
+}
+
+pub(super) fn limit(request: &TopRequest) -> usize {
+    if request.limit == 0 { ROWS } else { request.limit as usize }
 }
 
 fn row(name: String, Row { counts, error }: Row) -> TopRow {
@@ -38,6 +46,7 @@ fn row(name: String, Row { counts, error }: Row) -> TopRow {
         watches: counts.events as i64,
         bytes: counts.bytes as i64,
         error: error as i64,
+        key: Bytes::new(),
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct Row {
     pub(crate) error: u64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Heaviest {
     /// The rows, and their credit: they stay as long as they have some.
     rows: HashMap<Box<[u8]>, (Row, u64)>,
@@ -54,7 +54,7 @@ impl Heaviest {
 }
 
 /// The rows of several of these, the heaviest first, and the calls that a name without a row may have had.
-pub(super) fn merged(all: [&Heaviest; 2]) -> (Vec<(Vec<u8>, Row)>, u64) {
+pub(super) fn merged(all: &[&Heaviest]) -> (Vec<(Vec<u8>, Row)>, u64) {
     let missed = all.iter().map(|one| one.missed).sum();
     let mut rows: HashMap<&[u8], Row> = HashMap::new();
     for one in all {
@@ -101,7 +101,7 @@ mod tests {
             assert!(one.rows.len() < 2 * ROWS && one.missed > 0, "rows were dropped");
             assert!(one.missed <= total / ROWS as u64, "{} of {total} may be missing", one.missed);
         }
-        let (rows, missed) = merged([&all[0], &all[1]]);
+        let (rows, missed) = merged(&[&all[0], &all[1]]);
         for (name, row) in &rows {
             let truth = truth[name];
             assert!((row.counts.reads..=row.counts.reads + row.error).contains(&truth), "{truth}: {row:?}");
@@ -119,7 +119,7 @@ mod tests {
         for name in 0..1_500_u64 {
             one.add(&name.to_be_bytes(), reads(1 + name));
         }
-        let (rows, missed) = merged([&one, &Heaviest::default()]);
+        let (rows, missed) = merged(&[&one, &Heaviest::default()]);
         assert_eq!((rows.len(), missed), (1_500, 0));
         assert!(rows.iter().all(|(_, row)| row.error == 0));
     }

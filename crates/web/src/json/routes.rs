@@ -8,7 +8,7 @@ use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 /// Every path below `/v3/`, with its method.
 #[rustfmt::skip]
-pub(super) const PATHS: [(&str, &str); 60] = [
+pub(super) const PATHS: [(&str, &str); 64] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -62,6 +62,10 @@ pub(super) const PATHS: [(&str, &str); 60] = [
     ("lock/unlock", "/v3lockpb.Lock/Unlock"),
     ("inspect/overview", "/cairnpb.Inspect/Overview"),
     ("inspect/usage", "/cairnpb.Inspect/Usage"),
+    ("inspect/largest", "/cairnpb.Inspect/Largest"),
+    ("inspect/search", "/cairnpb.Inspect/Search"),
+    ("inspect/members", "/cairnpb.Inspect/Members"),
+    ("inspect/render", "/cairnpb.Inspect/Render"),
     ("inspect/history", "/cairnpb.Inspect/History"),
     ("inspect/moment", "/cairnpb.Inspect/Moment"),
     ("inspect/diff", "/cairnpb.Inspect/Diff"),

@@ -1,0 +1,160 @@
+//! Views of the whole cluster. The member that serves the request asks its peers in parallel, and names those that did not report.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::cairnpb::{MemberReport, MembersResponse, OverviewResponse, TopRequest, TopResponse, TopRow};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http::Extensions;
+use prost::Message;
+use server::{Credentials, Member, ReportError, Reports};
+use tonic::Status;
+
+use super::{overview, top};
+use crate::facts::Observers;
+use crate::load::Load;
+
+/// How long a peer may take to report.
+const REPORT_TIME: Duration = Duration::from_secs(1);
+
+/// The first byte of a request to a peer. A `TopRequest` follows the second.
+const OVERVIEW: u8 = 1;
+const TOP: u8 = 2;
+
+/// Each member contributes at least so many rows to the sum.
+const ROWS_PER_MEMBER: u32 = 1_000;
+
+/// Makes the member respond to the requests of this module.
+pub(crate) fn report_to_peers(member: &Member, observers: Arc<Observers>) {
+    member.reports.register(move |member, request| match request.split_first()? {
+        (&OVERVIEW, _) => Some(overview::of(member).encode_to_vec()),
+        (&TOP, request) => {
+            let request = TopRequest::decode(request).ok()?;
+            Some(top::top(member, &observers.load, request).ok()?.encode_to_vec())
+        }
+        _ => None,
+    });
+}
+
+async fn fetch<R: Message + Default>(
+    member: &Member,
+    id: u64,
+    request: Bytes,
+    extensions: &Extensions,
+) -> Result<R, ReportError> {
+    let token = extensions.get::<Credentials>().and_then(|credentials| credentials.token.as_deref());
+    let report = Reports::fetch(member, id, request, token, REPORT_TIME).await?;
+    R::decode(report).map_err(|error| ReportError::Unexpected(error.to_string()))
+}
+
+pub(super) async fn members(member: &Member, extensions: &Extensions) -> MembersResponse {
+    let cluster = member.cluster();
+    let overview = async |id: u64| -> Result<OverviewResponse, ReportError> {
+        if id == member.id() {
+            return Ok(overview::of(member));
+        }
+        fetch(member, id, Bytes::from_static(&[OVERVIEW]), extensions).await
+    };
+    let ids: Vec<u64> = cluster.members.keys().copied().collect();
+    let overviews = join_all(ids.into_iter().map(overview)).await;
+    let reports = cluster.members.iter().zip(overviews).map(|((&id, listed), overview)| MemberReport {
+        id,
+        name: listed.name.clone(),
+        client_urls: listed.client_urls.clone(),
+        is_learner: listed.is_learner,
+        error: overview.as_ref().err().map(ToString::to_string).unwrap_or_default(),
+        is_reachable: matches!(overview, Ok(_) | Err(ReportError::Unsupported | ReportError::Forbidden)),
+        overview: overview.ok(),
+    });
+    MembersResponse { header: Some(member.header(0)), members: reports.collect() }
+}
+
+pub(super) async fn top(
+    member: &Member,
+    load: &Load,
+    request: TopRequest,
+    extensions: &Extensions,
+) -> Result<TopResponse, Status> {
+    let each = TopRequest { by: request.by, limit: request.limit.max(ROWS_PER_MEMBER), whole_cluster: false };
+    let mut reports = vec![top::top(member, load, each)?];
+    let body = Bytes::from([vec![TOP], each.encode_to_vec()].concat());
+    let cluster = member.cluster();
+    let peers: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != member.id()).collect();
+    let fetched =
+        peers.clone().into_iter().map(|id| fetch::<TopResponse>(member, id, body.clone(), extensions));
+    let mut missing = Vec::new();
+    for (id, report) in peers.into_iter().zip(join_all(fetched).await) {
+        match (report, cluster.members[&id].name.as_str()) {
+            (Ok(report), _) => reports.push(report),
+            (Err(error), "") => missing.push(format!("{id:x}: {error}")),
+            (Err(error), name) => missing.push(format!("{name}: {error}")),
+        }
+    }
+    let mut sum = add_up(&reports, each.limit as usize);
+    sum.rows.truncate(top::limit(&request));
+    Ok(TopResponse { header: Some(member.header(0)), missing, ..sum })
+}
+
+/// Adds up reports of at most `limit` rows each. They cover different periods, so each is scaled to the longest.
+fn add_up(reports: &[TopResponse], limit: usize) -> TopResponse {
+    let seconds = reports.iter().map(|report| report.seconds).fold(0.0, f64::max);
+    let mut total = TopRow::default();
+    // The error of a row is first counted relative to that of a name without a row.
+    let mut rows: BTreeMap<(&str, &[u8]), TopRow> = BTreeMap::new();
+    for report in reports {
+        let scale = if report.seconds > 0.0 { seconds / report.seconds } else { 1.0 };
+        let own_total = report.total.clone().unwrap_or_default();
+        let cut_off = report.rows.get(limit - 1).map_or(0, calls);
+        let unlisted = own_total.error.saturating_add(cut_off);
+        add(&mut total, &TopRow { error: unlisted, ..own_total }, scale);
+        for row in &report.rows {
+            let named = || TopRow { name: row.name.clone(), key: row.key.clone(), ..TopRow::default() };
+            let sum = rows.entry((&row.name, &row.key)).or_insert_with(named);
+            add(sum, &TopRow { error: row.error.saturating_sub(unlisted), ..row.clone() }, scale);
+        }
+    }
+    let absolute = |row: TopRow| TopRow { error: row.error.saturating_add(total.error).max(0), ..row };
+    let mut rows: Vec<TopRow> = rows.into_values().map(absolute).collect();
+    rows.sort_by_key(|row| std::cmp::Reverse(calls(row)));
+    TopResponse { seconds, rows, total: Some(total), members: reports.len() as u32, ..TopResponse::default() }
+}
+
+fn add(sum: &mut TopRow, row: &TopRow, scale: f64) {
+    for (sum, count) in [
+        (&mut sum.reads, row.reads),
+        (&mut sum.writes, row.writes),
+        (&mut sum.lists, row.lists),
+        (&mut sum.watches, row.watches),
+        (&mut sum.bytes, row.bytes),
+        (&mut sum.error, row.error),
+    ] {
+        *sum = sum.saturating_add((count as f64 * scale).round() as i64);
+    }
+}
+
+fn calls(row: &TopRow) -> i64 {
+    [row.reads, row.writes, row.lists, row.watches].into_iter().fold(0, i64::saturating_add)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(seconds: f64, total: i64, rows: &[(&str, i64)]) -> TopResponse {
+        let row = |name: &str, reads| TopRow { name: name.to_owned(), reads, ..TopRow::default() };
+        let rows = rows.iter().map(|&(name, reads)| row(name, reads)).collect();
+        TopResponse { seconds, rows, total: Some(row("", total)), ..TopResponse::default() }
+    }
+
+    #[test]
+    fn rates_are_added_and_rows_that_were_cut_off_count_as_error() {
+        let complete = report(10.0, 100, &[("a", 100)]);
+        let cut = report(5.0, 95, &[("b", 80), ("c", 10)]);
+        let sum = add_up(&[complete, cut], 2);
+        let rows: Vec<_> = sum.rows.iter().map(|row| (row.name.as_str(), row.reads, row.error)).collect();
+        assert_eq!(rows, [("b", 160, 0), ("a", 100, 20), ("c", 20, 0)]);
+        assert_eq!((sum.seconds, sum.members, sum.total.map(|total| total.reads)), (10.0, 2, Some(290)));
+    }
+}

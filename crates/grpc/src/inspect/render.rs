@@ -1,0 +1,51 @@
+//! Renders a stored Kubernetes object as YAML, for the console.
+
+use api::cairnpb::{RenderRequest, RenderResponse};
+use api::error::Error as Etcd;
+use apply::permission::Need;
+use auth::Access;
+use kubernetes::{Rendered, Show};
+use mvcc::VersionsQuery;
+use server::Member;
+use tonic::{Request, Status};
+
+use super::apart;
+use crate::access::Reader;
+use crate::status;
+
+pub(super) async fn render(
+    member: &Member,
+    request: Request<RenderRequest>,
+) -> Result<RenderResponse, Status> {
+    let (_, extensions, request) = request.into_parts();
+    let RenderRequest { key, revision, show_secrets, show_managed_fields, with_previous } = request;
+    if key.is_empty() {
+        return Err(status::etcd(Etcd::EmptyKey));
+    }
+    // Behind a load balancer the client may have seen the revision on another member.
+    if revision <= 0 || revision > member.store().current_revision() {
+        member.linearize().await.map_err(status::server)?;
+    }
+    if revision > member.store().current_revision() {
+        return Err(status::etcd(Etcd::FutureRev));
+    }
+    let reader = Reader::of(member, &extensions, &[Need::Keys(Access::Read, &key, &[])])?;
+    let store = member.store().clone();
+    let rendered = apart(move || {
+        let before = if revision > 0 { revision + 1 } else { 0 };
+        let limit = 1 + usize::from(with_previous);
+        let found = store.versions(&VersionsQuery { key: &key, before, limit, records: Some(usize::MAX) })?;
+        let value = |at: usize| {
+            let version = found.versions.get(at).filter(|_| at < limit);
+            version.and_then(|version| version.record.as_ref()).map(|record| record.decode().value)
+        };
+        let show = Show { secrets: show_secrets, managed_fields: show_managed_fields };
+        Ok(kubernetes::render_pair(&value(1).unwrap_or_default(), &value(0).unwrap_or_default(), show))
+    });
+    let rendered = rendered.await?.map_err(status::store)?;
+    reader.check_again(member)?;
+    let has_secrets = rendered.iter().flatten().any(|side| side.has_secrets);
+    let [previous_yaml, yaml] =
+        rendered.map(|side| side.map(|Rendered { yaml, .. }| yaml).unwrap_or_default());
+    Ok(RenderResponse { header: Some(member.header(0)), yaml, previous_yaml, has_secrets })
+}

@@ -1,0 +1,135 @@
+//! Reports that a member fetches from its peers, so that its console shows the whole cluster. Only Cairn knows this request;
+//! other members respond with 404.
+//!
+//! The bodies are opaque here: the gRPC layer registers the function that produces a report. Reports name keys and users, so
+//! while authentication is on, a request must be signed with the cluster secret or carry a token of a user with the role root.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use apply::permission::Need;
+use bytes::Bytes;
+use go::page::{error, not_allowed, reply};
+use http::header::AUTHORIZATION;
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use peer::client::{self, ClientError};
+
+use super::{CLUSTER_ID, PROTOBUF, hex};
+use crate::access::Credentials;
+use crate::member::Member;
+
+pub(super) const REPORT: &str = "/members/report";
+
+/// The member that a request is meant for. Another one may have taken over its address.
+const MEMBER_ID: HeaderName = HeaderName::from_static("x-cairn-member-id");
+
+type Reporter = Box<dyn Fn(&Member, Bytes) -> Option<Vec<u8>> + Send + Sync>;
+
+/// Produces this member's reports, and fetches those of its peers.
+#[derive(Default)]
+pub struct Reports(OnceLock<Reporter>);
+
+/// Why a peer's report is missing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReportError {
+    /// There was no response in time.
+    TimedOut,
+    /// The connection failed.
+    Unreachable(String),
+    /// The peer is etcd or an older Cairn.
+    Unsupported,
+    /// The peer could not verify that the user has the role root.
+    Forbidden,
+    /// Another member, or a member of another cluster, has the peer's address.
+    WrongMember,
+    /// Any other response.
+    Unexpected(String),
+}
+
+impl fmt::Display for ReportError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TimedOut => f.write_str("no response in time"),
+            Self::Unreachable(reason) => write!(f, "cannot connect: {reason}"),
+            Self::Unsupported => f.write_str("runs etcd or an older Cairn, which sends no details"),
+            Self::Forbidden => f.write_str(
+                "cannot verify the user: sign in with a password, or give all members a cluster secret",
+            ),
+            Self::WrongMember => f.write_str("a different member listens at its peer URL"),
+            Self::Unexpected(what) => write!(f, "unexpected response: {what}"),
+        }
+    }
+}
+
+impl std::error::Error for ReportError {}
+
+impl Reports {
+    /// Registers the function that turns a request into a report, or into None if it does not understand it. The first one stays.
+    pub fn register(&self, reporter: impl Fn(&Member, Bytes) -> Option<Vec<u8>> + Send + Sync + 'static) {
+        let _ = self.0.set(Box::new(reporter));
+    }
+
+    /// Asks the peer `id` for a report, for a client with this token. Each of the peer's URLs gets a share of `limit`.
+    ///
+    /// # Errors
+    /// The error of the last URL.
+    pub async fn fetch(
+        member: &Member,
+        id: u64,
+        body: Bytes,
+        token: Option<&str>,
+        limit: Duration,
+    ) -> Result<Bytes, ReportError> {
+        let mut request = client::post(REPORT, PROTOBUF, body);
+        let headers = request.headers_mut();
+        headers.extend([(CLUSTER_ID, hex(member.cluster_id())), (MEMBER_ID, hex(id))]);
+        headers.extend(token.and_then(|token| Some((AUTHORIZATION, HeaderValue::from_str(token).ok()?))));
+        let urls = member.cluster().members.get(&id).map(|peer| peer.peer_urls.clone()).unwrap_or_default();
+        let mut failure = ReportError::Unreachable("it has no peer URL".to_owned());
+        for url in &urls {
+            let limit = limit.div_f64(urls.len() as f64);
+            failure = match client::send(member.credentials(), url, request.clone(), limit).await {
+                Ok(response) => match response.status() {
+                    StatusCode::OK => return Ok(response.into_body()),
+                    StatusCode::NOT_FOUND => ReportError::Unsupported,
+                    StatusCode::FORBIDDEN => ReportError::Forbidden,
+                    StatusCode::PRECONDITION_FAILED => ReportError::WrongMember,
+                    status => ReportError::Unexpected(status.to_string()),
+                },
+                Err(ClientError::TimedOut) => ReportError::TimedOut,
+                Err(ClientError::Io(error)) => ReportError::Unreachable(go::system_words(&error)),
+                Err(error) => ReportError::Unexpected(error.to_string()),
+            };
+        }
+        Err(failure)
+    }
+}
+
+pub(super) async fn answer(member: &Arc<Member>, request: &Request<Bytes>) -> Response<Bytes> {
+    if request.method() != Method::POST {
+        return not_allowed(&Method::POST);
+    }
+    let names = |header, id| request.headers().get(header) == Some(&hex(id));
+    if !names(CLUSTER_ID, member.cluster_id()) || !names(MEMBER_ID, member.id()) {
+        return error(StatusCode::PRECONDITION_FAILED, "cluster ID or member ID mismatch");
+    }
+    if !peer::is_signed(request) && !is_from_root(member, request).await {
+        return error(StatusCode::FORBIDDEN, "a report needs the role root or the cluster secret");
+    }
+    let Some(reporter) = member.reports.0.get() else {
+        return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
+    };
+    match reporter(member, request.body().clone()) {
+        Some(report) => reply(StatusCode::OK, PROTOBUF, report),
+        None => error(StatusCode::NOT_FOUND, "unknown kind of report"),
+    }
+}
+
+/// True for any request while authentication is off.
+async fn is_from_root(member: &Member, request: &Request<Bytes>) -> bool {
+    let token = request.headers().get(AUTHORIZATION).and_then(|token| token.to_str().ok());
+    let credentials = Credentials { token: token.map(str::to_owned), common_name: None };
+    member.await_token(&credentials).await;
+    member.caller(&credentials).and_then(|caller| member.allow(&caller, &[Need::Root])).is_ok()
+}
