@@ -160,5 +160,40 @@ impl Watch {
 fn is_passing(status: &Status) -> bool {
     let is_broken = std::error::Error::source(status).is_some();
     let has_no_leader = status.message() == api::Error::NoLeader.message();
-    is_broken || (matches!(status.code(), Code::Unavailable | Code::Internal) && !has_no_leader)
+    // A proxy such as HAProxy ends an idle stream without a status, or resets it.
+    let is_cut = status.code() == Code::Cancelled
+        || status.code() == Code::Unknown && status.message().contains("missing grpc-status");
+    is_broken || is_cut || (matches!(status.code(), Code::Unavailable | Code::Internal) && !has_no_leader)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use hyper::server::conn::http2;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::Settings;
+
+    /// The server ends each stream after one empty message, without a status, as HAProxy ends an idle one.
+    #[tokio::test]
+    async fn a_watch_is_reopened_after_a_proxy_has_cut_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoints = vec![listener.local_addr().unwrap().to_string()];
+        let respond = |_| async {
+            http::Response::builder().header("content-type", "application/grpc").body("\0".repeat(5))
+        };
+        tokio::spawn(async move {
+            let stream = TokioIo::new(listener.accept().await.unwrap().0);
+            let service = hyper::service::service_fn(respond);
+            http2::Builder::new(TokioExecutor::new()).serve_connection(stream, service).await
+        });
+        let client = Client::connect(&Settings { endpoints, ..Settings::default() }).await.unwrap();
+        let mut watch = Watch::new(&client, WatchCreateRequest::default(), false);
+        for _ in 0..3 {
+            assert_eq!(watch.next().await.unwrap().error, None);
+        }
+    }
 }
