@@ -48,6 +48,12 @@ impl Holder<'_> {
 /// A name is none, or a file cannot be written.
 pub fn issue(dir: &Path, name: &str, holder: Holder<'_>, replace: bool) -> Result<Vec<PathBuf>, Error> {
     let files = [dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))];
+    // Both CAs, whichever signs this certificate. Some file systems ignore case.
+    let cas = [Holder::Server(&[]), Holder::Peer(&[])].map(|holder| holder.authority().0);
+    if cas.iter().any(|ca| ca.eq_ignore_ascii_case(name)) {
+        let words = "this name is reserved for the CA, which is created with the first certificate: choose another name";
+        return Err(Error::content(&files[0], words));
+    }
     if let Some(there) = files.iter().find(|file| !replace && file.exists()) {
         return Err(Error::file(there, io::ErrorKind::AlreadyExists.into()));
     }

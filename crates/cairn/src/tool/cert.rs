@@ -1,6 +1,7 @@
 //! `cairn cert`: certificates for trying out TLS, and the flags that use them.
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::Path;
 
 use go::flags::{Flag, Kind, flag, switch};
@@ -44,7 +45,7 @@ fn run(call: &Call) -> Result<String, Failure> {
     let (name, hosts) = match (kind, &call.args[..]) {
         ("client", [user]) => (user.as_str(), Vec::new()),
         ("client", _) => return Err(Failure::args("cert client requires exactly one argument")),
-        (_, hosts) => (call.flags.text("name"), all_hosts(hosts)),
+        (_, hosts) => (call.flags.text("name"), all_hosts(hosts)?),
     };
     if name.is_empty() || name.contains('/') || name.starts_with('.') {
         return Err(Failure::args(format!("{name:?} cannot be the name of a file")));
@@ -81,16 +82,51 @@ fn run(call: &Call) -> Result<String, Failure> {
     Ok(format!("{files}\nFlags for {}:\n{flags}\n", if kind == "client" { "cairn ctl" } else { "cairn" }))
 }
 
-/// Those that are given, and those by which this machine reaches itself.
-fn all_hosts(given: &[String]) -> Vec<String> {
-    let mut hosts = given.to_vec();
+/// The hosts in the arguments, and the names by which this machine reaches itself.
+fn all_hosts(given: &[String]) -> Result<Vec<String>, Failure> {
+    let mut hosts: Vec<String> = Vec::new();
+    for item in given.iter().flat_map(|list| list.split(',')) {
+        let host = host(item)
+            .ok_or_else(|| Failure::args(format!("{item:?} is not a host name or an IP address")))?;
+        if !hosts.iter().any(|known| known == host) {
+            hosts.push(host.to_owned());
+        }
+    }
     let own = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     for name in [own.trim(), "localhost", "127.0.0.1", "::1"] {
         if !name.is_empty() && !hosts.iter().any(|host| host == name) {
             hosts.push(name.to_owned());
         }
     }
-    hosts
+    Ok(hosts)
+}
+
+/// The host in a name, an address, `host:port` or a URL. None if no certificate can be valid for it.
+fn host(item: &str) -> Option<&str> {
+    let item = item.trim();
+    let authority = match item.split_once("://") {
+        Some(("http" | "https", rest)) => rest.strip_suffix('/').unwrap_or(rest),
+        Some(_) => return None,
+        None => item,
+    };
+    let host = match authority.rsplit_once(':') {
+        Some((host, port)) if authority.parse::<IpAddr>().is_err() && port.parse::<u16>().is_ok() => host,
+        _ => authority,
+    };
+    let address = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
+    if let Ok(parsed) = address.parse::<IpAddr>() {
+        // No client connects to 0.0.0.0, which is only an address to listen on.
+        return (!parsed.is_unspecified()).then_some(address);
+    }
+    let name = host.strip_suffix('.').unwrap_or(host);
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    // A name that ends with a number is a mistyped address.
+    let is_name = name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label)
+        && !name.rsplit('.').next()?.bytes().all(|byte| byte.is_ascii_digit());
+    is_name.then_some(name)
 }
 
 #[cfg(test)]
@@ -103,6 +139,34 @@ mod tests {
     fn call(line: &[&str]) -> Result<String, Failure> {
         let line: Vec<String> = [&["cert"], line].concat().into_iter().map(str::to_owned).collect();
         crate::tool::parse(&CAIRN, &line).and_then(|(run, call)| run(&call))
+    }
+
+    #[test]
+    fn hosts_are_understood_or_refused() {
+        let given =
+            ["10.0.0.1,a.example.", "10.0.0.2:2379", "https://b:2379/", "[fd00::1]:2379", "fd00::2", "*.c"];
+        let hosts = all_hosts(&given.map(str::to_owned)).ok().unwrap();
+        assert_eq!(hosts[..7], ["10.0.0.1", "a.example", "10.0.0.2", "b", "fd00::1", "fd00::2", "*.c"]);
+        for wrong in
+            ["", "a b", "10.0.0.256", "10.0.0.0/24", "a:port", "0.0.0.0", "unix://a", "m1=http://a", "a..b"]
+        {
+            assert_eq!(host(wrong), None, "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn no_certificate_overwrites_a_ca() {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = folder.path().to_str().unwrap();
+        call(&["server", "--dir", dir]).unwrap();
+        call(&["peer", "--dir", dir]).unwrap();
+        let keys = || ["ca.key", "peer-ca.key"].map(|name| fs::read(folder.path().join(name)).unwrap());
+        let before = keys();
+        for line in [&["client", "ca"][..], &["server", "--name", "peer-ca"], &["peer", "--name", "ca"]] {
+            let refused = call(&[line, &["--dir", dir, "--force"]].concat()).unwrap_err().message;
+            assert!(refused.contains("reserved for the CA"), "{refused}");
+        }
+        assert_eq!(keys(), before);
     }
 
     #[test]
