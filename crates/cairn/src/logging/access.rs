@@ -8,7 +8,7 @@
 //! The names are those of etcd's log where it has them. A call with one operation has it among its own fields, and one with several
 //! has a list of them. What does not fit into a line follows in others, so nothing is left out.
 //!
-//! A line that cannot be written is lost and counted, and the log of the server tells so once a minute at most.
+//! A line that cannot be written is dropped and counted, and the server log reports that at most once a minute.
 
 use std::fmt::{Display, Write as _};
 use std::fs::{File, OpenOptions};
@@ -38,6 +38,9 @@ const KEY_BYTES: usize = 4_096;
 
 /// How often the log tells that lines are lost.
 const TELL: Duration = Duration::from_secs(60);
+
+/// How long lines wait for `logrotate` to create the new file after it has renamed the old one.
+const ROTATION_WAIT: Duration = Duration::from_millis(500);
 
 /// Only the owner may read it.
 const MODE: u32 = 0o600;
@@ -209,8 +212,9 @@ impl Loss {
 
 /// Where lines go.
 enum Target {
-    /// A file that is found by its name: if `logrotate` has renamed it, a new one is begun.
-    File(PathBuf, File),
+    /// A file that is found by its name, which `logrotate` may give to another file. `is_detached` is set while the name
+    /// cannot be opened.
+    File { path: PathBuf, file: File, is_detached: bool },
     /// Anything without a size.
     Stream(Box<dyn Write + Send>),
 }
@@ -224,20 +228,34 @@ impl Target {
             path => {
                 let file = append(Path::new(path))?;
                 match file.metadata()?.is_file() {
-                    true => Self::File(path.into(), file),
+                    true => Self::File { path: path.into(), file, is_detached: false },
                     false => Self::Stream(Box::new(file)),
                 }
             }
         })
     }
 
-    /// Begins a new file if the name is no longer that of the old one. If that fails, the old one goes on.
-    fn follow_name(&mut self) {
-        let Self::File(path, file) = self else { return };
+    /// Switches files if the name no longer refers to the open one. If that fails, the old one stays in use.
+    ///
+    /// `logrotate` with `create` renames the file and then creates its successor, and moves aside a file that appeared in
+    /// between. So a missing file is created here only after `wait`. Lines queue meanwhile, because the renamed file may be
+    /// about to be compressed.
+    fn follow_name(&mut self, wait: Duration) {
+        let Self::File { path, file, is_detached } = self else { return };
         let id = |metadata: io::Result<std::fs::Metadata>| metadata.map(|file| (file.dev(), file.ino())).ok();
-        if id(std::fs::metadata(&*path)) != id(file.metadata())
-            && let Ok(new) = append(path)
-        {
+        if id(std::fs::metadata(&*path)) == id(file.metadata()) {
+            return;
+        }
+        let until = Instant::now() + if *is_detached { Duration::ZERO } else { wait };
+        let opened = loop {
+            match OpenOptions::new().append(true).open(&*path) {
+                Err(_) if Instant::now() < until => std::thread::sleep(Duration::from_millis(2)),
+                Err(_) => break append(path),
+                opened => break opened,
+            }
+        };
+        *is_detached = opened.is_err();
+        if let Ok(new) = opened {
             *file = new;
         }
     }
@@ -247,7 +265,7 @@ impl Target {
         let mut written = 0;
         while written < lines.len() {
             let result = match self {
-                Self::File(_, file) => file.write(&lines[written..]),
+                Self::File { file, .. } => file.write(&lines[written..]),
                 Self::Stream(stream) => stream.write(&lines[written..]),
             };
             match result {
@@ -257,7 +275,7 @@ impl Target {
                 Err(error) => {
                     let whole =
                         lines[..written].iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-                    if let Self::File(_, file) = self
+                    if let Self::File { file, .. } = self
                         && let Ok(metadata) = file.metadata()
                     {
                         let _ = file.set_len(metadata.len().saturating_sub((written - whole) as u64));
@@ -274,7 +292,7 @@ fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(MODE).open(path)
 }
 
-/// Writes lines, and counts what became of them. It never fails, since nobody could do anything about that.
+/// Writes lines, and counts what became of them. It never fails, because the caller could not handle an error.
 struct Writer {
     target: Target,
     loss: Arc<Loss>,
@@ -283,7 +301,7 @@ struct Writer {
 impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let lines = |bytes: &[u8]| bytes.iter().filter(|byte| **byte == b'\n').count() as u64;
-        self.target.follow_name();
+        self.target.follow_name(ROTATION_WAIT);
         let (written, result) = self.target.write(bytes);
         self.loss.counts.written.fetch_add(lines(&bytes[..written]), Ordering::Relaxed);
         if let Err(error) = result {
@@ -381,6 +399,34 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&old).unwrap(), "2\n");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "3\n");
         assert_eq!(log.loss.counts.written.load(Ordering::Relaxed), 3);
+    }
+
+    #[test]
+    fn logrotate_gets_to_create_the_new_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.log");
+        let mut target = writer(&path).target;
+        for round in 0..50 {
+            std::fs::rename(&path, directory.path().join("a.log.1")).unwrap();
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    target.follow_name(Duration::from_secs(60));
+                    target.write(b"line\n").1.unwrap();
+                });
+                (0..round * 20).for_each(|_| assert!(!path.exists()));
+                File::create_new(&path).unwrap();
+            });
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), "line\n");
+        }
+    }
+
+    #[test]
+    fn characters_that_control_a_terminal_are_escaped() {
+        let key = "a\u{1b}\u{7f}\u{9b}\u{202e}\u{2028}\u{2066}b";
+        let entry = AccessEntry { operations: &[delete(key)], user_agent: key, ..AccessEntry::default() };
+        let line = written(&entry).remove(0);
+        assert!(line.trim_end().bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{line:?}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&line).unwrap()["key"], key);
     }
 
     #[cfg(target_os = "linux")]

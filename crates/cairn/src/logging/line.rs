@@ -117,7 +117,19 @@ impl Line {
 
 /// A text as JSON.
 pub(super) fn json(text: &str) -> String {
-    Value::from(text).to_string()
+    let quoted = Value::from(text).to_string();
+    if !quoted.contains(is_unsafe) {
+        return quoted;
+    }
+    let escaped =
+        |char: char| if is_unsafe(char) { format!("\\u{:04x}", u32::from(char)) } else { char.into() };
+    quoted.chars().map(escaped).collect()
+}
+
+/// Characters that JSON allows unescaped, but that control a terminal, break a line or reverse the direction of text.
+fn is_unsafe(char: char) -> bool {
+    matches!(char, '\u{7f}'..='\u{9f}' | '\u{61c}' | '\u{200e}' | '\u{200f}')
+        || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// `server/run.rs` for `crates/server/src/run.rs`. Paths of dependencies are cut to their last two parts, as zap
