@@ -1,27 +1,56 @@
-//! What is wrong with an endpoint, in a line that says what to do. etcdctl has Go's words instead, which scripts may read.
+//! Diagnoses an endpoint in one line that names the fix. etcdctl otherwise prints Go's messages, which scripts may parse.
 
 use std::io::{self, ErrorKind};
 
+use tls::Stream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use crate::endpoint::Endpoint;
 use crate::{Settings, web};
 
-/// Why nobody can be reached at an endpoint; None if somebody answers there.
+/// What a client sends first in HTTP/2: the preface and empty settings.
+const HTTP2_GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// Why an endpoint cannot be used; None if a server responds there.
 pub async fn explain(settings: &Settings, endpoint: &str) -> Option<String> {
     let place = Endpoint::parse(endpoint);
     let tls = place.is_secure(settings).then_some(&settings.tls);
-    // The connection is closed before there is another.
-    let dialled = timeout(settings.dial_timeout, place.dial(tls)).await.map(|dialled| dialled.map(drop));
-    match dialled {
-        Ok(Ok(())) if tls.is_none() => unlike_a_clients_port(&place, settings, endpoint).await,
-        Ok(Ok(())) => None,
+    match timeout(settings.dial_timeout, place.dial(tls)).await {
+        Ok(Ok(stream)) if tls.is_none() => {
+            // The connection is closed before there is another.
+            drop(stream);
+            unlike_a_clients_port(&place, settings, endpoint).await
+        }
+        Ok(Ok(stream)) => rejected_certificate(&place, settings, stream).await,
         Ok(Err(error)) => Some(words(&place.to_string(), tls.is_some(), &error)),
         Err(_) => Some(format!(
             "{place} does not answer within {:?}: is the address right, and does a firewall let it pass?",
             settings.dial_timeout
         )),
     }
+}
+
+/// The mistake in the TLS settings that breaks each connection to an endpoint, if there is one. A retry cannot help then.
+pub(crate) async fn tls_mismatch(place: &Endpoint, settings: &Settings) -> Option<String> {
+    if !place.is_secure(settings) {
+        return place.needs_tls(settings).await.then(|| format!("{place} speaks TLS: write https://{place}"));
+    }
+    let stream = timeout(settings.dial_timeout, place.dial(Some(&settings.tls))).await.ok()?.ok()?;
+    rejected_certificate(place, settings, stream).await
+}
+
+/// In TLS 1.3 the client finishes its handshake before the server has checked the client's certificate, so a rejection
+/// appears only at the first read.
+async fn rejected_certificate(place: &Endpoint, settings: &Settings, mut stream: Stream) -> Option<String> {
+    let first_read = async {
+        // If the server has closed the connection, its alert can still be read.
+        let _ = stream.write_all(HTTP2_GREETING).await;
+        let _ = stream.flush().await;
+        stream.read(&mut [0]).await
+    };
+    let error = timeout(settings.dial_timeout, first_read).await.ok()?.err()?;
+    error.to_string().contains("fatal alert").then(|| words(&place.to_string(), true, &error))
 }
 
 /// Why a port that takes connections is still the wrong one.
@@ -57,7 +86,10 @@ fn words(place: &str, is_secure: bool, error: &io::Error) -> String {
             format!("{place} has a certificate that does not do: {}", text.replace("x509: ", ""))
         }
         _ if is_secure && (says("certificate required") || says("CertificateRequired")) => {
-            format!("{place} wants to see a certificate: name yours with --cert and --key")
+            format!("{place} requires a client certificate: pass it with --cert and --key")
+        }
+        _ if says("fatal alert") && (says("Certificate") || says("UnknownCA")) => {
+            format!("{place} rejects the client certificate ({text}): check --cert and --key")
         }
         _ => format!("{place} cannot be reached: {}", go::system_words(error)),
     }

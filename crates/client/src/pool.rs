@@ -26,8 +26,8 @@ struct State {
     settings: Settings,
     tls: Tls,
     endpoints: Vec<Endpoint>,
-    /// For each endpoint whose connection broke, whether the settings lack TLS for it.
-    need_tls: Vec<OnceCell<bool>>,
+    /// For each endpoint whose connection broke, the mistake in the TLS settings for it, if there is one.
+    need_tls: Vec<OnceCell<Option<String>>>,
     /// The open connection of each endpoint, with its number.
     channels: Mutex<Vec<Option<(usize, Channel)>>>,
     connections: AtomicUsize,
@@ -112,14 +112,12 @@ impl Pool {
         }
     }
 
-    /// Says what is wrong with the endpoints, after the connection to one of them broke, if all of them speak TLS and the settings have
-    /// none for them.
+    /// Diagnoses a broken connection. Returns the mistake if the TLS settings fit none of the endpoints.
     pub(crate) async fn lacks_tls(&self, broken: &Picked) -> Option<String> {
         let State { endpoints, need_tls, settings, .. } = &*self.state;
-        let endpoint = &endpoints[broken.at];
-        need_tls[broken.at].get_or_init(|| endpoint.needs_tls(settings)).await;
-        let all = need_tls.iter().all(|known| known.get() == Some(&true));
-        all.then(|| format!("{endpoint} speaks TLS: write https://{endpoint}"))
+        let diagnose = || crate::explain::tls_mismatch(&endpoints[broken.at], settings);
+        let mistake = need_tls[broken.at].get_or_init(diagnose).await;
+        mistake.clone().filter(|_| need_tls.iter().all(|known| matches!(known.get(), Some(Some(_)))))
     }
 
     /// Why there is no connection, in the words of Go's client.
