@@ -1,12 +1,16 @@
 // A browser uses the console as operators do. `scripts/test-console` runs this.
 
 import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
-import { createServer } from 'node:http';
+import { mkdtemp, rm } from 'node:fs/promises';
+import { createServer, request } from 'node:http';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
 import { after, before, test } from 'node:test';
 import { chromium } from 'playwright-core';
-import { base64, cluster } from './members.js';
-import { pod } from './pod.js';
+import { BINARY, base64, cluster, freePorts } from './members.js';
+import { networkPolicy, pod, secret } from './objects.js';
 
 const WIDE = { width: 1280, height: 860 };
 const NARROW = { width: 360, height: 740 };
@@ -40,6 +44,14 @@ after(() => browser?.close());
 async function visit(t, options = {}) {
   const context = await browser.newContext({ viewport: WIDE, ...options });
   context.setDefaultTimeout(20_000);
+  // While the console is being changed, its files can come from the working tree instead of the binary.
+  if (process.env.CAIRN_CONSOLE_FILES) {
+    await context.route(/\/console\/\w+\.(js|css)$/, (route) =>
+      route.fulfill({
+        path: join(process.env.CAIRN_CONSOLE_FILES ?? '', route.request().url().split('/').at(-1) ?? ''),
+      }),
+    );
+  }
   const page = await context.newPage();
   /** @type {string[]} */
   const wrong = [];
@@ -74,17 +86,61 @@ async function picture(page, name) {
   if (process.env.CAIRN_PICTURES) await page.screenshot({ path: `${process.env.CAIRN_PICTURES}/${name}.png` });
 }
 
+/**
+ * Checks that the page fits a phone, and takes its picture at both widths.
+ * @param {Page} page
+ * @param {string} name
+ */
+async function pictures(page, name) {
+  for (const viewport of [NARROW, WIDE]) {
+    await page.setViewportSize(viewport);
+    assert.ok(await page.evaluate('document.documentElement.scrollWidth <= innerWidth'), `${name} is too wide`);
+    await picture(page, `${name}-${viewport.width}`);
+  }
+}
+
 /** The names in the first column of the table. @param {Page} page */
 const names = (page) => page.locator('tbody td:first-child').allTextContents();
 
-test('an operator looks at a cluster', async (t) => {
-  const members = await cluster(t, 3);
+/**
+ * @param {Page} page
+ * @param {string} user
+ * @param {string} password
+ */
+async function signIn(page, user, password) {
+  await page.getByLabel('User').fill(user);
+  await page.getByLabel('Password').fill(password);
+  await page.keyboard.press('Enter');
+}
+
+/**
+ * Enables authentication with the users root (password r) and ann (password a), who may read `shop/`.
+ * @param {import('./members.js').Member} member
+ */
+async function enableAuth(member) {
+  const [key, range_end] = [base64('shop/'), base64('shop0')];
+  for (const [path, request] of /** @type {[string, object][]} */ ([
+    ['user/add', { name: 'root', password: 'r' }],
+    ['user/grant', { user: 'root', role: 'root' }],
+    ['role/add', { name: 'reader' }],
+    ['role/grant', { name: 'reader', perm: { permType: 'READ', key, range_end } }],
+    ['user/add', { name: 'ann', password: 'a' }],
+    ['user/grant', { user: 'ann', role: 'reader' }],
+    ['enable', {}],
+  ])) {
+    await member.call(`auth/${path}`, request);
+  }
+}
+
+test('an operator looks at a cluster through a follower', async (t) => {
+  // The leader must stay the same on a busy machine.
+  const members = await cluster(t, 3, ['--election-timeout=3000']);
   const { leader } = await members[0].call('maintenance/status', {});
   const list = await members[0].call('cluster/member/list', {});
   const first = list.members.find((/** @type {{ ID: string }} */ { ID }) => ID === leader).name;
   const leading = members[Number(first.slice(1)) - 1];
-  const [other] = members.filter((member) => member !== leading);
-  const console = `${leading.url}/console/`;
+  const [follower, other] = members.filter((member) => member !== leading);
+  const console = `${follower.url}/console/`;
 
   for (let from = 0; from < 3000; from += 100) {
     const puts = Array.from({ length: 100 }, (_, at) => {
@@ -93,6 +149,10 @@ test('an operator looks at a cluster', async (t) => {
     });
     await leading.call('kv/txn', { success: puts });
   }
+  await leading.put('/shop/orders/zz-big', 'x'.repeat(90_000));
+  for (const number of [1, 2, 3]) await leading.put(`session:${number}`, 'x');
+  await leading.put('/registry/secrets/default/db', secret('hunter2'));
+  await leading.put('/registry/secrets/default/db', secret('hunter3'));
   const markup = '<script>window.hit = 1</script>';
   await leading.put(markup, '<img src=x onerror="window.hit = 1">');
   await leading.put('/registry/pods/default/web', pod('nginx:1.27'));
@@ -101,10 +161,17 @@ test('an operator looks at a cluster', async (t) => {
   const page = await visit(t);
 
   await t.test('the address alone leads there, and the cluster is what it shows first', async () => {
-    await page.goto(leading.url);
+    await page.goto(follower.url);
     assert.equal(page.url(), console);
-    await sees(page, `All 3 members are up. ${first} leads.`);
-    assert.equal(await page.getByRole('table', { name: 'Members' }).getByRole('row').count(), 4);
+    await sees(page, `All 3 members are up. The leader is ${first}.`);
+    const table = page.getByRole('table', { name: 'Members' });
+    assert.equal(await table.getByRole('row').count(), 4);
+    assert.doesNotMatch((await table.textContent()) ?? '', /–/, 'every member has its lag and its sizes');
+    await sees(page, 'No backups are written');
+    assert.match(
+      (await page.locator('footer code').textContent()) ?? '',
+      /^cairn status --endpoints \S+ --cluster-id \w+$/,
+    );
     for (const role of /** @type {const} */ (['banner', 'navigation', 'main', 'contentinfo'])) {
       assert.equal(await page.getByRole(role).count(), 1, role);
     }
@@ -112,24 +179,38 @@ test('an operator looks at a cluster', async (t) => {
 
   await t.test('keys are folders, a hundred rows at a time', async () => {
     await page.goto(`${console}#keys:/shop/orders/`);
-    await sees(page, '3,000 keys');
+    await sees(page, '3,001 keys');
     assert.equal((await names(page)).length, 100);
     await page.getByRole('link', { name: 'Next 100' }).click();
     await page.getByRole('link', { name: '0100', exact: true }).waitFor();
     await page.getByRole('link', { name: 'Largest first' }).click();
-    await page.getByRole('link', { name: '0900', exact: true }).waitFor();
+    await page.locator('tbody tr:first-child').getByText('zz-big').waitFor();
     await page.getByRole('link', { name: 'All keys' }).click();
-    await page.getByRole('link', { name: '/shop/orders/' }).waitFor({ state: 'detached' });
+    await page.getByRole('link', { name: 'session:', exact: true }).waitFor();
+    await page.getByRole('link', { name: 'Largest single keys' }).click();
+    await page.locator('tbody tr:first-child').getByText('/shop/orders/zz-big').waitFor();
   });
 
-  await t.test('a search is typed', async () => {
+  await t.test('keys are found by a prefix, and by a part of their name', async () => {
     await page.keyboard.press('/');
-    await page.keyboard.type('/shop/orders/299');
-    await sees(page, '10 keys');
-    assert.deepEqual((await names(page)).length, 10);
-    assert.match(page.url(), /#keys:\/shop\/orders\/299$/);
-    await page.getByRole('searchbox').fill('/nothing');
-    await sees(page, 'No key begins like this');
+    await page.keyboard.type('RDERS/299');
+    await sees(page, '10 matching keys');
+    assert.equal((await names(page)).length, 10);
+    await page.getByLabel('Name contains').fill('');
+    await page.getByLabel('Prefix').fill('/shop/orders/29');
+    await sees(page, '100 keys');
+    assert.match(page.url(), /#keys:\/shop\/orders\/29$/);
+    await page.getByLabel('Prefix').fill('/nothing');
+    await sees(page, 'No key has this prefix');
+  });
+
+  await t.test('deleted keys are marked', async () => {
+    for (const key of ['/old/a', '/old/b']) await leading.put(key, 'x');
+    await leading.call('kv/deleterange', { key: base64('/old/'), range_end: base64('/old0') });
+    await page.goto(`${console}#keys:/old/`);
+    await sees(page, '0 keys');
+    assert.deepEqual(await names(page), ['a deleted', 'b deleted']);
+    assert.doesNotMatch((await page.locator('main').textContent()) ?? '', /NaN/);
   });
 
   await t.test('markup in keys and values is text', async () => {
@@ -145,9 +226,8 @@ test('an operator looks at a cluster', async (t) => {
     await page.goto(`${console}#key:/registry/pods/default/web`);
     await sees(page, 'kind: Pod');
     const object = await page.locator('pre').textContent();
-    assert.match(object ?? '', /metadata:\n {2}name: web\n {2}namespace: default\n/);
-    assert.match(object ?? '', /labels:\n {4}app: web\n {4}tier: front\n/);
-    assert.match(object ?? '', /spec:\n {2}2:\n {4}1: nginx\n {4}2: nginx:1.28\n {4}3:\n {6}- nginx\n {6}- -g\n/);
+    assert.match(object ?? '', /metadata:\n {2}labels:\n {4}app: web\n {4}tier: front\n {2}name: web\n/);
+    assert.match(object ?? '', /containers:\n {2}- command:\n {4}- nginx\n {4}- -g\n {4}image: nginx:1.28\n/);
     await page.getByRole('link', { name: /^Changes since/ }).click();
     await page.getByRole('deletion').getByText('nginx:1.27').waitFor();
     await page.getByRole('insertion').getByText('nginx:1.28').waitFor();
@@ -157,7 +237,42 @@ test('an operator looks at a cluster', async (t) => {
     assert.equal(await page.locator('pre').textContent(), json);
   });
 
+  await t.test('an empty rule of a network policy is visible', async () => {
+    for (const hasEmptyRule of [false, true]) await leading.put('/registry/policy', networkPolicy(hasEmptyRule));
+    await page.goto(`${console}#key:/registry/policy?as=diff`);
+    await page.getByRole('insertion').getByText('- {}').waitFor();
+  });
+
+  await t.test('secrets are hidden until the user asks for them', async () => {
+    const place = `${console}#key:/registry/secrets/default/db`;
+    await page.goto(`${place}?as=bytes`);
+    await sees(page, 'password: (hidden, 7 bytes)');
+    assert.doesNotMatch((await page.locator('main').textContent()) ?? '', /hunter|aHVudGVy|Hex/);
+    await page.getByRole('link', { name: /^Changes since/ }).click();
+    await page.getByRole('insertion').getByText('password: (hidden, 7 bytes, changed)').waitFor();
+    await page.getByRole('button', { name: 'Show secrets' }).click();
+    await page.getByRole('insertion').getByText(base64('hunter3')).waitFor();
+    await page.getByRole('link', { name: 'All keys' }).click();
+    await page.getByRole('heading', { name: 'Keys' }).waitFor();
+    await page.goto(place);
+    await sees(page, 'password: (hidden, 7 bytes)');
+  });
+
+  await t.test('more tabs than a browser has connections all load', async () => {
+    const tabs = [];
+    for (let number = 0; number < 7; number++) {
+      const tab = await page.context().newPage();
+      tabs.push(tab);
+      await tab.goto(`${console}#key:/shop/orders/000${number}`);
+      await sees(tab, '(empty)');
+    }
+    for (const tab of tabs) await tab.close();
+  });
+
   await t.test('changes appear as they happen', async () => {
+    await page.goto(`${console}#key:/settings`);
+    await sees(page, '"big"');
+    assert.equal(await page.getByRole('button', { name: /Edit|Delete/ }).count(), 0, 'writes are off');
     await leading.put('/settings', 'new');
     await page.locator('pre').getByText('new', { exact: true }).waitFor();
     await leading.call('kv/deleterange', { key: base64('/settings') });
@@ -173,8 +288,8 @@ test('an operator looks at a cluster', async (t) => {
     const waiting = await leading.call('lease/grant', { TTL: 600 });
     const lock = leading.call('lock/lock', { name: base64('upkeep'), lease: waiting.ID });
     await page.goto(`${console}#locks`);
-    await page.getByRole('row', { name: `upkeep holds it ${lease}` }).waitFor();
-    await page.getByRole('row', { name: 'place 1 in line' }).waitFor();
+    await page.getByRole('row', { name: new RegExp(`upkeep holder ${lease} \\d+ min`) }).waitFor();
+    await page.getByRole('row', { name: 'waiting (1)' }).waitFor();
     await page.getByRole('link', { name: lease, exact: true }).click();
     await page.getByRole('link', { name: '/session' }).waitFor();
     await page.goto(`${console}#leases`);
@@ -183,13 +298,17 @@ test('an operator looks at a cluster', async (t) => {
     await lock;
   });
 
-  await t.test('the busiest callers are at the top', async (t) => {
-    // Only the last seconds count, so somebody reads all the time.
+  await t.test('the load on other members is in Top', async (t) => {
+    // Only the last seconds count, so a client reads all the time.
     const reader = setInterval(() => leading.call('kv/range', { key: base64('/session') }), 200);
     t.after(() => clearInterval(reader));
     await page.goto(`${console}#top`);
     await page.getByRole('link', { name: 'Method' }).click();
     await page.getByRole('row', { name: /KV\/Range/ }).waitFor();
+    await page.getByRole('link', { name: 'Key', exact: true }).click();
+    await page.getByRole('link', { name: '/session' }).waitFor();
+    await sees(page, 'Per second on 3 members');
+    await picture(page, 'hottest-keys');
   });
 
   await t.test('all of it works by keyboard', async () => {
@@ -212,7 +331,10 @@ test('an operator looks at a cluster', async (t) => {
       keys: 'keys:/shop/orders/',
       key: 'key:/registry/pods/default/web',
       changes: 'key:/registry/pods/default/web?as=diff',
-      top: 'top',
+      secret: 'key:/registry/secrets/default/db',
+      search: 'keys?find=web',
+      root: 'keys',
+      top: 'top?by=method',
       leases: 'leases',
       locks: 'locks',
     };
@@ -222,6 +344,7 @@ test('an operator looks at a cluster', async (t) => {
       for (const viewport of sizes) {
         const page = await visit(t, { viewport, colorScheme });
         for (const [name, place] of Object.entries(places)) {
+          await page.goto('about:blank');
           await page.goto(`${console}#${place}`);
           await page.locator('h1').waitFor();
           assert.ok(await page.evaluate('document.documentElement.scrollWidth <= innerWidth'), `${name} is too wide`);
@@ -231,52 +354,185 @@ test('an operator looks at a cluster', async (t) => {
     }
   });
 
-  await t.test('members that die are missed', async () => {
+  await t.test('frozen and dead members are named, and old data is marked', async () => {
     await page.goto(`${console}#cluster`);
+    other.signal('SIGSTOP');
+    await sees(page, '2 of 3 members are reachable.');
+    await sees(page, 'no response in time');
     await other.kill();
-    await sees(page, '2 of 3 members are up.');
-    await page.getByRole('row', { name: 'does not answer' }).waitFor();
-    await other.start();
-    await sees(page, 'All 3 members are up');
+    await sees(page, 'cannot connect');
+    await page.getByRole('row', { name: 'unreachable' }).waitFor();
+    await pictures(page, 'member-down');
+    await page.goto(`${console}#top`);
+    await sees(page, 'These figures lack m');
+    await pictures(page, 'top-member-down');
     await leading.kill();
-    await sees(page, `${new URL(leading.url).host} does not answer.`);
-    await leading.start();
-    await page.getByText('does not answer.').waitFor({ state: 'detached' });
-    await sees(page, 'All 3 members are up');
+    await page.goto(`${console}#keys`);
+    await sees(page, 'This member has no leader.');
+    await page.goto(`${console}#cluster`);
+    await sees(page, 'Unknown: only the leader writes backups');
+    await pictures(page, 'no-leader');
+    await follower.kill();
+    await sees(page, `${new URL(follower.url).host} does not respond.`);
+    await Promise.all(members.map((member) => member.start()));
+    await sees(page, /All 3 members are up. The leader/);
+    await page.locator('#notice').waitFor({ state: 'hidden' });
   });
 });
 
+test('root edits, deletes and restores a key', async (t) => {
+  const [member] = await cluster(t, 1, ['--enable-console-writes']);
+  const stored = async (/** @type {string} */ key) => {
+    const { kvs: [pair] = [] } = await member.call('kv/range', { key: base64(key) });
+    return pair && { value: Buffer.from(pair.value, 'base64'), lease: pair.lease };
+  };
+  const { ID } = await member.call('lease/grant', { TTL: 600 });
+  await member.put('config', 'colour: red\nsize: 1', { lease: ID });
+  const page = await visit(t);
+  const dialog = page.getByRole('dialog');
+  const press = (/** @type {string} */ name) => dialog.getByRole('button', { name }).click();
+  const begin = (/** @type {string} */ name) => page.locator('main').getByRole('button', { name }).click();
+  await page.goto(`${member.url}/console/#key:config`);
+
+  await t.test('an edit is shown as a diff, and keeps the lease', async () => {
+    await begin('Edit');
+    await dialog.getByLabel('Value').fill('colour: grün/blau\nsize: 1');
+    await pictures(page, 'edit');
+    await press('Review');
+    await dialog.getByRole('deletion').getByText('colour: red').waitFor();
+    await pictures(page, 'review');
+    assert.equal(String((await stored('config')).value), 'colour: red\nsize: 1');
+    await press('Save');
+    await sees(page, 'version 2');
+    assert.deepEqual(await stored('config'), { value: Buffer.from('colour: grün/blau\nsize: 1'), lease: ID });
+  });
+
+  await t.test('a write that came in between is not overwritten', async () => {
+    await begin('Delete');
+    await dialog.waitFor();
+    await member.put('config', 'from another client');
+    await sees(page, 'version 3');
+    await press('Delete');
+    await sees(page, 'Nothing was written: the key has changed');
+    await press('Cancel');
+    assert.equal(String((await stored('config')).value), 'from another client');
+  });
+
+  await t.test('a version whose lease has expired is not restored without it', async () => {
+    await member.call('lease/revoke', { ID });
+    await page.goto(`${member.url}/console/#key:config?rev=2`);
+    await begin('Restore this version');
+    await press('Restore');
+    await sees(page, 'Nothing was written: requested lease not found');
+    await press('Cancel');
+  });
+
+  await t.test('a deleted object is restored byte for byte', async () => {
+    await member.put('db', secret('hunter2'));
+    await page.goto(`${member.url}/console/#key:db`);
+    await sees(page, 'kind: Secret');
+    assert.equal(await page.getByRole('button', { name: 'Edit' }).count(), 0);
+    await begin('Delete');
+    await dialog.getByText('password: (hidden').waitFor();
+    await press('Delete');
+    await sees(page, 'Deleted');
+    assert.equal(await stored('db'), undefined);
+    await begin('Restore the deleted value');
+    await dialog.getByText('password: (hidden').waitFor();
+    await press('Restore');
+    await sees(page, 'version 1');
+    assert.deepEqual((await stored('db')).value, secret('hunter2'));
+  });
+
+  await t.test('the key of a lock cannot be changed', async () => {
+    const lease = await member.call('lease/grant', { TTL: 600 });
+    const { key } = await member.call('lock/lock', { name: base64('job'), lease: lease.ID });
+    await page.goto(`${member.url}/console/#key:${atob(key)}`);
+    await sees(page, 'Keys of locks and elections cannot be changed here.');
+  });
+});
+
+test('the console works behind a proxy with basic authentication and a path', async (t) => {
+  const members = await cluster(t, 2, ['--bcrypt-cost=4']);
+  const [member] = members;
+  // It publishes only the console, and passes its own Authorization header on, as nginx and HAProxy do.
+  const proxy = createServer((incoming, response) => {
+    const { method, headers, url = '' } = incoming;
+    if (headers.authorization !== `Basic ${base64('ops:pw')}`)
+      response.writeHead(401, { 'WWW-Authenticate': 'Basic' }).end();
+    else if (!url.startsWith('/prod/')) response.writeHead(404).end();
+    else {
+      const outgoing = request(`${member.url}/console/${url.slice('/prod/'.length)}`, { method, headers }, (upstream) =>
+        upstream.pipe(response.writeHead(upstream.statusCode ?? 502, upstream.headers)),
+      );
+      incoming.pipe(outgoing).on('error', () => response.destroy());
+    }
+  });
+  await once(proxy.listen(0, '127.0.0.1'), 'listening');
+  t.after(() => proxy.close().closeAllConnections());
+  const { port } = /** @type {import('node:net').AddressInfo} */ (proxy.address());
+  await enableAuth(member);
+  const page = await visit(t, { httpCredentials: { username: 'ops', password: 'pw' } });
+  await page.goto(`http://127.0.0.1:${port}/prod/`);
+  await signIn(page, 'root', 'r');
+  await sees(page, 'All 2 members are up');
+  assert.equal(await page.getByText('No report from').count(), 0, 'the peer accepts the token');
+  await sees(page, `cairn status --endpoints ${member.url} `);
+
+  const { header, members: listed } = await members[1].call(
+    'cluster/member/list',
+    {},
+    (await member.call('auth/authenticate', { name: 'root', password: 'r' })).token,
+  );
+  const { peerURLs } = listed.find((/** @type {{ ID: string }} */ { ID }) => ID === header.member_id);
+  const hex = (/** @type {string} */ id) => BigInt(id).toString(16);
+  const headers = { 'X-Etcd-Cluster-ID': hex(header.cluster_id), 'X-Cairn-Member-ID': hex(header.member_id) };
+  const report = await fetch(`${peerURLs[0]}/members/report`, { method: 'POST', headers, body: '\x01' });
+  assert.equal(report.status, 403, 'without a token, the peer port gives no report');
+});
+
+test('a client certificate signs its user in', async (t) => {
+  const dir = await mkdtemp(join(tmpdir(), 'cairn-certificates-'));
+  t.after(() => rm(dir, { recursive: true }));
+  for (const words of [['server'], ['client', 'root'], ['client', 'ann']])
+    execFileSync(BINARY, ['cert', ...words, '--dir', dir]);
+  const origin = `https://127.0.0.1:${(await freePorts(1))[0]}`;
+  const [member] = await cluster(t, 1, (url) => [
+    `--listen-client-urls=${url},${origin}`,
+    ...[`--cert-file=${dir}/server.crt`, `--key-file=${dir}/server.key`, `--trusted-ca-file=${dir}/ca.crt`],
+    ...['--client-cert-auth', '--bcrypt-cost=4'],
+  ]);
+  await enableAuth(member);
+  const open = async (/** @type {string} */ user) => {
+    const clientCertificates = [{ origin, certPath: `${dir}/${user}.crt`, keyPath: `${dir}/${user}.key` }];
+    const page = await visit(t, { clientCertificates, ignoreHTTPSErrors: true });
+    await page.goto(`${origin}/console/`);
+    await sees(page, `${user} (certificate)`);
+    return page;
+  };
+  await sees(await open('root'), 'The only member is up.');
+  const page = await open('ann');
+  await sees(page, 'More details need the role root');
+  await page.getByRole('button', { name: 'Switch user' }).click();
+  await signIn(page, 'root', 'r');
+  await sees(page, 'The only member is up.');
+});
+
 test('users see what they may', async (t) => {
-  const [member] = await cluster(t, 1);
+  const [member] = await cluster(t, 1, ['--bcrypt-cost=4']);
   await member.put('shop/a', 'first');
   await member.put('shop/a', 'second');
   await member.put('other', 'secret');
-  const [key, range_end] = [base64('shop/'), base64('shop0')];
-  for (const [path, request] of /** @type {[string, object][]} */ ([
-    ['user/add', { name: 'root', password: 'r' }],
-    ['user/grant', { user: 'root', role: 'root' }],
-    ['role/add', { name: 'reader' }],
-    ['role/grant', { name: 'reader', perm: { permType: 'READ', key, range_end } }],
-    ['user/add', { name: 'ann', password: 'a' }],
-    ['user/grant', { user: 'ann', role: 'reader' }],
-    ['enable', {}],
-  ])) {
-    await member.call(`auth/${path}`, request);
-  }
+  await enableAuth(member);
   const page = await visit(t);
-  const signIn = async (/** @type {string} */ user, /** @type {string} */ password) => {
-    await page.getByLabel('User').fill(user);
-    await page.getByLabel('Password').fill(password);
-    await page.keyboard.press('Enter');
-  };
 
   await t.test('a user without root sees its keys, and why the rest is missing', async () => {
     await page.goto(`${member.url}/console/`);
-    await signIn('ann', 'wrong');
+    await signIn(page, 'ann', 'wrong');
     await sees(page, 'authentication failed, invalid user ID or password.');
     await picture(page, 'sign-in');
-    await signIn('ann', 'a');
-    await sees(page, 'The rest takes the role root');
+    await signIn(page, 'ann', 'a');
+    await sees(page, 'More details need the role root');
     await page.getByRole('link', { name: 'the keys that you may read' }).click();
     await page.getByRole('link', { name: 'shop/…' }).click();
     await page.getByRole('link', { name: 'a', exact: true }).click();
@@ -284,7 +540,7 @@ test('users see what they may', async (t) => {
     await page.getByRole('link', { name: /^Changes since/ }).click();
     await page.getByRole('deletion').getByText('first').waitFor();
     await page.goto(`${member.url}/console/#key:other`);
-    await sees(page, 'Not for this user');
+    await sees(page, 'Permission denied');
   });
 
   await t.test('the token is in no place that outlives the page', async () => {
@@ -296,12 +552,12 @@ test('users see what they may', async (t) => {
   await t.test('a session that has ended begins again where it was', async () => {
     await page.goto(`${member.url}/console/#keys`);
     await page.getByRole('button', { name: 'Sign out' }).click();
-    await signIn('root', 'r');
+    await signIn(page, 'root', 'r');
     await page.getByRole('link', { name: 'other' }).click();
     await page.locator('pre').getByText('secret').waitFor();
     const { token } = await member.call('auth/authenticate', { name: 'root', password: 'r' });
     await member.call('auth/user/changepw', { name: 'root', password: 'new' }, token);
-    await sees(page, 'Your session has ended');
+    await sees(page, 'Your session has expired');
     await page.locator('pre').getByText('secret').waitFor();
     await page.getByLabel('Password').fill('new');
     await page.keyboard.press('Enter');
@@ -344,6 +600,21 @@ test('strangers are refused', async (t) => {
   }, member.url);
   assert.deepEqual(told, ['refused', 'refused']);
   assert.match(other.frames()[1].url(), /^chrome-error:/);
+
+  // Even with the default of --cors, no other origin can use the console's API, where a certificate would count.
+  const [open] = await cluster(t, 1);
+  const statuses = await other.evaluate(async (url) => {
+    const post = (/** @type {string} */ path, /** @type {Record<string, string>} */ headers) =>
+      fetch(url + path, { method: 'POST', headers, body: '{}' }).then(
+        ({ status }) => status,
+        () => 'refused',
+      );
+    return [
+      await post('/v3/maintenance/status', {}),
+      await post('/console/api/maintenance/status', { 'Cairn-Console': '1' }),
+    ];
+  }, open.url);
+  assert.deepEqual(statuses, [200, 'refused']);
 });
 
 test('a flag removes it', async (t) => {

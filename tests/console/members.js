@@ -8,13 +8,13 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
 
-const BINARY = process.env.CAIRN_BIN ?? new URL('../../target/debug/cairn', import.meta.url).pathname;
+export const BINARY = process.env.CAIRN_BIN ?? new URL('../../target/debug/cairn', import.meta.url).pathname;
 
 /** What scripts wait for in the log. */
 const READY = 'ready to serve client requests';
 
 /** Ports that are free now, all at once so that they differ. @param {number} number */
-async function freePorts(number) {
+export async function freePorts(number) {
   const servers = Array.from({ length: number }, () => createServer().listen(0, '127.0.0.1'));
   await Promise.all(servers.map((server) => once(server, 'listening')));
   const ports = servers.map((server) => /** @type {import('node:net').AddressInfo} */ (server.address()).port);
@@ -58,6 +58,11 @@ export class Member {
     await once(child, 'exit');
   }
 
+  /** Freezes or thaws the process. @param {'SIGSTOP' | 'SIGCONT'} name */
+  signal(name) {
+    this.#process?.kill(name);
+  }
+
   /**
    * Makes a call as JSON. Texts in `key`, `range_end`, `name` and `value` of keys are encoded by the caller.
    * @param {string} path
@@ -89,7 +94,7 @@ export const base64 = (bytes) => Buffer.from(bytes).toString('base64');
  * A cluster of new members. It ends after the test.
  * @param {import('node:test').TestContext} test
  * @param {number} size
- * @param {string[]} [flags]
+ * @param {string[] | ((url: string) => string[])} [flags] For each member, given its client URL.
  */
 export async function cluster(test, size, flags = []) {
   const directory = await mkdtemp(join(tmpdir(), 'cairn-console-'));
@@ -107,7 +112,8 @@ export async function cluster(test, size, flags = []) {
       'initial-advertise-peer-urls': peer,
       'initial-cluster': founders,
     };
-    return new Member(client, [...Object.entries(settings).map(([name, value]) => `--${name}=${value}`), ...flags]);
+    const own = Object.entries(settings).map(([name, value]) => `--${name}=${value}`);
+    return new Member(client, [...own, ...(Array.isArray(flags) ? flags : flags(client))]);
   });
   test.after(async () => {
     await Promise.all(members.map((member) => member.kill()));

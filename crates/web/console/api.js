@@ -1,99 +1,74 @@
-// Calls the member's API as JSON. A user's token is kept here, in the page's memory, and nowhere else.
+// Calls the member's JSON API. A user's token is kept here, in the page's memory, and nowhere else.
 
-/** An error that the member has answered with. */
+/** A request fails after this many milliseconds, so that a frozen member is noticed. */
+const TIMEOUT = 15_000;
+
+/** An error response of the member, or of a proxy in front of it. */
 export class Refusal extends Error {
-  /** @param {{ message?: string, code?: number, grpc_code?: number }} answer */
-  constructor({ message = 'The member refuses this.', code, grpc_code }) {
+  /** @param {{ message?: string, code?: number }} response */
+  constructor({ message = 'The member refused the request', code }) {
     super(message.replace(/^etcdserver: /, ''));
-    this.code = code ?? grpc_code;
+    this.code = code;
   }
 
   get isForbidden() {
     return this.code === 7;
   }
 
-  /** Whether somebody has to sign in: for the first time, or since the token has ended. */
+  /** Whether the user has to sign in: for the first time, or because the token has expired. */
   get wantsUser() {
-    return /user name is empty|invalid auth token|revision of auth store is old|^CommonName of client/.test(
-      this.message,
-    );
+    return /user name is empty|invalid auth token|revision of auth store is old/.test(this.message);
   }
 }
 
 export const session = {
-  /** Who is signed in; empty if nobody is. */
+  /** The user who signed in with a password; empty if none did. */
   user: '',
   token: '',
-  /** Has a person sign in, and ends when that is done. @type {() => Promise<void>} */
+  /** The user in the browser's certificate, who applies while there is no token. */
+  certificate: '',
+  /** Whether the member runs with --enable-console-writes. */
+  writes: false,
+  /** Whether the page is behind a proxy, whose address a command cannot use. */
+  proxied: false,
+  /** @type {string[]} */
+  client_urls: [],
+  /** From the last response; empty before the first. */
+  clusterId: '',
+  /** Asks for a user and a password, and resolves after the sign-in. @type {() => Promise<void>} */
   signIn: async () => {},
 };
+
+export const userName = () => session.user || session.certificate;
+
+/**
+ * Loads what the member knows about this browser.
+ * @param {AbortSignal} signal
+ */
+export async function loadSession(signal) {
+  Object.assign(session, await call('session', {}, signal));
+}
 
 /** @type {Promise<void> | undefined} */
 let signingIn;
 
 /**
- * Makes a call and returns its answer.
- * @template Answer
- * @param {string} path Below /v3/.
+ * Sends a request and returns its response. Asks the user to sign in if that is needed.
+ * @template Response
+ * @param {string} path As below /v3/.
  * @param {object} [request]
  * @param {AbortSignal} [signal]
- * @returns {Promise<Answer>}
+ * @returns {Promise<Response>}
  */
 export async function call(path, request = {}, signal) {
-  return (await send(path, request, signal)).json();
-}
-
-/**
- * The answers of a call that has many.
- * @template Answer
- * @param {string} path
- * @param {object} request
- * @param {AbortSignal} signal
- * @returns {AsyncGenerator<Answer, void>}
- */
-export async function* stream(path, request, signal) {
-  const { body } = await send(path, request, signal);
-  if (!body) return;
-  const reader = body.pipeThrough(new TextDecoderStream()).getReader();
-  for (let rest = ''; ; ) {
-    const { value, done } = await reader.read();
-    if (done) return;
-    const lines = (rest + value).split('\n');
-    rest = lines.pop() ?? '';
-    for (const line of lines.filter(Boolean)) {
-      const { result, error } = JSON.parse(line);
-      if (error) throw new Refusal(error);
-      yield result;
-    }
-  }
-}
-
-/**
- * Signs a user in, or refuses.
- * @param {string} name
- * @param {string} password
- */
-export async function authenticate(name, password) {
-  const response = await post('auth/authenticate', { name, password });
-  const answer = await response.json();
-  if (!response.ok) throw new Refusal(answer);
-  session.token = answer.token;
-  session.user = name;
-}
-
-/**
- * @param {string} path
- * @param {object} request
- * @param {AbortSignal} [signal]
- */
-async function send(path, request, signal) {
   for (;;) {
     const { token } = session;
-    const response = await post(path, request, signal);
-    if (response.ok) return response;
-    const refusal = refusalOf(await response.text());
-    if (!refusal.wantsUser) throw refusal;
-    // Somebody may have signed in meanwhile; and calls that are refused together ask once.
+    try {
+      return await post(path, request, signal);
+    } catch (error) {
+      if (!(error instanceof Refusal && error.wantsUser)) throw error;
+    }
+    // The user may have signed in meanwhile; and requests that fail together ask once.
     if (token !== session.token) continue;
     signingIn ??= session.signIn().finally(() => {
       signingIn = undefined;
@@ -102,12 +77,14 @@ async function send(path, request, signal) {
   }
 }
 
-/** @param {string} text */
-function refusalOf(text) {
-  if (!text.startsWith('{')) return new Refusal({ message: text.trim() });
-  const answer = JSON.parse(text);
-  // Calls with many answers have the error one level deeper.
-  return new Refusal(answer.error?.message ? answer.error : answer);
+/**
+ * Signs a user in, or throws.
+ * @param {string} name
+ * @param {string} password
+ */
+export async function authenticate(name, password) {
+  const { token } = await post('auth/authenticate', { name, password });
+  Object.assign(session, { token, user: name });
 }
 
 /**
@@ -115,8 +92,20 @@ function refusalOf(text) {
  * @param {object} request
  * @param {AbortSignal} [signal]
  */
-function post(path, request, signal) {
-  const headers = session.token ? { Authorization: session.token } : undefined;
-  // Relative, so that it also works behind a proxy that adds a path.
-  return fetch(`../v3/${path}`, { method: 'POST', body: JSON.stringify(request), headers, signal });
+async function post(path, request, signal) {
+  // The header Authorization is left to a proxy with basic authentication.
+  const headers = { 'Cairn-Console': '1', ...(session.token && { 'Grpc-Metadata-Token': session.token }) };
+  // Relative, because a proxy may add a path; and without the page's user and password, which fetch refuses.
+  const url = new URL(`api/${path}`, location.origin + location.pathname);
+  const limit = AbortSignal.any([AbortSignal.timeout(TIMEOUT), ...(signal ? [signal] : [])]);
+  const response = await fetch(url, { method: 'POST', body: JSON.stringify(request), headers, signal: limit });
+  const type = response.headers.get('Content-Type') ?? '';
+  if (!type.startsWith('application/json')) {
+    const text = type.startsWith('text/plain') ? (await response.text()).trim() : '';
+    throw new Refusal({ message: text || `HTTP status ${response.status}` });
+  }
+  const body = await response.json();
+  if (!response.ok) throw new Refusal(body);
+  session.clusterId = body.header?.cluster_id ?? session.clusterId;
+  return body;
 }

@@ -23,7 +23,7 @@ export function curve(title, points, write) {
   const [, last] = points.at(-1) ?? [0, 0];
   const highest = points.reduce((high, point) => (point[1] > high[1] ? point : high), [end, 0]);
   const value = h('b', {}, write(last));
-  const caption = `highest since ${clock(begin)}: ${write(highest[1])}`;
+  const caption = `peak since ${clock(begin)}: ${write(highest[1])}`;
   const scale = h('small', {}, caption);
   const point = (/** @type {PointerEvent} */ event) => {
     // The elements on the page, which may be those of an earlier look.

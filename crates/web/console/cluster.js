@@ -1,223 +1,249 @@
-// The members, how far they are, and what the one that answers knows of itself.
+// The whole cluster: its members and their lag, its store, and its backups. The member fetches the reports of its peers.
 
-import { call, Refusal } from './api.js';
+import { call, Refusal, session } from './api.js';
 import { curve } from './chart.js';
 import { ago, bar, empty, h, table } from './dom.js';
 import { address, brief, count, counted, duration, id, often, size } from './text.js';
 
 /** @typedef {import('./messages').Overview} Overview */
-/** @typedef {import('./messages').Members} Members */
+/** @typedef {import('./messages').MemberReport} MemberReport */
 
 /** @type {import('./messages').Screen} */
 export const cluster = {
   title: () => 'Cluster',
-  every: 2,
-  command: () => ['cairn', 'status'],
+  every: () => 2,
+  command: () => ({ words: ['cairn', 'status'] }),
   show: async (_place, signal) => {
-    /** @type {Members} */
-    const members = await call('cluster/member/list', {}, signal);
     try {
-      const [overview, curves] = await Promise.all([
-        call('inspect/overview', {}, signal),
+      const [{ header, members }, curves] = await Promise.all([
+        call('inspect/members', {}, signal),
         call('inspect/curves', {}, signal),
       ]);
-      return whole(members, overview, curves.points ?? []);
+      return whole(members, header.member_id, curves.points ?? []);
     } catch (error) {
       if (!(error instanceof Refusal && error.isForbidden)) throw error;
-      return forEverybody(members, await call('maintenance/status', {}, signal));
+      return withoutRoot(await call('cluster/member/list', {}, signal), await call('maintenance/status', {}, signal));
     }
   },
 };
 
+/** @param {MemberReport} member */
+const nameOf = (member) => member.name || id(member.id);
+
 /**
- * @param {Members} members
- * @param {Overview} overview
+ * @param {MemberReport[]} reports
+ * @param {string} self The ID of the member that serves this page.
  * @param {import('./messages').Point[]} points
  */
-function whole({ members }, overview, points) {
-  const self = overview.header.member_id;
-  const peers = new Map((overview.peers ?? []).map((peer) => [peer.id, peer]));
-  const silent = members.filter(({ ID }) => ID !== self && !peers.get(ID)?.is_connected).length;
+function whole(reports, self, points) {
+  const members = reports.toSorted((one, other) => nameOf(one).localeCompare(nameOf(other)));
+  const own = members.find((member) => member.id === self)?.overview;
+  if (!own) return [h('h1', {}, 'Cluster'), empty('This member was removed', 'Open the console of another member.')];
+  const leader = members.find((member) => member.id === own.leader);
+  const down = members.filter((member) => !member.is_reachable).length;
   return [
     h('h1', {}, 'Cluster'),
-    h('p', { class: silent || !overview.leader ? 'lead bad' : 'lead good' }, summary(members, silent, overview.leader)),
-    overview.advice && advice(overview.advice),
-    memberTable(members, overview, peers),
-    store(overview),
-    h('section', { class: 'curves', 'aria-label': 'The last hour of this member' }, ...curves(points)),
+    h('p', { class: down || !leader ? 'lead bad' : 'lead good' }, summary(members.length, down, leader)),
+    warnings(members),
+    memberTable(members, self, leader),
+    facts(own, members),
     h('h2', {}, 'Backups'),
-    backup(members, overview),
+    backups(leader),
+    h('h2', {}, `The last hour on ${own.name}`),
+    h('section', { class: 'curves', 'aria-label': 'The last hour on this member' }, ...curves(points)),
   ];
 }
 
 /**
- * @param {Members['members']} members
- * @param {number} silent How many of them do not answer.
- * @param {string | undefined} leader
+ * @param {number} all
+ * @param {number} down
+ * @param {MemberReport | undefined} leader
  */
-function summary(members, silent, leader) {
-  const first = members.find(({ ID }) => ID === leader);
-  const led = first ? `${first.name || id(first.ID)} leads.` : 'There is no leader.';
-  if (silent) return `${members.length - silent} of ${members.length} members are up. ${led}`;
-  return members.length === 1 ? 'The only member is up.' : `All ${members.length} members are up. ${led}`;
+function summary(all, down, leader) {
+  const led = leader ? `The leader is ${nameOf(leader)}.` : 'There is no leader.';
+  if (down) return `${all - down} of ${all} members ${all - down === 1 ? 'is' : 'are'} reachable. ${led}`;
+  return all === 1 && leader ? 'The only member is up.' : `All ${all} members are up. ${led}`;
 }
 
 /**
- * @param {Members['members']} members
- * @param {Overview} overview
- * @param {Map<string, NonNullable<Overview['peers']>[number]>} peers
+ * The warnings of all members. One that several members report appears once.
+ * @param {MemberReport[]} members
  */
-function memberTable(members, overview, peers) {
-  const self = overview.header.member_id;
-  const committed = Number(overview.committed_index);
-  const leads = overview.leader === self;
-  const sorted = members.toSorted((one, other) => (one.name ?? '').localeCompare(other.name ?? ''));
-  const rows = sorted.map((member) => {
-    const isSelf = member.ID === self;
-    const peer = peers.get(member.ID);
-    const role = member.ID === overview.leader ? 'leader' : member.isLearner ? 'learner' : 'follower';
-    const isUp = isSelf || peer?.is_connected;
-    const reached = isSelf ? overview.applied_index : leads ? peer?.matched_index : undefined;
-    const behind = Math.max(0, committed - Number(reached ?? 0));
-    const url = member.clientURLs?.find((url) => /^https?:/.test(url));
-    const name = member.name || 'not started yet';
+function warnings(members) {
+  /** @type {Map<string, string[]>} */
+  const reporters = new Map();
+  for (const member of members) {
+    for (const text of member.overview?.advice ?? [])
+      reporters.set(text, [...(reporters.get(text) ?? []), nameOf(member)]);
+  }
+  const items = [
+    ...[...reporters].map(([text, names]) =>
+      h('li', {}, text, h('span', { class: 'faint' }, ` Reported by ${names.join(', ')}.`)),
+    ),
+    ...members
+      .filter(({ error }) => error)
+      .map((member) => h('li', {}, `No report from ${nameOf(member)}: ${member.error}.`)),
+  ];
+  return items.length > 0 && h('ul', { class: 'advice', 'aria-label': 'Warnings' }, ...items);
+}
+
+/**
+ * @param {MemberReport[]} members
+ * @param {string} self
+ * @param {MemberReport | undefined} leader
+ */
+function memberTable(members, self, leader) {
+  const committed = leader?.overview && Number(leader.overview.committed_index ?? 0);
+  const rows = members.map((member) => {
+    const { overview } = member;
+    const role = member === leader ? 'leader' : member.is_learner ? 'learner' : 'follower';
+    // Without a report, the leader knows how much of the log the member has; but nothing if it was down since the election.
+    const reached =
+      overview?.applied_index ?? leader?.overview?.peers?.find((peer) => peer.id === member.id)?.matched_index;
+    const url = member.client_urls?.find((url) => /^https?:/.test(url));
+    const isLinked = url && member.id !== self && overview && !session.proxied;
+    const unknown = () => h('span', { class: 'faint' }, '–');
     return [
-      isSelf || !url ? h('span', {}, name) : h('a', { href: `${url}/console/` }, name),
-      h('span', { class: isUp ? role : 'bad' }, isUp ? role : 'does not answer'),
-      reached === undefined ? h('span', { class: 'faint' }, '–') : count(behind),
-      h('code', {}, member.clientURLs?.join(' ') ?? ''),
-      h('code', {}, id(member.ID)),
+      h(
+        'span',
+        { title: `ID ${id(member.id)}` },
+        isLinked ? h('a', { href: `${url}/console/` }, nameOf(member)) : nameOf(member),
+        member.id === self && h('span', { class: 'faint' }, ' (this one)'),
+      ),
+      member.is_reachable
+        ? h('span', { class: role }, role)
+        : h('span', { class: 'bad' }, member.name ? 'unreachable' : 'not started'),
+      committed && reached ? count(Math.max(0, committed - Number(reached))) : unknown(),
+      overview ? size(overview.db_size_in_use) : unknown(),
+      overview ? size(overview.disk_free) : unknown(),
+      overview ? count(overview.connections) : unknown(),
+      overview ? duration(Number(overview.clock) / 1000 - Number(overview.started)) : unknown(),
+      h('code', {}, member.client_urls?.join(' ') ?? ''),
     ];
   });
-  const note =
-    leads || members.length === 1 ? '' : 'How far the others are, the leader knows: open its console by its name.';
-  return h(
-    'section',
-    {},
-    table(
-      'Members',
-      [['Member'], ['State'], ['Entries behind', 'number'], ['For clients', 'wide'], ['ID', 'wide']],
-      rows,
-    ),
-    note && h('p', { class: 'faint' }, note),
+  return table(
+    'Members',
+    [
+      ['Member'],
+      ['State', 'word'],
+      ['Entries behind', 'number'],
+      ['In use', 'number wide'],
+      ['Disk free', 'number wide'],
+      ['Connections', 'number wide'],
+      ['Uptime', 'number wide'],
+      ['Client URLs', 'wide'],
+    ],
+    rows,
   );
 }
 
-/** @param {string[]} sentences */
-const advice = (sentences) =>
-  h('ul', { class: 'advice', 'aria-label': 'Worth a look' }, ...sentences.map((sentence) => h('li', {}, sentence)));
-
-/** @param {Overview} overview */
-function store(overview) {
-  const quota = Number(overview.quota ?? 0);
-  const used = Number(overview.db_size_in_use ?? 0);
-  const share = used / quota;
-  const running = Date.now() / 1000 - Number(overview.started);
+/**
+ * @param {Overview} own
+ * @param {MemberReport[]} members
+ */
+function facts(own, members) {
+  const all = members.flatMap(({ overview }) => overview ?? []);
+  const sum = (/** @type {'connections' | 'watchers'} */ field) =>
+    all.reduce((sum, overview) => sum + Number(overview[field] ?? 0), 0);
+  const partial = all.length < members.length ? `on ${all.length} of ${members.length} members` : 'on all members';
+  const distinct = (/** @type {'cairn_version' | 'etcd_version'} */ field) =>
+    [...new Set(all.map((overview) => overview[field]))].join(', ');
+  const shareOf = (/** @type {Overview} */ { db_size_in_use = '0', quota }) =>
+    quota ? Number(db_size_in_use) / Number(quota) : 0;
+  // The first member to reach its quota stops all writes.
+  const fullest = all.reduce((most, overview) => (shareOf(overview) > shareOf(most) ? overview : most), own);
+  const share = shareOf(fullest);
   /** @type {[string, import('./messages').Child, import('./messages').Child][]} */
   const facts = [
     [
-      'In use',
-      size(used),
-      quota > 0
-        ? h('span', {}, bar(share, share > 0.8 ? 'full' : 'part'), `${(share * 100).toFixed(0)} % of ${size(quota)}`)
+      'Database in use',
+      size(fullest.db_size_in_use),
+      fullest.quota
+        ? h(
+            'span',
+            {},
+            bar(share, share > 0.8 ? 'full' : 'part'),
+            `${(share * 100).toFixed(0)} % of ${size(fullest.quota)}`,
+          )
         : 'no quota',
     ],
-    ['File', size(overview.db_size), `${size(overview.disk_free)} free on the disk`],
-    ['Keys', h('a', { href: address('keys') }, count(overview.keys)), `revision ${count(overview.header.revision)}`],
-    ['Connections', count(overview.connections), counted(overview.watchers, 'watcher')],
-    ['Leases', h('a', { href: address('leases') }, count(overview.leases)), ''],
-    [
-      'Running for',
-      duration(running),
-      `Cairn ${overview.cairn_version ?? ''}, API of etcd ${overview.etcd_version ?? ''}`,
-    ],
+    ['Keys', h('a', { href: address('keys') }, count(own.keys)), `revision ${count(own.header.revision)}`],
+    ['Leases', h('a', { href: address('leases') }, count(own.leases)), ''],
+    ['Connections', count(sum('connections')), partial],
+    ['Watchers', count(sum('watchers')), partial],
+    ['Cairn version', distinct('cairn_version'), `etcd API ${distinct('etcd_version')}`],
   ];
   const items = facts.map(([title, value, more]) =>
     h('div', {}, h('dt', {}, title), h('dd', {}, value), h('dd', { class: 'faint' }, more)),
   );
-  return h('dl', { class: 'facts', 'aria-label': `What ${overview.name || 'this member'} holds` }, ...items);
+  return h('dl', { class: 'facts', 'aria-label': 'Totals' }, ...items);
 }
 
 /** @param {import('./messages').Point[]} points */
 function curves(points) {
-  /** @type {(of: (point: import('./messages').Point) => number | string | undefined) => [number, number][]} */
-  const line = (of) => points.map((point) => [Number(point.time), Number(of(point) ?? 0)]);
-  return [
-    curve(
-      'Reads a second',
-      line((point) => point.reads_per_second),
-      often,
-    ),
-    curve(
-      'Writes a second',
-      line((point) => point.writes_per_second),
-      often,
-    ),
-    curve(
-      'Slowest 1 % of calls',
-      line((point) => point.p99),
-      brief,
-    ),
-    curve(
-      'Size of the file',
-      line((point) => point.db_size),
-      size,
-    ),
+  /** @type {[string, Exclude<keyof import('./messages').Point, 'time'>, (value: number) => string][]} */
+  const charts = [
+    ['Reads per second', 'reads_per_second', often],
+    ['Writes per second', 'writes_per_second', often],
+    ['Latency (p99)', 'p99', brief],
+    ['Database file size', 'db_size', size],
   ];
+  return charts.map(([title, field, write]) =>
+    curve(
+      title,
+      points.map((point) => [Number(point.time), Number(point[field] ?? 0)]),
+      write,
+    ),
+  );
 }
 
 /**
- * @param {Members['members']} members
- * @param {Overview} overview
+ * Only the leader writes backups, so only its report counts.
+ * @param {MemberReport | undefined} leader
  */
-function backup(members, { header, leader, backup }) {
-  if (backup?.error) return h('p', { class: 'bad' }, `The last one failed: ${backup.error}`);
-  if (backup?.time)
-    return h(
-      'p',
-      {},
-      'The last one was written ',
-      ago(backup.time),
-      `: revision ${count(backup.revision)}, ${size(backup.size)}.`,
-    );
-  if (backup) return h('p', {}, 'The first one is not written yet.');
-  if (leader === header.member_id) {
-    return h(
-      'p',
-      {},
-      'The cluster writes none by itself. Members that start with ',
-      h('code', {}, '--backup-url'),
-      ' do, and any moment comes back.',
-    );
+function backups(leader) {
+  if (!leader)
+    return h('p', { class: 'bad' }, 'Unknown: only the leader writes backups, and this member has no leader.');
+  if (!leader.overview)
+    return h('p', { class: 'bad' }, `Unknown: there is no report from the leader, ${nameOf(leader)}.`);
+  const { backup } = leader.overview;
+  if (!backup) {
+    const flag = h('code', {}, '--backup-url');
+    return h('p', {}, `No backups are written: the leader, ${nameOf(leader)}, runs without `, flag, '.');
   }
-  const url = members.find(({ ID }) => ID === leader)?.clientURLs?.find((url) => /^https?:/.test(url));
+  const last = backup.time
+    ? [
+        'The last backup was written ',
+        ago(backup.time),
+        `: revision ${count(backup.revision)}. Full backup: ${size(backup.size)}.`,
+      ]
+    : ['No backup has been written yet.'];
   return h(
-    'p',
+    'div',
     {},
-    'The leader writes them. ',
-    url && h('a', { href: `${url}/console/` }, 'Its console'),
-    url && ' has the last one.',
+    backup.error && h('p', { class: 'bad' }, `The last attempt failed: ${backup.error}`),
+    h('p', {}, ...last),
   );
 }
 
 /**
  * What users without the role root may see.
- * @param {Members} members
+ * @param {import('./messages').Members} members
  * @param {import('./messages').Status} status
  */
-function forEverybody({ members }, status) {
+function withoutRoot({ members }, status) {
   const rows = members.map(({ ID, name, clientURLs, isLearner }) => [
-    name || 'not started yet',
+    name || 'not started',
     ID === status.leader ? 'leader' : isLearner ? 'learner' : 'follower',
     h('code', {}, clientURLs?.join(' ') ?? ''),
   ]);
   return [
     h('h1', {}, 'Cluster'),
-    table('Members', [['Member'], ['State'], ['For clients', 'wide']], rows),
-    h('p', {}, `The store holds ${size(status.dbSizeInUse)} in a file of ${size(status.dbSize)}.`),
+    h('p', { class: 'lead' }, `${counted(members.length, 'member')}; ${size(status.dbSizeInUse)} in use.`),
+    table('Members', [['Member'], ['Role'], ['Client URLs', 'wide']], rows),
     empty(
-      'The rest takes the role root',
-      'Load, clients and sizes tell of all keys and callers. You can see ',
+      'More details need the role root',
+      'Health, load and sizes cover all keys and clients. You can browse ',
       h('a', { href: address('keys') }, 'the keys that you may read'),
       '.',
     ),

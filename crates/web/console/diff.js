@@ -1,5 +1,7 @@
 // What differs between two texts, line by line.
 
+import { h } from './dom.js';
+
 /** @typedef {[sign: ' ' | '-' | '+' | '…', line: string]} Line */
 
 /** The most pairs of lines that are compared; past it, all that lies between the first and last change is shown as changed. */
@@ -8,12 +10,33 @@ const PAIRS = 4_000_000;
 /** Unchanged lines that are shown around a change. */
 const CONTEXT = 3;
 
+/** @type {Record<Line[0], 'ins' | 'del' | 'span'>} */
+const ELEMENTS = { '+': 'ins', '-': 'del', ' ': 'span', '…': 'span' };
+
+/**
+ * The diff of two values.
+ * @param {string} before
+ * @param {string} after
+ * @param {boolean} isSame Whether their bytes are equal, which the texts alone do not show.
+ */
+export function diffView(before, after, isSame) {
+  const lines = diff(before, after);
+  if (lines.some(([sign]) => sign === '+' || sign === '-')) {
+    const view = h('pre', { class: 'diff', tabindex: 0 });
+    // One at a time: there may be more lines than a call can have arguments.
+    for (const [sign, line] of lines) view.append(h(ELEMENTS[sign], {}, `${sign} ${line}\n`));
+    return view;
+  }
+  const hidden = before ? 'The values differ only in white space or in hidden fields.' : 'The value is empty.';
+  return h('p', { class: 'faint' }, isSame ? 'The value is unchanged.' : hidden);
+}
+
 /**
  * @param {string} before
  * @param {string} after
  * @returns {Line[]}
  */
-export function diff(before, after) {
+function diff(before, after) {
   const [old, fresh] = [before, after].map((text) => (text ? text.split('\n') : []));
   let head = 0;
   while (head < old.length && head < fresh.length && old[head] === fresh[head]) head++;

@@ -1,6 +1,6 @@
 // Elements of the page. Whatever a key or a value says becomes text, never markup.
 
-import { duration } from './text.js';
+import { address, dateTime, duration, name, typedBytes } from './text.js';
 
 /** @typedef {import('./messages').Child} Child */
 
@@ -64,6 +64,10 @@ export function patch(old, fresh) {
   }
   const before = [...old.childNodes];
   const after = [...fresh.childNodes];
+  if (fresh.firstElementChild?.hasAttribute('data-id')) {
+    patchById(old, [...fresh.children]);
+    return;
+  }
   for (const [at, node] of after.entries()) {
     const there = before[at];
     if (!there) old.append(node);
@@ -71,11 +75,83 @@ export function patch(old, fresh) {
     else if (there instanceof Element && node instanceof Element) patch(there, node);
     else if (there.nodeValue !== node.nodeValue) {
       there.nodeValue = node.nodeValue;
-      // What a screen reader tells at once, shines for others.
+      // Highlights what a screen reader announces.
       old.closest('[role=status]')?.animate([{ backgroundColor: 'Highlight' }, {}], 1200);
     }
   }
   for (const node of before.slice(after.length)) node.remove();
+}
+
+/**
+ * The same for a list whose items have IDs and keep their order: an item stays the same element when others appear before it.
+ * @param {Element} list
+ * @param {Element[]} items
+ */
+function patchById(list, items) {
+  const idOf = (/** @type {Element} */ item) => item.getAttribute('data-id');
+  const wanted = new Set(items.map(idOf));
+  for (const item of [...list.children]) if (!wanted.has(idOf(item))) item.remove();
+  for (const [at, item] of items.entries()) {
+    const there = list.children.item(at);
+    if (there && idOf(there) === idOf(item)) patch(there, item);
+    else list.insertBefore(item, there);
+  }
+  while (list.childNodes.length > items.length) list.lastChild?.remove();
+}
+
+/** Loads the current screen again. */
+export const refresh = () => void dispatchEvent(new Event('refresh'));
+
+/** The pause in typing after which a search begins, in milliseconds. */
+const TYPING = 200;
+
+/** @type {number | undefined} */
+let typing;
+
+addEventListener('hashchange', () => clearTimeout(typing));
+
+/**
+ * Search fields that change the address while the user types.
+ * @param {[label: string, bytes: string][]} fields
+ * @param {(values: string[]) => string} addressOf
+ */
+export function searchForm(fields, addressOf) {
+  const oninput = (/** @type {Event} */ event) => {
+    const inputs = [.../** @type {Element} */ (event.currentTarget).querySelectorAll('input')];
+    clearTimeout(typing);
+    typing = setTimeout(() => {
+      // One step in the browser's history, however much is typed.
+      history.replaceState(null, '', addressOf(inputs.map(({ value }) => typedBytes(value))));
+      dispatchEvent(new HashChangeEvent('hashchange'));
+    }, TYPING);
+  };
+  const plain = { type: 'search', autocapitalize: 'none', autocomplete: 'off', spellcheck: 'false' };
+  const labels = fields.map(([label, bytes]) => h('label', {}, label, h('input', { ...plain, value: name(bytes) })));
+  const onsubmit = (/** @type {Event} */ event) => event.preventDefault();
+  return h('form', { class: 'search', role: 'search', oninput, onsubmit }, ...labels);
+}
+
+/**
+ * Links to the folders of a prefix. They end with a slash or, where there is none, with a colon.
+ * @param {string} prefix
+ * @param {boolean} isKey Whether the part after the last folder is left out.
+ */
+export function crumbs(prefix, isKey) {
+  const steps = prefix.match(isKey ? /\/*[^/]+\/+|[^/:]+:/gy : /\/*[^/]+\/+|[^/:]+:|.+/gsy) ?? [];
+  const links = steps.map((step, index) => {
+    const folder = steps.slice(0, index + 1).join('');
+    return h(
+      'a',
+      { href: address('keys', folder), 'aria-current': !isKey && folder === prefix && 'location' },
+      name(step),
+    );
+  });
+  return h(
+    'nav',
+    { class: 'crumbs', 'aria-label': 'Folders' },
+    h('a', { href: address('keys') }, 'All keys'),
+    ...links,
+  );
 }
 
 /**
@@ -99,11 +175,11 @@ export function ago(seconds = 0) {
   const date = new Date(Number(seconds) * 1000);
   const passed = Date.now() / 1000 - Number(seconds);
   const words = passed < 2 ? 'now' : `${duration(passed)} ago`;
-  return h('time', { datetime: date.toISOString(), title: date.toLocaleString() }, words);
+  return h('time', { datetime: date.toISOString(), title: dateTime(String(seconds)) }, words);
 }
 
 /**
- * How much of a whole something is.
+ * A bar that shows a share.
  * @param {number} part From 0 to 1.
  * @param {string} [kind]
  */
@@ -119,7 +195,7 @@ export function bar(part, kind) {
 }
 
 /**
- * What stands where there is nothing to show, or not for this user.
+ * A placeholder for content that is missing or not permitted.
  * @param {string} title
  * @param {...Child} words
  */

@@ -1,162 +1,199 @@
-// The key space as folders, with what each holds; a hundred rows at a time, however many keys there are.
+// The key space as folders, by name or by size, and the search in it. The member sorts and searches.
 
-import { call, Refusal, session } from './api.js';
-import { bar, empty, h, table } from './dom.js';
-import { address, count, counted, name, prefixEnd, size, typedBytes } from './text.js';
+import { call, Refusal, userName } from './api.js';
+import { bar, crumbs, empty, h, searchForm, table } from './dom.js';
+import { address, count, counted, name, prefixEnd, size } from './text.js';
 
 /** @typedef {import('./messages').Place} Place */
-/** @typedef {import('./messages').Child} Child */
+/** @typedef {import('./messages').Usage} Usage */
+/** @typedef {import('./messages').UsageResponse} UsageResponse */
 
 const ROWS = 100;
 
-/** So many parts are looked at for the largest ones. */
-const SORTED = 1000;
+/** The most requests for one search or ranking. Each examines up to two million keys. */
+const REQUESTS = 10;
 
-/** The time without typing after which a search begins, in milliseconds. */
-const TYPING = 150;
+const ORDERS = { '': 'By name', size: 'Largest first', keys: 'Largest single keys' };
+
+/** @param {Place} place */
+const orderOf = ({ set }) => ['size', 'keys'].find((order) => order === set.get('by')) ?? '';
 
 /** @type {import('./messages').Screen} */
 export const keys = {
   title: ({ at }) => (at ? name(at) : 'Keys'),
-  every: 5,
-  command: ({ at }) => ['cairn', 'du', '--depth', '1', '--all', ...(at ? [at] : [])],
+  // Searches and rankings scan the index.
+  every: (place) => (orderOf(place) || place.set.has('find') ? 30 : 5),
+  command: (place) => {
+    const [text, operands] = [place.set.get('find'), place.at ? [place.at] : []];
+    if (text) return { words: ['cairn', 'find'], operands: [text, ...operands] };
+    return {
+      words: ['cairn', 'du', ...(orderOf(place) === 'keys' ? ['--largest'] : ['--depth', '1', '--all'])],
+      operands,
+    };
+  },
   show: async (place, signal) => {
+    const text = place.set.get('find') ?? '';
+    const form = searchForm(
+      [
+        ['Prefix', place.at],
+        ['Name contains', text],
+      ],
+      ([prefix, find]) => address('keys', prefix, { find }),
+    );
+    const head = [h('h1', {}, 'Keys'), form, crumbs(place.at, false)];
     try {
-      return [...head(place), ...(await folders(place, signal))];
+      return [...head, ...(await (text ? search(place, text, signal) : browse(place, signal)))];
     } catch (error) {
       if (!(error instanceof Refusal && error.isForbidden)) throw error;
-      return [...head(place), ...(await readable(place, signal))];
+      if (text) return [...head, empty('Searching needs the role root', 'You can still browse by prefix.')];
+      return [...head, ...(await readable(place, signal))];
     }
   },
 };
-
-/** @param {Place} place */
-function head({ at }) {
-  const steps = at.match(/^\/*[^/]*\/*|[^/]+\/*/g) ?? [];
-  const crumbs = steps.filter(Boolean).map((step, index) => {
-    const prefix = steps.slice(0, index + 1).join('');
-    return h('a', { href: address('keys', prefix), 'aria-current': prefix === at && 'location' }, name(step));
-  });
-  const search = h('input', {
-    type: 'search',
-    'aria-label': 'Keys that begin with',
-    placeholder: 'Keys that begin with …',
-    value: name(at),
-    autocapitalize: 'none',
-    autocomplete: 'off',
-    spellcheck: 'false',
-    oninput: find,
-  });
-  return [
-    h('h1', {}, 'Keys'),
-    h(
-      'form',
-      { class: 'search', role: 'search', onsubmit: (/** @type {Event} */ event) => event.preventDefault() },
-      search,
-      h('kbd', {}, '/'),
-    ),
-    h('nav', { class: 'crumbs', 'aria-label': 'Folders' }, h('a', { href: address('keys') }, 'All keys'), ...crumbs),
-  ];
-}
-
-/** @type {number | undefined} */
-let typing;
-
-/** @param {Event} event */
-function find(event) {
-  const { value } = /** @type {HTMLInputElement} */ (event.target);
-  clearTimeout(typing);
-  typing = setTimeout(() => {
-    // One step in the browser's history, however much is typed.
-    history.replaceState(null, '', address('keys', typedBytes(value)));
-    dispatchEvent(new HashChangeEvent('hashchange'));
-  }, TYPING);
-}
 
 /**
  * @param {Place} place
  * @param {AbortSignal} signal
  */
-async function folders({ at, set }, signal) {
-  const bySize = set.get('by') === 'size';
-  const from = set.get('from') ?? '';
-  const limit = bySize ? SORTED : ROWS;
-  /** @type {import('./messages').UsageResponse} */
-  let usage = await call('inspect/usage', { prefix: btoa(at), from: btoa(from), limit }, signal);
+async function browse(place, signal) {
+  const { at, set } = place;
+  const [order, from] = [orderOf(place), set.get('from') ?? ''];
+  const list = (/** @type {string} */ prefix) =>
+    order
+      ? largest({ prefix, children: order === 'size' }, signal)
+      : call('inspect/usage', { prefix, from: btoa(from), limit: ROWS, guess_folders: true }, signal);
+  /** @type {UsageResponse} */
+  let usage = await list(btoa(at));
   const { total = {} } = usage;
-  // A folder with nothing but another one is passed through.
-  for (let depth = 0; depth < 8 && !from && usage.parts?.length === 1; depth++) {
-    if (usage.parts[0].is_key) break;
-    const prefix = usage.parts[0].name;
-    usage = await call('inspect/usage', { prefix, limit }, signal);
+  // A folder that contains only one other folder is skipped. The link to the next page must name that one.
+  let inner = at;
+  for (let depth = 0; depth < 8 && !from && usage.parts?.length === 1 && !usage.parts[0].is_key; depth++) {
+    inner = atob(usage.parts[0].name ?? '');
+    usage = await list(btoa(inner));
   }
-  const parts = usage.parts ?? [];
-  if (!parts.length) return [nothing(at, from)];
-  if (bySize) parts.sort((one, other) => Number(other.bytes ?? 0) - Number(one.bytes ?? 0));
-  const whole = Number(total.bytes ?? 0);
-  const rows = parts.slice(0, ROWS).map((part) => {
+  if (!usage.parts?.length && !total.old_versions) return [nothing(at, from)];
+  const old = Number(total.old_bytes) ? `; a compaction can free ${size(total.old_bytes)}` : '';
+  const orders = Object.entries(ORDERS).map(([by, title]) =>
+    h('a', { href: address('keys', at, { by }), 'aria-current': by === order && 'true' }, title),
+  );
+  const next = atob(usage.next ?? '');
+  return [
+    h(
+      'p',
+      { class: 'lead' },
+      `${counted(total.keys, 'key')}, ${size(total.bytes)}${old}`,
+      h('span', { class: 'choice' }, ...orders, h('a', { href: address('log', at) }, 'Recent changes')),
+    ),
+    usageTable(at, usage.parts ?? [], total),
+    order &&
+      next &&
+      h('p', { class: 'bad' }, `Incomplete: keys from ${name(next)} on were not examined. Choose a longer prefix.`),
+    h(
+      'p',
+      { class: 'pages' },
+      from && h('a', { href: address('keys', at) }, 'First page'),
+      !order && next && h('a', { href: address('keys', inner, { from: next }) }, `Next ${ROWS}`),
+    ),
+  ];
+}
+
+/**
+ * The largest keys or folders, merged from as many responses as it takes.
+ * @param {{ prefix: string, children: boolean }} request
+ * @param {AbortSignal} signal
+ */
+async function largest(request, signal) {
+  /** @type {UsageResponse} */
+  let all = {};
+  for (let sent = 0; sent < REQUESTS && (!sent || all.next); sent++) {
+    /** @type {UsageResponse} */
+    const page = await call('inspect/largest', { ...request, from: all.next, limit: ROWS }, signal);
+    const parts = [...(all.parts ?? []), ...(page.parts ?? [])];
+    all = { ...page, parts: parts.sort((one, other) => Number(other.bytes) - Number(one.bytes)).slice(0, ROWS) };
+  }
+  return all;
+}
+
+/**
+ * @param {Place} place
+ * @param {string} text
+ * @param {AbortSignal} signal
+ */
+async function search({ at, set }, text, signal) {
+  const from = set.get('from') ?? '';
+  /** @type {Usage[]} */
+  const found = [];
+  /** @type {UsageResponse} */
+  let page = { next: btoa(from) };
+  for (let sent = 0; sent < REQUESTS && found.length < ROWS && (!sent || page.next); sent++) {
+    const request = { prefix: btoa(at), text: btoa(text), from: page.next, limit: ROWS - found.length };
+    page = await call('inspect/search', request, signal);
+    found.push(...(page.parts ?? []));
+  }
+  if (!found.length && !page.next)
+    return [empty('No key matches', 'Only existing keys are searched, and only their names.')];
+  const next = page.next && address('keys', at, { find: text, from: atob(page.next) });
+  return [
+    h('p', { class: 'lead' }, `${counted(found.length, 'matching key')}${next || from ? ' on this page' : ''}`),
+    usageTable(at, found, page.total ?? {}),
+    h(
+      'p',
+      { class: 'pages' },
+      from && h('a', { href: address('keys', at, { find: text }) }, 'First page'),
+      next && h('a', { href: next }, 'Continue the search'),
+    ),
+  ];
+}
+
+/**
+ * @param {string} at
+ * @param {Usage[]} parts
+ * @param {Usage} total
+ */
+function usageTable(at, parts, total) {
+  const rows = parts.map((part) => {
     const key = atob(part.name ?? '');
-    const isFolder = !part.is_key;
-    const share = Number(part.bytes ?? 0) / whole;
+    const label = name(key.slice(at.lastIndexOf('/') + 1) || key) + (part.is_key || /[/:]$/.test(key) ? '' : '…');
+    const link = h(
+      'a',
+      { class: part.is_key ? 'key' : 'folder', href: address(part.is_key ? 'key' : 'keys', key) },
+      label,
+    );
+    const old = Number(part.old_bytes) ? size(part.old_bytes) : '';
+    // Deleted keys stay in the index, and can be restored, until they are compacted.
+    if (!Number(part.keys)) return [h('span', { class: 'deleted' }, link, ' deleted'), '', '', '', old];
+    const share = Number(part.bytes) / Number(total.bytes);
     return [
-      h(
-        'a',
-        { class: isFolder ? 'folder' : 'key', href: address(isFolder ? 'keys' : 'key', key) },
-        name(key.slice(at.lastIndexOf('/') + 1) || key),
-      ),
-      isFolder ? count(part.keys) : '',
+      link,
+      part.is_key ? '' : count(part.keys),
       size(part.bytes),
       h('span', { class: 'share' }, bar(share), percent(share)),
-      Number(part.old_bytes) ? size(part.old_bytes) : '',
+      old,
     ];
   });
-  const old = Number(total.old_bytes) ? `; a compaction can free ${size(total.old_bytes)}` : '';
-  const sorting = h(
-    'span',
-    { class: 'choice' },
-    h('a', { href: address('keys', at), 'aria-current': !bySize && 'true' }, 'By name'),
-    h('a', { href: address('keys', at, { by: 'size' }), 'aria-current': bySize && 'true' }, 'Largest first'),
+  return table(
+    'Keys',
+    [
+      ['Name', 'name'],
+      ['Keys', 'number'],
+      ['Size', 'number'],
+      ['Share', 'wide'],
+      ['Old versions', 'number wide'],
+    ],
+    rows,
   );
-  return [
-    h('p', { class: 'lead' }, `${counted(total.keys, 'key')}, ${size(whole)}${old}`, sorting),
-    table(
-      'Keys',
-      [
-        ['Name', 'name'],
-        ['Keys', 'number'],
-        ['Size', 'number'],
-        ['Share', 'wide'],
-        ['Old versions', 'number wide'],
-      ],
-      rows,
-    ),
-    h('p', { class: 'pages' }, ...pages({ at, from, next: atob(usage.next ?? ''), bySize, parts: parts.length })),
-  ];
 }
 
 /** @param {number} share */
 const percent = (share) => (share < 0.001 ? '< 0.1 %' : `${(share * 100).toFixed(share < 0.1 ? 1 : 0)} %`);
-
-/** @param {{ at: string, from: string, next: string, bySize: boolean, parts: number }} page */
-function pages({ at, from, next, bySize, parts }) {
-  if (bySize) {
-    const words = `The largest of ${next ? `the first ${count(parts)}` : counted(parts, 'part')}.`;
-    return [parts > ROWS || next ? words : ''];
-  }
-  const later = next && address('keys', at, { from: next });
-  return [
-    from && h('a', { href: address('keys', at) }, 'To the beginning'),
-    later && h('a', { href: later }, `Next ${ROWS}`),
-  ];
-}
 
 /**
  * @param {string} at
  * @param {string} from
  */
 function nothing(at, from) {
-  if (at || from) return empty('No key begins like this', 'Keys are compared byte by byte, also upper and lower case.');
-  return empty('There are no keys yet', 'The first one is quickly made: ', h('code', {}, 'etcdctl put greeting hello'));
+  if (at || from) return empty('No key has this prefix', 'Prefixes are case-sensitive.');
+  return empty('There are no keys yet', 'Create one with ', h('code', {}, 'etcdctl put greeting hello'));
 }
 
 /**
@@ -197,7 +234,7 @@ async function readable({ at, set }, signal) {
         rows,
       ),
       h('p', { class: 'pages' }, range.more && h('a', { href: address('keys', at, next) }, `Next ${ROWS}`)),
-      h('p', { class: 'faint' }, 'Folders and sizes tell of all keys, so they take the role root.'),
+      h('p', { class: 'faint' }, 'Folders and sizes need the role root.'),
     ];
   } catch (error) {
     if (!(error instanceof Refusal && error.isForbidden)) throw error;
@@ -211,7 +248,11 @@ async function readable({ at, set }, signal) {
  */
 async function permissions(signal) {
   /** @type {{ roles?: string[] }} */
-  const { roles = [] } = await call('auth/user/get', { name: session.user }, signal);
+  const { roles = [] } = await call('auth/user/get', { name: userName() }, signal).catch((error) => {
+    // A certificate can name a user who does not exist.
+    if (error instanceof Refusal && /user name not found/.test(error.message)) return {};
+    throw error;
+  });
   /** @type {{ perm?: import('./messages').Permission[] }[]} */
   const found = await Promise.all(roles.map((role) => call('auth/role/get', { role }, signal)));
   return found.flatMap(({ perm = [] }) => perm).filter(({ permType }) => permType !== 'WRITE');
@@ -220,7 +261,7 @@ async function permissions(signal) {
 /** @param {import('./messages').Permission[]} permissions */
 function permitted(permissions) {
   if (!permissions.length)
-    return [empty('There is nothing that you may read', `No role of ${session.user} has a permission to read.`)];
+    return [empty('You may not read any keys', `No role of ${userName()} has a permission to read.`)];
   const items = permissions.map((permission) => {
     const [key, end] = [atob(permission.key ?? ''), atob(permission.range_end ?? '')];
     if (!end) return h('li', {}, h('a', { href: address('key', key) }, name(key)));
@@ -231,5 +272,5 @@ function permitted(permissions) {
       : `${name(key)} and all after it${end === '\0' ? '' : ` before ${name(end)}`}`;
     return h('li', {}, h('a', { href: address('keys', isPrefix ? key : '', range) }, words));
   });
-  return [h('p', {}, `These are the keys that ${session.user} may read:`), h('ul', {}, ...items)];
+  return [h('p', {}, `These are the keys that ${userName()} may read:`), h('ul', {}, ...items)];
 }

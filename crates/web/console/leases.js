@@ -1,4 +1,4 @@
-// Leases, and the keys that go with them.
+// Leases, and the keys that are attached to them.
 
 import { call } from './api.js';
 import { bar, empty, h, table } from './dom.js';
@@ -13,8 +13,8 @@ const KEYS = 1000;
 /** @type {import('./messages').Screen} */
 export const leases = {
   title: () => 'Leases',
-  every: 5,
-  command: () => ['etcdctl', 'lease', 'list'],
+  every: () => 5,
+  command: () => ({ words: ['etcdctl', 'lease', 'list'] }),
   show: async ({ set }, signal) => {
     /** @type {{ leases?: { ID: string }[] }} */
     const { leases: all = [] } = await call('lease/leases', {}, signal);
@@ -23,7 +23,7 @@ export const leases = {
         h('h1', {}, 'Leases'),
         empty(
           'There are no leases',
-          'Clients take one for keys that are to end with them: ',
+          'The keys of a lease are deleted when it expires. Grant one with ',
           h('code', {}, 'etcdctl lease grant 60'),
         ),
       ];
@@ -33,15 +33,25 @@ export const leases = {
       all.slice(from, from + ROWS).map(({ ID }) => call('lease/timetolive', { ID }, signal)),
     );
     const rows = shown.map(({ ID, TTL = '0', grantedTTL = '0' }) => [
-      h('a', { href: address('lease', id(ID)) }, id(ID)),
-      Number(TTL) < 0 ? 'ended' : duration(Number(TTL)),
-      h('span', { class: 'share' }, bar(Number(TTL) / Number(grantedTTL)), `of ${duration(Number(grantedTTL))}`),
+      h('a', { class: 'key', href: address('lease', id(ID)) }, id(ID)),
+      Number(TTL) < 0 ? 'expired' : duration(Number(TTL)),
+      duration(Number(grantedTTL)),
+      bar(Number(TTL) / Number(grantedTTL)),
     ]);
     const page = (/** @type {number} */ from) => address('leases', '', { from: String(from) });
     return [
       h('h1', {}, 'Leases'),
       h('p', { class: 'lead' }, counted(all.length, 'lease')),
-      table('Leases', [['Lease', 'name'], ['Ends in', 'number'], ['Granted for']], rows),
+      table(
+        'Leases',
+        [
+          ['Lease', 'word'],
+          ['Expires in', 'number'],
+          ['TTL', 'number'],
+          ['Remaining', 'wide'],
+        ],
+        rows,
+      ),
       h(
         'p',
         { class: 'pages' },
@@ -55,15 +65,15 @@ export const leases = {
 /** @type {import('./messages').Screen} */
 export const lease = {
   title: ({ at }) => `Lease ${at}`,
-  every: 2,
-  command: ({ at }) => ['etcdctl', 'lease', 'timetolive', at, '--keys'],
+  every: () => 2,
+  command: ({ at }) => ({ words: ['etcdctl', 'lease', 'timetolive', '--keys'], operands: [at] }),
   show: async ({ at }, signal) => {
     const ID = /^[0-9a-f]{1,16}$/i.test(at) ? BigInt.asIntN(64, BigInt(`0x${at}`)).toString() : '0';
     /** @type {import('./messages').Lease} */
     const { TTL = '0', grantedTTL = '0', keys = [] } = await call('lease/timetolive', { ID, keys: true }, signal);
     const title = h('h1', {}, 'Lease ', h('span', { class: 'key' }, at));
     if (Number(TTL) < 0)
-      return [title, empty('There is no such lease', 'It has ended or was revoked, and its keys went with it.')];
+      return [title, empty('Lease not found', 'It has expired or was revoked, and its keys were deleted.')];
     const links = keys
       .slice(0, KEYS)
       .map((key) => [h('a', { class: 'key', href: address('key', atob(key)) }, name(atob(key)))]);
@@ -72,10 +82,10 @@ export const lease = {
       h(
         'p',
         { class: 'lead' },
-        `Ends in ${duration(Number(TTL))} of ${duration(Number(grantedTTL))} unless it is renewed, and ${counted(keys.length, 'key')} with it.`,
+        `Expires in ${duration(Number(TTL))} unless it is renewed. TTL ${duration(Number(grantedTTL))}, ${counted(keys.length, 'key')}.`,
       ),
       links.length > 0 && table('Keys', [['Key', 'name']], links),
-      keys.length > KEYS && h('p', { class: 'faint' }, `These are the first ${count(KEYS)}.`),
+      keys.length > KEYS && h('p', { class: 'faint' }, `Only the first ${count(KEYS)} keys are listed.`),
     ];
   },
 };

@@ -1,27 +1,37 @@
 // Shows the screen that the address names, and keeps it up to date.
 
-import { Refusal, session } from './api.js';
+import { call, loadSession, Refusal, session, userName } from './api.js';
 import { cluster } from './cluster.js';
+import { commandLine } from './command.js';
 import { h, patch } from './dom.js';
 import { key } from './key.js';
 import { keys } from './keys.js';
 import { lease, leases } from './leases.js';
 import { locks } from './locks.js';
+import { log } from './log.js';
 import { signIn } from './signin.js';
-import { address, place as placeOf, quoted } from './text.js';
+import { address, place as placeOf } from './text.js';
 import { top } from './top.js';
 
 /** @typedef {import('./messages').Place} Place */
 
 /** @type {Record<string, import('./messages').Screen>} */
-const SCREENS = { cluster, keys, key, top, leases, lease, locks };
+const SCREENS = { cluster, keys, key, log, top, leases, lease, locks };
 
 /** The screens with an entry of their own, and those that belong to it. */
-const ENTRIES = { cluster: 'Cluster', keys: 'Keys', top: 'Top', leases: 'Leases', locks: 'Locks' };
+const ENTRIES = { cluster: 'Cluster', keys: 'Keys', log: 'Log', top: 'Top', leases: 'Leases', locks: 'Locks' };
 const BELONGS = /** @type {Record<string, string>} */ ({ key: 'keys', lease: 'leases' });
 
-/** The shortest time between two looks, in milliseconds, however much changes. */
+/** The shortest time between two loads of a screen, in milliseconds. */
 const PAUSE = 300;
+
+/** How often a screen with a `version` checks it, in milliseconds. */
+const POLL = 1000;
+
+/** The time until a screen that failed is loaded again, in seconds. */
+const RETRY = 3;
+
+const NO_LEADER = 'This member has no leader. What it shows may be out of date.';
 
 const element = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
 const main = element('main');
@@ -39,7 +49,7 @@ function open() {
 }
 
 /**
- * What stands around every screen.
+ * Draws the header and the footer.
  * @param {Place} place
  */
 function frame(place) {
@@ -49,85 +59,77 @@ function frame(place) {
   const links = Object.entries(ENTRIES).map(([name, title]) =>
     h('a', { href: address(name), 'aria-current': name === here && 'page' }, title),
   );
-  element('screens').replaceChildren(...links);
+  patch(element('screens'), h('nav', { id: 'screens', 'aria-label': 'Screens' }, ...links));
   const signOut = () => {
     Object.assign(session, { user: '', token: '' });
     open();
   };
-  const user = session.user
-    ? [h('span', {}, session.user), h('button', { type: 'button', onclick: signOut }, 'Sign out')]
-    : [];
-  element('user').replaceChildren(...user);
-  element('terminal').replaceChildren(...terminal(screen.command(place), place.at));
+  const switchUser = () => signIn().then(open, () => {});
+  const [title, onclick] = session.user ? ['Sign out', signOut] : ['Switch user', switchUser];
+  const label = session.user || `${session.certificate} (certificate)`;
+  const user = userName() ? [h('span', {}, label), h('button', { type: 'button', onclick }, title)] : [];
+  patch(element('user'), h('div', { id: 'user' }, ...user));
+  // Before the first response, a command could not be bound to the cluster.
+  const command = screen.command && session.clusterId ? commandLine(screen.command(place)) : [];
+  const footer = h(
+    'footer',
+    { id: 'terminal', class: 'command' },
+    command.length > 0 && h('span', {}, 'In a terminal'),
+    ...command,
+  );
+  patch(element('terminal'), footer);
 }
 
 /**
- * The command line that shows the same.
- * @param {string[]} words
- * @param {string} at
- */
-function terminal([program, ...words], at) {
-  // Who is signed in here, is not signed in there.
-  if (!program || (program === 'curl' && session.user)) return [];
-  const isUsual = /^http:\/\/(127\.0\.0\.1|localhost):2379$/.test(location.origin) || program === 'curl';
-  const where = isUsual ? [] : ['--endpoints', location.origin];
-  const who = session.user ? ['--user', session.user] : [];
-  // A key that looks like a flag comes last, behind the mark that no flags follow.
-  const key = at.startsWith('-') && words.at(-1) === at ? ['--', ...words.splice(-1)] : [];
-  const all = [program, ...words, ...where, ...who, ...key];
-  const parts = all.map((word, at) => (at ? quoted(word) : word));
-  if (parts.includes(null)) return [];
-  const code = h('code', { tabindex: 0 }, parts.join(' '));
-  const copied = h('span', { role: 'status' });
-  const copy = async () => {
-    getSelection()?.selectAllChildren(code);
-    // Browsers have no clipboard for pages without TLS, unless they come from this machine.
-    await navigator.clipboard?.writeText(code.textContent).catch(() => document.execCommand('copy'));
-    if (!navigator.clipboard) document.execCommand('copy');
-    copied.textContent = 'Copied';
-  };
-  return [h('span', {}, 'In a terminal'), code, h('button', { type: 'button', onclick: copy }, 'Copy'), copied];
-}
-
-/**
+ * Loads a screen again and again: at its interval, when its version changes, and on request. A hidden tab sends no requests.
  * @param {Place} place
  * @param {AbortSignal} signal
  */
 async function keepShowing(place, signal) {
   const screen = SCREENS[place.screen];
-  let { user } = session;
   let isNew = true;
   let wake = () => {};
-  let hasChanged = false;
+  let isDue = false;
   const again = () => {
-    hasChanged = true;
+    isDue = true;
     wake();
   };
   signal.addEventListener('abort', again);
   document.addEventListener('visibilitychange', again, { signal });
-  screen.follow?.(place, signal, again);
+  addEventListener('refresh', again, { signal });
+  const versionOf = async () => screen.version?.(place, signal).catch(() => undefined);
   while (!signal.aborted) {
-    hasChanged = false;
+    isDue = false;
+    /** @type {string | undefined} */
+    let version;
+    let interval = screen.every(place);
     try {
+      // The version is read first, so that no change after the load is missed.
+      const [{ leader }] = await Promise.all([call('maintenance/status', {}, signal), loadSession(signal)]);
+      version = await versionOf();
+      // Without a leader the screen takes seconds to load, or fails.
+      if (!leader && !signal.aborted) element('notice').textContent = NO_LEADER;
       const content = await screen.show(place, signal);
       if (signal.aborted) return;
       show(content, isNew);
       isNew = false;
-      element('notice').textContent = '';
-      if (session.user !== user) frame(place);
-      user = session.user;
+      element('notice').textContent = leader ? '' : NO_LEADER;
     } catch (error) {
       if (signal.aborted) return;
       fail(error, isNew);
+      // A user who closed the sign-in dialog is not asked again.
+      interval = error instanceof Refusal && error.code === 16 ? Number.POSITIVE_INFINITY : Math.min(interval, RETRY);
     }
+    frame(place);
     await sleep(PAUSE);
-    // Nobody looks at a page in the background.
-    while (!hasChanged || (document.hidden && !signal.aborted)) {
+    const next = Date.now() + interval * 1000;
+    while (!signal.aborted && (document.hidden || (!isDue && Date.now() < next))) {
       const { promise, resolve } = /** @type {PromiseWithResolvers<void>} */ (Promise.withResolvers());
       wake = resolve;
-      const timer = document.hidden ? undefined : setTimeout(again, screen.every * 1000);
+      const timer = document.hidden ? undefined : setTimeout(resolve, POLL);
       await promise;
       clearTimeout(timer);
+      if (version !== undefined && !isDue && !document.hidden && version !== (await versionOf())) isDue = true;
     }
   }
 }
@@ -153,50 +155,39 @@ function show(content, isNew) {
 let hasMoved = false;
 
 /**
- * Says what is wrong, and what to do.
+ * Explains why a screen could not be loaded.
  * @param {unknown} error
  * @param {boolean} isNew Whether the screen has shown nothing yet.
  */
 function fail(error, isNew) {
   if (!(error instanceof Refusal)) {
-    // Browsers tell of a lost connection by a type error with words of their own.
-    const isOurs = !(error instanceof TypeError && /fetch|network|load/i.test(error.message));
-    if (isOurs) console.error(error);
-    stall(
-      isOurs
-        ? `This page has a fault: ${error}`
-        : `${location.host} does not answer. This page goes on as soon as it does.`,
-      isNew,
-    );
+    // Each browser has its own message for a lost connection.
+    const isLost =
+      error instanceof DOMException || (error instanceof TypeError && /fetch|network|load/i.test(error.message));
+    if (!isLost) console.error(error);
+    stall(isLost ? `${location.host} does not respond. Retrying.` : `Internal error in the console: ${error}`, isNew);
     return;
   }
   if (error.isForbidden) {
     const readable = h('a', { href: address('keys') }, 'the keys that you may read');
-    const words = [
-      `It tells of all keys and callers, so it takes the role root, which ${session.user || 'this user'} does not have. You can see `,
-      readable,
-      '.',
-    ];
-    show([h('h1', {}, 'Not for this user'), h('p', {}, ...words)], isNew);
+    const words = [`The user ${userName()} lacks the permission for this screen. You can browse `, readable, '.'];
+    show([h('h1', {}, 'Permission denied'), h('p', {}, ...words)], isNew);
     return;
   }
   if (error.code === 16) {
-    show(
-      [h('h1', {}, 'Nobody is signed in'), h('p', {}, h('button', { type: 'button', onclick: open }, 'Sign in'))],
-      isNew,
-    );
+    show([h('h1', {}, 'Not signed in'), h('p', {}, h('button', { type: 'button', onclick: open }, 'Sign in'))], isNew);
     return;
   }
-  stall(`The member answers: ${error.message}. Trying again.`, isNew);
+  stall(`Request failed: ${error.message}. Retrying.`, isNew);
 }
 
 /**
- * Leaves what is shown, and says that it is old.
+ * Keeps the content, and marks it as out of date.
  * @param {string} words
  * @param {boolean} isNew
  */
 function stall(words, isNew) {
-  element('notice').textContent = words;
+  element('notice').textContent = isNew ? words : `${words} The data below is out of date.`;
   main.classList.add('stale');
   if (isNew) main.replaceChildren();
 }
@@ -209,9 +200,9 @@ addEventListener('hashchange', () => {
   open();
 });
 addEventListener('keydown', (event) => {
-  const isTyping = event.target instanceof HTMLInputElement;
+  const isTyping = event.target instanceof HTMLInputElement || event.target instanceof HTMLTextAreaElement;
   if (event.key !== '/' || isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
-  const search = main.querySelector('input');
+  const search = [...main.querySelectorAll('input')].at(-1);
   if (search) {
     event.preventDefault();
     search.select();

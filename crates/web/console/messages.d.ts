@@ -42,6 +42,45 @@ export interface Overview {
   backup?: { time?: string; revision?: string; size?: string; error?: string };
   peers?: { id: string; is_connected?: boolean; matched_index?: string }[];
   advice?: string[];
+  clock?: string;
+}
+
+export interface MemberReport {
+  id: string;
+  name?: string;
+  client_urls?: string[];
+  is_learner?: boolean;
+  is_reachable?: boolean;
+  overview?: Overview;
+  error?: string;
+}
+
+export interface Rendered {
+  yaml?: string;
+  previous_yaml?: string;
+  has_secrets?: boolean;
+}
+
+export interface LogEntry {
+  revision: string;
+  time?: string;
+  created?: string;
+  changed?: string;
+  deleted?: string;
+  only_locks?: boolean;
+  prefix?: string;
+  keys?: { key: string; version?: string }[];
+  author?: { user?: string; address?: string; user_agent?: string };
+  lease?: string;
+  lease_expired?: boolean;
+  plan?: number;
+}
+
+export interface Log {
+  entries?: LogEntry[];
+  next_revision?: string;
+  compact_revision?: string;
+  unreachable?: string[];
 }
 
 export interface Point {
@@ -99,6 +138,7 @@ export interface History {
 }
 
 export interface TopRow {
+  key?: string;
   name?: string;
   reads?: string;
   writes?: string;
@@ -112,6 +152,8 @@ export interface Top {
   seconds?: number;
   rows?: TopRow[];
   total?: TopRow;
+  members?: number;
+  missing?: string[];
 }
 
 export interface Lease {
@@ -150,14 +192,20 @@ export interface Place {
 export interface Screen {
   /** The title of the page. */
   title: (place: Place) => string;
-  /** Seconds until it is shown anew. */
-  every: number;
-  /** Asks the member, and builds the content. */
+  /** The seconds until it is loaded again. */
+  every: (place: Place) => number;
+  /** Sends its requests, and builds the content. */
   show: (place: Place, signal: AbortSignal) => Promise<Child[]>;
-  /** Calls `again` whenever there is something new, until the signal. */
-  follow?: (place: Place, signal: AbortSignal, again: () => void) => Promise<void>;
-  /** What shows the same in a terminal: a program, and its arguments as bytes. Empty if nothing does. */
-  command: (place: Place) => string[];
+  /** A cheap request whose result changes with the content. It is polled between loads. */
+  version?: (place: Place, signal: AbortSignal) => Promise<string>;
+  /** The command that shows the same in a terminal. */
+  command?: (place: Place) => Command;
+}
+
+/** A command line, as bytes: the program with its subcommand and flags, and the keys or texts that it works on. */
+export interface Command {
+  words: string[];
+  operands?: string[];
 }
 
 export type Child = Node | string | false | null | undefined;

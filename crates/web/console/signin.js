@@ -5,7 +5,7 @@ import { h } from './dom.js';
 
 const dialog = /** @type {HTMLDialogElement} */ (document.getElementById('sign-in'));
 
-/** Ends when somebody has signed in, and fails if the dialog is closed. */
+/** Resolves when the user has signed in, and rejects if the dialog is closed. */
 export function signIn() {
   const hadUser = session.token !== '';
   const user = h('input', {
@@ -17,7 +17,7 @@ export function signIn() {
   });
   const password = h('input', { name: 'password', type: 'password', autocomplete: 'current-password' });
   const wrong = h('p', { role: 'alert', class: 'bad' });
-  const button = h('button', {}, 'Sign in');
+  const button = h('button', { class: 'primary' }, 'Sign in');
   user.value = session.user;
   /** @type {PromiseWithResolvers<void>} */
   const done = Promise.withResolvers();
@@ -32,14 +32,14 @@ export function signIn() {
       dialog.close();
     } catch (error) {
       const isRefusal = error instanceof Refusal;
-      wrong.textContent = isRefusal ? `${error.message}.` : 'This member does not answer. Try again.';
+      wrong.textContent = isRefusal ? `${error.message}.` : 'The member does not respond. Try again.';
       password.select();
     }
     button.disabled = false;
   };
   const why = hadUser
-    ? 'Your session has ended. Sign in again to go on where you were.'
-    : 'This cluster asks who you are. What you see is what this user may read.';
+    ? 'Your session has expired. Sign in again to continue.'
+    : 'Sign in with a user of this cluster. The console shows what that user may read.';
   dialog.replaceChildren(
     h(
       'form',
@@ -52,7 +52,7 @@ export function signIn() {
       button,
     ),
   );
-  dialog.onclose = () => done.reject(new Refusal({ message: 'Nobody is signed in.', code: 16 }));
+  dialog.onclose = () => done.reject(new Refusal({ message: 'Not signed in', code: 16 }));
   dialog.showModal();
   (session.user ? password : user).focus();
   return done.promise;

@@ -1,7 +1,7 @@
 // How things look to people and to shells. Keys are bytes: here, strings with one character for each byte, as `atob` gives
 // them, so that they can be cut and compared.
 
-const utf8 = new TextDecoder('utf-8', { fatal: true });
+const utf8 = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
 /**
  * The text of some bytes; null if they are not UTF-8.
@@ -14,6 +14,13 @@ export function decode(bytes) {
     return null;
   }
 }
+
+/**
+ * The UTF-8 bytes of a text.
+ * @param {string} text
+ */
+export const encode = (text) =>
+  Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join('');
 
 /**
  * Whether a text has no control characters but those of lines and tables.
@@ -37,6 +44,14 @@ const hex = (/** @type {string} */ byte) => byte.charCodeAt(0).toString(16).padS
 export function name(bytes) {
   const text = decode(bytes);
   if (text === null) return bytes.replace(/[^ -~]/g, (byte) => `\\x${hex(byte)}`);
+  return visible(text);
+}
+
+/**
+ * A text with its control characters escaped.
+ * @param {string} text
+ */
+export function visible(text) {
   return text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, (sign) => {
     const code = /** @type {number} */ (sign.codePointAt(0));
     return code < 0x80 ? `\\x${hex(sign)}` : `\\u{${code.toString(16)}}`;
@@ -48,8 +63,7 @@ export function name(bytes) {
  * @param {string} typed
  */
 export function typedBytes(typed) {
-  const bytes = Array.from(new TextEncoder().encode(typed), (byte) => String.fromCharCode(byte)).join('');
-  return bytes.replace(/\\x([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(Number.parseInt(digits, 16)));
+  return encode(typed).replace(/\\x([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(Number.parseInt(digits, 16)));
 }
 
 /**
@@ -106,13 +120,13 @@ export function prefixEnd(prefix) {
 const numbers = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
 
 /**
- * A number with its thousands apart.
+ * A number with thousands separators.
  * @param {number | string | undefined} number
  */
 export const count = (number = 0) => numbers.format(Number(number));
 
 /**
- * How often something happens in a second.
+ * A rate per second.
  * @param {number} rate
  */
 export const often = (rate) => (rate > 0 && rate < 9.95 ? rate.toFixed(1) : count(rate));
@@ -125,7 +139,7 @@ export const often = (rate) => (rate > 0 && rate < 9.95 ? rate.toFixed(1) : coun
 export const counted = (number = 0, one) => `${count(number)} ${one}${Number(number) === 1 ? '' : 's'}`;
 
 /**
- * A number of bytes with three digits at most behind which nothing matters.
+ * A size in bytes, rounded to at most three digits.
  * @param {number | string | undefined} bytes
  */
 export function size(bytes = 0) {
@@ -154,6 +168,19 @@ export function duration(seconds) {
   if (first < 0) return '0 s';
   const shown = parts.slice(first, first + 2).filter(([number]) => number);
   return shown.map(([number, unit]) => `${number} ${unit}`).join(' ');
+}
+
+/**
+ * A time with its date and its zone, such as 2026-12-22 14:05:00 UTC+01:00.
+ * @param {string | undefined} seconds Since 1970.
+ */
+export function dateTime(seconds = '0') {
+  const east = -new Date(Number(seconds) * 1000).getTimezoneOffset();
+  const iso = (/** @type {number} */ seconds) => new Date(seconds * 1000).toISOString();
+  const zone = east ? `${east > 0 ? '+' : '-'}${iso(Math.abs(east) * 60).slice(11, 16)}` : '';
+  return `${iso(Number(seconds) + east * 60)
+    .slice(0, 19)
+    .replace('T', ' ')} UTC${zone}`;
 }
 
 /**

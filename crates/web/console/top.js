@@ -1,10 +1,10 @@
-// Who reads, writes, lists and watches most on this member.
+// The busiest prefixes, keys, clients, users and methods of the whole cluster.
 
 import { call } from './api.js';
 import { empty, h, table } from './dom.js';
-import { address, count, often, size } from './text.js';
+import { address, count, counted, name, often, size, visible } from './text.js';
 
-const BY = { prefix: 'Prefix', client: 'Client', user: 'User', method: 'Method' };
+const BY = { prefix: 'Prefix', key: 'Key', client: 'Client', user: 'User', method: 'Method' };
 
 /** @param {import('./messages').Place} place */
 const by = ({ set }) =>
@@ -13,36 +13,33 @@ const by = ({ set }) =>
 /** @type {import('./messages').Screen} */
 export const top = {
   title: () => 'Top',
-  every: 1,
-  command: (place) => ['cairn', 'top', '--by', by(place)],
+  every: () => 2,
+  command: (place) => ({ words: ['cairn', 'top', '--by', by(place)] }),
   show: async (place, signal) => {
     const chosen = by(place);
     /** @type {import('./messages').Top} */
-    const {
-      rows = [],
-      total,
-      seconds = 0,
-    } = await call('inspect/top', { by: chosen.toUpperCase(), limit: 100 }, signal);
+    const top = await call('inspect/top', { by: chosen.toUpperCase(), limit: 100, whole_cluster: true }, signal);
+    const { rows = [], members = 1, missing = [] } = top;
     const tabs = Object.entries(BY).map(([name, title]) =>
       h('a', { href: address('top', '', { by: name }), 'aria-current': name === chosen && 'true' }, title),
     );
     return [
       h('h1', {}, 'Top'),
       h('div', { class: 'choice' }, 'By', ...tabs),
-      ...(rows.length
-        ? [busiest(BY[chosen], rows, total, seconds)]
-        : [empty('Nobody calls', 'As soon as clients read or write on this member, the busiest are here.')]),
+      missing.length > 0 &&
+        h('ul', { class: 'advice' }, ...missing.map((member) => h('li', {}, `These figures lack ${member}.`))),
+      rows.length
+        ? busiest(BY[chosen], top)
+        : empty('No requests', `No keys were read or written on ${counted(members, 'member')} in the last seconds.`),
     ];
   },
 };
 
 /**
  * @param {string} title
- * @param {import('./messages').TopRow[]} rows
- * @param {import('./messages').TopRow | undefined} total
- * @param {number} seconds
+ * @param {import('./messages').Top} top
  */
-function busiest(title, rows, total, seconds) {
+function busiest(title, { rows = [], total, seconds = 0, members }) {
   const rate = (/** @type {string | undefined} */ calls) =>
     Number(calls) ? often(Number(calls) / (seconds || 1)) : '';
   const cells = (/** @type {import('./messages').TopRow} */ row) => [
@@ -52,7 +49,11 @@ function busiest(title, rows, total, seconds) {
     rate(row.watches),
     size(Number(row.bytes ?? 0) / (seconds || 1)),
   ];
-  const shown = rows.map((row) => [h('span', { class: 'key' }, row.name || '(none)'), ...cells(row)]);
+  const label = (/** @type {import('./messages').TopRow} */ { key, name: text = '', lists }) =>
+    key
+      ? h('a', { class: 'key', href: address(lists ? 'keys' : 'key', atob(key)) }, name(atob(key)))
+      : h('span', { class: 'key' }, visible(text) || '(none)');
+  const shown = rows.map((row) => [label(row), ...cells(row)]);
   const sum = total ? [[h('b', {}, 'All'), ...cells(total)]] : [];
   const missed = rate(total?.error);
   return h(
@@ -66,14 +67,14 @@ function busiest(title, rows, total, seconds) {
         ['Writes', 'number'],
         ['Lists', 'number'],
         ['Events', 'number wide'],
-        ['Bytes', 'number'],
+        ['Bytes', 'number wide'],
       ],
       [...sum, ...shown],
     ),
     h(
       'p',
       { class: 'faint' },
-      `Calls to this member, and events that it sent to watchers, a second: the mean of ${count(seconds)} s.${missed && ` A row may lack ${missed} of them.`}`,
+      `Per second on ${counted(members, 'member')}, averaged over ${count(seconds)} s.${missed && ` A row may be too low by up to ${missed}.`}`,
     ),
   );
 }

@@ -33,6 +33,7 @@ struct Inner {
     /// None if it is disabled.
     json: Option<Json>,
     has_console: bool,
+    console_writes: bool,
 }
 
 /// The pages of a port.
@@ -53,6 +54,7 @@ impl MemberAnswer {
             access: settings.access.clone(),
             json: settings.json.then(|| Json::new(limit)),
             has_console: settings.json && settings.console,
+            console_writes: settings.console_writes,
         };
         Self(Arc::new(inner), Pages::All)
     }
@@ -80,6 +82,22 @@ impl MemberAnswer {
             if client.is_secure { self.refuse_common_name(request, client) } else { access.refuse(request) };
         if let Some(refusal) = refusal {
             return refusal.map(|text| Body::new(Full::new(text)));
+        }
+        if let Some(json) = &self.0.json
+            && self.0.has_console
+            && request.uri().path().starts_with(console::api::PREFIX)
+        {
+            let config = self.0.member.config();
+            let context = console::api::Context {
+                writes: self.0.console_writes,
+                common_name: client.common_name.as_deref().filter(|_| config.client_cert_auth),
+                client_urls: &config.client_urls,
+            };
+            // Without CORS headers: no other origin may call this.
+            return match console::api::translate(request, context) {
+                Some(response) => response.map(|text| Body::new(Full::new(text))),
+                None => json.answer(&self.0.services, request, body).await,
+            };
         }
         let origin = access::origin(request);
         let json = self.0.json.as_ref().filter(|_| request.uri().path().starts_with(json::PREFIX));
@@ -167,7 +185,7 @@ impl Answer for MemberAnswer {
     }
 }
 
-/// Tells the services who sends a request, and from where. The certificate of a JSON request counts for the log alone.
+/// Tells the services who sends a request, and from where. Outside the console, the certificate of a JSON request is only logged.
 fn note_client<B>(request: &mut Request<B>, client: &Client) {
     if let Some(remote) = client.remote {
         request.extensions_mut().insert(ClientAddress(remote));

@@ -1,7 +1,9 @@
 //! The console: a page for operators, at `/console/`.
 //!
-//! Its files are in the folder `console` beside `src`, and are sent as they are. They call the API as JSON like any other
-//! client, with the token of their user, so there is nothing to protect in them.
+//! Its files are in the folder `console` beside `src`, and are sent as they are. They contain no data, so they need no
+//! protection: they call the JSON API through [`api`], as their user.
+
+pub(crate) mod api;
 
 use std::sync::LazyLock;
 
@@ -26,25 +28,28 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The files by their names, with their types.
 #[rustfmt::skip]
-const FILES: [(&str, &str, &str); 18] = [
+const FILES: [(&str, &str, &str); 21] = [
     ("", HTML, include_str!("../console/index.html")),
     ("icon.svg", "image/svg+xml", include_str!("../console/icon.svg")),
     ("style.css", "text/css; charset=utf-8", include_str!("../console/style.css")),
     ("api.js", SCRIPT, include_str!("../console/api.js")),
     ("chart.js", SCRIPT, include_str!("../console/chart.js")),
     ("cluster.js", SCRIPT, include_str!("../console/cluster.js")),
+    ("command.js", SCRIPT, include_str!("../console/command.js")),
     ("diff.js", SCRIPT, include_str!("../console/diff.js")),
     ("dom.js", SCRIPT, include_str!("../console/dom.js")),
+    ("edit.js", SCRIPT, include_str!("../console/edit.js")),
+    ("formats.js", SCRIPT, include_str!("../console/formats.js")),
     ("key.js", SCRIPT, include_str!("../console/key.js")),
     ("keys.js", SCRIPT, include_str!("../console/keys.js")),
-    ("kubernetes.js", SCRIPT, include_str!("../console/kubernetes.js")),
     ("leases.js", SCRIPT, include_str!("../console/leases.js")),
     ("locks.js", SCRIPT, include_str!("../console/locks.js")),
+    ("log.js", SCRIPT, include_str!("../console/log.js")),
     ("main.js", SCRIPT, include_str!("../console/main.js")),
     ("signin.js", SCRIPT, include_str!("../console/signin.js")),
     ("text.js", SCRIPT, include_str!("../console/text.js")),
     ("top.js", SCRIPT, include_str!("../console/top.js")),
-    ("values.js", SCRIPT, include_str!("../console/values.js")),
+    ("value.js", SCRIPT, include_str!("../console/value.js")),
 ];
 
 /// What a browser may do with the files: run and show them, and let them call this server. Markup never becomes part of the
@@ -96,7 +101,7 @@ pub(crate) fn answer<B>(request: &Request<B>) -> Option<Response<Bytes>> {
     })
 }
 
-/// Whether somebody wants to look at a page. Programs that ask for any type do not.
+/// Whether the client asks for HTML. Programs that accept any type do not.
 fn is_browser<B>(request: &Request<B>) -> bool {
     let mut accepted = request.headers().get_all(ACCEPT).iter();
     request.method() == Method::GET
@@ -150,6 +155,6 @@ mod tests {
         let served = FILES.iter().map(|(name, ..)| if name.is_empty() { "index.html" } else { name });
         assert_eq!(served.map(str::to_owned).collect::<BTreeSet<_>>(), there);
         let size: usize = FILES.iter().map(|(.., text)| text.len()).sum();
-        assert!(size < 100_000, "{size} bytes");
+        assert!(size < 130_000, "{size} bytes");
     }
 }

@@ -37,6 +37,9 @@ pub struct Settings {
     /// `--enable-console`: whether browsers get the console, which calls the API as JSON.
     #[serde(rename = "enable-console")]
     pub console: bool,
+    /// `--enable-console-writes`: whether the console can edit, delete and restore keys.
+    #[serde(rename = "enable-console-writes")]
+    pub console_writes: bool,
 }
 
 /// Serves a member's ports on its runtime threads.

@@ -81,7 +81,8 @@ impl Ports {
             keepalive_interval: Duration::ZERO,
             keepalive_timeout: Duration::from_secs(20),
         };
-        let settings = web::Settings { http2, access: self.access, json: true, console: true };
+        let settings =
+            web::Settings { http2, access: self.access, json: true, console: true, console_writes: false };
         let listeners = Listeners { client, http: self.http, metrics: self.metrics, peer: Vec::new() };
         let ports = MemberPorts::new(Arc::clone(server.member()), listeners, settings, || {});
         server.serve(move |shard| ports.clone().serve(shard)).unwrap();
@@ -242,6 +243,33 @@ fn the_name_in_a_certificate_is_the_user() {
         }
         let (status, told) = ask(connect(&nobody, client).await.unwrap(), PUT, body).await;
         assert!(status == 400 && told.contains("user name is empty"), "{status} {told}");
+    });
+}
+
+#[test]
+fn a_missing_or_foreign_client_certificate_is_named_at_once() {
+    let (certificates, foreign) = (Certificates::new(), Certificates::new());
+    let (cert, key) = foreign.authority.issue(Subject::default()).write(foreign.dir.path(), "client");
+    let trusted_ca_file = Some(certificates.path("ca.crt"));
+    let foreign =
+        Settings { cert_file: Some(cert), key_file: Some(key), trusted_ca_file, ..Settings::default() };
+    let ports = Ports { client_cert_auth: true, ..Ports::with(Acceptor::tls(certificates.server(true))) };
+    ports.open(async |address| {
+        let endpoint = format!("https://localhost:{}", address.port());
+        let with = |tls| client::Settings {
+            endpoints: vec![endpoint.clone()],
+            tls,
+            dial_timeout: TIMEOUT,
+            ..client::Settings::default()
+        };
+        assert_eq!(client::explain(&with(certificates.client(Some("ann"))), &endpoint).await, None);
+        for settings in [with(certificates.client(None)), with(Client::new(foreign).unwrap())] {
+            let advice = client::explain(&settings, &endpoint).await.unwrap();
+            assert!(advice.ends_with("--cert and --key"), "{advice}");
+            let client = client::Client::connect(&settings).await.unwrap();
+            let error = client.ask(api::etcdserverpb::StatusRequest {}, None).await.unwrap_err();
+            assert_eq!(error.to_string(), advice);
+        }
     });
 }
 

@@ -50,6 +50,9 @@ pub(super) async fn begin(services: &Services, route: &Route, asked: &Request<()
     if let Some(certificate) = asked.extensions().get::<ClientCertificate>() {
         request.extensions_mut().insert(certificate.clone());
     }
+    if asked.extensions().get::<super::CertificateIsUser>().is_some() {
+        request.headers_mut().remove(GATEWAY);
+    }
     let call = services.call(request);
     let response = match deadline {
         None => call.await,

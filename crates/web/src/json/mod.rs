@@ -84,6 +84,10 @@ pub(crate) fn has_token(headers: &HeaderMap) -> bool {
         || socket::is_asked_for(headers) && socket::token(headers).is_some()
 }
 
+/// Marks a request whose client certificate identifies the user, which it otherwise never does for JSON.
+#[derive(Clone, Copy)]
+pub(crate) struct CertificateIsUser;
+
 /// The JSON gateway of a member.
 pub(crate) struct Json {
     routes: Routes,

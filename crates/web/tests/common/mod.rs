@@ -109,7 +109,7 @@ fn serve(
         keepalive_interval: Duration::ZERO,
         keepalive_timeout: Duration::from_secs(20),
     };
-    let settings = Settings { http2, access, json, console: true };
+    let settings = Settings { http2, access, json, console: true, console_writes: false };
     let ports = MemberPorts::new(Arc::clone(server.member()), listeners, settings, || {});
     let serve = move |shard| -> Serving {
         let (ports, begin) = (ports.clone(), begin.clone());

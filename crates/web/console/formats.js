@@ -1,22 +1,20 @@
-// The forms in which a value can be read.
+// The formats in which a value can be shown, the most readable first.
 
-import { object } from './kubernetes.js';
 import { decode, isPrintable } from './text.js';
 
 /** @type {Record<string, { title: string, write: (value: string) => string | null }>} */
-export const FORMS = {
-  kubernetes: { title: 'Kubernetes', write: object },
+export const FORMATS = {
   json: { title: 'JSON', write: json },
   text: { title: 'Text', write: text },
-  bytes: { title: 'Bytes', write: dump },
+  bytes: { title: 'Hex', write: dump },
 };
 
 /**
- * The names of the forms that fit a value, the most readable one first.
+ * The names of the formats that fit a value, the most readable one first.
  * @param {string} value
  */
 export const fitting = (value) =>
-  Object.keys(FORMS).filter((form) => form === 'bytes' || FORMS[form].write(value) !== null);
+  Object.keys(FORMATS).filter((format) => format === 'bytes' || FORMATS[format].write(value) !== null);
 
 /** @param {string} value */
 function text(value) {
@@ -54,7 +52,7 @@ function json(value) {
 }
 
 /**
- * Bytes as numbers and letters, sixteen in a line.
+ * A hex dump.
  * @param {string} value
  */
 function dump(value) {

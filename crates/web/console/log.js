@@ -1,0 +1,128 @@
+// The changes below a prefix, newest first: what each revision did, who wrote it, and the command that undoes it.
+
+import { call } from './api.js';
+import { commandLine } from './command.js';
+import { empty, h, searchForm } from './dom.js';
+import { address, count, counted, dateTime, id, name, prefixEnd, visible } from './text.js';
+
+/** @typedef {import('./messages').LogEntry} LogEntry */
+
+const ENTRIES = 50;
+
+/** The most requests for one page: a response can be empty although older entries exist. */
+const REQUESTS = 10;
+
+/** @type {import('./messages').Screen} */
+export const log = {
+  title: ({ at }) => `Log ${name(at)}`.trim(),
+  every: () => 3,
+  command: ({ at }) => ({ words: ['cairn', 'log'], operands: at ? [at] : [] }),
+  show: async ({ at, set }, signal) => {
+    const newest = Number(set.get('to')) || 0;
+    const { entries, next, compacted, unreachable } = await read(at, newest, signal);
+    const form = searchForm([['Prefix', at]], ([prefix]) => address('log', prefix));
+    const nothing = next
+      ? empty('No changes in the revisions searched so far', 'Continue with "Older".')
+      : empty('No changes', `No key ${at && 'with this prefix '}was written in the history that this member keeps.`);
+    return [
+      h('h1', {}, 'Log'),
+      form,
+      entries.length ? h('ol', { class: 'log', 'aria-label': 'Changes' }, ...entries.map(entry)) : nothing,
+      h(
+        'p',
+        { class: 'pages' },
+        newest > 0 && h('a', { href: address('log', at) }, 'Newest'),
+        next > 0 && h('a', { href: address('log', at, { to: String(next) }) }, 'Older'),
+      ),
+      !next && compacted > 0 && h('p', { class: 'faint' }, `Revisions up to ${count(compacted)} are compacted.`),
+      unreachable.size > 0 &&
+        h('p', { class: 'faint' }, `Some authors may be missing. No response from: ${[...unreachable].join(', ')}.`),
+    ];
+  },
+};
+
+/**
+ * @param {string} prefix
+ * @param {number} newest 0 for the current revision.
+ * @param {AbortSignal} signal
+ */
+async function read(prefix, newest, signal) {
+  const range = prefix ? { key: btoa(prefix), range_end: btoa(prefixEnd(prefix)) } : {};
+  const page = { entries: /** @type {LogEntry[]} */ ([]), next: newest, compacted: 0, unreachable: new Set() };
+  for (let sent = 0; sent < REQUESTS && page.entries.length < ENTRIES && (!sent || page.next); sent++) {
+    const request = { ...range, to_revision: page.next, limit: ENTRIES - page.entries.length };
+    /** @type {import('./messages').Log} */
+    const response = await call('inspect/log', request, signal);
+    page.entries.push(...(response.entries ?? []));
+    page.next = Number(response.next_revision ?? 0);
+    page.compacted = Number(response.compact_revision ?? 0);
+    for (const member of response.unreachable ?? []) page.unreachable.add(member);
+  }
+  return page;
+}
+
+/** @param {LogEntry} entry */
+function entry(entry) {
+  const { revision, time, keys = [] } = entry;
+  const prefix = atob(entry.prefix ?? '');
+  const counts = Object.entries({ created: entry.created, changed: entry.changed, deleted: entry.deleted });
+  const done = counts.filter(([, keys]) => Number(keys));
+  const total = done.reduce((sum, [, keys]) => sum + Number(keys), 0);
+  const link = (/** @type {string} */ key) =>
+    h('a', { class: 'key', href: address('key', key, { rev: revision, as: 'diff' }) }, name(key));
+  const verbs = done.map(([verb, keys]) => (total === 1 ? verb : `${verb} ${counted(keys, 'key')}`)).join(', ');
+  const folder =
+    prefix && h('span', {}, 'under ', h('a', { class: 'key', href: address('keys', prefix) }, name(prefix)));
+  const items = keys.map(({ key, version = '0' }) =>
+    h('li', {}, `${['deleted', 'created'][Number(version)] ?? 'changed'} `, link(atob(key))),
+  );
+  if (total > keys.length) items.push(h('li', { class: 'faint' }, `and ${count(total - keys.length)} more`));
+  return h(
+    'li',
+    // A new entry at the top must not move an open command to another entry.
+    { 'data-id': revision },
+    h('span', { class: 'faint' }, `${Number(time) ? dateTime(time) : 'Time unknown'}, revision ${count(revision)}`),
+    h(
+      'p',
+      {},
+      author(entry),
+      h('b', { class: Number(entry.deleted) > 0 && 'bad' }, verbs),
+      ' ',
+      total === 1 ? link(prefix) : folder,
+    ),
+    h(
+      'details',
+      {},
+      h('summary', {}, entry.only_locks ? 'Details' : 'Details and undo'),
+      total > 1 && h('ul', {}, ...items),
+      entry.author?.user_agent && h('p', { class: 'faint' }, `Client: ${visible(entry.author.user_agent)}`),
+      ...undo(entry, prefix, total),
+    ),
+  );
+}
+
+/** @param {LogEntry} entry */
+function author({ author, lease, lease_expired }) {
+  if (lease_expired) return `The expiry of lease ${id(lease)} `;
+  const who = author
+    ? `${visible(author.user ?? '') || 'A client'}${author.address ? ` from ${author.address}` : ''}`
+    : 'An unknown client';
+  return lease ? `${who} revoked lease ${id(lease)}, which ` : `${who} `;
+}
+
+/**
+ * @param {LogEntry} entry
+ * @param {string} prefix
+ * @param {number} total
+ */
+function undo({ revision, plan = 0, only_locks }, prefix, total) {
+  if (only_locks) return [h('p', { class: 'faint' }, 'These keys belong to locks or elections, which undo skips.')];
+  const words = [
+    ...['cairn', 'undo', ...(total === 1 ? ['--exact'] : [])],
+    ...['--to', String(Number(revision) - 1), '--seen', revision, '--plan', plan.toString(16).padStart(8, '0')],
+  ];
+  return [
+    h('p', { class: 'faint' }, 'This command shows the plan and asks before it writes:'),
+    h('div', { class: 'command' }, ...commandLine({ words, operands: [prefix] })),
+  ];
+}

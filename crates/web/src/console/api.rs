@@ -1,0 +1,141 @@
+//! The console's entrance to the JSON API, below `/console/api/`. It differs from `/v3/` in three ways:
+//!
+//! - It serves only the methods that the console uses, and no writes without `--enable-console-writes`. A proxy can therefore
+//!   publish `/console/` alone.
+//! - It ignores the header `Authorization`, which a proxy with basic authentication uses. The token is in `Grpc-Metadata-Token`.
+//! - The browser's certificate identifies the user.
+//!
+//! A browser presents its certificate for requests of any page. So each request must have the header `Cairn-Console`, which
+//! other origins cannot send: their preflight request is refused.
+
+use bytes::Bytes;
+use http::header::AUTHORIZATION;
+use http::{Method, Request, Response, StatusCode, Version};
+use serde_json::json;
+
+use crate::endpoints::{error, not_allowed, reply};
+use crate::json::{self, CertificateIsUser};
+
+/// The prefix of the paths.
+pub(crate) const PREFIX: &str = "/console/api/";
+
+const MARKER: &str = "cairn-console";
+
+/// Headers that show that the certificate of a connection belongs to a proxy.
+const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-proto", "x-real-ip"];
+
+/// The methods that change nothing, besides those of `inspect/`.
+const READS: [&str; 8] = [
+    "auth/authenticate",
+    "auth/role/get",
+    "auth/user/get",
+    "cluster/member/list",
+    "kv/range",
+    "lease/leases",
+    "lease/timetolive",
+    "maintenance/status",
+];
+
+/// Edits are transactions that compare the key's revision.
+const WRITE: &str = "kv/txn";
+
+/// What decides about a request, besides the request itself.
+#[derive(Clone, Copy)]
+pub(crate) struct Context<'a> {
+    /// `--enable-console-writes`.
+    pub(crate) writes: bool,
+    /// The common name of the connection's certificate, if certificates identify users on this member.
+    pub(crate) common_name: Option<&'a str>,
+    /// `--advertise-client-urls`, for the commands that the console prints behind a proxy.
+    pub(crate) client_urls: &'a [String],
+}
+
+/// Turns a request below [`PREFIX`] into one for the JSON gateway. Returns the response instead if the gateway is not needed.
+pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Option<Response<Bytes>> {
+    if request.method() != Method::POST {
+        return Some(not_allowed(&Method::POST));
+    }
+    if !request.headers().contains_key(MARKER) {
+        return Some(error(StatusCode::FORBIDDEN, "the header Cairn-Console is missing"));
+    }
+    let user = context.common_name.filter(|name| !name.is_empty() && is_direct(request));
+    let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
+    if path == "session" {
+        let session = json!({
+            "writes": context.writes,
+            "certificate": user.unwrap_or_default(),
+            "proxied": has_proxy_header(request) || request.headers().contains_key(AUTHORIZATION),
+            "client_urls": context.client_urls,
+        });
+        return Some(reply(StatusCode::OK, "application/json", session.to_string()));
+    }
+    if path == WRITE && !context.writes {
+        return Some(error(
+            StatusCode::FORBIDDEN,
+            "the console is read-only without --enable-console-writes",
+        ));
+    }
+    let is_served = path == WRITE || path.starts_with("inspect/") || READS.contains(&path);
+    let Some(target) = format!("{}{path}", json::PREFIX).parse().ok().filter(|_| is_served) else {
+        return Some(error(StatusCode::NOT_FOUND, "Not Found"));
+    };
+    *request.uri_mut() = target;
+    request.headers_mut().remove(AUTHORIZATION);
+    if user.is_some() {
+        request.extensions_mut().insert(CertificateIsUser);
+    }
+    None
+}
+
+/// Whether the connection appears to be the browser's own. A proxy's certificate must not sign in all of its clients. Browsers
+/// use HTTP/2 over TLS, and a proxy that does so can pass gRPC too, for which its certificate counts anyway.
+fn is_direct(request: &Request<()>) -> bool {
+    request.version() == Version::HTTP_2 && !has_proxy_header(request)
+}
+
+fn has_proxy_header(request: &Request<()>) -> bool {
+    PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    const READ_ONLY: Context<'_> = Context { writes: false, common_name: Some("ann"), client_urls: &[] };
+
+    fn post(path: &str) -> http::request::Builder {
+        Request::post(format!("{PREFIX}{path}")).version(Version::HTTP_2).header(MARKER, "1")
+    }
+
+    fn status(request: http::request::Builder, context: Context<'_>) -> Option<u16> {
+        translate(&mut request.body(()).unwrap(), context).map(|response| response.status().as_u16())
+    }
+
+    #[test]
+    fn only_reads_pass_unless_writes_are_enabled() {
+        let writable = Context { writes: true, ..READ_ONLY };
+        assert_eq!(status(post("inspect/usage"), READ_ONLY), None);
+        assert_eq!(status(post("kv/txn"), READ_ONLY), Some(403));
+        assert_eq!(status(post("kv/txn"), writable), None);
+        for path in ["kv/put", "kv/compaction", "auth/disable", "cluster/member/remove", "kv/range/", ""] {
+            assert_eq!(status(post(path), writable), Some(404), "{path}");
+        }
+        assert_eq!(status(Request::post("/console/api/kv/range"), writable), Some(403));
+        assert_eq!(status(post("kv/range").method(Method::OPTIONS), writable), Some(405));
+    }
+
+    #[test]
+    fn a_certificate_counts_only_on_a_direct_connection() {
+        let counts = |request: http::request::Builder| {
+            let mut request = request.header(AUTHORIZATION, "Basic YTpi").body(()).unwrap();
+            assert!(translate(&mut request, READ_ONLY).is_none());
+            assert!(request.uri() == "/v3/kv/range" && !request.headers().contains_key(AUTHORIZATION));
+            request.extensions().get::<CertificateIsUser>().is_some()
+        };
+        assert!(counts(post("kv/range")));
+        assert!(!counts(post("kv/range").version(Version::HTTP_11)));
+        assert!(!counts(post("kv/range").header("x-forwarded-for", "10.0.0.7")));
+    }
+}
