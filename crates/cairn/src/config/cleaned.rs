@@ -1,5 +1,5 @@
 //! What editors, shells and tools leave around settings: a byte-order mark before the first variable of a file, a carriage
-//! return at the end of a line, quotes that no shell has removed.
+//! return or blanks at the end of a line, quotes that no shell has removed.
 //!
 //! They are no part of the value, unless it names a file that exists with them: an earlier start may have made it.
 
@@ -28,7 +28,10 @@ pub(super) fn environment(
                 .text("variable-name", plain),
             );
         }
-        let value = cleaned(value, system, |warning| notes.push(warning.text("variable-name", plain)));
+        // A blank can be part of a password.
+        let trims_blanks = !plain.contains("PASSWORD");
+        let value =
+            cleaned(value, trims_blanks, system, |warning| notes.push(warning.text("variable-name", plain)));
         (plain.to_owned(), value)
     };
     env.iter().map(clean).collect()
@@ -41,7 +44,8 @@ pub(super) fn arguments(args: &[String], system: &System, notes: &mut Vec<Note>)
             Some((name, value)) if name.starts_with('-') => (Some(name), value),
             _ => (None, arg.as_str()),
         };
-        let value = cleaned(value, system, |warning| {
+        // A shell removes blanks unless they are quoted on purpose.
+        let value = cleaned(value, false, system, |warning| {
             notes.push(match name {
                 Some(name) => warning.text("flag", name),
                 None => warning.with("argument", at),
@@ -52,8 +56,9 @@ pub(super) fn arguments(args: &[String], system: &System, notes: &mut Vec<Note>)
     args.iter().enumerate().map(clean).collect()
 }
 
-fn cleaned(value: &str, system: &System, mut warn: impl FnMut(Note)) -> String {
-    let whole = value.trim_end_matches('\r');
+fn cleaned(value: &str, trims_blanks: bool, system: &System, mut warn: impl FnMut(Note)) -> String {
+    let line = value.trim_end_matches('\r');
+    let whole = if trims_blanks { line.trim() } else { line };
     let unquoted = ['"', '\''].iter().find_map(|quote| {
         let inner = whole.strip_prefix(*quote)?.strip_suffix(*quote)?;
         // Two quoted words in a list are no quoted word.
@@ -63,7 +68,10 @@ fn cleaned(value: &str, system: &System, mut warn: impl FnMut(Note)) -> String {
     if clean == value || (system.exists)(Path::new(value)) {
         return value.to_owned();
     }
-    if whole != value {
+    if whole != line {
+        warn(Note::new(Level::Warn, "the blanks around a setting are ignored; remove them from its file"));
+    }
+    if line != value {
         let message = "the carriage return at the end of a setting does not count; save its file with the line ends of \
                        Unix";
         warn(Note::new(Level::Warn, message));
@@ -94,6 +102,9 @@ mod tests {
     fn variables_lose_what_editors_leave() {
         let cases = [
             (("ETCD_DATA_DIR", "x\r"), ("ETCD_DATA_DIR", "x"), 1),
+            (("ETCD_DATA_DIR", " x \t"), ("ETCD_DATA_DIR", "x"), 1),
+            (("ETCD_DATA_DIR", "\"x \" \r"), ("ETCD_DATA_DIR", "x "), 3),
+            (("ETCD_DISCOVERY_PASSWORD", "x "), ("ETCD_DISCOVERY_PASSWORD", "x "), 0),
             (("ETCD_DATA_DIR", "old\r"), ("ETCD_DATA_DIR", "old\r"), 0),
             (("ETCD_NAME", "\"a b\"\r"), ("ETCD_NAME", "a b"), 2),
             (("ETCD_NAME", "'a','b'"), ("ETCD_NAME", "'a','b'"), 0),
