@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod backup;
+mod commands;
 mod downgrade;
 mod etcdctl;
 mod failover;

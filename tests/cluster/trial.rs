@@ -6,7 +6,9 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::GetOptions;
 use serde_json::Value;
-use tests::{Cluster, Plan, System};
+use tests::{Cluster, Plan, Server, System};
+
+use crate::commands::{put, run};
 
 /// What is wrong by the name of each check, and the exit status.
 fn check(cluster: &Cluster, index: usize) -> Result<(BTreeMap<String, String>, Option<i32>)> {
@@ -43,6 +45,41 @@ async fn a_check_finds_a_silent_member_and_leaves_nothing_behind() -> Result<()>
 
     cluster.kill(cluster.others(leader)[1])?;
     let (wrong, status) = check(&cluster, leader)?;
-    ensure!(status == Some(1) && wrong["writes"].contains("takes none"), "{status:?}, {wrong:?}");
+    ensure!(status == Some(1) && wrong["writes"].contains("accepts none"), "{status:?}, {wrong:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_check_stays_in_its_cluster_whatever_the_member_advertises() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let other = Server::start(directories[0].path(), &[])?;
+    let advertised = format!("--advertise-client-urls={}", other.endpoint());
+    let full = Server::start(directories[1].path(), &[&advertised, "--quota-backend-bytes=1000000"])?;
+    let client = &mut full.client().await?;
+    for _ in 0..6 {
+        // The later ones are refused.
+        let _ = put(client, "big", &"x".repeat(500_000)).await;
+    }
+    let check = run(&format!("cairn check cluster --endpoints {}", full.endpoint()))?;
+    ensure!(check.code == 1 && check.out.contains("database space exceeded"), "{check:?}");
+    run(&format!("cairn status --endpoints {}", full.endpoint()))?.fails_with("alarm NOSPACE")?;
+    assert_eq!(put(&mut other.client().await?, "first", "v").await?, 2);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_that_run_etcd_are_checked_too() -> Result<()> {
+    if crate::mixed::joint_version().is_none() {
+        return Ok(());
+    }
+    let systems = vec![System::Etcd, System::Etcd, System::Cairn];
+    let cluster = Cluster::start(Plan { systems, ..Plan::of(0) }).await?;
+    for named in [0, 2] {
+        let at = format!("--endpoints {} --command-timeout 20s", cluster.endpoint(named));
+        let check = run(&format!("cairn check cluster {at}"))?.out;
+        ensure!(check.contains("3 of 3 answer") && check.contains("3 members have the same data"), "{check}");
+        let status = run(&format!("cairn status {at}"))?.ok()?;
+        ensure!(!status.contains("silent") && status.contains(" leads in term"), "{status}");
+    }
     Ok(())
 }

@@ -1,12 +1,14 @@
 //! What a prefix was comes back: after puts, deletions and ended leases, and beside writes that nobody may lose.
 
 use std::collections::BTreeMap;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use etcd_client::{Client, GetOptions, PutOptions};
+use etcd_client::{Client, DeleteOptions, GetOptions, LockOptions, PutOptions, Txn, TxnOp};
 use serde_json::Value;
-use tests::{Cluster, Plan, System, wait_for};
+use tests::{Cluster, Plan, Server, System, wait_for};
+
+use crate::commands::{Ran, count, on_terminal, printed_after, put, run, shell};
 
 /// Runs a command of the binary under test. Returns what it prints, and whether it has succeeded.
 fn cairn(cluster: &Cluster, arguments: &[&str]) -> Result<(bool, String, String)> {
@@ -61,17 +63,14 @@ async fn a_prefix_is_put_back_and_later_writes_stay() -> Result<()> {
     let to = wanted_revision.to_string();
     let dry = printed(&cluster, &["undo", "/shop/", "--to", &to])?;
     ensure!(dry.contains("leave out    /shop/session  (its lease "), "{dry}");
-    let line =
-        dry.lines().last().and_then(|line| line.strip_prefix("To write it: cairn ")).context("a line")?;
-    let line: Vec<&str> = line.split(' ').collect();
+    let line = printed_after(&dry, "To write it: ")?;
     assert!(!shop(client, 0).await?.contains_key(&b"/shop/0"[..]), "a dry run writes nothing");
 
     // Meanwhile others go on: one key is written, one is deleted, and one is new.
     client.put("/shop/1", "written since", None).await?;
     client.delete("/shop/3", None).await?;
     client.put("/shop/newer", "written since", None).await?;
-    let (succeeded, output, error) = cairn(&cluster, &line)?;
-    ensure!(!succeeded && error.contains("1 key was written after revision"), "{output}{error}");
+    run(&line)?.fails_with("1 key was written after revision")?;
     wanted.remove(&b"/shop/session"[..]);
     let mut beside = wanted.clone();
     beside.insert(b"/shop/1".to_vec(), (b"written since".to_vec(), 0));
@@ -80,18 +79,102 @@ async fn a_prefix_is_put_back_and_later_writes_stay() -> Result<()> {
     assert_eq!(shop(client, 0).await?, beside);
 
     // What was written since is undone once it is named, and all of it by a new look.
-    let named = printed(&cluster, &[&line[..], &["--overwrite", "/shop/1,/shop/3"]].concat())?;
+    let named = run(&format!("{line} --overwrite /shop/1,/shop/3"))?.out;
     ensure!(named.contains("1 put back, 1 changed, 0 deleted"), "the others are done already: {named}");
     for key in [b"/shop/1", b"/shop/3"] {
         beside.insert(key.to_vec(), wanted[&key[..]].clone());
     }
     assert_eq!(shop(client, 0).await?, beside);
-    printed(&cluster, &["undo", "/shop/", "--to", &to, "--yes"])?;
+    let again = run(&format!("cairn undo /shop/ --to {to} --yes --endpoints {}", cluster.endpoint(0)))?;
+    again.fails_with("1 key is left out because the lease is gone")?;
     assert_eq!(shop(client, 0).await?, wanted);
     printed(&cluster, &["undo", "/shop/", "--to", &to, "--yes", "--without-lease"])?;
     wanted.insert(b"/shop/session".to_vec(), (b"short".to_vec(), 0));
     assert_eq!(shop(client, 0).await?, wanted);
     assert_eq!(client.get("/shopping", None).await?.kvs()[0].value(), b"stays");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn locks_keep_their_holders_and_named_keys_stay_inside_the_prefix() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    let lease = client.lease_grant(600, None).await?.id();
+    let session = || Some(LockOptions::new().with_lease(lease));
+    let released = client.lock("/shop/released", session()).await?;
+    let good = put(client, "/shop/a,b", "good").await?;
+    client.unlock(released.key()).await?;
+    let held = String::from_utf8(client.lock("/shop/held", session()).await?.key().to_vec())?;
+    client.put("/shop/leader", "node 2", Some(PutOptions::new().with_lease(lease))).await?;
+    let seen = put(client, "/shop/a,b", "bad").await?;
+    put(client, "/shop/a,b", "worse").await?;
+    put(client, "b", "unrelated").await?;
+    let keys = async |client: &mut Client| -> Result<Vec<String>> {
+        Ok(shop(client, 0).await?.into_keys().map(|key| String::from_utf8_lossy(&key).into_owned()).collect())
+    };
+
+    let undo = format!("cairn undo /shop/ --to {good} --seen {seen} --endpoints {}", server.endpoint());
+    let step = run(&format!("{undo} -w json"))?.ok()?;
+    let step: Value = serde_json::from_str(step.lines().next().context("a step")?)?;
+    assert_eq!((&step["seen"], &step["reason"]), (&seen.into(), &"written later".into()));
+    run(&format!("{undo} --yes --overwrite /shop/x,b"))?.fails_with("b is outside of /shop/")?;
+    run(&format!("{undo} --yes --overwrite /shop/a,b"))?.fails_with("1 key is held by a live lease")?;
+    assert_eq!(keys(client).await?, ["/shop/a,b", &held, "/shop/leader"]);
+    assert_eq!(shop(client, 0).await?[&b"/shop/a,b"[..]].0, b"good");
+    assert_eq!(count(client, "b").await?, 1);
+    let rest = run(&format!("{undo} --yes --include-leased"))?.ok()?;
+    ensure!(rest.contains("2 keys of locks and elections are left alone"), "{rest}");
+    assert_eq!(keys(client).await?, ["/shop/a,b", &held]);
+    run(&format!("{undo} --yes --include-leased --overwrite {held}"))?.ok()?;
+    assert_eq!(keys(client).await?, ["/shop/a,b"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_asks_can_be_interrupted_and_resumed_and_is_undone_itself() -> Result<()> {
+    const KEYS: i64 = 2_000;
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    for part in 0..KEYS / 100 {
+        let puts: Vec<TxnOp> =
+            (0..100).map(|number| TxnOp::put(format!("/shop/{part}-{number}"), "v", None)).collect();
+        client.txn(Txn::new().and_then(puts)).await?;
+    }
+    let good = put(client, "outside", "v").await?;
+    client.delete("/shop/", Some(DeleteOptions::new().with_prefix())).await?;
+    let undo = format!("cairn undo /shop/ --to {good} --endpoints {}", server.endpoint());
+
+    let declined = on_terminal(&undo, "\n")?;
+    ensure!(
+        declined.code == 1 && declined.out.contains("and 1980 more") && declined.out.contains("[y/N]"),
+        "{declined:?}"
+    );
+    assert_eq!(count(client, "/shop/").await?, 0);
+
+    // One key in each request, so that it is still writing when the signal arrives.
+    let mut writing = shell(&format!("{undo} --yes --max-txn-ops 2"));
+    let writing = writing.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let after_deletion = etcd_client::WatchOptions::new().with_start_revision(good + 2);
+    let mut events = client.watch("/shop/0-0", Some(after_deletion)).await?;
+    while events.message().await?.context("an event")?.events().is_empty() {}
+    let pid = rustix::process::Pid::from_child(&writing);
+    rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
+    let stopped = Ran::of(writing.wait_with_output()?)?;
+    let written = count(client, "/shop/").await?;
+    stopped.fails_with("interrupted; the undo stopped after")?;
+    ensure!(
+        written < KEYS && stopped.out.contains(&format!(": {written} put back")),
+        "{written}: {stopped:?}"
+    );
+
+    let resumed = run(&printed_after(&stopped.err, "To resume: ")?.replace("--max-txn-ops 2 ", ""))?.ok()?;
+    assert_eq!(count(client, "/shop/").await?, KEYS);
+    put(client, "/shop/later", "v").await?;
+    let reverse = printed_after(&resumed, "To undo this undo: ")?.replace(" --yes", "");
+    on_terminal(&reverse, "y\n")?.ok()?;
+    assert_eq!(count(client, "/shop/").await?, 1, "both runs are undone, and the later write stays");
     Ok(())
 }
 

@@ -52,6 +52,8 @@ pub fn main() -> ExitCode {
     let _log_is_written = logging::Finish;
     let given: Vec<OsString> = std::env::args_os().collect();
     let given = without_entry_point(&given);
+    let arranged = tool::client_command_first(given);
+    let given = arranged.as_deref().unwrap_or(given);
     if let Some(line) = called_as(given, "etcdctl", "ctl") {
         return tool::moved_from_etcdctl(line).unwrap_or_else(|| ctl::main(line));
     }
@@ -100,7 +102,9 @@ pub fn main() -> ExitCode {
         Verdict::Stop { stdout, stderr, code } => {
             log_refusal(&notes, None);
             let _ = io::stderr().write_all(stderr.as_bytes());
-            if let Some(meant) = args.get(1).filter(|_| code != 0).and_then(|word| tool::meant(word)) {
+            if let Some(meant) =
+                tool::command_position(given).filter(|_| code != 0).and_then(|at| tool::meant(&args[at]))
+            {
                 eprintln!("Did you mean {meant}?");
             }
             if code == 0 { output::print(&stdout) } else { ExitCode::from(code) }

@@ -19,7 +19,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use go::command::{find, help, known};
+use go::command::{find, help, known, nearest_flag};
 use go::flags::Flags;
 
 use crate::flags::help::ETCD_VERSION;
@@ -31,6 +31,36 @@ use failure::Failure;
 /// Runs the subcommand in the arguments, which begin with the program's name. None if there is no subcommand.
 pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
     migration::finish(args).or_else(|| Some(perform(&CAIRN, &arranged(args.get(1..)?)?)))
+}
+
+/// The position of the first word that is not a flag or its value. None if there is none, or if a flag of the server comes first.
+pub(crate) fn command_position(args: &[OsString]) -> Option<usize> {
+    let mut at = 1;
+    loop {
+        let word = args.get(at)?.to_string_lossy();
+        let Some(flag) = word.strip_prefix('-') else { return Some(at) };
+        let flag = flag.trim_start_matches('-');
+        let (name, has_value) = flag.split_once('=').map_or((flag, false), |(name, _)| (name, true));
+        let needs_value = match ctl::flag_needs_value(name) {
+            Some(needs_value) => needs_value,
+            None if name.is_empty() || flags::find(name).is_some() => return None,
+            // `-wjson`, `--help`, or a typo that the command will report.
+            None => word.starts_with("--") && name != "help",
+        };
+        at += if needs_value && !has_value { 2 } else { 1 };
+    }
+}
+
+/// Moves a client's command, such as `status` or `ctl`, in front of the flags that precede it. None if there is nothing to move.
+pub(crate) fn client_command_first(args: &[OsString]) -> Option<Vec<OsString>> {
+    let program = std::path::Path::new(args.first()?).file_name()?;
+    let at = command_position(args).filter(|at| *at > 1 && program != "etcdctl" && program != "etcdutl")?;
+    let length = match &args[at..] {
+        [first, second, ..] if (first == "migrate" || first == "check") && second == "cluster" => 2,
+        [first, ..] if ctl::inspect_commands().chain(["ctl"]).any(|name| first == name) => 1,
+        _ => return None,
+    };
+    Some([&args[..1], &args[at..at + length], &args[1..at], &args[at + length..]].concat())
 }
 
 /// The command that was probably meant by an unknown one: one of `cairn ctl`, or one with a similar name.
@@ -102,7 +132,15 @@ fn parse(root: &'static Command, line: &[String]) -> Result<(Run, Call), Failure
     let names = path.iter().map(|command| command.name()).collect::<Vec<_>>().join(" ");
     let wrong = |message: String| Failure::from(format!("{message}\nRun '{names} --help' for usage."));
     let mut flags = Flags::new(known(&path));
-    let args = flags.parse(&rest).map_err(wrong)?;
+    // etcdutl's messages stay as they are.
+    let suggest = |message: String, near: Option<&str>| match near.filter(|_| root.name() == "cairn") {
+        Some(near) => wrong(format!("{message}\nDid you mean {near}?")),
+        None => wrong(message),
+    };
+    let args = flags.parse(&rest).map_err(|message| {
+        let near = message.strip_prefix("unknown flag: --").and_then(|name| nearest_flag(&path, name));
+        suggest(message, near.map(|near| format!("--{near}")).as_deref())
+    })?;
     let asks_for_help = flags.is_set("help");
     let call = Call { path, flags, args };
     let print_help: Run = |call| Ok(help(&call.path));
@@ -118,7 +156,10 @@ fn parse(root: &'static Command, line: &[String]) -> Result<(Run, Call), Failure
             line.retain(|word| word != "help");
             parse(root, &[line, vec!["--help".to_owned()]].concat())
         }
-        (_, Some(word)) => Err(wrong(format!("unknown command {word:?} for {names:?}"))),
+        (_, Some(word)) => Err(suggest(
+            format!("unknown command {word:?} for {names:?}"),
+            call.command().like(word).first().copied(),
+        )),
     }
 }
 
@@ -182,6 +223,31 @@ mod tests {
             assert_eq!(arranged(line).as_deref(), Some(expected));
         }
         for line in ["--data-dir version", "--data-dir x", "x snapshot"] {
+            assert_eq!(arranged(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn flags_may_stand_before_a_clients_command() {
+        let arranged = |line: &str| {
+            let line: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            client_command_first(&line).map(|line| line.join(" ".as_ref()).into_string().unwrap())
+        };
+        for (line, expected) in [
+            ("cairn --endpoints x status", "cairn status --endpoints x"),
+            ("cairn -wjson --yes --to=5 undo /a --exact", "cairn undo -wjson --yes --to=5 /a --exact"),
+            ("cairn --user status -w json ctl get k", "cairn ctl --user status -w json get k"),
+            ("cairn --endpoint x check cluster", "cairn check cluster --endpoint x"),
+        ] {
+            assert_eq!(arranged(line).as_deref(), Some(expected));
+        }
+        for line in [
+            "cairn status",
+            "cairn --name status",
+            "cairn -name log",
+            "cairn -w json hashkv f",
+            "etcdctl -w json get k",
+        ] {
             assert_eq!(arranged(line), None, "{line}");
         }
     }

@@ -14,6 +14,8 @@ pub(crate) type Run = fn(Call) -> Pin<Box<dyn Future<Output = Result<(), Failure
 
 /// A parsed command line.
 pub(crate) struct Call {
+    /// The name of the command.
+    pub(crate) name: &'static str,
     /// The values of the flags.
     pub(crate) flags: Flags,
     /// The arguments that are not flags.

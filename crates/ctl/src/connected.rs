@@ -63,14 +63,6 @@ impl Connected {
         self.client.ask(question, self.until).await
     }
 
-    /// As [`ask`](Connected::ask), for one of many requests of a command: each has the whole time.
-    ///
-    /// # Errors
-    /// Those of [`Client::ask`].
-    pub(crate) async fn ask_anew<Q: Question>(&self, call: &Call, question: Q) -> Result<Q::Answer, Error> {
-        self.client.ask(question, Some(Instant::now() + call.timeout())).await
-    }
-
     /// Sends a request without a timeout.
     ///
     /// # Errors

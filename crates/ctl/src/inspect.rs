@@ -1,110 +1,131 @@
-//! The commands of `cairn` that ask a running cluster what etcdctl cannot ask: `cairn status`, `top`, `du`, `history`, `diff`, `undo`,
-//! `check cluster`, and `get` with `--at`.
-//!
-//! They have etcdctl's flags and environment, and are not commands of etcdctl: what scripts call by that name stays as it is.
+//! The commands of `cairn` for operators, such as `status`, `log` and `undo`. They have etcdctl's flags and environment, but they are
+//! not commands of etcdctl, whose set of commands stays as it is.
 //!
 //! | module | what it does |
 //! |---|---|
+//! | `cluster` | connects to the named cluster, checks its identity, and knows whether answers are current |
+//! | `moment` | revisions and times in flags |
+//! | `sheet`, `shell` | prints tables, keys and sizes; prints commands for pasting |
 //! | `overview` | `status`: all members on one screen |
-//! | `top` | `top`: who keeps the members busy |
-//! | `usage` | `du`: what takes the space |
-//! | `versions` | `history`, and `get --at` |
+//! | `top` | `top`: the busiest keys, clients and methods |
+//! | `usage` | `du` and `find`: keys by size and by name |
+//! | `log` | `log`: who changed what |
+//! | `versions` | `history` and `get` |
 //! | `differences` | `diff` |
-//! | `undo` | `undo`: writes what was there |
-//! | `moment` | revisions by their time |
-//! | `trial` | `check cluster`: tries what a cluster promises |
-//! | `sheet` | columns, and how keys, sizes and times are written |
+//! | `undo` | `undo`: puts keys back |
+//! | `trial` | `check cluster`: tests a running cluster |
 
+mod cluster;
 mod differences;
+mod log;
 mod moment;
 mod overview;
 mod sheet;
+mod shell;
 mod top;
 mod trial;
 mod undo;
 mod usage;
 mod versions;
 
-use client::FailedAttempt;
-use futures_util::future::join_all;
-use go::flags::Kind;
-use tokio::time::Instant;
+use go::flags::{Flag, Kind};
 
-use crate::client::Settings;
-use crate::command::{Call, Command};
-use crate::connected::{self, Connected};
-use crate::failure::{BAD_CONNECTION, Failure};
-use crate::global_flags::{GLOBAL, flag, int, switch, text};
+use crate::command::Command;
+use crate::global_flags::{GLOBAL, flag, int, short, switch, text};
 use crate::kv;
-use crate::output::Output;
 
 /// `cairn` as a client. The server and its tools have command lines of their own.
 pub(crate) static ROOT: Command =
-    Command { usage: "cairn", shared: &GLOBAL, below: &COMMANDS, ..Command::NONE };
+    Command { usage: "cairn", shared: &SHARED, below: COMMANDS, ..Command::NONE };
 
-const AT: &str =
-    "a revision, or a time: 14:05, \"yesterday 14:05\", 2026-12-20T14:05:00Z, or 10m for ten minutes ago";
+static SHARED: [Flag; GLOBAL.len() + 1] =
+    prepended(text("cluster-id", "refuse to work on any cluster but the one with this ID"), &GLOBAL);
 
-const STATUS: &str = r#"Shows all members of the cluster: the leader, each member's lag in entries, database sizes, and problems that need
-attention.
+static GET_FLAGS: [Flag; kv::GET_FLAGS.len() + 1] = prepended(text("at", AT), &kv::GET_FLAGS);
 
-Connect to any member; the others are found in its member list. An unreachable member is shown as a row, and is not an error."#;
+const AT: &str = "a revision, or a time such as \"10 minutes ago\", 14:05 or \"2026-12-20 14:05 UTC\"";
 
-const TOP: &str = r#"Shows the busiest prefixes, clients, users or methods across all members, and refreshes once a second.
+const RAW: Flag = switch("raw", "show the bytes of Kubernetes objects instead of YAML");
+const SHOW_SECRETS: Flag = switch("show-secrets", "do not mask the data of Kubernetes Secrets");
 
-EVENTS counts events sent to watchers. BYTES counts keys and values. Rates cover the last 5 to 10 seconds. With 2,000 or more
-different names, a row can be too low, by at most the number under MISSING. A name with more than 0.1% of all requests always
-has a row."#;
+const STATUS: &str = r#"Shows all members of the cluster: the leader, how far the others are behind, the
+sizes of the stores, and problems, the worst first.
 
-const DU: &str = r#"Shows the number and size of the keys under each prefix.
+One endpoint is enough, because every member knows the others. The exit code is
+1 if the cluster cannot serve reads and writes."#;
 
-Keys are grouped like directories, by their prefix up to a slash. SIZE is the current data: keys, values and about ten bytes
-of metadata per key. OLD is what a compaction can free: overwritten versions and tombstones. SHARE is the prefix's share of
-SIZE plus OLD."#;
+const TOP: &str = r#"Shows who reads, writes, lists and watches most, summed over all members. The
+page is refreshed every second until you press q.
+
+Rates cover the last 5 to 10 seconds. EVENTS are those sent to watchers. BYTES
+are those of keys and values. With more than 2,000 different names a row can be
+too low, by at most the number under MISSING."#;
+
+const DU: &str = r#"Shows the number of keys and bytes in each folder.
+
+SIZE is what exists now: keys, values and about ten bytes of metadata per key.
+OLD is what a compaction can free: overwritten versions and deletions. SHARE is
+that of both together."#;
+
+const LOG: &str = r#"Lists the revisions that changed keys with a prefix, the newest first, each with
+its author and the command that undoes it.
+
+A member remembers the authors of the last 100,000 writes that it served, until
+it restarts. Compacted revisions cannot be listed."#;
+
+const LOG_EXAMPLE: &str = r#"  cairn log /shop/ --since "10 minutes ago"
+  cairn log --follow"#;
 
 const HISTORY: &str = r#"Shows the versions of a key that have not been compacted, newest first."#;
 
 const GET: &str = r#"Gets keys like etcdctl get, optionally at an earlier revision or time.
 
-A time selects the last revision at or before it, by the member's clock. A time without a zone is in the time zone of the
-machine that runs this command."#;
+A time without a zone is in the zone of this machine. It means the last revision
+that is not later. On a terminal, control characters are escaped."#;
 
 const DIFF: &str = r#"Shows the keys under a prefix that differ between two revisions or times:
 
-  +  the key was created
-  -  the key was deleted
-  ~  its value or lease was changed"#;
+  +  it exists only at the later one
+  -  it exists only at the earlier one
+  ~  its value or its lease differs"#;
 
 const UNDO: &str = r#"Restores all keys under a prefix to their state at a revision or time.
 
-Without --yes this is a dry run: it shows which keys it would restore, change and delete, and prints the command that does it.
-That command has --seen, which protects keys that change after the dry run: they are skipped unless --overwrite names them.
-Every key created between --to and the dry run is deleted, regardless of which client wrote it.
+On a terminal it shows the plan and asks. Otherwise it needs --yes; without it,
+it prints the plan and the command that writes it. An interrupted undo prints
+the command that resumes it, and a finished one the command that reverses it.
 
-A key whose lease no longer exists is skipped, because it would never expire. --without-lease restores it without a lease.
+These keys are not written:
+  - keys of locks and elections, unless --overwrite or --exact names them
+  - keys that would be taken from a live lease, without --include-leased
+  - keys whose lease is gone, without --without-lease
+  - keys that were written after the plan was made, without --overwrite
+The exit code is 1 if a key of the last three kinds was left.
 
-Each key is changed atomically. A large undo uses several transactions, so other clients may see it partly applied."#;
+Each key changes atomically. 128 keys or more need several transactions, so
+clients can see some of them before the rest."#;
 
-const UNDO_EXAMPLE: &str = r#"  cairn undo /registry/configmaps/ --to "yesterday 14:05"
-  cairn undo /registry/configmaps/ --to 1234 --seen 5678 --yes"#;
+const UNDO_EXAMPLE: &str = r#"  cairn undo /registry/configmaps/ --to "10 minutes ago"
+  cairn undo /registry/configmaps/ --to 1234 --yes"#;
 
-const CHECK_CLUSTER: &str = r#"Tests a running cluster, and suggests a fix for each problem. It checks that:
+const CHECK_CLUSTER: &str = r#"Tests a running cluster, and says what to do about each failure:
 
-  - all members respond, and a read through each of them sees the latest write
+  - all members respond, and reads through each of them see the newest write
   - all members have the same data
   - a lease expires on time
-  - WAL syncs are fast, clocks agree, and no certificate expires soon
+  - WAL syncs are fast, clocks agree, and certificates do not expire soon
 
-The check runs for a few seconds. It writes a few keys under cairn-check/ and deletes them afterwards; if it is interrupted,
-their lease expires. To compare the data, each member reads its whole database once. The exit code is 1 if a check fails."#;
+It lasts a few seconds. It writes two keys below cairn-check/, whose leases
+delete them even if it is interrupted. To compare the data, each member reads
+its whole store once. The exit code is 1 if a check fails."#;
 
-static COMMANDS: [Command; 8] = [
+static COMMANDS: &[Command] = &[
     Command {
         usage: "check",
         short: "Tests a running cluster",
         below: &[Command {
             usage: "cluster",
-            short: "Checks reads, data consistency, leases, disks, clocks and certificates",
+            short: "Tests reads, data, leases, disks, clocks and certificates",
             long: CHECK_CLUSTER,
             run: Some(|call| Box::pin(trial::cluster(call))),
             ..Command::NONE
@@ -113,7 +134,7 @@ static COMMANDS: [Command; 8] = [
     },
     Command {
         usage: "status",
-        short: "Shows the state of all members, and problems that need attention",
+        short: "Shows the members and their problems",
         long: STATUS,
         run: Some(|call| Box::pin(overview::status(call))),
         ..Command::NONE
@@ -143,12 +164,38 @@ static COMMANDS: [Command; 8] = [
         ..Command::NONE
     },
     Command {
+        usage: "log [prefix]",
+        short: "Shows who changed what, with the commands that undo it",
+        long: LOG,
+        example: LOG_EXAMPLE,
+        flags: &[
+            text("since", "only changes after this revision or time"),
+            text("until", "only changes up to this revision or time"),
+            short(
+                'n',
+                flag(
+                    "limit",
+                    Kind::Uint32,
+                    "0",
+                    "the most entries, 0 for all (10 on a terminal without --since)",
+                ),
+            ),
+            short('f', switch("follow", "print the oldest first, and wait for new changes")),
+            switch("keys", "list the first ten keys of each entry"),
+            switch("exact", "only the key with this name, not all keys with this prefix"),
+        ],
+        run: Some(|call| Box::pin(log::log(call))),
+        ..Command::NONE
+    },
+    Command {
         usage: "history <key>",
         short: "Shows when a key was created, changed and deleted",
         long: HISTORY,
         flags: &[
-            int("limit", "maximum number of versions (0 for all)"),
-            switch("values", "also show the values"),
+            int("limit", "the most versions that are shown (all if 0)"),
+            switch("values", "show the values, too"),
+            SHOW_SECRETS,
+            RAW,
         ],
         run: Some(|call| Box::pin(versions::history(call))),
         ..Command::NONE
@@ -167,9 +214,11 @@ static COMMANDS: [Command; 8] = [
         long: DIFF,
         flags: &[
             text("from", AT),
-            text("to", "a revision or a time, like --from (default: now)"),
-            switch("exact", "treat the argument as a single key, not as a prefix"),
-            switch("values", "also show the values"),
+            text("to", "the same; the present if it is not given"),
+            switch("exact", "compare the one key of this name, and not all with this beginning"),
+            switch("values", "show the values, too"),
+            SHOW_SECRETS,
+            RAW,
         ],
         run: Some(|call| Box::pin(differences::diff(call))),
         ..Command::NONE
@@ -181,11 +230,14 @@ static COMMANDS: [Command; 8] = [
         example: UNDO_EXAMPLE,
         flags: &[
             text("to", AT),
-            switch("exact", "treat the argument as a single key, not as a prefix"),
-            switch("yes", "apply the changes; without this flag, do a dry run"),
-            int("seen", "revision of the dry run; keys that were changed after it are skipped"),
-            flag("overwrite", Kind::Words, "", "keys to restore even if they were changed after --seen"),
-            switch("without-lease", "restore keys whose lease no longer exists, without a lease"),
+            switch("exact", "put back the one key of this name, and not all with this beginning"),
+            switch("yes", "write without asking"),
+            switch("dry-run", "only print the plan, also on a terminal"),
+            int("seen", "the revision at which the plan was made; later writes stay"),
+            text("plan", "the checksum of the plan in a printed command; refuses another history"),
+            text("overwrite", "a key to put back even if it was written later or is a lock; can be repeated"),
+            switch("without-lease", "put back keys whose lease is gone; they will not expire"),
+            switch("include-leased", "also delete or reassign keys that have a live lease"),
             flag("max-txn-ops", Kind::Uint32, "128", "--max-txn-ops of the members"),
         ],
         run: Some(|call| Box::pin(undo::undo(call))),
@@ -193,32 +245,13 @@ static COMMANDS: [Command; 8] = [
     },
 ];
 
-/// The settings of the caller. Failed attempts are no news: what comes of them is said once, at the end. If nobody can be reached, that
-/// is said at once, with what to do, where a command of etcdctl would wait for its deadline.
-async fn settings(call: &mut Call) -> Result<(Settings, Output), Failure> {
-    let (settings, output) = call.settings().await?;
-    let report = if call.flags.is_set("debug") { settings.report } else { |_: &FailedAttempt<'_>| {} };
-    let looks = settings.endpoints.iter().map(|endpoint| client::explain(&settings, endpoint));
-    match join_all(looks).await.into_iter().collect::<Option<Vec<String>>>() {
-        Some(troubles) if !troubles.is_empty() => Err(Failure::new(BAD_CONNECTION, troubles.join("; "))),
-        _ => Ok((Settings { report, ..settings }, output)),
-    }
-}
-
-async fn connect(call: &mut Call) -> Result<Connected, Failure> {
-    let (settings, output) = settings(call).await?;
-    let until = Some(Instant::now() + call.timeout());
-    let client = connected::connect(&settings).await?;
-    Ok(Connected { client, output, settings, until })
-}
-
-/// Those of `etcdctl get`, and one more.
-static GET_FLAGS: [go::flags::Flag; kv::GET_FLAGS.len() + 1] = {
-    let mut flags = [text("at", AT); kv::GET_FLAGS.len() + 1];
-    let mut at = 0;
-    while at < kv::GET_FLAGS.len() {
-        flags[at + 1] = kv::GET_FLAGS[at];
+/// `first`, then `rest`, which must be one shorter than the result.
+const fn prepended<const N: usize>(first: Flag, rest: &[Flag]) -> [Flag; N] {
+    let mut flags = [first; N];
+    let mut at = 1;
+    while at < N {
+        flags[at] = rest[at - 1];
         at += 1;
     }
     flags
-};
+}

@@ -138,19 +138,23 @@ pub(crate) fn get_request(args: &[String], flags: &Flags) -> Result<RangeRequest
 pub(crate) async fn get(mut call: Call) -> Result<(), Failure> {
     let request = get_request(&call.args, &call.flags)?;
     let connected = call.connect().await?;
-    answer_get(&call, &connected, request).await
+    show_get(&call, &connected, &read(&call, &connected, request).await?)
 }
 
-/// Sends the request of `get`, and prints the answer as its flags say.
-pub(crate) async fn answer_get(
+/// Sends the request of `get`.
+pub(crate) async fn read(
     call: &Call,
     connected: &Connected,
     request: RangeRequest,
-) -> Result<(), Failure> {
-    let answer = match call.flags.is_set("stream") {
-        true => get_stream(connected, request).await?,
-        false => connected.ask(request).await?,
-    };
+) -> Result<RangeResponse, Failure> {
+    match call.flags.is_set("stream") {
+        true => get_stream(connected, request).await,
+        false => Ok(connected.ask(request).await?),
+    }
+}
+
+/// Prints the response to `get` as its flags say.
+pub(crate) fn show_get(call: &Call, connected: &Connected, answer: &RangeResponse) -> Result<(), Failure> {
     if call.flags.is_set("count-only") && connected.output.format != Format::Fields {
         return Err(Failure::args("--count-only is only for `--write-out=fields`"));
     }
@@ -158,9 +162,9 @@ pub(crate) async fn answer_get(
         if connected.output.format != Format::Simple {
             return Err(Failure::args("print-value-only is only for `--write-out=simple`"));
         }
-        return connected.output.values_only().show(&Answer::Get(&answer));
+        return connected.output.values_only().show(&Answer::Get(answer));
     }
-    connected.show(&Answer::Get(&answer))
+    connected.show(&Answer::Get(answer))
 }
 
 /// Reads with the RangeStream RPC, and joins the parts.

@@ -12,7 +12,7 @@
 //! | `client/` | settings of the client |
 //! | `output/` | output formats, one file each |
 //! | `migrate/` | `cairn migrate cluster`, which etcdctl does not have |
-//! | `inspect/` | `cairn status`, `du`, `history`, `get`, `diff` and `undo`, likewise |
+//! | `inspect/` | `cairn status`, `log`, `undo` and the other commands for operators, likewise |
 //! | the others | the commands, a file for each family, such as `kv` or `member` |
 #![forbid(unsafe_code)]
 
@@ -43,6 +43,7 @@ mod role;
 mod signals;
 mod snapshot;
 mod split_words;
+mod terminal;
 mod txn;
 mod user;
 mod watch;
@@ -82,13 +83,22 @@ pub fn migrate_cluster(line: &[OsString]) -> ExitCode {
     exit_code(perform(&migrate::PATH, &line, &line))
 }
 
-/// Runs a command of `cairn` that asks a cluster, such as `cairn status`. None if the line has none.
+/// Runs a command of `cairn` that asks a cluster, such as `cairn status`. None if the line does not begin with one.
 pub fn inspect(line: &[OsString]) -> Option<ExitCode> {
     let line = words(line);
     // Only whole names: `cairn st` may become another command one day.
     inspect_commands().find(|name| line.first().is_some_and(|word| word == name))?;
     let (path, rest) = find(&inspect::ROOT, &line);
     Some(exit_code(perform(&path, &rest, &line)))
+}
+
+/// Whether a flag of these commands, given by its name or letter, needs a value. None if none of them has the flag.
+pub fn flag_needs_value(name: &str) -> Option<bool> {
+    let own = inspect::ROOT.below.iter().flat_map(|command| command.flags);
+    let mut flags = inspect::ROOT.shared.iter().chain(own);
+    let flag =
+        flags.find(|flag| flag.name == name || flag.short.is_some_and(|letter| name.chars().eq([letter])));
+    flag.map(|flag| !flag.is_switch())
 }
 
 /// The names of these commands.
@@ -138,11 +148,14 @@ fn run(line: &[String]) -> Result<(), Failure> {
 /// Runs the last command in a path with the rest of the command line.
 fn perform(path: &[&'static Command], rest: &[String], line: &[String]) -> Result<(), Failure> {
     let wrong = |message: String| Failure::new(ERROR, format!("{message}\n{}", usage(path)));
+    // etcdctl's output in a pipe must stay as it is.
+    let is_etcdctl = path.first().is_some_and(|root| root.name() == "etcdctl");
     let mut flags = Flags::new(known(path));
     let args = flags.parse(rest).map_err(|message| {
         let unknown = message.strip_prefix("unknown flag: --");
-        if let Some(near) =
-            unknown.and_then(|name| nearest_flag(path, name)).filter(|_| failure::is_terminal())
+        if let Some(near) = unknown
+            .and_then(|name| nearest_flag(path, name))
+            .filter(|_| !is_etcdctl || failure::is_terminal())
         {
             eprintln!("Did you mean --{near}?");
         }
@@ -152,6 +165,12 @@ fn perform(path: &[&'static Command], rest: &[String], line: &[String]) -> Resul
     if command.name() == "help" {
         return print_help_about(&args);
     }
+    if !is_etcdctl && command.run.is_none() && !flags.is_set("help") {
+        let Some(word) = args.first() else { return Err(wrong("a command is missing".to_owned())) };
+        let near =
+            command.like(word).first().map(|near| format!(". Did you mean {near}?")).unwrap_or_default();
+        return Err(wrong(format!("unknown command {word:?}{near}")));
+    }
     let Some(run) = command.run.filter(|_| !flags.is_set("help")) else {
         return output::text(&page(path));
     };
@@ -159,7 +178,7 @@ fn perform(path: &[&'static Command], rest: &[String], line: &[String]) -> Resul
         completion::check(&args).map_err(wrong)?;
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let result = runtime.block_on(run(Call { flags, args, line: line.to_vec(), root }));
+    let result = runtime.block_on(run(Call { name: command.name(), flags, args, line: line.to_vec(), root }));
     // A thread may still be blocked on standard input.
     runtime.shutdown_background();
     result

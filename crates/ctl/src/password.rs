@@ -2,33 +2,10 @@
 
 use std::io::{self, BufRead as _, Write as _};
 
-use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
+use rustix::termios::LocalModes;
 
 use crate::failure::Failure;
-
-/// Disables the echo of the terminal, and restores it when dropped.
-struct EchoOff(Option<Termios>);
-
-impl EchoOff {
-    fn new() -> EchoOff {
-        let stdin = io::stdin();
-        let before = tcgetattr(&stdin).ok();
-        if let Some(before) = &before {
-            let mut changed = before.clone();
-            changed.local_modes.remove(LocalModes::ECHO);
-            let _ = tcsetattr(&stdin, OptionalActions::Now, &changed);
-        }
-        EchoOff(before)
-    }
-}
-
-impl Drop for EchoOff {
-    fn drop(&mut self) {
-        if let Some(before) = &self.0 {
-            let _ = tcsetattr(io::stdin(), OptionalActions::Now, before);
-        }
-    }
-}
+use crate::terminal::ModesOff;
 
 /// Prompts for a password. Without a terminal it is the next line of standard input.
 pub(crate) fn prompt(prompt: &str) -> io::Result<String> {
@@ -37,7 +14,7 @@ pub(crate) fn prompt(prompt: &str) -> io::Result<String> {
     stdout.flush()?;
     let mut line = String::new();
     {
-        let _echo_off = EchoOff::new();
+        let _echo_off = ModesOff::new(LocalModes::ECHO);
         io::stdin().lock().read_line(&mut line)?;
     }
     writeln!(stdout)?;

@@ -114,12 +114,14 @@ fn boolean(text: &str) -> Result<bool, String> {
 pub struct Flags {
     known: Vec<&'static Flag>,
     given: BTreeMap<&'static str, String>,
+    /// Every value as it was written, in order.
+    written: Vec<(&'static str, String)>,
 }
 
 impl Flags {
     /// Flags with their defaults.
     pub fn new(known: Vec<&'static Flag>) -> Flags {
-        Flags { known, given: BTreeMap::new() }
+        Flags { known, given: BTreeMap::new(), written: Vec::new() }
     }
 
     /// All flags of the command.
@@ -200,6 +202,7 @@ impl Flags {
             let short = flag.short.map(|letter| format!("-{letter}, ")).unwrap_or_default();
             format!("invalid argument {value} for \"{short}--{}\" flag: {message}", flag.name)
         })?;
+        self.written.push((flag.name, value.to_owned()));
         let value = match flag.kind {
             // As it may stand in front of others.
             Kind::Words => crate::csv::line(&crate::csv::fields(value)?),
@@ -226,6 +229,11 @@ impl Flags {
     pub fn text(&self, name: &str) -> &str {
         let default = || self.find(name).map_or("", |flag| flag.default);
         self.given.get(name).map_or_else(default, String::as_str)
+    }
+
+    /// The values of a flag that can be repeated, as they were written.
+    pub fn each(&self, name: &str) -> Vec<&str> {
+        self.written.iter().filter(|(flag, _)| *flag == name).map(|(_, value)| value.as_str()).collect()
     }
 
     /// The value of a boolean flag.

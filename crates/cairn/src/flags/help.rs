@@ -30,9 +30,11 @@ const USAGE: &str = "Usage:
     Run an etcdctl command, such as cairn ctl put key value. cairn ctl --help
     lists the commands.
 
-  cairn status | top
-  cairn du | history | get | diff | undo
-    Show a cluster's status, load, space usage and key history, or undo changes.
+  cairn status | top | du | find | check cluster
+    Show a cluster's health, its busiest and its biggest keys, or test it.
+
+  cairn log | history | get | diff | undo
+    Show who changed what, and undo changes.
 
   cairn snapshot restore | snapshot status | defrag | hashkv | version
     Work on snapshots and stopped members, like etcdutl. cairn util command has

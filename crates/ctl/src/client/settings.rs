@@ -172,12 +172,15 @@ fn variable(name: &str) -> String {
 fn environment(flags: &mut Flags) -> Result<(), Failure> {
     let known: Vec<_> =
         flags.known().iter().copied().filter(|flag| crate::global_flags::is_inherited(flag)).collect();
+    let is_bound = flags.is_given("cluster-id") && flags.is_given("endpoints");
     for (name, value) in std::env::vars_os() {
         let (Some(name), value) = (name.to_str(), value.to_string_lossy()) else { continue };
         if !name.starts_with("ETCDCTL_") || value.is_empty() {
             continue;
         }
         match known.iter().find(|flag| variable(flag.name) == name) {
+            // A printed command names its cluster, and must work in the shell where it was printed.
+            Some(flag) if is_bound && ["endpoints", "discovery-srv"].contains(&flag.name) => {}
             Some(flag) if flags.is_given(flag.name) => {
                 let message = "conflicting environment variable is shadowed by corresponding command-line flag \
                              (either unset environment variable or disable flag))";

@@ -1,7 +1,5 @@
 //! `diff`: which keys differ between two revisions.
 
-use std::time::Duration;
-
 use api::cairnpb::{DiffRequest, DiffResponse, Difference};
 use api::key_range::prefix_end;
 use api::mvccpb::KeyValue;
@@ -10,83 +8,69 @@ use futures_util::stream;
 use go::{quote, text};
 use tokio::time::timeout;
 
-use super::{connect, moment, sheet};
-use crate::client::{Answers, Error};
+use super::cluster::Cluster;
+use super::moment::{self, Typed};
+use super::sheet;
+use crate::client::Error;
 use crate::command::Call;
-use crate::connected::Connected;
 use crate::failure::Failure;
-use crate::output::{self, Format, line};
+use crate::output::{self, line};
 
 /// The range of a prefix, or of the one key of that name.
-pub(super) fn range(prefix: &str, exact: bool) -> (Bytes, Bytes) {
+pub(super) fn range(prefix: &Bytes, is_exact: bool) -> (Bytes, Bytes) {
     const ZERO: Bytes = Bytes::from_static(b"\0");
-    let key = text::bytes(prefix);
-    match (exact, key.is_empty()) {
-        (true, _) => (key, Bytes::new()),
+    match (is_exact, prefix.is_empty()) {
+        (true, _) => (prefix.clone(), Bytes::new()),
         (false, true) => (ZERO, ZERO),
-        (false, false) => (key.clone(), prefix_end(&key)),
+        (false, false) => (prefix.clone(), prefix_end(prefix)),
     }
 }
 
-/// Differences as they arrive.
-pub(super) struct Stream {
-    answers: Answers<DiffResponse>,
-    timeout: Duration,
-}
-
-impl Stream {
-    pub(super) async fn open(
-        call: &Call,
-        connected: &Connected,
-        request: DiffRequest,
-    ) -> Result<Stream, Error> {
-        let opening = connected.client.open("/cairnpb.Inspect/Diff", stream::iter([request]), false);
-        let answers = timeout(call.timeout(), opening).await.unwrap_or(Err(Error::Late))?;
-        Ok(Stream { answers, timeout: call.timeout() })
-    }
-
-    /// The next part; none after the last.
-    pub(super) async fn next(&mut self) -> Result<Option<DiffResponse>, Error> {
-        let next = timeout(self.timeout, self.answers.message()).await;
-        next.map_or(Err(Error::Late), |answer| answer.map_err(Error::Refused))
+/// Passes each part of the response to a `Diff` request to `visit`, in the order of keys.
+pub(super) async fn visit(
+    cluster: &Cluster,
+    request: DiffRequest,
+    mut visit: impl FnMut(Vec<Difference>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let client = cluster.link().client;
+    let reading = async {
+        let opening = client.open::<_, DiffResponse>("/cairnpb.Inspect/Diff", stream::iter([request]), false);
+        let mut parts = timeout(cluster.timeout, opening).await.map_err(|_| Error::Late)??;
+        loop {
+            let next = timeout(cluster.timeout, parts.message()).await.map_err(|_| Error::Late)?;
+            let Some(part) = next.map_err(Error::Refused)? else { return Ok::<_, Error>(Ok(())) };
+            if let Err(failure) = visit(part.differences) {
+                return Ok(Err(failure));
+            }
+        }
+    };
+    match reading.await {
+        Ok(visited) => visited,
+        Err(error) => Err(moment::out_of_range(cluster, error).await),
     }
 }
 
 pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     let [prefix] = &call.args[..] else {
-        return Err(Failure::args("diff takes one prefix; \"\" stands for all keys"));
+        return Err(Failure::args("diff needs one prefix; \"\" means all keys"));
     };
-    let (key, range_end) = range(prefix, call.flags.is_set("exact"));
-    let [from, to] = ["from", "to"].map(|name| call.flags.text(name).to_owned());
-    if from.is_empty() {
-        return Err(Failure::args("diff wants --from, a revision or a time"));
+    let (key, range_end) = range(&text::bytes(prefix), call.flags.is_set("exact"));
+    if call.flags.text("from").is_empty() {
+        return Err(Failure::args("diff needs --from with a revision or a time"));
     }
-    let with_values = call.flags.is_set("values");
-    let connected = connect(&mut call).await?;
-    let format = connected.output.format;
-    if !matches!(format, Format::Simple | Format::Json) {
-        return Err(Failure::new(crate::failure::BAD_FEATURE, "diff writes the formats simple and json"));
-    }
-    let from_revision = moment::revision(&call, &connected, "from", &from).await?;
-    let to_revision = if to.is_empty() { 0 } else { moment::revision(&call, &connected, "to", &to).await? };
+    let cluster = Cluster::connect(&mut call).await?;
+    let is_json = sheet::is_json(&cluster.output, "diff")?;
+    let typed = |flag| Typed { flag, text: call.flags.text(flag) };
+    let from_revision = typed("from").revision(&cluster).await?;
+    let to_revision = if typed("to").text.is_empty() { 0 } else { typed("to").revision(&cluster).await? };
     let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: false };
-    let opened = Stream::open(&call, &connected, request).await;
-    let mut answers = match opened {
-        Ok(answers) => answers,
-        Err(error) => return Err(moment::compacted(&call, &connected, error).await),
-    };
-    loop {
-        match answers.next().await {
-            Ok(None) => return Ok(()),
-            Ok(Some(answer)) if format == Format::Json => {
-                for one in &answer.differences {
-                    line(&output::message("cairnpb.Difference", one))?;
-                }
-            }
-            Ok(Some(answer)) => output::text(&shown(&answer.differences, with_values))?,
-            Err(error) => return Err(moment::compacted(&call, &connected, error).await),
-        }
-    }
+    visit(&cluster, request, |part| match is_json {
+        true => part.iter().try_for_each(|one| line(&output::message("cairnpb.Difference", one))),
+        false => output::text(&shown(&part, &call)),
+    })
+    .await?;
+    // Two past revisions are the same on every member that has them.
+    if to_revision == 0 || call.flags.text("to").parse::<i64>().is_err() { cluster.finish() } else { Ok(()) }
 }
 
 /// Whether a key is the same for its readers: it may have been written again with the same value.
@@ -94,7 +78,7 @@ pub(super) fn is_same(before: &KeyValue, after: &KeyValue) -> bool {
     (&before.value, before.lease) == (&after.value, after.lease)
 }
 
-fn shown(differences: &[Difference], with_values: bool) -> String {
+fn shown(differences: &[Difference], call: &Call) -> String {
     let mut text = String::new();
     for Difference { before, after } in differences {
         let (sign, pair) = match (before, after) {
@@ -105,11 +89,37 @@ fn shown(differences: &[Difference], with_values: bool) -> String {
             (None, None) => continue,
         };
         text += &format!("{sign} {}\n", sheet::key(&pair.key));
-        if with_values {
-            for (sign, side) in [('-', before), ('+', after)] {
-                text.extend(side.iter().map(|pair| format!("    {sign} {}\n", quote(&pair.value))));
+        if !call.flags.is_set("values") {
+            continue;
+        }
+        let [old, new] = [before, after].map(|side| side.as_ref().map_or(&[][..], |pair| &pair.value));
+        match object_diff(old, new, call) {
+            Some(lines) => text += &lines,
+            None => {
+                for (sign, side) in [('-', before), ('+', after)] {
+                    text.extend(side.iter().map(|pair| format!("    {sign} {}\n", value(&pair.value, call))));
+                }
             }
         }
     }
     text
+}
+
+/// How Kubernetes objects are to be shown; none for `--raw`.
+fn objects(call: &Call) -> Option<kubernetes::Show> {
+    let show = kubernetes::Show { secrets: call.flags.is_set("show-secrets"), managed_fields: false };
+    (!call.flags.is_set("raw")).then_some(show)
+}
+
+/// The indented line diff of two versions of a Kubernetes object. An empty value means that the key did not exist.
+pub(super) fn object_diff(before: &[u8], after: &[u8], call: &Call) -> Option<String> {
+    let lines = kubernetes::diff(before, after, objects(call)?)
+        .filter(|_| !before.is_empty() || !after.is_empty())?;
+    Some(lines.lines().map(|line| format!("    {line}\n")).collect())
+}
+
+/// A value on one line. An object is only named, because its bytes can contain secrets.
+pub(super) fn value(value: &[u8], call: &Call) -> String {
+    let is_object = objects(call).is_some_and(|show| kubernetes::render(value, show).is_some());
+    if is_object { "(Kubernetes object)".to_owned() } else { quote(value) }
 }

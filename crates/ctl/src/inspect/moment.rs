@@ -1,91 +1,127 @@
-//! Revisions by their time.
+//! Revisions and times in flags. Every time is echoed with its date, zone and revision.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use api::cairnpb::{MomentRequest, OverviewRequest};
-use tokio::time::Instant;
+use when::Time;
 
+use super::cluster::{Cluster, failure, reason};
 use crate::client::Error;
-use crate::command::Call;
-use crate::connected::{Connected, connect};
 use crate::failure::{ERROR, Failure};
-use crate::when;
 
 /// Seconds since 1970.
 pub(super) fn now() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
 }
 
-/// The revision that a flag names by its number or by a time.
-///
-/// # Errors
-/// It is neither, or no member knows what was current then.
-pub(super) async fn revision(
-    call: &Call,
-    connected: &Connected,
-    flag: &str,
-    text: &str,
-) -> Result<i64, Failure> {
-    if let Ok(revision) = text.parse::<i64>() {
-        return match revision {
-            1.. => Ok(revision),
-            _ => Err(Failure::args(format!("--{flag}: revisions begin at 1"))),
-        };
+/// What a flag names.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Moment {
+    Revision(i64),
+    Time(Time),
+}
+
+/// A flag with a revision or a time as its value.
+#[derive(Clone, Copy)]
+pub(super) struct Typed<'a> {
+    pub(super) flag: &'a str,
+    pub(super) text: &'a str,
+}
+
+impl Typed<'_> {
+    /// The revision that the flag names by its number or by a time.
+    pub(super) async fn revision(self, cluster: &Cluster) -> Result<i64, Failure> {
+        match self.parse(cluster).await? {
+            Moment::Revision(revision) => Ok(revision),
+            Moment::Time(time) => {
+                let found = revision_at(cluster, time).await;
+                let revision = found.map_err(|error| self.unknown(time, &reason(error)))?;
+                self.echo(time, &format!("revision {revision}"));
+                Ok(revision)
+            }
+        }
     }
-    let time = when(text, now()).map_err(|message| Failure::args(format!("--{flag}: {message}")))?;
-    if time > now() {
-        return Err(Failure::args(format!("--{flag}: {text} is yet to come")));
+
+    /// Parses the value. A time must be in the past.
+    pub(super) async fn parse(self, cluster: &Cluster) -> Result<Moment, Failure> {
+        let Typed { flag, text } = self;
+        match number(text) {
+            Some(revision @ 1..) => return Ok(Moment::Revision(revision)),
+            Some(_) => return Err(Failure::args(format!("--{flag}: revisions begin at 1"))),
+            None => {}
+        }
+        // The members' clocks date the revisions, so "10 minutes ago" must not depend on this machine's.
+        let now = cluster.ask(OverviewRequest {}).await.map_or_else(|_| now(), |member| member.clock / 1_000);
+        let time = when::parse(text, now).map_err(|error| Failure::args(format!("--{flag}: {error}")))?;
+        if time.seconds > now {
+            return Err(Failure::args(format!("--{flag} {text:?} means {time}, which is in the future")));
+        }
+        if text.trim().eq_ignore_ascii_case("now") {
+            self.echo(time, &format!("revision {}", cluster.revision));
+            return Ok(Moment::Revision(cluster.revision));
+        }
+        Ok(Moment::Time(time))
     }
-    let question = MomentRequest { time, revision: 0 };
-    let first = match connected.ask_anew(call, question).await {
-        Ok(answer) => return Ok(answer.revision),
-        Err(error) => failure(error),
+
+    /// Prints how the value was understood, to standard error.
+    pub(super) fn echo(self, time: Time, meaning: &str) {
+        let rounded = if time.nanos > 0 { " (rounded down to the second)" } else { "" };
+        eprintln!("--{} {:?} means {time}{rounded}: {meaning}", self.flag, self.text);
+    }
+
+    pub(super) fn unknown(self, time: Time, why: &str) -> Failure {
+        Failure::new(ERROR, format!("--{} {:?} means {time}, but {why}", self.flag, self.text))
+    }
+}
+
+/// A number, also with commas between thousands, as tables and the console print it.
+fn number(text: &str) -> Option<i64> {
+    let text = text.trim();
+    text.split(',').skip(1).all(|group| group.len() == 3).then(|| text.replace(',', "").parse().ok())?
+}
+
+/// The last revision that is not later than `time`. A member only knows the times at which it ran, so the others are asked, too.
+pub(super) async fn revision_at(cluster: &Cluster, time: Time) -> Result<i64, Error> {
+    let request = MomentRequest { time: time.seconds, revision: 0 };
+    let first = match cluster.ask(request).await {
+        Ok(response) => return Ok(response.revision),
+        Err(error) => error,
     };
-    // A member knows the times at which it ran. Another one may have run then.
-    for endpoint in connected.client.endpoints().iter().skip(1) {
-        if let Ok(client) = connect(&connected.settings.at(endpoint)).await
-            && let Ok(answer) = client.ask(question, Some(Instant::now() + call.timeout())).await
-        {
-            return Ok(answer.revision);
+    for link in cluster.reach_all().await.unwrap_or_default().into_iter().flat_map(|member| member.link) {
+        if let Ok(response) = link.ask(request).await {
+            return Ok(response.revision);
         }
     }
     Err(first)
 }
 
-/// An error of a call that etcd does not have.
-pub(super) fn failure(error: Error) -> Failure {
-    match &error {
-        Error::Refused(status) if status.message().starts_with("unknown service cairnpb") => Failure::new(
-            ERROR,
-            "this server does not know the call: it is etcd, or an earlier version of Cairn",
-        ),
-        _ if error.is(api::Error::UserEmpty) => {
-            Failure::new(ERROR, "authentication is on: say who you are, such as --user root")
-        }
-        _ if error.is(api::Error::PermissionDenied) => {
-            Failure::new(ERROR, "permission denied: this takes the role root")
-        }
-        // Cairn's own words need no code beside them.
-        Error::Refused(status) if status.message().starts_with("this member ") => {
-            Failure::new(ERROR, status.message())
-        }
-        _ => error.into(),
+/// As [`failure`], for a request with a revision that may be compacted or in the future.
+pub(super) async fn out_of_range(cluster: &Cluster, error: Error) -> Failure {
+    if error.is(api::Error::FutureRev) {
+        let stale = cluster.finish().err();
+        return stale
+            .unwrap_or_else(|| Failure::new(ERROR, format!("{error}; the last is {}", cluster.revision)));
     }
+    if error.is(api::Error::Compacted)
+        && let Ok(overview) = cluster.ask(OverviewRequest {}).await
+    {
+        let advice = "a backup may have it: see `cairn undo --from-backup` and `cairn backup get`";
+        let oldest = overview.compact_revision;
+        return Failure::new(
+            ERROR,
+            format!("what was there before revision {oldest} is compacted; {advice}"),
+        );
+    }
+    failure(error)
 }
 
-/// As [`failure`], for a revision that may be compacted: says which one is the oldest.
-pub(super) async fn compacted(call: &Call, connected: &Connected, error: Error) -> Failure {
-    if !error.is(api::Error::Compacted) {
-        return failure(error);
-    }
-    match connected.ask_anew(call, OverviewRequest {}).await {
-        Ok(overview) => Failure::new(
-            ERROR,
-            format!(
-                "what was there before revision {} is compacted; a backup may have it, see `cairn backup get --help`",
-                overview.compact_revision
-            ),
-        ),
-        Err(_) => error.into(),
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revisions_may_have_commas_between_thousands() {
+        let texts = ["7", "1,001", "12,345,678", "1,5", "10m", ""];
+        assert_eq!(texts.map(number), [Some(7), Some(1_001), Some(12_345_678), None, None, None]);
     }
 }

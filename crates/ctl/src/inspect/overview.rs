@@ -1,149 +1,106 @@
 //! `status`: all members of a cluster on one screen.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use api::cairnpb::{OverviewRequest, OverviewResponse};
-use api::etcdserverpb::{Member, MemberListRequest};
-use futures_util::future::join_all;
+use api::cairnpb::OverviewResponse;
+use api::etcdserverpb::{AlarmRequest, AlarmType};
 use go::json_string;
-use tokio::time::Instant;
+use when::Time;
 
-use super::moment::failure;
-use super::settings;
+use super::cluster::{Cluster, Reached, failure, reason};
 use super::sheet::{self, Sheet};
-use crate::client::{Client, Error, Settings};
 use crate::command::Call;
-use crate::connected::connect;
 use crate::failure::{ERROR, Failure};
 use crate::output::{self, Format, text};
-
-/// What a member has said, or why it has not.
-type Said = Result<OverviewResponse, String>;
 
 /// A member of the cluster.
 struct Asked {
     name: String,
-    /// The address that it was asked at, or its own.
+    /// The address that it was asked at.
     endpoint: String,
-    said: Said,
+    /// Its overview, or why there is none.
+    said: Result<OverviewResponse, String>,
 }
 
 pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
-        return Err(Failure::args(format!("status takes flags alone, not {word:?}")));
+        return Err(Failure::args(format!("status accepts only flags, not {word:?}")));
     }
-    let (settings, output) = settings(&mut call).await?;
-    if matches!(output.format, Format::Fields | Format::Protobuf) {
+    let cluster = Cluster::connect(&mut call).await?;
+    if matches!(cluster.output.format, Format::Fields | Format::Protobuf) {
         return Err(sheet::unsupported());
     }
-    let timeout = call.timeout();
-    let ask_all = async |endpoints: Vec<String>| {
-        let asked = endpoints.into_iter().map(|endpoint| {
-            let settings = settings.at(&endpoint);
-            async move { (endpoint, ask(&settings, timeout).await) }
-        });
-        join_all(asked).await
+    // A missing permission is an error of the command, not the silence of every member.
+    let first = cluster.link().overview().await.map_err(failure)?;
+    let asking = cluster.reach_all().await?.into_iter().map(|Reached { name, endpoint, link }| async {
+        let said = async { link?.overview().await.map_err(reason) };
+        Asked { name, endpoint, said: said.await }
+    });
+    let asked = futures_util::future::join_all(asking).await;
+    let outage = outage(&cluster, &first, &asked).await;
+    if cluster.output.format == Format::Json {
+        output::line(&json(&asked))?;
+    } else {
+        text(&head(&asked))?;
+        table(&asked).show(&cluster.output, String::new)?;
+        text(&(backups(&asked) + &problems(&asked, outage.as_deref())))?;
+    }
+    outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
+}
+
+/// Why the cluster cannot serve reads and writes through the named endpoints; none if it can.
+async fn outage(cluster: &Cluster, first: &OverviewResponse, asked: &[Asked]) -> Option<String> {
+    if !cluster.is_current {
+        let why = if leader(asked).is_none() { "there is no leader, and " } else { "" };
+        return Some(format!("{why}{} cannot reach a quorum", cluster.link().endpoint));
+    }
+    // The overview of an etcd member has no alarms.
+    let alarms = match first.cairn_version.is_empty() {
+        true => cluster.ask(AlarmRequest::default()).await.map(|list| list.alarms).unwrap_or_default(),
+        false => first.alarms.clone(),
     };
-    // First those that the caller can certainly reach, then the others where they say they are.
-    let mut heard = ask_all(settings.endpoints.clone()).await;
-    let members = members(&settings, timeout).await;
-    let is_heard = |heard: &[(String, Said)], id: u64| heard.iter().any(|(_, said)| id_of(said) == Some(id));
-    let missing = members.iter().filter(|member| !is_heard(&heard, member.id));
-    let urls = missing.filter_map(|member| member.client_ur_ls.first().cloned()).collect();
-    let others = ask_all(urls).await;
-    heard.extend(others);
-    if heard.iter().all(|(_, said)| said.is_err()) {
-        let why = heard.into_iter().find_map(|(_, said)| said.err());
-        return Err(Failure::new(ERROR, why.unwrap_or_else(|| "no member answers".to_owned())));
-    }
-    let asked = by_member(&members, heard);
-    match output.format {
-        Format::Json => output::line(&json(&asked)),
-        _ => {
-            text(&head(&asked))?;
-            table(&asked).show(&output, String::new)?;
-            text(&rest(&asked))
-        }
-    }
-}
-
-async fn ask(settings: &Settings, timeout: std::time::Duration) -> Said {
-    let until = Some(Instant::now() + timeout);
-    // At once, where a client would try again until it is late.
-    if let Some(trouble) = settings.endpoints.first().map(|endpoint| client::explain(settings, endpoint))
-        && let Some(trouble) = trouble.await
-    {
-        return Err(trouble);
-    }
-    let asking = async {
-        let client = Client::connect(settings).await?;
-        client.ask(OverviewRequest {}, until).await
-    };
-    asking.await.map_err(|error| match error {
-        Error::Late => "does not answer".to_owned(),
-        error => failure(error).message.unwrap_or_default(),
-    })
-}
-
-/// The members as any of them knows them; none if no member may tell.
-async fn members(settings: &Settings, timeout: std::time::Duration) -> Vec<Member> {
-    let Ok(client) = connect(settings).await else { return Vec::new() };
-    let asked = client.ask(MemberListRequest { linearizable: false }, Some(Instant::now() + timeout)).await;
-    asked.map(|answer| answer.members).unwrap_or_default()
-}
-
-fn id_of(said: &Said) -> Option<u64> {
-    Some(said.as_ref().ok()?.header.as_ref()?.member_id)
-}
-
-/// One row for each member, in the order of their names.
-fn by_member(members: &[Member], heard: Vec<(String, Said)>) -> Vec<Asked> {
-    let mut asked: BTreeMap<(String, u64), Asked> = BTreeMap::new();
-    for member in members {
-        let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
-        let endpoint = member.client_ur_ls.first().cloned().unwrap_or_default();
-        let answer = heard.iter().find(|(_, said)| id_of(said) == Some(member.id));
-        let refusal = heard.iter().find(|(asked, _)| *asked == endpoint);
-        let (endpoint, said) = match answer.or(refusal) {
-            Some((endpoint, said)) => (endpoint.clone(), said.clone()),
-            None => (endpoint, Err("has not started yet".to_owned())),
-        };
-        asked.insert((name.clone(), member.id), Asked { name, endpoint, said });
-    }
-    if members.is_empty() {
-        for (endpoint, said) in heard {
-            let name = said.as_ref().map_or(String::new(), |overview| overview.name.clone());
-            let id = id_of(&said).unwrap_or_default();
-            asked.entry((name.clone(), id)).or_insert(Asked { name, endpoint, said });
-        }
-    }
-    asked.into_values().collect()
+    let kinds = [
+        (AlarmType::Corrupt, "a member's data is corrupt"),
+        (AlarmType::Nospace, "a member has reached its quota"),
+    ];
+    let (kind, why) =
+        kinds.into_iter().find(|(kind, _)| alarms.iter().any(|alarm| alarm.alarm() == *kind))?;
+    Some(format!("writes are refused because {why} (alarm {})", kind.as_str_name()))
 }
 
 fn answers(asked: &[Asked]) -> impl Iterator<Item = &OverviewResponse> {
     asked.iter().filter_map(|asked| asked.said.as_ref().ok())
 }
 
-/// The member that leads, if it has answered.
-fn leader(asked: &[Asked]) -> Option<&OverviewResponse> {
-    answers(asked).find(|one| one.header.as_ref().is_some_and(|header| header.member_id == one.leader))
+fn is_etcd(overview: &OverviewResponse) -> bool {
+    overview.cairn_version.is_empty()
+}
+
+/// The name and the overview of the leader, if it has responded. A former leader that is cut off has an older term.
+fn leader(asked: &[Asked]) -> Option<(&str, &OverviewResponse)> {
+    let named = asked.iter().filter_map(|asked| Some((asked.name.as_str(), asked.said.as_ref().ok()?)));
+    let leading = named.filter(|(_, one)| one.header.is_some_and(|header| header.member_id == one.leader));
+    leading.max_by_key(|(_, one)| one.header.map(|header| header.raft_term))
 }
 
 fn head(asked: &[Asked]) -> String {
-    let Some(newest) = answers(asked).max_by_key(|one| one.applied_index) else { return String::new() };
+    // Only Cairn's members report the numbers of keys and leases.
+    let newest = answers(asked).max_by_key(|one| (!is_etcd(one), one.applied_index));
+    let Some(newest) = newest else { return String::new() };
     let header = newest.header.unwrap_or_default();
     let all = sheet::count(asked.len(), "member", "members");
     let silent = asked.iter().filter(|asked| asked.said.is_err()).count();
     let silent = if silent > 0 { format!(" ({silent} silent)") } else { String::new() };
     let leader = match leader(asked) {
-        Some(leader) => format!("{} leads in term {}", leader.name, header.raft_term),
+        Some((name, _)) => format!("{name} leads in term {}", header.raft_term),
         None if newest.leader == 0 => "there is no leader".to_owned(),
         None => format!("{:x} leads in term {}", newest.leader, header.raft_term),
     };
+    let start =
+        format!("Cluster {:x}: {all}{silent}, {leader}\nRevision {}", header.cluster_id, header.revision);
+    if is_etcd(newest) {
+        return start + "\n\n";
+    }
     format!(
-        "Cluster {:x}: {all}{silent}, {leader}\nRevision {}, compacted to {}: {}, {}\n\n",
-        header.cluster_id,
-        header.revision,
+        "{start}, compacted to {}: {}, {}\n\n",
         newest.compact_revision,
         sheet::count(usize::try_from(newest.keys).unwrap_or(0), "key", "keys"),
         sheet::count(usize::try_from(newest.leases).unwrap_or(0), "lease", "leases"),
@@ -184,6 +141,7 @@ fn row(asked: &Asked, newest: u64) -> Vec<String> {
         _ => "follower",
     };
     let behind = newest.saturating_sub(one.applied_index);
+    let of_cairn = |cell: String| if is_etcd(one) { "-".to_owned() } else { cell };
     vec![
         asked.name.clone(),
         asked.endpoint.clone(),
@@ -192,11 +150,14 @@ fn row(asked: &Asked, newest: u64) -> Vec<String> {
         sheet::size(one.db_size),
         sheet::size(one.db_size_in_use),
         if one.quota == 0 { "none".to_owned() } else { sheet::size(one.quota) },
-        sheet::size(one.disk_free),
-        sheet::number(one.connections),
-        sheet::number(one.watchers),
-        up(one.started),
-        format!("{} (etcd {})", one.cairn_version, one.etcd_version),
+        of_cairn(sheet::size(one.disk_free)),
+        of_cairn(sheet::number(one.connections)),
+        of_cairn(sheet::number(one.watchers)),
+        of_cairn(up(one.started)),
+        match is_etcd(one) {
+            true => format!("etcd {}", one.etcd_version),
+            false => format!("{} (etcd {})", one.cairn_version, one.etcd_version),
+        },
     ]
 }
 
@@ -211,42 +172,49 @@ fn up(since: i64) -> String {
     }
 }
 
-/// Alarms, backups, and what should be looked at.
-fn rest(asked: &[Asked]) -> String {
-    let mut text = String::from("\n");
-    if let Some(leader) = leader(asked) {
-        text += &match &leader.backup {
-            None => "Backups: none are scheduled (--backup-url)\n".to_owned(),
-            Some(backup) if backup.time == 0 => "Backups: this leader has written none yet\n".to_owned(),
-            Some(backup) => format!(
-                "Backups: up to {}, revision {}; the last full one has {}\n",
-                sheet::time(backup.time),
-                backup.revision,
-                sheet::size(backup.size)
-            ),
-        };
+/// The state of the backups, which only a leader that runs Cairn knows.
+fn backups(asked: &[Asked]) -> String {
+    let Some((_, leader)) = leader(asked).filter(|(_, leader)| !is_etcd(leader)) else {
+        return "\n".to_owned();
+    };
+    match &leader.backup {
+        None => "\nBackups: none are scheduled (--backup-url)\n".to_owned(),
+        Some(backup) if backup.time == 0 => "\nBackups: this leader has written none yet\n".to_owned(),
+        Some(backup) => format!(
+            "\nBackups: up to {}, revision {}; the last full one has {}\n",
+            Time::local(backup.time),
+            backup.revision,
+            sheet::size(backup.size)
+        ),
     }
-    // Several members may say the same.
-    let mut advice: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+}
+
+/// What needs attention, the worst first: an outage, silent members, then the members' advice, which each has sorted.
+fn problems(asked: &[Asked], outage: Option<&str>) -> String {
+    let mut found: Vec<(usize, &str, Vec<&str>)> = Vec::new();
     for member in asked {
-        match &member.said {
-            Ok(overview) => {
-                for sentence in &overview.advice {
-                    advice.entry(sentence).or_default().insert(&member.name);
+        let sentences: Vec<(usize, &String)> = match &member.said {
+            Ok(overview) => (1..).zip(&overview.advice).collect(),
+            Err(why) => vec![(0, why)],
+        };
+        for (rank, sentence) in sentences {
+            // Several members can report the same.
+            match found.iter_mut().find(|(_, known, _)| known == sentence) {
+                Some((known, _, members)) => {
+                    *known = rank.max(*known);
+                    members.push(&member.name);
                 }
+                None => found.push((rank, sentence, vec![&member.name])),
             }
-            Err(why) => _ = advice.entry(why).or_default().insert(&member.name),
         }
     }
-    if advice.is_empty() {
-        return text + "Nothing needs to be looked at.\n";
+    if found.is_empty() && outage.is_none() {
+        return "Nothing needs to be looked at.\n".to_owned();
     }
-    text += "To be looked at:\n";
-    for (sentence, members) in advice {
-        let members: Vec<&str> = members.into_iter().collect();
-        text += &format!("- {}: {sentence}\n", members.join(", "));
-    }
-    text
+    found.sort_by_key(|(rank, ..)| *rank);
+    let outage = outage.map(|why| format!("- The cluster cannot serve: {why}.\n"));
+    let lines = found.iter().map(|(_, sentence, members)| format!("- {}: {sentence}\n", members.join(", ")));
+    "To be looked at:\n".to_owned() + &outage.into_iter().chain(lines).collect::<String>()
 }
 
 fn json(asked: &[Asked]) -> String {

@@ -6,6 +6,12 @@ use go::quote;
 use crate::failure::{BAD_FEATURE, Failure};
 use crate::output::{Format, Output, line, table, text};
 
+/// The spaces between columns.
+const GAP: usize = 2;
+
+/// The width below which a cell is not shortened.
+const SHORTEST: usize = 24;
+
 /// What is printed: columns for people, or a JSON document.
 pub(super) struct Sheet {
     /// The headings. Those of columns of text begin with a space, and their cells stand at the left.
@@ -18,16 +24,55 @@ impl Sheet {
         Sheet { heads: heads.to_vec(), rows: Vec::new() }
     }
 
-    /// Columns that line up, without borders.
+    /// Columns that line up, without borders. A terminal gets them fitted to its width.
     pub(super) fn plain(&self) -> String {
+        crate::terminal::width().map_or_else(
+            || self.columns(&Vec::from_iter(0..self.heads.len()), usize::MAX),
+            |width| self.fitted(width),
+        )
+    }
+
+    /// Leaves out empty columns. What still does not fit continues in another table, with the first column again.
+    fn fitted(&self, width: usize) -> String {
+        let is_used = |at: &usize| self.rows.is_empty() || self.rows.iter().any(|row| !row[*at].is_empty());
+        let used: Vec<usize> = (0..self.heads.len()).filter(is_used).collect();
+        let mut tables: Vec<Vec<usize>> = vec![Vec::new()];
+        for &at in &used {
+            let table = tables.last_mut().expect("there is one from the start");
+            let before: usize = table.iter().map(|at| self.width(*at) + GAP).sum();
+            // The last column can be shortened.
+            let needed = if Some(&at) == used.last() { self.width(at).min(SHORTEST) } else { self.width(at) };
+            if before + needed <= width || table.len() < 2 {
+                table.push(at);
+            } else {
+                tables.push(vec![used[0], at]);
+            }
+        }
+        tables.iter().map(|table| self.columns(table, width)).collect::<Vec<_>>().join("\n")
+    }
+
+    fn width(&self, at: usize) -> usize {
+        let cells = self.rows.iter().map(|row| row[at].chars().count());
+        cells.max().unwrap_or(0).max(self.heads[at].trim_start().len())
+    }
+
+    /// A table of some columns. Cells of the last one lose their middle if the line would be wider than `most`.
+    fn columns(&self, columns: &[usize], most: usize) -> String {
         let heads: Vec<String> = self.heads.iter().map(|head| head.trim_start().to_uppercase()).collect();
-        let lines = || std::iter::once(&heads).chain(&self.rows);
-        let width = |at: usize| lines().map(|cells| cells[at].chars().count()).max().unwrap_or(0);
-        let widths: Vec<usize> = (0..heads.len()).map(width).collect();
+        let mut widths: Vec<usize> = columns.iter().map(|at| self.width(*at)).collect();
+        if let Some((last, before)) = widths.split_last_mut() {
+            *last =
+                most.saturating_sub(before.iter().map(|width| width + GAP).sum()).max(SHORTEST).min(*last);
+        }
         let mut text = String::new();
-        for cells in lines() {
-            let cells = cells.iter().zip(&widths).zip(&self.heads).map(|((cell, width), head)| {
-                if head.starts_with(' ') { format!("{cell:<width$}") } else { format!("{cell:>width$}") }
+        for row in std::iter::once(&heads).chain(&self.rows) {
+            let cells = columns.iter().zip(&widths).map(|(&at, &width)| {
+                let cell = shortened(&row[at], width);
+                if self.heads[at].starts_with(' ') {
+                    format!("{cell:<width$}")
+                } else {
+                    format!("{cell:>width$}")
+                }
             });
             text += cells.collect::<Vec<_>>().join("  ").trim_end();
             text.push('\n');
@@ -49,6 +94,46 @@ impl Sheet {
             Format::Fields | Format::Protobuf => Err(unsupported()),
         }
     }
+}
+
+/// Replaces the middle of a text by `…`, so that it has at most `width` characters.
+fn shortened(text: &str, width: usize) -> String {
+    let letters: Vec<char> = text.chars().collect();
+    if letters.len() <= width {
+        return text.to_owned();
+    }
+    let (start, end) = (&letters[..(width - 1) / 2], &letters[letters.len() - width / 2..]);
+    start.iter().chain(&['…']).chain(end).collect()
+}
+
+/// Whether a command that prints no table is to print JSON.
+pub(super) fn is_json(output: &Output, command: &str) -> Result<bool, Failure> {
+    match output.format {
+        Format::Simple => Ok(false),
+        Format::Json => Ok(true),
+        _ => Err(Failure::new(BAD_FEATURE, format!("{command} writes the formats simple and json"))),
+    }
+}
+
+/// Escapes invalid UTF-8, and the characters that a terminal acts on, except for line feeds and tabs.
+pub(super) fn printable(bytes: &[u8]) -> String {
+    let escaped = |bytes: &[u8]| quote(bytes).trim_matches('"').to_owned();
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            match letter {
+                ' '..='~' | '\n' | '\t' => text.push(letter),
+                _ => text += &escaped(letter.encode_utf8(&mut [0; 4]).as_bytes()),
+            }
+        }
+        text += &escaped(chunk.invalid());
+    }
+    text
+}
+
+/// A name that a client has chosen, made safe for one line of a terminal.
+pub(super) fn name(name: &str) -> String {
+    printable(name.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")
 }
 
 /// The error for formats that only etcdctl's commands have.
@@ -107,6 +192,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_table_fits_the_terminal() {
+        let row = |cells: [&str; 4]| cells.map(str::to_owned).to_vec();
+        let key = "/registry/pods/kube-system/coredns-5d78c9869d-abcde";
+        let rows = vec![row(["m1", "", "a wide cell", key]), row(["m2", "", "b", "/short"])];
+        let sheet = Sheet { rows, ..Sheet::new(&[" member", "empty", "wide", " name"]) };
+        let one = "MEMBER         WIDE  NAME\nm1      a wide cell  /registry/p…c9869d-abcde\nm2                b  /short\n";
+        assert_eq!(sheet.fitted(45), one);
+        for width in 32..100 {
+            let text = sheet.fitted(width);
+            assert!(text.lines().all(|line| line.chars().count() <= width), "{width}: {text}");
+            assert!(
+                text.contains("a wide cell") && text.contains("/short") && !text.contains("EMPTY"),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn text_for_a_terminal_has_no_control_characters() {
+        assert_eq!(printable("\"žluť\" \\\n\t".as_bytes()), "\"žluť\" \\\n\t");
+        assert_eq!(printable(b"\x1b[2J\r\xff\xc2\x9b\xe2\x80\xae"), "\\x1b[2J\\r\\xff\\u009b\\u202e");
+    }
+
+    #[test]
     fn odd_keys_are_quoted_and_columns_line_up() {
         for (bytes, shown) in [
             (&b"/a/b"[..], "/a/b"),
@@ -125,6 +234,6 @@ mod tests {
             vec!["20,000".into(), "b".into(), String::new()],
         ];
         let sheet = Sheet { rows, ..Sheet::new(&["keys", " name", " why"]) };
-        assert_eq!(sheet.plain(), "  KEYS  NAME       WHY\n     1  long name  x\n20,000  b\n");
+        assert_eq!(sheet.fitted(80), "  KEYS  NAME       WHY\n     1  long name  x\n20,000  b\n");
     }
 }

@@ -1,31 +1,35 @@
 //! `top`: who keeps the cluster busy.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, IsTerminal as _};
+use std::collections::BTreeMap;
+use std::io::{self, IsTerminal as _, Read as _};
+use std::pin::pin;
 use std::time::Duration;
 
 use api::cairnpb::{TopBy, TopRequest, TopResponse, TopRow};
-use api::etcdserverpb::MemberListRequest;
-use futures_util::future::join_all;
 use go::json_string;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use rustix::termios::{LocalModes, tcgetpgrp};
+use tokio::sync::oneshot;
+use tokio::time::{MissedTickBehavior, interval};
 
-use super::moment::{self, failure};
+use super::cluster::{Cluster, Reached, failure, reason};
+use super::moment;
 use super::sheet::{self, Sheet};
-use crate::client::{Client, Error, Settings};
 use crate::command::Call;
-use crate::connected::connect;
 use crate::failure::{ERROR, Failure};
 use crate::output::{Format, line, text};
 use crate::signals::Signals;
+use crate::terminal::ModesOff;
 
 /// How often the members are asked.
 const EVERY: Duration = Duration::from_secs(1);
 
+/// How often members without a connection are tried again.
+const RECONNECT: Duration = Duration::from_secs(5);
+
 /// Rows that each member is asked for: all that it may have.
 const ROWS: u32 = 10_000;
 
-/// What somebody does in a second.
+/// Calls per second.
 #[derive(Clone, Copy, Default)]
 struct Rates {
     reads: f64,
@@ -56,6 +60,8 @@ impl Rates {
 #[derive(Default)]
 struct Merged {
     members: usize,
+    /// The members whose calls are not counted, each with the reason.
+    missing: Vec<String>,
     seconds: f64,
     total: Rates,
     rows: Vec<(String, Rates)>,
@@ -78,11 +84,16 @@ impl Merged {
         merged
     }
 
+    fn shortfall(&self) -> Option<String> {
+        (!self.missing.is_empty())
+            .then(|| format!("the calls of these members are missing: {}", self.missing.join(", ")))
+    }
+
     fn head(&self) -> String {
         let members = sheet::count(self.members, "member", "members");
         format!(
             "{}  {members}, the last {:.0} s: {} calls and events a second\n\n",
-            sheet::time(moment::now()),
+            when::Time::local(moment::now()),
             self.seconds,
             rate(self.total.calls())
         )
@@ -100,7 +111,7 @@ impl Merged {
                 sheet::size(rates.bytes as i64),
                 // How much a row may lack, if many others are as heavy.
                 if rates.error > 0.0 { format!("< {}", rate(rates.error.max(0.1))) } else { String::new() },
-                if name.is_empty() { "(none)".to_owned() } else { shown(name) },
+                if name.is_empty() { "(none)".to_owned() } else { sheet::name(name) },
             ]
         };
         sheet.rows = self.rows.iter().map(row).collect();
@@ -118,20 +129,15 @@ impl Merged {
         };
         let rows: Vec<String> = self.rows.iter().map(|(name, row)| rates(Some(name), row)).collect();
         format!(
-            "{{\"time\":{},\"members\":{},\"seconds\":{:.1},\"total_per_second\":{},\"per_second\":[{}]}}",
+            "{{\"time\":{},\"members\":{},\"missing_members\":{},\"seconds\":{:.1},\"total_per_second\":{},\"per_second\":[{}]}}",
             moment::now(),
             self.members,
+            self.missing.len(),
             self.seconds,
             rates(None, &self.total),
             rows.join(",")
         )
     }
-}
-
-/// A name without characters that a terminal acts on.
-fn shown(name: &str) -> String {
-    let quoted = go::quote(name.as_bytes());
-    quoted[1..quoted.len() - 1].to_owned()
 }
 
 /// A rate, with a fraction if it is small.
@@ -145,7 +151,7 @@ fn rate(rate: f64) -> String {
 
 pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
-        return Err(Failure::args(format!("top takes flags alone, not {word:?}")));
+        return Err(Failure::args(format!("top accepts only flags, not {word:?}")));
     }
     let (by, head) = match call.flags.text("by") {
         "prefix" => (TopBy::Prefix, " prefix"),
@@ -155,46 +161,107 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
         other => return Err(Failure::args(format!("--by is prefix, client, user or method, not {other:?}"))),
     };
     let limit = usize::try_from(call.flags.uint("limit")).unwrap_or(usize::MAX);
-    let (settings, output) = super::settings(&mut call).await?;
-    if matches!(output.format, Format::Fields | Format::Protobuf) {
+    let cluster = Cluster::connect(&mut call).await?;
+    if matches!(cluster.output.format, Format::Fields | Format::Protobuf) {
         return Err(sheet::unsupported());
     }
     let request = TopRequest { by: by.into(), limit: ROWS, ..TopRequest::default() };
-    let clients = all_members(&settings, request, call.timeout()).await?;
-    let is_once = call.flags.is_set("once");
-    let is_redrawn = !is_once && output.format != Format::Json && is_screen();
-    if is_redrawn {
-        text("\x1b[2J")?;
+    let page = Page { cluster: &cluster, request, head, limit };
+    let mut members = cluster.reach_all().await?;
+    if call.flags.is_set("once") {
+        let merged = page.read(&mut members).await?;
+        page.print(&merged, str::to_owned)?;
+        return merged.shortfall().map_or(Ok(()), |missing| Err(Failure::new(ERROR, missing)));
     }
     let mut signals = Signals::catch()?;
-    let mut tick = interval(EVERY);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            _ = tick.tick() => {}
-            () = signals.come() => return Ok(()),
+    // A job in the background would be stopped for reading the terminal.
+    let is_foreground = tcgetpgrp(io::stdin()).is_ok_and(|group| group == rustix::process::getpgrp());
+    let reads_keys = io::stdin().is_terminal()
+        && io::stdout().is_terminal()
+        && (is_foreground || tcgetpgrp(io::stdin()).is_err());
+    let _keys = reads_keys.then(|| ModesOff::new(LocalModes::ICANON | LocalModes::ECHO));
+    tokio::select! {
+        failed = page.repeat(members) => failed,
+        () = signals.come() => Ok(()),
+        Ok(()) = async { quit_key().await }, if reads_keys => Ok(()),
+    }
+}
+
+/// Completes when `q` is typed.
+fn quit_key() -> oneshot::Receiver<()> {
+    let (sender, receiver) = oneshot::channel();
+    std::thread::spawn(move || {
+        if io::stdin().lock().bytes().map_while(Result::ok).any(|key| key.eq_ignore_ascii_case(&b'q')) {
+            let _ = sender.send(());
         }
-        let until = Some(Instant::now() + call.timeout());
-        let asked = join_all(clients.iter().map(|client| client.ask(request, until)));
-        let answers: Vec<Result<TopResponse, Error>> = tokio::select! {
-            answers = asked => answers,
-            () = signals.come() => return Ok(()),
-        };
-        // A member that is gone for a while has no part in the sum.
-        let (good, bad): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
-        let good: Vec<TopResponse> = good.into_iter().flatten().collect();
-        if let (true, Some(Err(error))) = (good.is_empty(), bad.into_iter().next()) {
-            return Err(failure(error));
+    });
+    receiver
+}
+
+/// What a page of `top` shows.
+struct Page<'a> {
+    cluster: &'a Cluster,
+    request: TopRequest,
+    /// The heading of the names.
+    head: &'static str,
+    limit: usize,
+}
+
+impl Page<'_> {
+    /// Asks all members that are connected. One that fails loses its connection, so that it does not delay the next page.
+    async fn read(&self, members: &mut [Reached]) -> Result<Merged, Failure> {
+        let links = members.iter().filter_map(|member| member.link.as_ref().ok());
+        let results = self.cluster.gather(links.map(|link| link.ask(self.request))).await;
+        let (mut responses, mut refusal) = (Vec::new(), None);
+        for (member, result) in members.iter_mut().filter(|member| member.link.is_ok()).zip(results) {
+            match result.unwrap_or(Err(crate::client::Error::Late)) {
+                Ok(response) => responses.push(response),
+                Err(error) => member.link = Err(reason(refusal.insert(error).clone())),
+            }
         }
-        let merged = Merged::of(&good, limit);
-        match output.format {
-            Format::Json => line(&merged.json())?,
-            Format::Table => merged.sheet(head).show(&output, String::new)?,
-            _ if is_redrawn => text(&redrawn(&(merged.head() + &merged.sheet(head).plain())))?,
-            _ => text(&(merged.head() + &merged.sheet(head).plain() + if is_once { "" } else { "\n" }))?,
+        if responses.is_empty() {
+            return Err(refusal.map_or_else(|| Failure::new(ERROR, "no member responds"), failure));
         }
-        if is_once {
-            return Ok(());
+        let missing =
+            members.iter().filter_map(|one| Some(format!("{} ({})", one.name, one.link.as_ref().err()?)));
+        Ok(Merged { missing: missing.collect(), ..Merged::of(&responses, self.limit) })
+    }
+
+    fn print(&self, merged: &Merged, arrange: impl Fn(&str) -> String) -> Result<(), Failure> {
+        match self.cluster.output.format {
+            Format::Json => line(&merged.json()),
+            Format::Table => merged.sheet(self.head).show(&self.cluster.output, String::new),
+            _ => text(&arrange(&(merged.head() + &merged.sheet(self.head).plain()))),
+        }
+    }
+
+    /// Prints a page each second. Meanwhile it connects again to members that were lost.
+    async fn repeat(&self, mut members: Vec<Reached>) -> Result<(), Failure> {
+        let is_redrawn = self.cluster.output.format == Format::Simple && is_screen();
+        if is_redrawn {
+            text("\x1b[2J")?;
+        }
+        let mut tick = interval(EVERY);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let mut reconnecting = pin!(async {
+                tokio::time::sleep(RECONNECT).await;
+                self.cluster.reach_all().await
+            });
+            let reached = loop {
+                tokio::select! {
+                    reached = &mut reconnecting, if members.iter().any(|member| member.link.is_err()) => break reached,
+                    _ = tick.tick() => {}
+                }
+                let merged = self.read(&mut members).await?;
+                let note = merged.shortfall().map(|missing| missing + "\n").unwrap_or_default();
+                let page = |page: &str| format!("{page}{note}");
+                self.print(
+                    &merged,
+                    |text| if is_redrawn { redrawn(&page(text)) } else { page(text) + "\n" },
+                )?;
+            };
+            members = reached.unwrap_or(members);
         }
     }
 }
@@ -207,37 +274,6 @@ fn is_screen() -> bool {
 /// A page in the place of the one before, without a flicker: from the upper left corner, each line to its end, then all below.
 fn redrawn(page: &str) -> String {
     format!("\x1b[H{}\x1b[J", page.replace('\n', "\x1b[K\n"))
-}
-
-/// A client for each member that can be reached: those that were named, and the others where they say they are.
-async fn all_members(
-    settings: &Settings,
-    request: TopRequest,
-    timeout: Duration,
-) -> Result<Vec<Client>, Failure> {
-    let until = || Some(Instant::now() + timeout);
-    let named = connect(settings).await?;
-    let list = named.ask(MemberListRequest { linearizable: false }, until()).await?;
-    let urls = list.members.into_iter().filter_map(|member| member.client_ur_ls.into_iter().next());
-    let (mut clients, mut known) = (Vec::new(), BTreeSet::new());
-    let mut refusal = None;
-    for endpoint in settings.endpoints.iter().cloned().chain(urls) {
-        let settings = settings.at(&endpoint);
-        if client::explain(&settings, &endpoint).await.is_some() {
-            continue;
-        }
-        let client = connect(&settings).await?;
-        match client.ask(request, until()).await {
-            Ok(answer) if known.insert(answer.header.unwrap_or_default().member_id) => clients.push(client),
-            Ok(_) => {}
-            Err(error) => refusal = Some(error),
-        }
-    }
-    match (clients.is_empty(), refusal) {
-        (true, Some(error)) => Err(failure(error)),
-        (true, None) => Err(Failure::new(ERROR, "no member answers")),
-        (false, _) => Ok(clients),
-    }
 }
 
 #[cfg(test)]

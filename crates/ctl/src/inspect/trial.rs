@@ -4,19 +4,18 @@
 
 use std::time::{Duration, Instant};
 
-use api::cairnpb::{OverviewRequest, OverviewResponse};
+use api::cairnpb::OverviewResponse;
 use api::etcdserverpb::{
-    HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest, MemberListRequest, PutRequest, RangeRequest,
-    StatusRequest,
+    HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest,
 };
 use futures_util::future::{join, join_all};
 use go::json_string;
 
-use super::moment::{failure, now};
-use super::{settings, sheet};
-use crate::client::{Client, Error, Settings};
+use super::cluster::{Cluster, Link, Reached, reason};
+use super::moment::now;
+use super::sheet;
+use crate::client::Client;
 use crate::command::Call;
-use crate::connected::connect;
 use crate::failure::{ERROR, Failure};
 use crate::output::{self, Format, text};
 
@@ -37,9 +36,11 @@ const CERTIFICATE: i64 = 30 * 86_400;
 /// How often data is compared until all members have compacted to the same revision.
 const COMPARISONS: usize = 5;
 
-/// A member that answers.
+/// A member that responds.
 struct Member {
     name: String,
+    /// Whether the user named its endpoint.
+    is_named: bool,
     client: Client,
     overview: OverviewResponse,
     /// The time of its clock less this machine's, and how wrong that may be, in milliseconds.
@@ -57,16 +58,18 @@ struct Finding {
 
 pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
-        return Err(Failure::args(format!("check cluster takes flags alone, not {word:?}")));
+        return Err(Failure::args(format!("check cluster accepts only flags, not {word:?}")));
     }
-    let (settings, output) = settings(&mut call).await?;
+    let cluster = Cluster::connect(&mut call).await?;
+    let output = cluster.output;
     if !matches!(output.format, Format::Simple | Format::Json) {
         return Err(Failure::args("check cluster writes the formats simple and json"));
     }
-    let (members, answers) = reach(&settings, &call).await?;
+    let (members, answers) = reach(&cluster).await?;
     let voters: Vec<&Member> = members.iter().filter(|member| !member.overview.is_learner).collect();
-    let nobody = || answers.wrong.first().map_or("no voting member answers", |why| why);
-    let first = voters.first().ok_or_else(|| Failure::new(ERROR, nobody()))?;
+    // The lease is granted at a named endpoint. All other writes need it, so they fail in another cluster with the same IDs.
+    let why = || answers.wrong.first().map_or("name a voting member in --endpoints", |why| why);
+    let first = voters.iter().find(|member| member.is_named).ok_or_else(|| Failure::new(ERROR, why()))?;
     let trial = Trial { call: &call, prefix: prefix()? };
     let mut findings = vec![answers];
     match trial.ask(&first.client, LeaseGrantRequest { ttl: LONG_LEASE, id: 0 }).await {
@@ -79,12 +82,28 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         Err(why) => findings.push(Finding {
             check: "writes",
             seen: String::new(),
-            wrong: vec![format!("{} takes none: {why}", first.name)],
-            advice: "More than half of the voting members must run and reach each other: start those that do not answer.",
+            wrong: vec![format!("{} accepts none: {why}", first.name)],
+            advice: if cluster.is_current {
+                "`cairn status` shows alarms, and what to do about them."
+            } else {
+                "More than half of the voting members must run and reach each other: start those that do not respond."
+            },
         }),
     }
-    findings.push(trial.data(&members).await);
-    findings.extend([syncs(&members), clocks(&members), certificates(&members).await]);
+    findings.push(trial.data(&members, !findings[0].wrong.is_empty()).await);
+    // etcd reports neither its syncs nor its clock.
+    let (measured, others): (Vec<&Member>, Vec<&Member>) =
+        members.iter().partition(|member| !member.overview.cairn_version.is_empty());
+    for mut finding in [syncs(&measured), clocks(&measured)] {
+        let names: Vec<&str> = others.iter().map(|member| member.name.as_str()).collect();
+        match (measured.is_empty(), names.is_empty()) {
+            (true, _) => "not measured: all members run etcd".clone_into(&mut finding.seen),
+            (false, false) => finding.seen += &format!("; not measured on etcd ({})", names.join(", ")),
+            (false, true) => {}
+        }
+        findings.push(finding);
+    }
+    findings.push(certificates(&members).await);
     match output.format {
         Format::Json => output::line(&json(&findings))?,
         _ => text(&plain(&findings))?,
@@ -102,66 +121,33 @@ fn prefix() -> Result<String, Failure> {
     Ok(format!("cairn-check/{random:016x}/"))
 }
 
-/// Connects to every member, at the first of its addresses that answers.
-async fn reach(settings: &Settings, call: &Call) -> Result<(Vec<Member>, Finding), Failure> {
-    let client = connect(settings).await?;
-    let until = Some(tokio::time::Instant::now() + call.timeout());
-    let list = client.ask(MemberListRequest { linearizable: false }, until).await;
-    let list = list.map_err(|error| Failure::new(ERROR, words(error)))?.members;
-    let asked = list.iter().map(|member| async move {
-        let mut why = "it has not started yet".to_owned();
-        for url in &member.client_ur_ls {
-            match greet(&settings.at(url), url, call).await {
-                Ok(found) => return Ok(found),
-                Err(error) => why = error,
-            }
-        }
-        let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
-        Err(format!("{name}: {why}"))
-    });
-    let (mut members, mut wrong) = (Vec::new(), Vec::new());
-    for answer in join_all(asked).await {
-        match answer {
-            Ok(member) => members.push(member),
-            Err(why) => wrong.push(why),
-        }
-    }
-    members.sort_by(|one: &Member, other| one.name.cmp(&other.name));
+/// Connects to every member.
+async fn reach(cluster: &Cluster) -> Result<(Vec<Member>, Finding), Failure> {
+    let greeted =
+        join_all(cluster.reach_all().await?.into_iter().map(|Reached { name, link, .. }| async move {
+            let greeting = async { greet(cluster, &name, link?).await };
+            greeting.await.map_err(|why| format!("{name}: {why}"))
+        }))
+        .await;
+    let wrong: Vec<String> = greeted.iter().filter_map(|one| one.as_ref().err().cloned()).collect();
+    let all = greeted.len();
+    let members: Vec<Member> = greeted.into_iter().flatten().collect();
     let finding = Finding {
         check: "members",
-        seen: format!("{} of {} answer", members.len(), list.len()),
+        seen: format!("{} of {all} answer", members.len()),
         wrong,
         advice: "Start it, or see whether its client address can be reached from here. `cairn status` shows all members.",
     };
     Ok((members, finding))
 }
 
-async fn greet(settings: &Settings, url: &str, call: &Call) -> Result<Member, String> {
-    // At once, where a client would try again until it is late.
-    if let Some(trouble) = ::client::explain(settings, url).await {
-        return Err(trouble);
-    }
-    let client = connect(settings).await.map_err(|failure| failure.message.unwrap_or_default())?;
-    let why = |error| match error {
-        Error::Late => format!("{url} takes connections, but says nothing"),
-        error => words(error),
-    };
-    // The first call also connects, which takes its time.
-    let until = || Some(tokio::time::Instant::now() + call.timeout());
-    client.ask(OverviewRequest {}, until()).await.map_err(why)?;
+async fn greet(cluster: &Cluster, name: &str, link: Link) -> Result<Member, String> {
     let (before, asked) = (millis(), Instant::now());
-    let overview = client.ask(OverviewRequest {}, until()).await.map_err(why)?;
+    let overview = link.overview().await.map_err(reason)?;
     let took = i64::try_from(asked.elapsed().as_millis()).unwrap_or(i64::MAX);
     let clock = (overview.clock - before - took / 2, took / 2 + 1);
-    Ok(Member { name: overview.name.clone(), client, overview, clock })
-}
-
-/// Why a call failed.
-fn words(error: Error) -> String {
-    match error {
-        Error::Late => "there was no answer in time".to_owned(),
-        error => failure(error).message.unwrap_or_default(),
-    }
+    let is_named = cluster.settings.endpoints.contains(&link.endpoint);
+    Ok(Member { name: name.to_owned(), is_named, client: link.client, overview, clock })
 }
 
 fn millis() -> i64 {
@@ -181,7 +167,7 @@ impl Trial<'_> {
         client: &Client,
         question: Q,
     ) -> Result<Q::Answer, String> {
-        client.ask(question, Some(tokio::time::Instant::now() + self.call.timeout())).await.map_err(words)
+        client.ask(question, Some(tokio::time::Instant::now() + self.call.timeout())).await.map_err(reason)
     }
 
     async fn value(&self, member: &Member, key: &str) -> Result<Option<String>, String> {
@@ -273,13 +259,18 @@ impl Trial<'_> {
     }
 
     /// Compares the hashes of all members at one revision.
-    async fn data(&self, members: &[Member]) -> Finding {
+    async fn data(&self, members: &[Member], lacks_members: bool) -> Finding {
         let mut finding = Finding {
             check: "data",
             seen: String::new(),
             wrong: Vec::new(),
             advice: "Find out which member differs from most, remove it from the cluster and add it anew: docs/operations.md, corruption.",
         };
+        if members.len() < 2 && lacks_members {
+            finding.wrong.push("not compared: no other member responds".to_owned());
+            finding.advice = "Run the check again when the other members can be reached.";
+            return finding;
+        }
         if members.len() < 2 {
             "there is no other member to compare with".clone_into(&mut finding.seen);
             return finding;
@@ -296,7 +287,7 @@ impl Trial<'_> {
             });
             let hashes: Vec<_> = join_all(asked).await.into_iter().collect();
             if let Some(error) = hashes.iter().find_map(|hash| hash.as_ref().err()) {
-                finding.wrong.push(format!("not compared: {}", words(error.clone())));
+                finding.wrong.push(format!("not compared: {}", reason(error.clone())));
                 finding.advice = "Try again. If authentication is on, this takes a user with the role root.";
                 return finding;
             }
@@ -316,26 +307,27 @@ impl Trial<'_> {
             }
             return finding;
         }
-        "not compared: a compaction is under way".clone_into(&mut finding.seen);
+        finding.wrong.push("not compared: a compaction is under way".to_owned());
+        finding.advice = "Run the check again when it has finished.";
         finding
     }
 }
 
-fn syncs(members: &[Member]) -> Finding {
+fn syncs(members: &[&Member]) -> Finding {
     let slow = members.iter().filter(|member| member.overview.log_sync_p99 > FAST_SYNC);
     let millis = |member: &Member| format!("{}: {:.0} ms", member.name, member.overview.log_sync_p99 * 1e3);
     Finding {
         check: "disks",
         seen: format!(
             "99 of 100 syncs of the log take at most {}",
-            members.iter().map(millis).collect::<Vec<_>>().join(", ")
+            members.iter().map(|member| millis(member)).collect::<Vec<_>>().join(", ")
         ),
         wrong: slow.map(|member| format!("slow syncs of the log by {}", millis(member))).collect(),
         advice: "Every write waits for them. Give the log a disk of its own (--wal-dir), or a faster one.",
     }
 }
 
-fn clocks(members: &[Member]) -> Finding {
+fn clocks(members: &[&Member]) -> Finding {
     let slowest = members.iter().min_by_key(|member| member.clock.0);
     let fastest = members.iter().max_by_key(|member| member.clock.0);
     let (mut seen, mut wrong) = (String::new(), Vec::new());

@@ -1,430 +1,335 @@
 //! `undo`: puts keys back to what they were.
 //!
-//! What differs is read to the end before anything is written, so that a compaction meanwhile does not stop it halfway. Each key
-//! is written by a small transaction that compares its revision with the one that was seen, and many of these are sent in one.
-//! So a key that somebody has written since stays, and the others are put back all the same.
+//! The whole plan is read before anything is written, so that a compaction does not stop the command halfway. The plan is the
+//! difference between two fixed revisions, `--seen` and `--to`. It is therefore the same for a dry run, for the command that the
+//! dry run prints, and for the command that resumes an interrupted run.
+
+mod plan;
+mod report;
+mod write;
 
 use std::collections::BTreeSet;
+use std::io::{self, IsTerminal as _};
 
+use api::KeyRange;
 use api::cairnpb::{DiffRequest, Difference};
-use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use api::etcdserverpb::request_op::Request;
-use api::etcdserverpb::response_op::Response;
-use api::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    TxnResponse,
-};
-use api::mvccpb::KeyValue;
+use api::etcdserverpb::RangeRequest;
+use api::undo::{PlanSum, is_lock};
 use bytes::Bytes;
-use go::{json_string, text};
+use go::text;
 
-use super::differences::{Stream, is_same, range};
-use super::{connect, moment, sheet};
+use super::cluster::{Cluster, failure};
+use super::differences::{self, range};
+use super::moment::Typed;
+use super::sheet;
+use super::shell::{self, UndoLine};
 use crate::command::Call;
-use crate::connected::Connected;
-use crate::failure::{BAD_FEATURE, ERROR, Failure};
-use crate::output::{self, Format, line};
+use crate::failure::{ERROR, Failure};
+use crate::output;
+use plan::{Action, Rules, Step};
+use write::Progress;
 
-/// The bytes of keys and values in one transaction, well below `--max-request-bytes`. A longer value goes alone.
-const BATCH: usize = 512 << 10;
+/// The keys that are listed before the question on a terminal, and after the answer.
+const LISTED: usize = 20;
 
-/// How often a transaction is tried again because a lease has ended meanwhile.
-const ATTEMPTS: usize = 10;
-
-/// What happens to a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    PutBack,
-    Change,
-    Delete,
-    /// Its lease is gone, so it is left out.
-    Expired,
-    /// It was written after the revision that was seen, so it stays.
-    Written,
-    /// It was written after it, and is what it was already: an earlier run has done it, perhaps.
-    Done,
+pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
+    let [prefix] = &call.args[..] else {
+        return Err(Failure::args("undo needs one prefix; \"\" means all keys"));
+    };
+    let prefix = text::bytes(prefix);
+    if call.flags.text("to").is_empty() {
+        return Err(Failure::args("undo needs --to with a revision or a time"));
+    }
+    if call.flags.uint("max-txn-ops") < 2 {
+        return Err(Failure::args("--max-txn-ops must be at least 2: a comparison and a write"));
+    }
+    if call.flags.is_set("yes") && call.flags.is_set("dry-run") {
+        return Err(Failure::args("--yes and --dry-run contradict each other"));
+    }
+    let cluster = Cluster::connect(&mut call).await?;
+    let is_json = sheet::is_json(&cluster.output, "undo")?;
+    cluster.require_quorum()?;
+    let names: Vec<String> =
+        cluster.members().await.map_err(failure)?.into_iter().map(|one| one.name).collect();
+    eprintln!("Cluster {:x} ({}) at {}", cluster.id, sheet::name(&names.join(", ")), cluster.link().endpoint);
+    let undo = Undo::plan(&call, &cluster, prefix, is_json).await?;
+    let has_writes = undo.steps.iter().any(|step| step.action.writes());
+    let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
+    if call.flags.is_set("yes") {
+        undo.run(usize::MAX).await
+    } else if can_ask && has_writes && !call.flags.is_set("dry-run") {
+        undo.confirm()?;
+        undo.run(0).await
+    } else {
+        undo.show(usize::MAX)?;
+        if has_writes { undo.say(&format!("To write it: {}\n", undo.command())) } else { Ok(()) }
+    }
 }
 
-/// A key that differs from what it was.
-struct Step {
-    key: Bytes,
-    kind: Kind,
-    /// What it was; none if it did not exist.
-    wanted: Option<KeyValue>,
-    /// The revision of the change that was seen last; 0 if it did not exist then.
-    seen: i64,
-}
-
-/// What a command line asks for.
-struct Order {
+/// A planned undo.
+struct Undo<'a> {
+    call: &'a Call,
+    cluster: &'a Cluster,
+    is_json: bool,
+    prefix: Bytes,
     /// The revision whose state is wanted.
     to: i64,
     /// The last revision that is undone.
     seen: i64,
-    without_lease: bool,
-    /// Keys in one transaction.
-    batch: usize,
+    sum: PlanSum,
+    rules: Rules,
+    /// The keys of `--overwrite`.
+    overwritten: BTreeSet<Bytes>,
+    /// Sorted by key.
+    steps: Vec<Step>,
 }
 
-impl Order {
-    async fn read(call: &Call, connected: &Connected, to: &str, batch: usize) -> Result<Order, Failure> {
-        let current = current(connected).await?;
+impl<'a> Undo<'a> {
+    async fn plan(
+        call: &'a Call,
+        cluster: &'a Cluster,
+        prefix: Bytes,
+        is_json: bool,
+    ) -> Result<Self, Failure> {
+        let current = cluster.revision;
         let seen = match call.flags.int("seen") {
             0 => current,
             seen if (1..=current).contains(&seen) => seen,
             _ => return Err(Failure::args(format!("--seen: the last revision is {current}"))),
         };
-        let to = moment::revision(call, connected, "to", to).await?;
+        let to = Typed { flag: "to", text: call.flags.text("to") }.revision(cluster).await?;
         if to > seen {
-            let message = format!("--to: revision {to} is later than {seen}, which was seen");
-            return Err(Failure::args(message));
+            return Err(Failure::args(format!("--to: revision {to} is later than {seen}, which was seen")));
         }
-        Ok(Order { to, seen, without_lease: call.flags.is_set("without-lease"), batch })
+        let rules = Rules {
+            leases: write::leases(cluster).await?,
+            without_lease: call.flags.is_set("without-lease"),
+            include_leased: call.flags.is_set("include-leased"),
+            named: call.flags.is_set("exact").then(|| prefix.clone()).into_iter().collect(),
+        };
+        let (sum, overwritten, steps) = Default::default();
+        let mut undo = Undo { call, cluster, is_json, prefix, to, seen, sum, rules, overwritten, steps };
+        undo.read_steps().await?;
+        undo.check_sum()?;
+        undo.mark_later_writes().await?;
+        undo.add_overwritten().await?;
+        Ok(undo)
     }
-}
 
-pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
-    let [prefix] = &call.args[..] else {
-        return Err(Failure::args("undo takes one prefix; \"\" stands for all keys"));
-    };
-    let prefix = prefix.clone();
-    let (key, range_end) = range(&prefix, call.flags.is_set("exact"));
-    let to = call.flags.text("to").to_owned();
-    if to.is_empty() {
-        return Err(Failure::args("undo wants --to, a revision or a time"));
+    /// The request for the differences of the whole range.
+    fn request(&self, from_revision: i64, to_revision: i64) -> DiffRequest {
+        let (key, range_end) = range(&self.prefix, self.call.flags.is_set("exact"));
+        DiffRequest { key, range_end, from_revision, to_revision, keys_only: false }
     }
-    let batch = call.flags.uint("max-txn-ops").saturating_sub(1);
-    if batch == 0 {
-        return Err(Failure::args("--max-txn-ops is 2 at least: a comparison and a write"));
-    }
-    let connected = connect(&mut call).await?;
-    let format = connected.output.format;
-    if !matches!(format, Format::Simple | Format::Json) {
-        return Err(Failure::new(BAD_FEATURE, "undo writes the formats simple and json"));
-    }
-    let order = Order::read(&call, &connected, &to, usize::try_from(batch).unwrap_or(usize::MAX)).await?;
-    let seen = order.seen;
-    let request =
-        DiffRequest { key, range_end, from_revision: seen, to_revision: order.to, keys_only: false };
-    let mut steps = plan(&call, &connected, request, &order).await?;
-    for named in call.flags.words("overwrite") {
-        // Whatever it is by now.
-        let key = text::bytes(&named);
-        steps.retain(|step| step.key != key);
-        let request = DiffRequest { key, to_revision: order.to, ..DiffRequest::default() };
-        steps.extend(plan(&call, &connected, request, &order).await?);
-    }
-    let is_dry = !call.flags.is_set("yes");
-    if !is_dry {
-        write(&call, &connected, &mut steps, &order).await?;
-        steps.retain(|step| step.kind != Kind::Done);
-    }
-    if format == Format::Json {
-        steps.iter().try_for_each(|step| line(&step.json()))?;
-    } else {
-        steps.iter().try_for_each(|step| line(&step.shown()))?;
-        line(&summary(&steps, &order, is_dry))?;
-        if is_dry && steps.iter().any(|step| step.kind.writes()) {
-            line(&again(&call, &prefix, &order))?;
-        }
-    }
-    let late = steps.iter().filter(|step| step.kind == Kind::Written).count();
-    if is_dry || late == 0 {
-        return Ok(());
-    }
-    let late = sheet::count(late, "key was", "keys were");
-    Err(Failure::new(
-        ERROR,
-        format!("{late} written after revision {seen} and left as is; --overwrite KEY undoes that, too"),
-    ))
-}
 
-/// The revision of now.
-async fn current(connected: &Connected) -> Result<i64, Failure> {
-    let question =
-        RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
-    Ok(connected.ask(question).await?.header.map_or(0, |header| header.revision))
-}
-
-/// The leases that exist.
-async fn leases(call: &Call, connected: &Connected) -> Result<BTreeSet<i64>, Failure> {
-    let answer = connected.ask_anew(call, LeaseLeasesRequest {}).await?;
-    Ok(answer.leases.into_iter().map(|lease| lease.id).collect())
-}
-
-async fn plan(
-    call: &Call,
-    connected: &Connected,
-    request: DiffRequest,
-    order: &Order,
-) -> Result<Vec<Step>, Failure> {
-    let leases = leases(call, connected).await?;
-    let mut steps = Vec::new();
-    let mut stream = match Stream::open(call, connected, request).await {
-        Ok(stream) => stream,
-        Err(error) => return Err(moment::compacted(call, connected, error).await),
-    };
-    loop {
-        match stream.next().await {
-            Ok(None) => return Ok(steps),
-            Ok(Some(part)) => {
-                steps.extend(part.differences.into_iter().filter_map(|one| step(one, order, &leases)))
-            }
-            Err(error) => return Err(moment::compacted(call, connected, error).await),
-        }
+    async fn read_steps(&mut self) -> Result<(), Failure> {
+        differences::visit(self.cluster, self.request(self.seen, self.to), |part| {
+            part.iter().for_each(|difference| plan::add_to_sum(&mut self.sum, difference));
+            self.steps.extend(part.into_iter().filter_map(|difference| self.rules.step(difference)));
+            Ok(())
+        })
+        .await
     }
-}
 
-/// What is to be done for a key; none if it is as it was but for its revision.
-fn step(difference: Difference, order: &Order, leases: &BTreeSet<i64>) -> Option<Step> {
-    let (now, mut wanted) = (difference.before, difference.after);
-    let is_gone = wanted.as_ref().is_some_and(|wanted| wanted.lease != 0 && !leases.contains(&wanted.lease));
-    if is_gone
-        && order.without_lease
-        && let Some(wanted) = &mut wanted
-    {
-        wanted.lease = 0;
-    }
-    let kind = match (&now, &wanted) {
-        (None, None) => return None,
-        (Some(now), Some(wanted)) if is_same(now, wanted) => return None,
-        _ if is_gone && !order.without_lease => Kind::Expired,
-        (None, Some(_)) => Kind::PutBack,
-        (Some(_), Some(_)) => Kind::Change,
-        (Some(_), None) => Kind::Delete,
-    };
-    let key = now.as_ref().or(wanted.as_ref())?.key.clone();
-    Some(Step { key, kind, wanted, seen: now.map_or(0, |now| now.mod_revision) })
-}
-
-/// Writes all steps. Those of keys that were written meanwhile become [`Kind::Written`].
-async fn write(call: &Call, connected: &Connected, steps: &mut [Step], order: &Order) -> Result<(), Failure> {
-    let mut begin = 0;
-    while begin < steps.len() {
-        let mut bytes = 0;
-        let fits = steps[begin..].iter().take(order.batch).take_while(|step| {
-            let is_first = bytes == 0;
-            bytes += step.key.len() + step.wanted.as_ref().map_or(0, |wanted| wanted.value.len()) + 64;
-            is_first || bytes <= BATCH
-        });
-        let end = begin + fits.count();
-        write_batch(call, connected, &mut steps[begin..end], order).await.map_err(|error| {
-            let done = steps[..begin].iter().filter(|step| step.kind.writes()).count();
-            let why = error.message.unwrap_or_default();
-            let done = sheet::count(done, "key was", "keys were");
-            Failure::new(
-                error.code,
-                format!("{why}\n{done} put back before that; the same command does the rest"),
-            )
-        })?;
-        begin = end;
-    }
-    Ok(())
-}
-
-async fn write_batch(
-    call: &Call,
-    connected: &Connected,
-    steps: &mut [Step],
-    order: &Order,
-) -> Result<(), Failure> {
-    for _ in 0..ATTEMPTS {
-        let success: Vec<RequestOp> = steps
-            .iter()
-            .filter(|step| step.kind.writes())
-            .map(|step| one(Request::RequestTxn(step.request())))
-            .collect();
-        if success.is_empty() {
+    /// Refuses a printed command that was made for another history.
+    fn check_sum(&self) -> Result<(), Failure> {
+        let given = self.call.flags.text("plan");
+        if given.is_empty() || u32::from_str_radix(given, 16) == Ok(self.sum.0) {
             return Ok(());
         }
-        match connected.ask_anew(call, TxnRequest { success, ..TxnRequest::default() }).await {
-            Ok(answer) => {
-                let written = steps.iter_mut().filter(|step| step.kind.writes());
-                for (step, response) in written.zip(answer.responses) {
-                    let Some(Response::ResponseTxn(txn)) = response.response else { continue };
-                    if !txn.succeeded {
-                        step.kind = if step.is_done(&txn) { Kind::Done } else { Kind::Written };
-                    }
+        let why = "this is another cluster with the same ID, or the command was edited; without --plan and --yes it shows its plan";
+        Err(Failure::new(
+            ERROR,
+            format!("nothing was done: the keys to undo do not match --plan {given}: {why}"),
+        ))
+    }
+
+    /// Finds the keys that were written after the revision that was seen, so that a dry run shows what a real one would do.
+    async fn mark_later_writes(&mut self) -> Result<(), Failure> {
+        if self.seen == self.cluster.revision {
+            return Ok(());
+        }
+        differences::visit(self.cluster, self.request(self.seen, self.cluster.revision), |part| {
+            for later in &part {
+                let step = plan::position(&self.steps, later).map(|at| &mut self.steps[at]);
+                if let Some(step) = step.filter(|step| step.action.writes()) {
+                    step.overtaken_by(later.after.as_ref());
                 }
-                return Ok(());
             }
-            Err(error) if error.is(api::Error::LeaseNotFound) => {
-                expire(steps, order, &leases(call, connected).await?)
-            }
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Err(Failure::new(ERROR, "leases end faster than their keys can be put back"))
-}
-
-/// After a lease has ended: its keys are left out, or lose it.
-fn expire(steps: &mut [Step], order: &Order, leases: &BTreeSet<i64>) {
-    for step in steps.iter_mut().filter(|step| step.kind.writes()) {
-        let Some(wanted) = step.wanted.as_mut().filter(|wanted| wanted.lease != 0) else { continue };
-        match leases.contains(&wanted.lease) {
-            true => {}
-            false if order.without_lease => wanted.lease = 0,
-            false => step.kind = Kind::Expired,
-        }
-    }
-}
-
-fn one(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
-
-impl Kind {
-    /// Whether something is written.
-    fn writes(self) -> bool {
-        matches!(self, Kind::PutBack | Kind::Change | Kind::Delete)
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Kind::PutBack => "put back",
-            Kind::Change => "change",
-            Kind::Delete => "delete",
-            Kind::Expired => "leave out",
-            Kind::Written => "leave as is",
-            Kind::Done => "is so already",
-        }
-    }
-}
-
-impl Step {
-    /// The transaction for this key, which only reads it if it is no longer what was seen.
-    fn request(&self) -> TxnRequest {
-        let compare = Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Mod.into(),
-            key: self.key.clone(),
-            range_end: Bytes::new(),
-            target_union: Some(TargetUnion::ModRevision(self.seen)),
-        };
-        let write = match &self.wanted {
-            Some(KeyValue { value, lease, .. }) => Request::RequestPut(PutRequest {
-                key: self.key.clone(),
-                value: value.clone(),
-                lease: *lease,
-                ..PutRequest::default()
-            }),
-            None => Request::RequestDeleteRange(DeleteRangeRequest {
-                key: self.key.clone(),
-                ..DeleteRangeRequest::default()
-            }),
-        };
-        let read = Request::RequestRange(RangeRequest { key: self.key.clone(), ..RangeRequest::default() });
-        TxnRequest { compare: vec![compare], success: vec![one(write)], failure: vec![one(read)] }
-    }
-
-    /// Whether a transaction that has only read the key has found what is wanted.
-    fn is_done(&self, txn: &TxnResponse) -> bool {
-        let Some(Response::ResponseRange(found)) =
-            txn.responses.first().and_then(|read| read.response.as_ref())
-        else {
-            return false;
-        };
-        match (found.kvs.first(), &self.wanted) {
-            (Some(found), Some(wanted)) => is_same(found, wanted),
-            (found, wanted) => found.is_none() && wanted.is_none(),
-        }
-    }
-
-    fn shown(&self) -> String {
-        let why = match self.kind {
-            Kind::Expired => format!(
-                "  (its lease {:016x} is gone; --without-lease puts it back for good)",
-                self.wanted.as_ref().map_or(0, |wanted| wanted.lease)
-            ),
-            Kind::Written => "  (written later; --overwrite undoes that, too)".to_owned(),
-            _ => String::new(),
-        };
-        format!("{:<11}  {}{why}", self.kind.name(), sheet::key(&self.key))
-    }
-
-    fn json(&self) -> String {
-        let key = KeyValue { key: self.key.clone(), ..KeyValue::default() };
-        let key = output::message("mvccpb.KeyValue", &key);
-        let fields = key.trim_start_matches('{').trim_end_matches('}');
-        format!("{{\"action\":{},{fields}}}", json_string(self.kind.name()))
-    }
-}
-
-fn summary(steps: &[Step], order: &Order, is_dry: bool) -> String {
-    let count = |kind: Kind| steps.iter().filter(|step| step.kind == kind).count();
-    let [back, changed, deleted] = [Kind::PutBack, Kind::Change, Kind::Delete].map(count);
-    if back + changed + deleted == 0 {
-        return format!("Nothing is to be put back to revision {}.", order.to);
-    }
-    let will = if is_dry {
-        "To revision {}: {} would be put back, {} changed, {} deleted. Nothing is written yet."
-    } else {
-        "To revision {}: {} put back, {} changed, {} deleted."
-    };
-    let numbers = [order.to.to_string(), back.to_string(), changed.to_string(), deleted.to_string()];
-    numbers.iter().fold(will.to_owned(), |text, number| text.replacen("{}", number, 1))
-}
-
-/// The command line that does what a dry run has shown. Those of the flags for the connection are the caller's to repeat.
-fn again(call: &Call, prefix: &str, order: &Order) -> String {
-    let mut words = vec!["cairn undo".to_owned(), shell(prefix)];
-    words.push(format!("--to {} --seen {}", order.to, order.seen));
-    words.extend(call.flags.is_set("exact").then(|| "--exact".to_owned()));
-    words.extend(order.without_lease.then(|| "--without-lease".to_owned()));
-    words.extend(call.flags.words("overwrite").iter().map(|key| format!("--overwrite {}", shell(key))));
-    words.push("--yes".to_owned());
-    format!("To write it: {}", words.join(" "))
-}
-
-/// A word as a shell reads it.
-fn shell(word: &str) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:@%+,=".contains(letter);
-    match !word.is_empty() && !word.starts_with('-') && word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', "'\\''")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-
-    use super::*;
-
-    fn pair(value: &'static str, lease: i64, at: i64) -> Option<KeyValue> {
-        Some(KeyValue {
-            key: "k".into(),
-            value: value.into(),
-            lease,
-            mod_revision: at,
-            ..KeyValue::default()
+            Ok(())
         })
+        .await
     }
 
-    #[test]
-    fn each_difference_has_its_step() {
-        let order = |without_lease| Order { to: 5, seen: 10, without_lease, batch: 127 };
-        let kind = |before, after, order: &Order| {
-            step(Difference { before, after }, order, &BTreeSet::from([7])).map(|step| step.kind)
-        };
-        let usual = order(false);
-        assert_eq!(kind(None, pair("a", 0, 3), &usual), Some(Kind::PutBack));
-        assert_eq!(kind(pair("b", 0, 9), pair("a", 0, 3), &usual), Some(Kind::Change));
-        assert_eq!(
-            kind(pair("a", 7, 9), pair("a", 0, 3), &usual),
-            Some(Kind::Change),
-            "the lease is another one"
+    /// Plans the keys of `--overwrite` from what they are now.
+    async fn add_overwritten(&mut self) -> Result<(), Failure> {
+        let DiffRequest { key, range_end, .. } = self.request(0, 0);
+        let range = KeyRange::from_request(&key, &range_end);
+        for value in self.call.flags.each("overwrite").into_iter().filter(|value| !value.is_empty()) {
+            // Earlier releases split every value at commas. That still holds unless the whole value is a key.
+            let keys = match go::csv::fields(value) {
+                Ok(keys) if keys.len() > 1 && !self.is_key(text::bytes(value)).await? => {
+                    keys.iter().map(|key| text::bytes(key.trim())).collect()
+                }
+                Ok(keys) if value.starts_with('"') && !range.contains(b"\"") => {
+                    keys.iter().map(|key| text::bytes(key)).collect()
+                }
+                _ => vec![text::bytes(value)],
+            };
+            if let Some(outside) = keys.iter().find(|key| !range.contains(key)) {
+                let (outside, prefix) = (sheet::key(outside), sheet::key(&self.prefix));
+                return Err(Failure::args(format!("--overwrite: {outside} is outside of {prefix}")));
+            }
+            self.overwritten.extend(keys);
+        }
+        self.rules.named.extend(self.overwritten.iter().cloned());
+        self.steps.retain(|step| !self.overwritten.contains(&step.key));
+        for key in &self.overwritten {
+            let (before, after) = (self.read(key, 0).await?, self.wanted(key).await?);
+            self.steps.extend(self.rules.step(Difference { before, after }));
+        }
+        self.steps.sort_by(|one, other| one.key.cmp(&other.key));
+        Ok(())
+    }
+
+    async fn read(&self, key: &Bytes, revision: i64) -> Result<Option<api::mvccpb::KeyValue>, Failure> {
+        let request = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
+        Ok(self.cluster.ask(request).await.map_err(failure)?.kvs.pop())
+    }
+
+    /// What a key was at `--to`.
+    async fn wanted(&self, key: &Bytes) -> Result<Option<api::mvccpb::KeyValue>, Failure> {
+        self.read(key, self.to).await
+    }
+
+    async fn is_key(&self, key: Bytes) -> Result<bool, Failure> {
+        let is_planned = self.steps.iter().any(|step| step.key == key);
+        Ok(is_planned || self.read(&key, 0).await?.is_some() || self.wanted(&key).await?.is_some())
+    }
+
+    /// Prints text for people. It goes to standard error if standard output is for JSON.
+    fn say(&self, text: &str) -> Result<(), Failure> {
+        if self.is_json {
+            eprint!("{text}");
+            return Ok(());
+        }
+        output::text(text)
+    }
+
+    /// Prints at most `most` of these steps.
+    fn list(&self, steps: &[Step], most: usize) -> Result<(), Failure> {
+        let common = format!("\"cluster_id\":{},\"to\":{},\"seen\":{}", self.cluster.id, self.to, self.seen);
+        let mut listed = steps.iter().filter(|step| step.action != Action::AlreadyDone);
+        for step in listed.by_ref().take(most) {
+            output::text(&if self.is_json { report::json(step, &common) } else { report::plain(step) })?;
+        }
+        match listed.count() {
+            more if more > 0 && most > 0 => self.say(&format!("and {more} more; --dry-run lists all\n")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Prints the plan.
+    fn show(&self, most: usize) -> Result<(), Failure> {
+        self.list(&self.steps, most)?;
+        self.say(&report::summary(&self.steps, self.to, false))?;
+        report::shortfall(&self.steps, self.seen)
+            .map_or(Ok(()), |keys| self.say(&format!("Not undone: {keys}.\n")))
+    }
+
+    /// Shows the plan, and fails unless the operator accepts it.
+    fn confirm(&self) -> Result<(), Failure> {
+        self.show(LISTED)?;
+        output::text(&format!("Write this to cluster {:x}? [y/N] ", self.cluster.id))?;
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer)?;
+        if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+            return Ok(());
+        }
+        output::text(&format!("Nothing was written.\nTo write it: {}\n", self.command()))?;
+        Err(Failure::reported(ERROR))
+    }
+
+    /// The command that writes this plan, or the rest of it.
+    fn command(&self) -> String {
+        let switches =
+            ["without-lease", "include-leased"].into_iter().filter(|name| self.call.flags.is_set(name));
+        let mut flags: Vec<String> = switches.map(|name| format!("--{name}")).collect();
+        flags.extend(self.overwritten.iter().map(|key| format!("--overwrite {}", shell::word(key))));
+        self.line(self.to, self.seen, self.sum, flags, true)
+    }
+
+    fn line(&self, to: i64, seen: i64, sum: PlanSum, mut flags: Vec<String>, is_confirmed: bool) -> String {
+        let given = &self.call.flags;
+        flags.extend(
+            given.is_given("max-txn-ops").then(|| format!("--max-txn-ops {}", given.uint("max-txn-ops"))),
         );
-        assert_eq!(kind(pair("a", 7, 9), pair("a", 7, 3), &usual), None);
-        assert_eq!(kind(pair("b", 0, 9), None, &usual), Some(Kind::Delete));
-        assert_eq!(kind(None, pair("a", 8, 3), &usual), Some(Kind::Expired));
-        assert_eq!(kind(None, pair("a", 8, 3), &order(true)), Some(Kind::PutBack));
-        assert_eq!(kind(pair("a", 0, 9), pair("a", 8, 3), &order(true)), None);
+        let (prefix, is_exact) = (&self.prefix, given.is_set("exact"));
+        UndoLine { prefix, is_exact, to, seen, plan: sum.0, flags, is_confirmed }.text(self.cluster)
     }
 
-    #[test]
-    fn a_prefix_is_quoted_for_the_shell() {
-        let words = ["/a/b", "", "a b", "it's", "-x", "$HOME"].map(shell);
-        assert_eq!(words, ["/a/b", "''", "'a b'", "'it'\\''s'", "'-x'", "'$HOME'"]);
+    /// Writes the plan, and reports what was done, with at most `listed` keys.
+    async fn run(mut self, listed: usize) -> Result<(), Failure> {
+        let batch = usize::try_from(self.call.flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX);
+        let resume = self.command();
+        if self.steps.iter().filter(|step| step.action.writes()).count() > batch {
+            // Printed first, because a process that is killed prints nothing.
+            eprintln!("If it is interrupted, this resumes it: {resume}");
+        }
+        let progress = write::write(self.cluster, &mut self.steps, &mut self.rules, batch).await?;
+        let done = &self.steps[..progress.steps];
+        self.list(done, listed)?;
+        if progress.stop.is_none() || progress.revisions.is_some() {
+            self.say(&report::summary(done, self.to, true))?;
+        }
+        // The undo has happened, even if there is no way to describe its reverse.
+        if let Ok(Some(reverse)) = self.reverse(&progress).await {
+            self.say(&reverse)?;
+        }
+        if let Some(Failure { message, code }) = progress.stop {
+            let (why, done, all) = (message.unwrap_or_default(), done.len() as i64, self.steps.len());
+            let how_far = format!("{} of {}", sheet::number(done), sheet::count(all, "key", "keys"));
+            return Err(Failure::new(
+                code,
+                format!("{why}; the undo stopped after {how_far}. To resume: {resume}"),
+            ));
+        }
+        let shortfall = report::shortfall(done, self.seen);
+        shortfall
+            .map_or(Ok(()), |keys| Err(Failure::new(ERROR, format!("not everything was undone: {keys}"))))
+    }
+
+    /// How to undo what this run, and interrupted runs before it, have written. None if they wrote nothing.
+    async fn reverse(&self, progress: &Progress) -> Result<Option<String>, Failure> {
+        let is_resumed = self.steps.iter().any(|step| step.action == Action::AlreadyDone);
+        let (to, seen) = match &progress.revisions {
+            Some(written) if is_resumed => (self.seen, *written.end()),
+            Some(written) => (written.start() - 1, *written.end()),
+            None => return Ok(None),
+        };
+        let (mut sum, mut foreign, mut has_leases) = (PlanSum::default(), 0, false);
+        differences::visit(self.cluster, self.request(seen, to), |part| {
+            for difference in &part {
+                plan::add_to_sum(&mut sum, difference);
+                let Difference { before: now, after: was } = difference;
+                let step = plan::position(&self.steps, difference).map(|at| &self.steps[at]);
+                if step.is_some_and(|step| step.is_reached_by(now.as_ref())) {
+                    has_leases |= now.as_ref().is_some_and(|now| now.lease != 0);
+                } else if !now.iter().chain(was).any(|pair| is_lock(&pair.key, pair.lease)) {
+                    foreign += 1;
+                }
+            }
+            Ok(())
+        })
+        .await?;
+        let flags = has_leases.then(|| "--include-leased".to_owned()).into_iter().collect();
+        let line = self.line(to, seen, sum, flags, foreign == 0 && !io::stdout().is_terminal());
+        Ok(Some(match foreign {
+            0 => format!("To undo this undo: {line}\n"),
+            _ => {
+                let keys = sheet::count(foreign, "key", "keys");
+                format!("To undo this undo, and with it {keys} that other clients wrote meanwhile: {line}\n")
+            }
+        }))
     }
 }

@@ -3,8 +3,7 @@
 use api::cairnpb::{Usage, UsageRequest, UsageResponse};
 use go::text;
 
-use super::connect;
-use super::moment::failure;
+use super::cluster::{Cluster, failure};
 use super::sheet::{self, Sheet};
 use crate::command::Call;
 use crate::failure::Failure;
@@ -24,10 +23,10 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
         folders_only: !call.flags.is_set("all"),
         ..UsageRequest::default()
     };
-    let connected = connect(&mut call).await?;
+    let cluster = Cluster::connect(&mut call).await?;
     let mut all = UsageResponse::default();
     loop {
-        let answer = connected.ask_anew(&call, request.clone()).await.map_err(failure)?;
+        let answer = cluster.ask(request.clone()).await.map_err(failure)?;
         all.header = all.header.or(answer.header);
         all.total = all.total.or(answer.total);
         all.parts.extend(answer.parts);
@@ -56,5 +55,6 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
     };
     sheet.rows.push(row(&total, name));
     sheet.rows.extend(all.parts.iter().map(|part| row(part, sheet::key(&part.name))));
-    sheet.show(&connected.output, || output::message("cairnpb.UsageResponse", &all))
+    sheet.show(&cluster.output, || output::message("cairnpb.UsageResponse", &all))?;
+    cluster.finish()
 }

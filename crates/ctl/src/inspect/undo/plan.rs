@@ -1,0 +1,189 @@
+//! What `undo` does to each key. Nothing here sends a request.
+
+use std::collections::BTreeSet;
+
+use api::cairnpb::Difference;
+use api::mvccpb::KeyValue;
+use api::undo::{PlanSum, is_lock};
+use bytes::Bytes;
+
+use crate::inspect::differences::is_same;
+
+/// What happens to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    PutBack,
+    Change,
+    Delete,
+    /// It belongs to a lock or an election. Deleting it would let in a second holder, and putting it back would block the lock.
+    Lock,
+    /// It would be taken from a live lease. Some clients build their locks from such keys, under any name.
+    Leased,
+    /// Its lease is gone, so it would never expire.
+    Expired,
+    /// It was written after the revision that was seen.
+    WrittenLater,
+    /// It was written after that revision, and is already as wanted: an interrupted run has probably done it.
+    AlreadyDone,
+}
+
+impl Action {
+    pub(super) fn writes(self) -> bool {
+        matches!(self, Action::PutBack | Action::Change | Action::Delete)
+    }
+}
+
+/// A key that differs from what it was.
+pub(super) struct Step {
+    pub(super) key: Bytes,
+    pub(super) action: Action,
+    /// What it was; none if it did not exist.
+    pub(super) wanted: Option<KeyValue>,
+    /// Its `mod_revision` at the revision that was seen; 0 if it did not exist then.
+    pub(super) seen: i64,
+}
+
+impl Step {
+    /// Whether `found` is what this step writes.
+    pub(super) fn is_reached_by(&self, found: Option<&KeyValue>) -> bool {
+        match (found, &self.wanted) {
+            (Some(found), Some(wanted)) => is_same(found, wanted),
+            (found, wanted) => found.is_none() && wanted.is_none(),
+        }
+    }
+
+    /// Gives up the write, because the key has become `found` since the revision that was seen.
+    pub(super) fn overtaken_by(&mut self, found: Option<&KeyValue>) {
+        self.action = if self.is_reached_by(found) { Action::AlreadyDone } else { Action::WrittenLater };
+    }
+}
+
+/// What decides the action for a key.
+#[derive(Default)]
+pub(super) struct Rules {
+    /// The leases that exist.
+    pub(super) leases: BTreeSet<i64>,
+    pub(super) without_lease: bool,
+    pub(super) include_leased: bool,
+    /// The keys that the command line names one by one.
+    pub(super) named: BTreeSet<Bytes>,
+}
+
+impl Rules {
+    /// The step from `before`, which was seen, to `after`, which is wanted. None if only their revisions differ.
+    pub(super) fn step(&self, difference: Difference) -> Option<Step> {
+        let Difference { before: now, after: mut wanted } = difference;
+        let key = now.as_ref().or(wanted.as_ref())?.key.clone();
+        let [held_by, wanted_lease] = [&now, &wanted].map(|pair| pair.as_ref().map_or(0, |pair| pair.lease));
+        let is_gone = wanted_lease != 0 && !self.leases.contains(&wanted_lease);
+        if let Some(wanted) = wanted.as_mut().filter(|_| is_gone && self.without_lease) {
+            wanted.lease = 0;
+        }
+        let is_protected = !self.named.contains(&key);
+        let loses_lease = self.leases.contains(&held_by) && held_by != wanted_lease;
+        let action = match (&now, &wanted) {
+            (Some(now), Some(wanted)) if is_same(now, wanted) => return None,
+            _ if is_protected && (is_lock(&key, held_by) || is_lock(&key, wanted_lease)) => Action::Lock,
+            _ if is_protected && loses_lease && !self.include_leased => Action::Leased,
+            _ if is_gone && !self.without_lease => Action::Expired,
+            (None, _) => Action::PutBack,
+            (Some(_), Some(_)) => Action::Change,
+            (Some(_), None) => Action::Delete,
+        };
+        Some(Step { key, action, wanted, seen: now.map_or(0, |now| now.mod_revision) })
+    }
+
+    /// Applies the rules again after a lease has expired.
+    pub(super) fn expire(&self, steps: &mut [Step]) {
+        for step in steps.iter_mut().filter(|step| step.action.writes()) {
+            let is_gone = |wanted: &&mut KeyValue| wanted.lease != 0 && !self.leases.contains(&wanted.lease);
+            match step.wanted.as_mut().filter(is_gone) {
+                Some(wanted) if self.without_lease => wanted.lease = 0,
+                Some(_) => step.action = Action::Expired,
+                None => {}
+            }
+        }
+    }
+}
+
+/// Adds a difference from the revision that was seen to the checksum of a plan.
+pub(super) fn add_to_sum(sum: &mut PlanSum, difference: &Difference) {
+    match (&difference.before, &difference.after) {
+        (Some(seen), _) => sum.add(&seen.key, seen.mod_revision),
+        (None, Some(wanted)) => sum.add(&wanted.key, 0),
+        (None, None) => {}
+    }
+}
+
+/// The step of a key. `steps` are sorted by key.
+pub(super) fn position(steps: &[Step], difference: &Difference) -> Option<usize> {
+    let key = &difference.before.as_ref().or(difference.after.as_ref())?.key;
+    steps.binary_search_by(|step| step.key.cmp(key)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Lease 7 and lease 9 exist, and lease 8 is gone.
+    fn action(
+        key: &'static str,
+        now: Option<(&'static str, i64)>,
+        was: Option<(&'static str, i64)>,
+        flag: &str,
+    ) -> Option<Action> {
+        let pair = |(value, lease): (&'static str, i64)| KeyValue {
+            key: key.into(),
+            value: value.into(),
+            lease,
+            ..KeyValue::default()
+        };
+        let rules = Rules {
+            leases: BTreeSet::from([7, 9]),
+            without_lease: flag.contains("without-lease"),
+            include_leased: flag.contains("include-leased"),
+            named: flag.contains("named").then(|| key.into()).into_iter().collect(),
+        };
+        rules.step(Difference { before: now.map(pair), after: was.map(pair) }).map(|step| step.action)
+    }
+
+    #[test]
+    fn each_difference_has_its_action() {
+        for (now, was, flag, expected) in [
+            (None, Some(("a", 0)), "", Some(Action::PutBack)),
+            (None, Some(("a", 7)), "", Some(Action::PutBack)),
+            (Some(("b", 0)), Some(("a", 0)), "", Some(Action::Change)),
+            (Some(("b", 7)), Some(("a", 7)), "", Some(Action::Change)),
+            (Some(("a", 7)), Some(("a", 7)), "", None),
+            (Some(("b", 0)), None, "", Some(Action::Delete)),
+            (None, Some(("a", 8)), "", Some(Action::Expired)),
+            (None, Some(("a", 8)), "without-lease", Some(Action::PutBack)),
+            (Some(("a", 0)), Some(("a", 8)), "without-lease", None),
+            (Some(("a", 7)), None, "", Some(Action::Leased)),
+            (Some(("b", 7)), Some(("a", 9)), "", Some(Action::Leased)),
+            (Some(("b", 7)), Some(("a", 8)), "without-lease", Some(Action::Leased)),
+            (Some(("a", 7)), Some(("a", 0)), "include-leased", Some(Action::Change)),
+            (Some(("a", 7)), None, "named", Some(Action::Delete)),
+        ] {
+            assert_eq!(action("k", now, was, flag), expected, "{now:?} to {was:?} with {flag:?}");
+        }
+    }
+
+    #[test]
+    fn no_flag_but_its_name_writes_the_key_of_a_lock() {
+        for (key, lease) in [("lock/7", 7), ("lock/8", 8)] {
+            let (old, new) = (Some(("old", lease)), Some(("new", lease)));
+            for (now, was) in [(new, None), (None, old), (new, old)] {
+                for flag in ["", "without-lease", "include-leased", "without-lease include-leased"] {
+                    assert_eq!(
+                        action(key, now, was, flag),
+                        Some(Action::Lock),
+                        "{now:?} to {was:?} with {flag:?}"
+                    );
+                }
+                assert!(action(key, now, was, "named without-lease").is_some_and(Action::writes));
+            }
+        }
+        assert_eq!(action("order/7", Some(("a", 0)), None, ""), Some(Action::Delete));
+    }
+}

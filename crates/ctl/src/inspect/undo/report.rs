@@ -1,0 +1,95 @@
+//! What `undo` prints about its steps.
+
+use api::mvccpb::KeyValue;
+use go::json_string;
+
+use super::plan::{Action, Step};
+use crate::inspect::sheet;
+use crate::output;
+
+fn verb(action: Action) -> &'static str {
+    match action {
+        Action::PutBack => "put back",
+        Action::Change => "change",
+        Action::Delete => "delete",
+        Action::Expired => "leave out",
+        Action::Lock | Action::Leased | Action::WrittenLater | Action::AlreadyDone => "leave as is",
+    }
+}
+
+/// Why a key is not written.
+fn reason(step: &Step) -> Option<String> {
+    Some(match step.action {
+        Action::PutBack | Action::Change | Action::Delete | Action::AlreadyDone => return None,
+        Action::Lock => "lock or election".to_owned(),
+        Action::Leased => "held by a live lease".to_owned(),
+        Action::Expired => {
+            format!("its lease {:016x} is gone", step.wanted.as_ref().map_or(0, |was| was.lease))
+        }
+        Action::WrittenLater => "written later".to_owned(),
+    })
+}
+
+/// The line of a step.
+pub(super) fn plain(step: &Step) -> String {
+    let why = reason(step).map(|why| format!("  ({why})")).unwrap_or_default();
+    format!("{:<11}  {}{why}\n", verb(step.action), sheet::key(&step.key))
+}
+
+/// The JSON line of a step. `common` has the fields that all lines share.
+pub(super) fn json(step: &Step, common: &str) -> String {
+    let key = output::message("mvccpb.KeyValue", &KeyValue { key: step.key.clone(), ..KeyValue::default() });
+    let key = key.trim_start_matches('{').trim_end_matches('}');
+    let why = reason(step).map(|why| format!(",\"reason\":{}", json_string(&why))).unwrap_or_default();
+    format!("{{\"action\":{},{key}{why},{common}}}\n", json_string(verb(step.action)))
+}
+
+fn count(steps: &[Step], action: Action) -> usize {
+    steps.iter().filter(|step| step.action == action).count()
+}
+
+/// What is written, or would be, and what needs no writing.
+pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
+    let [back, changed, deleted] =
+        [Action::PutBack, Action::Change, Action::Delete].map(|action| count(steps, action));
+    let mut text = match (back + changed + deleted, is_written) {
+        (0, _) if shortfall(steps, 0).is_some() => format!("To revision {to}: no key can be put back.\n"),
+        (0, _) => format!("Nothing is to be put back to revision {to}.\n"),
+        (_, true) => format!("To revision {to}: {back} put back, {changed} changed, {deleted} deleted.\n"),
+        (_, false) => format!(
+            "To revision {to}: {back} would be put back, {changed} changed, {deleted} deleted. Nothing is written yet.\n"
+        ),
+    };
+    if let done @ 1.. = count(steps, Action::AlreadyDone) {
+        text += &format!("{} already undone.\n", sheet::count(done, "key was", "keys were"));
+    }
+    if let locks @ 1.. = count(steps, Action::Lock) {
+        let locks = sheet::count(locks, "key of a lock or election is", "keys of locks and elections are");
+        text += &format!("{locks} left alone; --overwrite KEY includes one.\n");
+    }
+    text
+}
+
+/// The keys that are not undone although they were asked for, and what to do about them. None if there are none.
+pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
+    let later = format!("written after revision {seen} and left as is (--overwrite KEY undoes that, too)");
+    let kinds = [
+        (
+            Action::Expired,
+            ["key is", "keys are"],
+            "left out because the lease is gone (--without-lease puts them back for good)",
+        ),
+        (
+            Action::Leased,
+            ["key is", "keys are"],
+            "held by a live lease and left as is (--include-leased undoes them, too)",
+        ),
+        (Action::WrittenLater, ["key was", "keys were"], &later),
+    ];
+    let part = |(action, [one, many], what): (Action, [&str; 2], &str)| match count(steps, action) {
+        0 => None,
+        number => Some(format!("{} {what}", sheet::count(number, one, many))),
+    };
+    let parts: Vec<String> = kinds.into_iter().filter_map(part).collect();
+    (!parts.is_empty()).then(|| parts.join("; "))
+}

@@ -1,0 +1,169 @@
+//! Writes the steps of an undo.
+//!
+//! Each key has a small transaction that compares its revision with the one that was seen, and many of these are sent in one request.
+//! So a key that was written meanwhile stays, the others are still put back, and repeating a request or the whole command is safe.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::pin::pin;
+
+use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::response_op::Response;
+use api::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use api::mvccpb::KeyValue;
+use bytes::Bytes;
+
+use super::plan::{Rules, Step};
+use crate::failure::{ERROR, Failure, INTERRUPTED, takes_escapes};
+use crate::inspect::cluster::{Cluster, failure};
+use crate::inspect::sheet;
+use crate::signals::Signals;
+
+/// The bytes of keys and values in one request, well below `--max-request-bytes`. A longer value is sent alone.
+const BATCH_BYTES: usize = 512 << 10;
+
+/// How often a request is retried because a lease has expired meanwhile.
+const ATTEMPTS: usize = 10;
+
+/// How far the writing got.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// The number of steps whose result is known.
+    pub(super) steps: usize,
+    /// The first and the last revision that this run created.
+    pub(super) revisions: Option<RangeInclusive<i64>>,
+    /// Why it stopped before the last step.
+    pub(super) stop: Option<Failure>,
+}
+
+/// The leases that exist.
+pub(super) async fn leases(cluster: &Cluster) -> Result<BTreeSet<i64>, Failure> {
+    let response = cluster.ask(LeaseLeasesRequest {}).await.map_err(failure)?;
+    Ok(response.leases.into_iter().map(|lease| lease.id).collect())
+}
+
+/// Writes the steps, at most `batch` in a request. After a signal it finishes the request that is under way, and stops.
+pub(super) async fn write(
+    cluster: &Cluster,
+    steps: &mut [Step],
+    rules: &mut Rules,
+    batch: usize,
+) -> Result<Progress, Failure> {
+    let mut signals = Signals::catch()?;
+    let mut progress = Progress::default();
+    let total = steps.len();
+    let mut is_interrupted = false;
+    while progress.steps < total && progress.stop.is_none() {
+        if is_interrupted {
+            progress.stop = Some(Failure::new(INTERRUPTED, "interrupted"));
+            break;
+        }
+        let rest = &mut steps[progress.steps..];
+        let count = batch_length(rest, batch);
+        let mut writing = pin!(write_batch(cluster, &mut rest[..count], rules));
+        let written = tokio::select! {
+            written = &mut writing => written,
+            () = signals.come() => {
+                is_interrupted = true;
+                writing.await
+            }
+        };
+        match written {
+            Ok(revision) => {
+                progress.steps += count;
+                if let Some(last) = revision {
+                    progress.revisions =
+                        Some(progress.revisions.map_or(last, |so_far| *so_far.start())..=last);
+                }
+            }
+            Err(failure) => progress.stop = Some(failure),
+        }
+        if takes_escapes() {
+            eprint!(
+                "\rWriting: {} of {}",
+                sheet::number(progress.steps as i64),
+                sheet::count(total, "key", "keys")
+            );
+        }
+    }
+    if takes_escapes() {
+        eprint!("\r\x1b[K");
+    }
+    Ok(progress)
+}
+
+/// How many of the first steps fit into one request; at least one.
+fn batch_length(steps: &[Step], batch: usize) -> usize {
+    let mut bytes = 0;
+    let fitting = steps.iter().take(batch).take_while(|step| {
+        // The key is in the comparison, the write and the read.
+        bytes += 3 * step.key.len() + step.wanted.as_ref().map_or(0, |wanted| wanted.value.len()) + 64;
+        bytes <= BATCH_BYTES
+    });
+    fitting.count().max(1)
+}
+
+/// Returns the revision that the request created, if it changed a key.
+async fn write_batch(
+    cluster: &Cluster,
+    steps: &mut [Step],
+    rules: &mut Rules,
+) -> Result<Option<i64>, Failure> {
+    for _ in 0..ATTEMPTS {
+        let writing = steps.iter().filter(|step| step.action.writes());
+        let success: Vec<RequestOp> =
+            writing.map(|step| operation(Request::RequestTxn(request(step)))).collect();
+        if success.is_empty() {
+            return Ok(None);
+        }
+        let response = match cluster.ask(TxnRequest { success, ..TxnRequest::default() }).await {
+            Ok(response) => response,
+            Err(error) if error.is(api::Error::LeaseNotFound) => {
+                rules.leases = leases(cluster).await?;
+                rules.expire(steps);
+                continue;
+            }
+            Err(error) => return Err(failure(error)),
+        };
+        let mut revision = None;
+        for (step, result) in steps.iter_mut().filter(|step| step.action.writes()).zip(response.responses) {
+            let Some(Response::ResponseTxn(txn)) = result.response else { continue };
+            match txn.responses.first().and_then(|first| first.response.as_ref()) {
+                Some(Response::ResponseRange(found)) => step.overtaken_by(found.kvs.first()),
+                _ => revision = response.header.map(|header| header.revision),
+            }
+        }
+        return Ok(revision);
+    }
+    Err(Failure::new(ERROR, "leases expire faster than their keys can be put back"))
+}
+
+/// The transaction for one key. It only reads the key if that is no longer what was seen.
+fn request(step: &Step) -> TxnRequest {
+    let key = || step.key.clone();
+    let compare = Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Mod.into(),
+        key: key(),
+        range_end: Bytes::new(),
+        target_union: Some(TargetUnion::ModRevision(step.seen)),
+    };
+    let write = match &step.wanted {
+        Some(KeyValue { value, lease, .. }) => Request::RequestPut(PutRequest {
+            key: key(),
+            value: value.clone(),
+            lease: *lease,
+            ..Default::default()
+        }),
+        None => Request::RequestDeleteRange(DeleteRangeRequest { key: key(), ..Default::default() }),
+    };
+    let read = Request::RequestRange(RangeRequest { key: key(), ..Default::default() });
+    TxnRequest { compare: vec![compare], success: vec![operation(write)], failure: vec![operation(read)] }
+}
+
+fn operation(request: Request) -> RequestOp {
+    RequestOp { request: Some(request) }
+}

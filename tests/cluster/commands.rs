@@ -1,0 +1,254 @@
+//! The rules of all commands for operators: one cluster, current answers or a failure, times that are echoed, and tables that fit.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::{Command, Output, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use anyhow::{Context as _, Result, ensure};
+use etcd_client::{Client, DeleteOptions, GetOptions};
+use serde_json::Value;
+use tests::{Cluster, Plan, Server, System, wait_for};
+use tokio::net::{TcpListener, TcpStream};
+
+/// A command that has exited.
+#[derive(Debug)]
+pub(crate) struct Ran {
+    pub(crate) code: i32,
+    pub(crate) out: String,
+    pub(crate) err: String,
+}
+
+impl Ran {
+    pub(crate) fn of(Output { status, stdout, stderr }: Output) -> Result<Ran> {
+        let code = status.code().context("a signal ended it")?;
+        Ok(Ran { code, out: String::from_utf8(stdout)?, err: String::from_utf8(stderr)? })
+    }
+
+    /// Standard output, if the command succeeded.
+    pub(crate) fn ok(self) -> Result<String> {
+        ensure!(self.code == 0, "{self:?}");
+        Ok(self.out)
+    }
+
+    /// Checks that the command failed, with `text` in its last line.
+    pub(crate) fn fails_with(&self, text: &str) -> Result<()> {
+        ensure!(
+            self.code != 0 && self.err.lines().last().is_some_and(|last| last.contains(text)),
+            "{self:?}"
+        );
+        Ok(())
+    }
+}
+
+/// A shell that has the binary under test as `cairn`, and replaces itself by the last command of `line`.
+pub(crate) fn shell(line: &str) -> Command {
+    let mut command = Command::new("bash");
+    let line = line.replacen("cairn ", "\"$CAIRN\" ", 1);
+    command.args(["-c", &line]).env("CAIRN", tests::binary()).env("TZ", "XXX-5");
+    command
+}
+
+pub(crate) fn run(line: &str) -> Result<Ran> {
+    Ran::of(shell(line).output()?)
+}
+
+/// Runs a line on a terminal of 80 columns, with `typed` as its input. Both output streams are in `out`.
+pub(crate) fn on_terminal(line: &str, typed: &str) -> Result<Ran> {
+    let line = format!("stty cols 80; {}", line.replacen("cairn ", "\"$CAIRN\" ", 1));
+    let mut command = Command::new("script");
+    command
+        .args(["-qec", &line, "/dev/null"])
+        .env("CAIRN", tests::binary())
+        .env("TERM", "dumb")
+        .env("SHELL", "/bin/sh");
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut keyboard = child.stdin.take().context("a pipe")?;
+    keyboard.write_all(typed.as_bytes())?;
+    let ran = Ran::of(child.wait_with_output()?)?;
+    Ok(Ran { out: ran.out.replace('\r', ""), ..ran })
+}
+
+/// The first command that `text` has after `label`.
+pub(crate) fn printed_after(text: &str, label: &str) -> Result<String> {
+    let command = text.lines().find_map(|line| Some(line.split_once(label)?.1.to_owned()));
+    command.with_context(|| format!("no {label:?} in {text}"))
+}
+
+pub(crate) async fn put(client: &mut Client, key: impl Into<Vec<u8>>, value: &str) -> Result<i64> {
+    Ok(client.put(key, value, None).await?.header().context("a header")?.revision())
+}
+
+pub(crate) async fn count(client: &mut Client, prefix: &str) -> Result<i64> {
+    Ok(client.get(prefix, Some(GetOptions::new().with_prefix().with_count_only())).await?.count())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_printed_command_works_on_its_own_cluster_and_on_no_other() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?, tempfile::tempdir()?];
+    let meant = Server::start(directories[0].path(), &[])?;
+    let other = Server::start(directories[1].path(), &[])?;
+    // The same settings give the same IDs.
+    let peer = format!("http://127.0.0.1:{}", meant.peer_port());
+    let flags =
+        [format!("--initial-advertise-peer-urls={peer}"), format!("--initial-cluster=default={peer}")];
+    let twin = Server::start(directories[2].path(), &[&flags[0], &flags[1]])?;
+    let client = &mut meant.client().await?;
+    put(client, "/app/precious", "v").await?;
+    client.delete("/app/precious", None).await?;
+    let line = run(&format!("cairn --endpoints {} undo /app/ --to 2", meant.endpoint()))?.ok()?;
+    let line = printed_after(&line, "To write it: ")?;
+    for (server, refusal) in [(&other, "but this command is for cluster"), (&twin, "do not match --plan")] {
+        let client = &mut server.client().await?;
+        for number in 0..3 {
+            put(client, format!("/app/{number}"), "v").await?;
+        }
+        run(&line.replace(&meant.endpoint(), &server.endpoint()))?.fails_with(refusal)?;
+        assert_eq!(count(client, "/app/").await?, 3);
+    }
+    run(&format!("ETCDCTL_ENDPOINTS={} {line}", other.endpoint()))?.ok()?;
+    assert_eq!(count(client, "/app/").await?, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tunnel_that_leads_elsewhere_after_a_reconnect_is_refused() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let (meant, other) =
+        (Server::start(directories[0].path(), &[])?, Server::start(directories[1].path(), &[])?);
+    let target = Arc::new(AtomicU16::new(meant.client_port()));
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let (tunnel, port) = (listener.local_addr()?, Arc::clone(&target));
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = listener.accept().await {
+            if let Ok(mut far) = TcpStream::connect(("127.0.0.1", port.load(Ordering::SeqCst))).await {
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+            }
+        }
+    });
+    put(&mut other.client().await?, "elsewhere", "v").await?;
+    let client = &mut meant.client().await?;
+    put(client, "before", "v").await?;
+    let mut follow = shell(&format!("cairn log --follow --endpoints {tunnel}"));
+    let mut follow = follow.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(follow.stdout.take().context("a pipe")?).lines().map_while(Result::ok);
+    ensure!(lines.any(|line| line.contains("revision 2, 127.0.0.1 created before")));
+    put(client, "after", "v").await?;
+    ensure!(lines.any(|line| line.contains("revision 3, 127.0.0.1 created after")));
+    target.store(other.client_port(), Ordering::SeqCst);
+    meant.kill()?;
+    Ran::of(follow.wait_with_output()?)?.fails_with("but this command is for cluster")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_names_authors_from_all_members_and_old_answers_fail() -> Result<()> {
+    let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) }).await?;
+    let leader = cluster.leader().await?;
+    let (asked, frozen) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let client = &mut cluster.client(&[leader]).await?;
+    for key in [&b"/shop/orders/1"[..], b"/shop/orders/12", b"/shop/orders/1 \x1b\xff"] {
+        put(client, key, "v").await?;
+    }
+    client.delete("/shop/orders/", Some(DeleteOptions::new().with_prefix())).await?;
+    put(client, "/shop/orders/new", "v").await?;
+
+    cluster.pause(frozen)?;
+    // With these timeouts, a command that waited for the frozen member would hang.
+    let at = format!(
+        "--endpoints {} --command-timeout 1h --dial-timeout 1h",
+        cluster.endpoints(&[frozen, asked]).join(",")
+    );
+    let log = run(&format!("cairn log /shop/ --since 4 {at}"))?.ok()?;
+    let sentences: Vec<&str> =
+        log.lines().filter_map(|line| line.split_once(" revision ")?.1.split(" (").next()).collect();
+    let expected =
+        ["6, 127.0.0.1 created /shop/orders/new", "5, 127.0.0.1 deleted 3 keys under /shop/orders/"];
+    assert_eq!(sentences, expected, "{log}");
+    let undo = log.lines().last().and_then(|line| line.strip_prefix("    undo: ")).context("a command")?;
+    run(undo)?.ok()?;
+    assert_eq!(count(client, "/shop/").await?, 4, "only that revision is undone");
+    let newest: Value = serde_json::from_str(&run(&format!("cairn log -n 1 -w json {at}"))?.ok()?)?;
+    ensure!(
+        newest["author"]["user_agent"].as_str().is_some_and(|agent| agent.starts_with("cairn-undo/")),
+        "{newest}"
+    );
+    let at = format!("--endpoints {}", cluster.endpoint(asked));
+    run(&format!("cairn top --once {at}"))?.fails_with(&format!("missing: m{frozen}"))?;
+
+    cluster.pause(leader)?;
+    let commands = [
+        ("diff /shop/ --from 2", "may be out of date"),
+        ("history /shop/orders/1", "may be out of date"),
+        ("du", "may be out of date"),
+        ("get /shop/orders/1 --at 2", "cannot reach a quorum"),
+        ("log", "cannot reach a quorum"),
+        ("undo /shop/ --to 2", "cannot reach a quorum"),
+        ("status", "the cluster cannot serve"),
+    ];
+    wait_for("the follower has lost its leader", async || {
+        cluster.status(asked).await.filter(|status| status.leader() == 0)
+    })
+    .await?;
+    let spawn = |command: &str| {
+        shell(&format!("cairn {command} {at}")).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
+    };
+    for (child, reason) in commands.map(|(command, reason)| (spawn(command), reason)) {
+        let ran = Ran::of(child?.wait_with_output()?)?;
+        ran.fails_with(reason)?;
+        if let Some((_, problems)) = ran.out.split_once("To be looked at:\n") {
+            ensure!(problems.starts_with("- The cluster cannot serve"), "{problems}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_say_what_they_understood_and_fit_a_terminal() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let at = format!("--endpoints {}", server.endpoint());
+    let client = &mut server.client().await?;
+    let long = format!("/shop/{}/", "long".repeat(30));
+    put(client, format!("{long}key"), "\x1b[2J").await?;
+
+    let now = run(&format!("cairn {at} get /a --at now"))?;
+    ensure!(
+        now.code == 0
+            && now.err.starts_with("--at \"now\" means 20")
+            && now.err.ends_with(" +05:00: revision 2\n"),
+        "{now:?}"
+    );
+    run(&format!("cairn {at} diff / --from '2020-02-03 14:05 UTC'"))?
+        .fails_with("means 2020-02-03 14:05:00 UTC, but")?;
+    run(&format!("cairn {at} diff / --from 2999-01-01"))?.fails_with("in the future")?;
+    run(&format!("TZ=CET-1CEST,M3.5.0,M10.5.0/3 cairn {at} diff / --from '2020-10-25 02:30'"))?
+        .fails_with("is ambiguous")?;
+    ensure!(run(&format!("cairn {at} log --since '1 week ago'"))?.ok()?.contains("revision 2,"));
+
+    for (typo, meant) in
+        [("check clutser", "cluster"), ("statsu", "cairn status"), ("du --dept 1", "--depth")]
+    {
+        let ran = run(&format!("cairn {at} {typo}"))?;
+        ensure!(ran.code != 0 && ran.err.contains(&format!("Did you mean {meant}?")), "{ran:?}");
+    }
+    let folder = run(&format!("cairn {at} history /shop/"))?;
+    ensure!(
+        run(&printed_after(&folder.err, "1 key begins with it. For their changes: ")?)?
+            .ok()?
+            .contains("revision 2,")
+    );
+
+    for command in ["status", "du --all --depth 3", &format!("history {long}key --values"), "top --once"] {
+        let page = on_terminal(&format!("cairn {at} {command}"), "")?.ok()?;
+        let mut rows = page.lines().filter(|line| line.contains("  ")).peekable();
+        ensure!(rows.peek().is_some() && rows.all(|row| row.chars().count() <= 80), "{page}");
+    }
+    let get = format!("cairn {at} get {long}key --print-value-only");
+    assert_eq!(on_terminal(&get, "")?.ok()?, "\\x1b[2J\n");
+    assert_eq!(run(&get)?.ok()?, "\x1b[2J\n");
+    on_terminal(&format!("cairn {at} top"), "q")?.ok()?;
+
+    put(client, "b", "v").await?;
+    client.compact(3, None).await?;
+    run(&format!("cairn {at} log --since 1"))?.fails_with("revisions up to 3 are compacted")
+}
