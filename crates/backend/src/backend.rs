@@ -112,16 +112,17 @@ impl Backend {
     /// damaged; [`Error::Storage`] if the disk fails.
     pub fn open(storage: Storage, options: Options) -> Result<Backend, Error> {
         let (opened, path) = match storage {
-            Storage::File(path) => (open::open_file(&path, options.cache_bytes)?, Some(path)),
-            Storage::Custom(disk) => (open::open_custom(disk, options.cache_bytes)?, None),
+            Storage::File(path) => (open::open_file(&path, options.cache_bytes), Some(path)),
+            Storage::Custom(disk) => (open::open_custom(disk, options.cache_bytes), None),
         };
-        let Opened { database, length, written, file, .. } = opened;
-        let (consistent, live) = open::read_position(&database)?;
+        let health = Arc::new(Health::new(path.clone()));
+        let Opened { database, length, written, file, .. } = health.guard(|| opened)?;
+        let (consistent, live) = health.guard(|| open::read_position(&database))?;
         let database = Arc::new(database);
         let young = Arc::new(Generation::new());
         let snapshot = Snapshot {
             generations: vec![young.clone()],
-            durable: Arc::new(Durable::of(&database, &length)?),
+            durable: Arc::new(health.guard(|| Durable::of(&database, &length))?),
         };
         let queue = Queue::new(young, consistent.index);
         let writer = Writer {
@@ -138,7 +139,7 @@ impl Backend {
             options,
             path,
             opened: Mutex::new(file),
-            health: Arc::default(),
+            health,
             copying: Mutex::default(),
             installs: AtomicUsize::new(0),
             received: AtomicUsize::new(0),

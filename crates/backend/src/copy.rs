@@ -57,7 +57,7 @@ impl Backend {
     /// # Errors
     /// [`Error::Busy`] if another one is running or a received snapshot is being installed.
     /// [`Error::Storage`] if the copy fails, for example because the disk is full; the old file then stays in
-    /// use. A failure after the rename closes the store.
+    /// use. A failure to read the old file, or one after the rename, closes the store.
     pub fn defragment(&self) -> Result<(), Error> {
         self.rewrite(None)
     }
@@ -300,17 +300,18 @@ impl<'a> Copy<'a> {
     }
 
     fn copy_all(&mut self, source: &Durable, progress: &mut Option<Progress<'_>>) -> Result<(), Error> {
-        let all = source.rows.len().map_err(failed)?;
+        let health = &self.of.shared.health;
+        let all = health.guard(|| source.rows.len().map_err(failed))?;
         let mut copied = 0;
         let apart = self.of.shared.options.apart_bytes;
-        let mut rows = source.rows.iter().map_err(failed)?.peekable();
+        let mut rows = health.guard(|| source.rows.iter().map_err(failed))?.peekable();
         while rows.peek().is_some() {
             let mut chunk = Vec::new();
             let mut bytes = 0;
             while chunk.len() < CHUNK && bytes < CHUNK_BYTES {
                 let Some(entry) = rows.next() else { break };
-                let (key, value) = entry.map_err(failed)?;
-                let row = row_of(source, key.value(), value.value())?;
+                let (key, value) = health.guard(|| entry.map_err(failed))?;
+                let row = health.guard(|| row_of(source, key.value(), value.value()))?;
                 bytes += row.record.len();
                 chunk.push((*key.value(), row));
             }
@@ -321,12 +322,12 @@ impl<'a> Copy<'a> {
             }
         }
         for table in Table::ALL {
-            let entries = source.table(table)?;
-            let mut entries = entries.iter().map_err(failed)?.peekable();
+            let entries = health.guard(|| source.table(table))?;
+            let mut entries = health.guard(|| entries.iter().map_err(failed))?.peekable();
             while entries.peek().is_some() {
                 let mut ops = Vec::new();
                 for entry in entries.by_ref().take(CHUNK) {
-                    let (key, value) = entry.map_err(failed)?;
+                    let (key, value) = health.guard(|| entry.map_err(failed))?;
                     ops.push(TableOp::put(table, key.value().to_vec(), value.value().to_vec()));
                 }
                 self.commit(|commit| commit.change_tables(&ops))?;
@@ -348,7 +349,8 @@ impl<'a> Copy<'a> {
 
     /// Compares the hashes of copy and original.
     fn compare(&self, source: &Durable) -> Result<(), Error> {
-        let (original, copy) = (hash_of(source)?, hash_of(&Durable::of(&self.database, &self.length)?)?);
+        let original = self.of.shared.health.guard(|| hash_of(source))?;
+        let copy = hash_of(&Durable::of(&self.database, &self.length)?)?;
         if original == copy {
             return Ok(());
         }
@@ -366,6 +368,7 @@ impl<'a> Copy<'a> {
     /// Copies these keys again from `source`.
     fn copy_again(&mut self, touched: &Touched, source: &Durable) -> Result<(), Error> {
         let apart = self.of.shared.options.apart_bytes;
+        let health = &self.of.shared.health;
         let mut keys = touched.rows.clone();
         keys.sort_unstable();
         keys.dedup();
@@ -374,9 +377,9 @@ impl<'a> Copy<'a> {
             let (mut present, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
             while present.len() + gone.len() < CHUNK && bytes < CHUNK_BYTES {
                 let Some(key) = keys.next() else { break };
-                match source.rows.get(&key).map_err(failed)? {
+                match health.guard(|| source.rows.get(&key).map_err(failed))? {
                     Some(value) => {
-                        let row = row_of(source, &key, value.value())?;
+                        let row = health.guard(|| row_of(source, &key, value.value()))?;
                         bytes += row.record.len();
                         present.push((key, row));
                     }
@@ -394,8 +397,10 @@ impl<'a> Copy<'a> {
         for entries in entries.chunks(CHUNK) {
             let mut ops = Vec::new();
             for (table, key) in entries {
-                let value = source.table(*table)?.get(key.as_ref()).map_err(failed)?;
-                let value = value.map(|value| Bytes::copy_from_slice(value.value()));
+                let value = health.guard(|| {
+                    let value = source.table(*table)?.get(key.as_ref()).map_err(failed)?;
+                    Ok(value.map(|value| Bytes::copy_from_slice(value.value())))
+                })?;
                 ops.push(TableOp { table: *table, key: key.clone(), value });
             }
             self.commit(|commit| commit.change_tables(&ops))?;

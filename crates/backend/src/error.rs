@@ -1,7 +1,10 @@
 //! Errors of the store.
 
+use crate::page::Damage;
+use rustix::io::Errno;
 use std::fmt;
 use std::io;
+use std::path::Path;
 
 /// A failure of the store. Unless noted, the member cannot continue with this handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,7 +13,7 @@ pub enum Error {
     NotOurs(String),
     /// Another process has the store open.
     InUse(String),
-    /// The store is damaged.
+    /// The store is damaged: the disk returns other bytes than were written, or cannot read them.
     Corrupt(String),
     /// A call to the disk failed.
     Storage(String),
@@ -42,6 +45,23 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+impl Error {
+    /// Names the file in a report of damage, unless that was done already.
+    pub(crate) fn in_file(self, path: &Path) -> Error {
+        let prefix = format!("{}: ", path.display());
+        match self {
+            Error::Corrupt(what) if !what.starts_with(&prefix) => Error::Corrupt(prefix + &what),
+            other => other,
+        }
+    }
+}
+
+impl From<Damage> for Error {
+    fn from(damage: Damage) -> Error {
+        Error::Corrupt(damage.to_string())
+    }
+}
+
 /// Converts redb's errors. A file that is too short or invalid is corrupt; other I/O errors are failures of
 /// the disk.
 pub(crate) fn failed(error: impl Into<redb::Error>) -> Error {
@@ -52,13 +72,27 @@ pub(crate) fn failed(error: impl Into<redb::Error>) -> Error {
         redb::Error::Io(io)
             if matches!(io.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) =>
         {
-            Error::Corrupt(error.to_string())
+            Error::Corrupt(io.to_string())
         }
         _ => Error::Storage(error.to_string()),
     }
 }
 
+/// Whether a failed read means that the bytes are lost. A bad sector is `EIO` or `ENODATA`; file systems report a
+/// failed checksum as `EIO`, `EILSEQ`, `EBADMSG` or `EUCLEAN`.
+pub(crate) fn is_lost(error: &io::Error) -> bool {
+    let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::BADMSG, Errno::UCLEAN];
+    error.kind() == io::ErrorKind::UnexpectedEof
+        || Errno::from_io_error(error).is_some_and(|errno| lost.contains(&errno))
+}
+
+/// An error of a read at `offset`.
+pub(crate) fn read_failed(offset: u64, error: &io::Error) -> Error {
+    let what = format!("the page at byte {offset} cannot be read: {error}");
+    if is_lost(error) { Error::Corrupt(what) } else { Error::Storage(what) }
+}
+
 /// An error of a file operation.
-pub(crate) fn io_failed(what: &str, path: &std::path::Path, error: &io::Error) -> Error {
+pub(crate) fn io_failed(what: &str, path: &Path, error: &io::Error) -> Error {
     Error::Storage(format!("{what} {}: {error}", path.display()))
 }

@@ -4,20 +4,29 @@
 //! lost pages. So every later call returns the first failure, until a new process reads what is on the disk.
 
 use crate::error::Error;
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 #[derive(Default)]
 pub(crate) struct Health {
+    /// The store's file, which reports of damage name.
+    path: Option<PathBuf>,
     failure: OnceLock<Error>,
-    /// redb panics at some damaged pages.
+    /// The first damage. After it redb fails all calls, so another thread may record its failure first.
+    damage: OnceLock<Error>,
+    /// redb panics at damage that an earlier release has copied into a page with a valid checksum.
     has_panicked: AtomicBool,
 }
 
 impl Health {
+    pub(crate) fn new(path: Option<PathBuf>) -> Health {
+        Health { path, ..Health::default() }
+    }
+
     /// Fails if any call failed before.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        match self.failure.get() {
+        match self.damage.get().or(self.failure.get()) {
             None => Ok(()),
             Some(failure) => Err(Error::Poisoned(failure.to_string())),
         }
@@ -25,6 +34,13 @@ impl Health {
 
     /// Records a failure; the first one stays.
     pub(crate) fn fail(&self, error: Error) -> Error {
+        let error = match &self.path {
+            Some(path) => error.in_file(path),
+            None => error,
+        };
+        if let Error::Corrupt(_) = error {
+            let _ = self.damage.set(error.clone());
+        }
         let _ = self.failure.set(error.clone());
         error
     }
@@ -38,8 +54,8 @@ impl Health {
 
     /// What shows that the store is damaged, if anything has.
     pub(crate) fn damage(&self) -> Option<String> {
-        match self.failure.get() {
-            Some(failure @ Error::Corrupt(_)) => Some(failure.to_string()),
+        match self.damage.get() {
+            Some(damage) => Some(damage.to_string()),
             _ if self.has_panicked.load(Ordering::Relaxed) => Some("redb cannot make sense of it".to_owned()),
             _ => None,
         }

@@ -51,6 +51,13 @@
 //! background thread calls regularly, or [`Backend::defragment`] on request. The same copy converts a store
 //! of the previous format ([`Backend::migrate`]).
 //!
+//! # Damage
+//!
+//! Every commit of redb stores a hash tree over all tables (`page.rs`), and every page is checked against it when
+//! it is read from the disk (`checksums.rs`). So a read returns what was committed, all of it, or
+//! [`Error::Corrupt`] with the file's name. A sector that cannot be read is damage too. [`Backend::scrub`] checks
+//! the pages that no request reads. Stores of all earlier releases have this tree.
+//!
 //! # Snapshots for other members
 //!
 //! [`Backend::export`] writes a redb read transaction as etcd's backend file, in one pass and without a lock.
@@ -59,13 +66,12 @@
 //!
 //! # Left out
 //!
-//! The callers decide what rows mean, which rows a compaction removes, and when to flush. Rows are checked on
-//! every read. redb checks its own pages only during a repair, so a damaged branch page may hide rows until
-//! the members' hashes are compared.
+//! The callers decide what rows mean, which rows a compaction removes, and when to flush.
 
 mod advice;
 mod backend;
 mod buffer;
+mod checksums;
 mod copy;
 mod error;
 mod export;
@@ -75,6 +81,8 @@ mod health;
 mod install;
 mod medium;
 mod open;
+mod page;
+mod scrub;
 mod tables;
 mod throttle;
 mod values;
@@ -87,6 +95,7 @@ pub use error::Error;
 pub use export::Export;
 pub use install::{Incoming, Installed, Target};
 pub use redb::StorageBackend;
+pub use scrub::ScrubCursor;
 pub use tables::{Consistent, Row, RowKey, Seal, Table, TableOp, row_key};
 pub use throttle::{free_space, pause};
 pub use view::View;

@@ -1,8 +1,10 @@
-//! The medium of a redb database: a file or the simulator's disk, with its length, the number of bytes written,
-//! and optional throttling.
+//! The medium of a redb database: a file or the simulator's disk, with the checksums of its pages, its length, the
+//! number of bytes written, and optional throttling.
 //!
 //! Many answers contain the store's size, so the length is kept in an atomic and needs no system call.
 
+use crate::checksums::Checksums;
+use crate::error::{Error, read_failed};
 use crate::throttle::{Pace, STEP, Throttle};
 use parking_lot::Mutex;
 use redb::{BackendError, StorageBackend};
@@ -14,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 #[derive(Debug)]
 pub(crate) struct Medium {
     inner: Box<dyn StorageBackend>,
+    checksums: Checksums,
     length: Arc<AtomicU64>,
     written: Arc<AtomicU64>,
     throttling: Arc<Throttling>,
@@ -47,7 +50,8 @@ impl Medium {
         let length = Arc::new(AtomicU64::new(inner.len()?));
         let pace = Mutex::new(Pace::new(Throttle::default()));
         let throttling = Arc::new(Throttling { on: AtomicBool::new(false), pace });
-        Ok(Medium { inner, length, written: Arc::default(), throttling, unsynced: AtomicUsize::new(0) })
+        let (checksums, written, unsynced) = Default::default();
+        Ok(Medium { inner, checksums, length, written, throttling, unsynced })
     }
 
     /// The switch for throttling.
@@ -72,7 +76,13 @@ impl StorageBackend for Medium {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.inner.read(offset, out)?;
+        // redb passes this kind of error on, and `error::failed` makes it `Error::Corrupt`.
+        let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
+        self.inner.read(offset, out).map_err(|error| match read_failed(offset, &error) {
+            Error::Corrupt(what) => damaged(what),
+            _ => error,
+        })?;
+        self.checksums.check_read(offset, out).map_err(|damage| damaged(damage.to_string()))?;
         if self.throttling.is_on() {
             self.throttling.pace.lock().count(out.len());
         }
@@ -91,6 +101,7 @@ impl StorageBackend for Medium {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.inner.write(offset, data)?;
+        self.checksums.note_write(offset, data);
         self.written.fetch_add(data.len() as u64, Ordering::Relaxed);
         if self.throttling.is_on()
             && self.unsynced.fetch_add(data.len(), Ordering::Relaxed) + data.len() >= STEP

@@ -4,16 +4,18 @@
 //! leaves an incomplete file under the store's name. An existing file is checked before it is opened for
 //! writing, because opening changes it, and files of other programs must stay unchanged.
 
-use crate::error::{Error, failed, io_failed};
+use crate::error::{Error, failed, io_failed, read_failed};
 use crate::flush::{Commit, Live};
 use crate::medium::{Medium, Throttling};
+use crate::page::{Damage, HEADER, Header, MAGIC, PAGE};
+use crate::scrub::read_format;
 use crate::tables::{
     CONF_STATE, CONSISTENT_INDEX, Consistent, FORMAT, LIVE_BYTES, OWN, TAKEN_OVER, TERM, Table,
     WHOLE_ROWS_FORMAT,
 };
 use bytes::Bytes;
 use redb::backends::FileBackend;
-use redb::{Builder, Database, ReadOnlyDatabase, ReadTransaction, ReadableDatabase, StorageBackend};
+use redb::{Builder, Database, ReadTransaction, ReadableDatabase, StorageBackend};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
 use std::io::Read;
@@ -21,8 +23,6 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-
-const MAGIC: [u8; 9] = *b"redb\x1a\x0a\xa9\x0d\x0a";
 
 /// An open redb database and its medium.
 pub(crate) struct Opened {
@@ -52,7 +52,8 @@ const FILE_MODE: u32 = 0o600;
 pub(crate) fn open_file(path: &Path, cache: usize) -> Result<Opened, Error> {
     let opened = match File::open(path) {
         Ok(file) => {
-            is_ours(file, path)?;
+            is_ours(&file, path)?;
+            drop(file);
             let opened = existing(path, cache)?;
             check_marker(&opened.database, &path.display().to_string())?;
             take_over(&opened.database)?;
@@ -67,20 +68,22 @@ pub(crate) fn open_file(path: &Path, cache: usize) -> Result<Opened, Error> {
 
 pub(crate) fn open_custom(disk: Box<dyn StorageBackend>, cache: usize) -> Result<Opened, Error> {
     let broken = |error: std::io::Error| Error::Storage(error.to_string());
-    let medium = Medium::new(disk).map_err(broken)?;
-    let size = medium.len().map_err(broken)?;
-    let mut magic = [0; MAGIC.len()];
-    if size >= MAGIC.len() as u64 {
-        medium.read(0, &mut magic).map_err(broken)?;
+    let size = disk.len().map_err(broken)?;
+    if size > 0 {
+        let mut header = [0; HEADER];
+        let length = size.min(HEADER as u64) as usize;
+        disk.read(0, &mut header[..length]).map_err(|error| read_failed(0, &error))?;
+        // A crash may have interrupted the creation, since there is no rename here. redb writes the
+        // first bytes last, so nothing was stored while they are zero, or before the first commit.
+        let is_blank = header.starts_with(&[0; MAGIC.len()]);
+        if !is_blank && !header.starts_with(&MAGIC) {
+            return Err(without_magic(&header, size, "this disk"));
+        }
+        if is_blank || Header::parse(&header)?.is_uncommitted {
+            disk.set_len(0).map_err(broken)?;
+        }
     }
-    // A crash may have interrupted the creation, since there is no rename here. redb writes the
-    // first bytes last, so nothing was stored while they are zero.
-    if magic == [0; MAGIC.len()] && size > 0 {
-        medium.set_len(0).map_err(broken)?;
-    } else if size > 0 && magic != MAGIC {
-        return Err(Error::NotOurs("it does not begin as a redb file does".into()));
-    }
-    let opened = open_medium(medium, cache)?;
+    let opened = open_medium(Medium::new(disk).map_err(broken)?, cache)?;
     let reads = opened.database.begin_read().map_err(failed)?;
     if reads.list_tables().map_err(failed)?.next().is_none() {
         initialize(&opened.database)?;
@@ -159,7 +162,6 @@ fn existing(path: &Path, cache: usize) -> Result<Opened, Error> {
     let file = file.map_err(|error| io_failed("cannot open", path, &error))?;
     let same = file.try_clone().ok();
     let opened = open_medium(file_medium(file)?, cache).map_err(|error| match error {
-        Error::Corrupt(what) => Error::Corrupt(format!("{}: {what}", path.display())),
         Error::InUse(_) => Error::InUse(path.display().to_string()),
         other => other,
     })?;
@@ -192,24 +194,41 @@ fn initialize(database: &Database) -> Result<(), Error> {
 }
 
 /// Returns an error if a file is not a store of Cairn, without changing the file.
-fn is_ours(mut file: File, path: &Path) -> Result<(), Error> {
+fn is_ours(file: &File, path: &Path) -> Result<(), Error> {
+    let place = path.display().to_string();
+    let size = file.metadata().map_err(|error| io_failed("cannot read", path, &error))?.len();
     let mut start = Vec::new();
-    file.by_ref().take(64).read_to_end(&mut start).map_err(|error| io_failed("cannot read", path, &error))?;
-    drop(file);
+    file.take(64).read_to_end(&mut start).map_err(|error| match read_failed(0, &error) {
+        damage @ Error::Corrupt(_) => damage,
+        _ => io_failed("cannot read", path, &error),
+    })?;
     if !start.starts_with(&MAGIC) {
-        let bolt = start.get(16..20) == Some(&0xED0C_DAED_u32.to_le_bytes());
-        let what = if bolt { "a bbolt file, as etcd writes it" } else { "not a redb file" };
-        return Err(Error::NotOurs(format!("{} is {what}", path.display())));
+        return Err(without_magic(&start, size, &place));
     }
-    // After a crash redb cannot open the file read-only. The marker is checked later then.
-    if let Ok(database) = ReadOnlyDatabase::open(path) {
-        check_marker(&database, &path.display().to_string())?;
-    }
-    Ok(())
+    // The file is not locked yet, so what looks like damage may be another process that writes. Opening it
+    // finds out which it is.
+    read_format(file).map_or(Ok(()), |format| check_format(format, &place))
 }
 
-fn check_marker(database: &impl ReadableDatabase, place: &str) -> Result<(), Error> {
-    match own(&database.begin_read().map_err(failed)?, FORMAT.0)? {
+/// The error for a file of `size` bytes that does not begin as a redb file. One that consists of whole pages, and
+/// is not etcd's, is a store that has lost its header.
+fn without_magic(start: &[u8], size: u64, place: &str) -> Error {
+    if start.get(16..20) == Some(&0xED0C_DAED_u32.to_le_bytes()) {
+        Error::NotOurs(format!("{place} is a bbolt file, as etcd writes it"))
+    } else if size.is_multiple_of(PAGE as u64) {
+        Damage::Header("it does not begin with redb's magic number").into()
+    } else {
+        Error::NotOurs(format!("{place} is not a redb file"))
+    }
+}
+
+fn check_marker(database: &Database, place: &str) -> Result<(), Error> {
+    let reads = database.begin_read().map_err(failed)?;
+    check_format(own(&reads, FORMAT.0)?, place)
+}
+
+fn check_format(format: Option<Vec<u8>>, place: &str) -> Result<(), Error> {
+    match format {
         Some(format) if format == FORMAT.1 || format == WHOLE_ROWS_FORMAT => Ok(()),
         Some(format) => Err(Error::NotOurs(format!(
             "{place} has format {:?}; this version reads format {:?}",

@@ -127,8 +127,8 @@ pub struct Consistent {
 /// and the rest of the record.
 ///
 /// A tombstone is marked by the tag and not by an 18th byte of the key, because keys of one width take less
-/// space, and a row can be found without knowing its kind. Every read checks the checksum, since redb does
-/// not detect damaged pages.
+/// space, and a row can be found without knowing its kind. Every read checks the checksum. Unlike that of the
+/// page, it is not computed again when the row moves to another page.
 pub(crate) const ROWS: redb::TableDefinition<&'static RowKey, &'static [u8]> =
     redb::TableDefinition::new("key");
 

@@ -8,6 +8,7 @@
 #![expect(clippy::disallowed_methods, reason = "rests as long as work took, and waits for nothing")]
 
 use crate::advice::advise;
+use crate::error::is_lost;
 use std::fs::File;
 use std::io::{self, IoSliceMut, Read, Write};
 use std::os::unix::fs::MetadataExt as _;
@@ -84,7 +85,11 @@ pub(crate) fn read_ahead(mut file: File, throttle: &Throttle) -> io::Result<()> 
             None => {
                 let (read, took) = timed(|| file.read(&mut buffer));
                 throttle.pause(2 * took);
-                read?
+                match read {
+                    // The sector may be a free one. If it is not, the read that needs it reports the damage.
+                    Err(error) if is_lost(&error) => return Ok(()),
+                    read => read?,
+                }
             }
         };
         if read == 0 {

@@ -56,7 +56,9 @@ pub(crate) fn rebuild(
         _ => 1,
     };
     let pieces = view.split(if threads == 1 { 1 } else { threads * PIECES_PER_THREAD })?;
-    let pieces = in_parallel(threads, pieces, |range| Piece::read(view, range));
+    let mut pieces = in_parallel(threads, pieces, |range| Piece::read(view, range));
+    // Damage that one thread finds makes the others fail too, and must be the error that is returned.
+    pieces.sort_by_key(|piece| !matches!(piece, Err(ReadError::Storage(backend::Error::Corrupt(_)))));
     let pieces = pieces.into_iter().collect::<Result<Vec<Piece>, ReadError>>()?;
 
     // Revisions never decrease: the compacted one existed, and a new store begins at 1.

@@ -1,0 +1,126 @@
+//! Checks every page that redb reads from its file, before redb sees it.
+//!
+//! A page is either one that this process wrote, or it was in the file when that was opened. For the first kind
+//! the checksum is taken when it is written. The second kind has a link with its checksum in its parent
+//! (`page.rs`). redb can only find a page through its parent, so the link has been read, and checked, before.
+//!
+//! So damage is an error for whatever meets it first: a start, a read, a flush or a copy. It never hides rows, and
+//! never gets a new, valid checksum by being copied. This needs no additional read, no change of the file's
+//! format, and eight bytes of memory per page.
+
+use crate::page::{Damage, Header, Layout, Link, PAGE, Page};
+use parking_lot::RwLock;
+
+/// The checksums of the pages of one file.
+#[derive(Default)]
+pub(crate) struct Checksums(RwLock<Known>);
+
+#[derive(Default)]
+struct Known {
+    /// By position in the file, in steps of [`PAGE`].
+    pages: Vec<Expected>,
+    /// The layouts of all tables, each once.
+    layouts: Vec<Layout>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expected {
+    Nothing,
+    /// The CRC-32C of the [`PAGE`] bytes that were written here.
+    Written(u32),
+    /// A page of an earlier process begins here.
+    Linked {
+        checksum: u32,
+        order: u8,
+        layout: u16,
+    },
+}
+
+const _: () = assert!(size_of::<Expected>() == 8);
+
+impl Checksums {
+    /// Records the checksums of whole pages that are written, or of nothing if this is the header.
+    pub(crate) fn note_write(&self, offset: u64, bytes: &[u8]) {
+        if offset == 0 && bytes.len() <= PAGE {
+            return;
+        }
+        let is_whole = offset.is_multiple_of(PAGE as u64) && bytes.len().is_multiple_of(PAGE);
+        assert!(is_whole, "redb writes a part of a page: {} bytes at {offset}", bytes.len());
+        for (offset, page) in (offset..).step_by(PAGE).zip(bytes.chunks(PAGE)) {
+            let written = Expected::Written(crc32c::crc32c(page));
+            *self.0.write().at_mut(offset) = written;
+        }
+    }
+
+    /// Checks the header or one page that was read, and records its links.
+    pub(crate) fn check_read(&self, offset: u64, bytes: &[u8]) -> Result<(), Damage> {
+        if offset == 0 {
+            // redb first reads only the magic number.
+            let Some(header) = bytes.first_chunk() else { return Ok(()) };
+            let Header { tables, system, .. } = Header::parse(header)?;
+            self.note_links(tables.into_iter().chain(system));
+            return Ok(());
+        }
+        let link = self.0.read().link(offset);
+        if let Some(link) = link {
+            let page = Page::check(link, bytes)?;
+            self.note_links(
+                page.children().map(|(child, _)| child).chain(page.tables().map(|(_, root)| root)),
+            );
+            return Ok(());
+        }
+        for (offset, page) in (offset..).step_by(PAGE).zip(bytes.chunks(PAGE)) {
+            let expected = self.0.read().at(offset);
+            match expected {
+                Expected::Written(checksum) if checksum == crc32c::crc32c(page) => {}
+                Expected::Written(_) => return Err(Damage::Page(offset)),
+                Expected::Nothing | Expected::Linked { .. } => return Err(Damage::Unlinked(offset)),
+            }
+        }
+        Ok(())
+    }
+
+    fn note_links(&self, links: impl Iterator<Item = Link>) {
+        // Most pages are leaves, which need no exclusive lock.
+        let mut known = None;
+        for link in links {
+            known.get_or_insert_with(|| self.0.write()).add(link);
+        }
+    }
+}
+
+impl Known {
+    fn at(&self, offset: u64) -> Expected {
+        self.pages.get((offset / PAGE as u64) as usize).copied().unwrap_or(Expected::Nothing)
+    }
+
+    fn at_mut(&mut self, offset: u64) -> &mut Expected {
+        let number = (offset / PAGE as u64) as usize;
+        if number >= self.pages.len() {
+            self.pages.resize(number + 1, Expected::Nothing);
+        }
+        &mut self.pages[number]
+    }
+
+    fn link(&self, offset: u64) -> Option<Link> {
+        let Expected::Linked { checksum, order, layout } = self.at(offset) else { return None };
+        Some(Link { offset, order, checksum, layout: self.layouts[usize::from(layout)] })
+    }
+
+    /// Records a link, unless the page is known already.
+    fn add(&mut self, Link { offset, order, checksum, layout }: Link) {
+        let number = self.layouts.iter().position(|known| *known == layout).unwrap_or_else(|| {
+            self.layouts.push(layout);
+            self.layouts.len() - 1
+        });
+        if let (Ok(layout), expected @ Expected::Nothing) = (u16::try_from(number), self.at_mut(offset)) {
+            *expected = Expected::Linked { checksum, order, layout };
+        }
+    }
+}
+
+impl std::fmt::Debug for Checksums {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Checksums").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,254 @@
+//! Reads the header and the pages of a redb file (file format 3), as far as their checksums need it.
+//!
+//! redb stores a hash tree. Every commit writes it, and redb itself checks it only when it repairs a file:
+//!
+//! ```text
+//! header: commit slot ──► catalog of the tables ──► branch pages of a table ──► leaf pages
+//!         (own checksum)  each arrow is a `Link`: a page number and the XXH3 of that page's used bytes
+//! ```
+//!
+//! A page that matches its link is therefore the page that the commit wrote, and a table whose pages all match
+//! is complete. There are two catalogs: one of Cairn's tables, and one of redb's own.
+
+use std::cmp::Ordering;
+use std::fmt;
+use twox_hash::XxHash3_128;
+
+/// The size of the smallest page in bytes. Larger pages have a power of two of it.
+pub(crate) const PAGE: usize = 4096;
+
+/// The length of the header, which is in the first page of the file.
+pub(crate) const HEADER: usize = 320;
+
+/// The first bytes of the header.
+pub(crate) const MAGIC: [u8; 9] = *b"redb\x1a\x0a\xa9\x0d\x0a";
+
+/// Pages per region of the file. Page numbers count within their region.
+const REGION: u64 = 1 << 20;
+
+const LEAF: u8 = 1;
+const BRANCH: u8 = 2;
+
+/// What is wrong with a file, and where.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Damage {
+    /// The header is invalid for this reason.
+    Header(&'static str),
+    /// The page at this byte does not match its checksum.
+    Page(u64),
+    /// The page at this byte was read, but is not part of any table.
+    Unlinked(u64),
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Damage::Header(reason) => write!(f, "the header is damaged: {reason}"),
+            Damage::Page(offset) => write!(f, "the page at byte {offset} fails its checksum"),
+            Damage::Unlinked(offset) => write!(f, "the page at byte {offset} belongs to no table"),
+        }
+    }
+}
+
+/// The layout of the pages of one tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Layout {
+    /// The widths of all keys and of all values; `None` if they vary.
+    key: Option<usize>,
+    value: Option<usize>,
+    /// Whether the values are definitions of tables.
+    is_catalog: bool,
+}
+
+impl Layout {
+    const CATALOG: Layout = Layout { key: None, value: None, is_catalog: true };
+
+    /// The order of the keys in Cairn's tables. Keys of eight bytes are little-endian numbers.
+    pub(crate) fn compare(self, one: &[u8], other: &[u8]) -> Ordering {
+        if self.key == Some(8) { one.iter().rev().cmp(other.iter().rev()) } else { one.cmp(other) }
+    }
+}
+
+/// A reference to a page, with the checksum that it must have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Link {
+    /// The position in the file, in bytes.
+    pub(crate) offset: u64,
+    /// The page has `PAGE << order` bytes.
+    pub(crate) order: u8,
+    /// The lowest bits of redb's checksum. Links are kept in memory for all pages, so they must be small.
+    pub(crate) checksum: u32,
+    pub(crate) layout: Layout,
+}
+
+impl Link {
+    fn decode(bytes: &[u8], number_at: usize, checksum_at: usize, layout: Layout) -> Option<Link> {
+        let number = u64::from_le_bytes(array(bytes, number_at)?);
+        let order = (number >> 59) as u8;
+        let (region, index) = (number >> 20 & (REGION - 1), number & ((REGION - 1) >> order));
+        let offset = (1 + region * REGION + (index << order)) * PAGE as u64;
+        Some(Link { offset, order, checksum: u32::from_le_bytes(array(bytes, checksum_at)?), layout })
+    }
+
+    /// The root of a tree, if the flag at `flag_at` says that it has one.
+    fn root(bytes: &[u8], flag_at: usize, at: usize, layout: Layout) -> Option<Link> {
+        Link::decode(bytes, at, at + 8, layout).filter(|_| bytes.get(flag_at) != Some(&0))
+    }
+
+    /// The length of the page in bytes.
+    pub(crate) fn len(self) -> usize {
+        PAGE << self.order
+    }
+}
+
+/// The commit that redb opens.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Header {
+    /// The catalog of Cairn's tables.
+    pub(crate) tables: Option<Link>,
+    /// The catalog of redb's own tables, such as the list of free pages.
+    pub(crate) system: Option<Link>,
+    /// Whether the first commit of the file never finished.
+    pub(crate) is_uncommitted: bool,
+}
+
+impl Header {
+    pub(crate) fn parse(bytes: &[u8; HEADER]) -> Result<Header, Damage> {
+        // No checksum covers these fields, and Cairn has never written other values.
+        let geometry = [12, 16, 20].map(|at| length(bytes, at));
+        if geometry != [Some(PAGE), Some(0), Some(REGION as usize)] {
+            return Err(Damage::Header("it has other sizes of pages or regions"));
+        }
+        let flags = bytes[MAGIC.len()];
+        let is_two_phase = flags & 4 != 0;
+        let slot = |number: u8| Slot::parse(&bytes[64 + 128 * usize::from(number)..][..128]);
+        let (primary, secondary) = (slot(flags & 1), slot(!flags & 1));
+        let is_uncommitted = !is_two_phase && primary.is_some_and(|slot| slot.tables.is_none());
+        // The other slot may hold an unfinished two-phase commit. Without two phases redb takes the newer one.
+        let slot = match is_two_phase {
+            true => primary,
+            false => secondary.into_iter().chain(primary).max_by_key(|slot| slot.transaction),
+        };
+        let Slot { tables, system, .. } = slot.ok_or(Damage::Header("its last commit fails its checksum"))?;
+        Ok(Header { tables, system, is_uncommitted })
+    }
+}
+
+/// One of the two commits in the header.
+#[derive(Clone, Copy)]
+struct Slot {
+    tables: Option<Link>,
+    system: Option<Link>,
+    transaction: u64,
+}
+
+impl Slot {
+    /// `None` if it fails its checksum.
+    fn parse(bytes: &[u8]) -> Option<Slot> {
+        let (fields, checksum) = bytes.split_last_chunk()?;
+        (XxHash3_128::oneshot(fields) == u128::from_le_bytes(*checksum)).then_some(Slot {
+            tables: Link::root(fields, 1, 8, Layout::CATALOG),
+            system: Link::root(fields, 2, 40, Layout::CATALOG),
+            transaction: u64::from_le_bytes(array(fields, 104)?),
+        })
+    }
+}
+
+/// A page that matches its checksum.
+pub(crate) struct Page<'a> {
+    bytes: &'a [u8],
+    layout: Layout,
+    is_leaf: bool,
+    /// The number of keys. A branch has one more child.
+    count: usize,
+}
+
+impl<'a> Page<'a> {
+    /// Checks the bytes that were read for a link.
+    pub(crate) fn check(link: Link, bytes: &'a [u8]) -> Result<Page<'a>, Damage> {
+        let page = Page::parse(link.layout, bytes).filter(|_| bytes.len() == link.len());
+        let matches = |page: &Page<'_>| {
+            page.used().is_some_and(|used| XxHash3_128::oneshot(used) as u32 == link.checksum)
+        };
+        page.filter(matches).ok_or(Damage::Page(link.offset))
+    }
+
+    fn parse(layout: Layout, bytes: &'a [u8]) -> Option<Page<'a>> {
+        let [kind @ (LEAF | BRANCH), _, low, high] = array(bytes, 0)? else { return None };
+        Some(Page { bytes, layout, is_leaf: kind == LEAF, count: u16::from_le_bytes([low, high]).into() })
+    }
+
+    /// The bytes that the checksum covers.
+    fn used(&self) -> Option<&'a [u8]> {
+        self.count.checked_sub(1)?;
+        self.bytes.get(..if self.is_leaf { self.value_at(self.count)? } else { self.key_at(self.count)? })
+    }
+
+    /// The position of the list of the ends of the keys, which exists only if their widths vary.
+    fn key_ends_at(&self) -> usize {
+        if self.is_leaf { 4 } else { 8 + 24 * (self.count + 1) }
+    }
+
+    /// The position of a leaf's list of the ends of the values, which exists only if their widths vary.
+    fn value_ends_at(&self) -> usize {
+        self.key_ends_at() + self.layout.key.map_or(4 * self.count, |_| 0)
+    }
+
+    /// The position at which a key begins, or at which the last one ends.
+    fn key_at(&self, number: usize) -> Option<usize> {
+        let has_value_ends = self.is_leaf && self.layout.value.is_none();
+        let first = self.value_ends_at() + if has_value_ends { 4 * self.count } else { 0 };
+        self.item_at(first, self.layout.key, self.key_ends_at(), number)
+    }
+
+    /// The position at which a leaf's value begins, or at which the last one ends.
+    fn value_at(&self, number: usize) -> Option<usize> {
+        self.item_at(self.key_at(self.count)?, self.layout.value, self.value_ends_at(), number)
+    }
+
+    fn item_at(&self, first: usize, width: Option<usize>, ends_at: usize, number: usize) -> Option<usize> {
+        match (width, number.checked_sub(1)) {
+            (Some(width), _) => first.checked_add(width.checked_mul(number)?),
+            (None, None) => Some(first),
+            (None, Some(previous)) => length(self.bytes, ends_at + 4 * previous),
+        }
+    }
+
+    fn key(&self, number: usize) -> Option<&'a [u8]> {
+        self.bytes.get(self.key_at(number)?..self.key_at(number + 1)?).filter(|_| number < self.count)
+    }
+
+    /// The keys and values of a leaf; none for a branch.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        (0..if self.is_leaf { self.count } else { 0 }).filter_map(|number| {
+            Some((self.key(number)?, self.bytes.get(self.value_at(number)?..self.value_at(number + 1)?)?))
+        })
+    }
+
+    /// The children of a branch; none for a leaf. All but the last have an upper bound of their keys.
+    pub(crate) fn children(&self) -> impl Iterator<Item = (Link, Option<&'a [u8]>)> {
+        let children = if self.is_leaf { 0 } else { self.count + 1 };
+        (0..children).filter_map(move |number| {
+            let (number_at, checksum_at) = (8 + 16 * children + 8 * number, 8 + 16 * number);
+            Some((Link::decode(self.bytes, number_at, checksum_at, self.layout)?, self.key(number)))
+        })
+    }
+
+    /// The names and roots of the tables in a leaf of a catalog, without empty tables.
+    pub(crate) fn tables(&self) -> impl Iterator<Item = (&'a [u8], Link)> {
+        let definitions = self.layout.is_catalog.then(|| self.entries()).into_iter().flatten();
+        definitions.filter_map(|(name, definition)| {
+            let width = |at: usize| length(definition, at + 1).filter(|_| definition.get(at) != Some(&0));
+            let layout = Layout { key: width(42), value: width(47), is_catalog: false };
+            Some((name, Link::root(definition, 9, 10, layout)?))
+        })
+    }
+}
+
+fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}
+
+fn length(bytes: &[u8], at: usize) -> Option<usize> {
+    usize::try_from(u32::from_le_bytes(array(bytes, at)?)).ok()
+}
