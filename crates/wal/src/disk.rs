@@ -90,6 +90,14 @@ pub(crate) fn is_temporary(error: &io::Error) -> bool {
     ) || matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::Interrupted)
 }
 
+/// Whether a failed read means that the bytes are lost. A bad sector is `EIO` or `ENODATA`; file systems report a
+/// failed checksum as `EIO`, `EILSEQ`, `EBADMSG` or `EUCLEAN`.
+pub(crate) fn is_lost(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::BADMSG, Errno::UCLEAN];
+    Errno::from_io_error(error).is_some_and(|errno| lost.contains(&errno))
+}
+
 /// One open file.
 pub trait DiskFile: Send + Sync {
     /// The size in bytes, allocated space included.

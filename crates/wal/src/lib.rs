@@ -42,6 +42,10 @@
 //!
 //! A cut is also refused if it would remove entries up to the database's index or the commit index.
 //!
+//! A batch may have sectors of zeros of its own, and one flipped bit would then make it look torn. Behind such a
+//! batch the next mark is written at once. A sector that cannot be read is damage. A [`LogScrub`] finds damage while
+//! the log is in use.
+//!
 //! Ahead of small batches zeros are written and not only reserved, which makes a sync cheaper (`zeros.rs`).
 //!
 //! # Reading while it is written
@@ -65,6 +69,7 @@ mod reader;
 mod record;
 mod recovery;
 mod replay;
+mod scrub;
 mod segment;
 mod torn;
 mod writer;
@@ -77,4 +82,5 @@ pub use disk::{Disk, DiskFile, Guard, Locked, RealDisk, own_as_directory};
 pub use error::WalError;
 pub use reader::LogReader;
 pub use recovery::{Recovered, Repair};
+pub use scrub::LogScrub;
 pub use writer::{Options, Wal};

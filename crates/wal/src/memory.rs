@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::disk::{Disk, DiskFile, Guard};
@@ -15,6 +15,8 @@ pub(crate) struct MemoryDisk {
     files: Mutex<BTreeMap<PathBuf, Contents>>,
     locked: Arc<AtomicBool>,
     scarce: Arc<AtomicBool>,
+    /// The error that reads return, unless it is 0.
+    read_error: Arc<AtomicI32>,
     /// The error that opening and creating files returns.
     shortage: Mutex<Option<i32>>,
 }
@@ -31,6 +33,12 @@ impl MemoryDisk {
             Some(errno) => Err(io::Error::from_raw_os_error(errno)),
             None => Ok(()),
         }
+    }
+
+    /// Makes reads fail with `errno` from now on.
+    #[cfg(test)]
+    pub(crate) fn fail_reads(&self, errno: i32) {
+        self.read_error.store(errno, Ordering::SeqCst);
     }
 
     /// Makes reserving space fail from now on; writes still succeed.
@@ -60,7 +68,7 @@ impl MemoryDisk {
     }
 }
 
-struct MemoryFile(Contents, Arc<AtomicBool>);
+struct MemoryFile(Contents, Arc<AtomicBool>, Arc<AtomicI32>);
 
 struct Claim(Arc<AtomicBool>);
 
@@ -91,14 +99,14 @@ impl Disk for MemoryDisk {
         }
         let contents = Contents::default();
         files.insert(path.into(), contents.clone());
-        Ok(Box::new(MemoryFile(contents, self.scarce.clone())))
+        Ok(Box::new(MemoryFile(contents, self.scarce.clone(), self.read_error.clone())))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.check_files()?;
         let files = self.files.lock().expect("no user of the disk panics while it holds it");
         let contents = files.get(path).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(MemoryFile(contents.clone(), self.scarce.clone())))
+        Ok(Box::new(MemoryFile(contents.clone(), self.scarce.clone(), self.read_error.clone())))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -135,6 +143,9 @@ impl DiskFile for MemoryFile {
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        if let errno @ 1.. = self.2.load(Ordering::SeqCst) {
+            return Err(io::Error::from_raw_os_error(errno));
+        }
         let data = self.0.lock().expect("no user of the disk panics while it holds it");
         let from = offset as usize;
         let bytes = data.get(from..from + buf.len()).ok_or(io::ErrorKind::UnexpectedEof)?;

@@ -101,8 +101,8 @@ struct Walk {
 }
 
 /// The durable part of the log when a read began.
-struct View {
-    segments: Vec<SegmentName>,
+pub(crate) struct View {
+    pub(crate) segments: Vec<SegmentName>,
     tail: Arc<dyn DiskFile>,
     end: u64,
 }
@@ -125,10 +125,7 @@ impl LogReader {
         upto: Index,
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, WalError> {
-        let view = {
-            let frontier = Frontier::lock(&self.frontier);
-            View { segments: frontier.segments.clone(), tail: Arc::clone(&frontier.tail), end: frontier.end }
-        };
+        let view = self.view();
         let mut map = self.map.lock().unwrap_or_else(PoisonError::into_inner);
         // A read that fails or panics may leave the map inconsistent with its scan, so it is dropped then.
         let mut known = std::mem::take(&mut *map);
@@ -142,6 +139,11 @@ impl LogReader {
             }
             Err(error) => Err(error),
         }
+    }
+
+    pub(crate) fn view(&self) -> View {
+        let frontier = Frontier::lock(&self.frontier);
+        View { segments: frontier.segments.clone(), tail: Arc::clone(&frontier.tail), end: frontier.end }
     }
 
     fn look_up(
@@ -269,7 +271,7 @@ impl LogReader {
     }
 
     /// Opens a segment. Returns its file, its path, and the length that may be read.
-    fn open(&self, view: &View, seq: u64) -> Result<(Arc<dyn DiskFile>, PathBuf, u64), WalError> {
+    pub(crate) fn open(&self, view: &View, seq: u64) -> Result<(Arc<dyn DiskFile>, PathBuf, u64), WalError> {
         let Some(name) = SegmentName::find(&view.segments, seq) else {
             let source = io::ErrorKind::NotFound.into();
             return Err(WalError::Io { doing: "open", path: self.dir.clone(), source });

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::disk::DiskFile;
+use crate::disk::{DiskFile, is_lost};
 use crate::error::WalError;
 use crate::record::{self, FRAME, Header, Kind, MAX_HEADER};
 
@@ -179,7 +179,13 @@ impl<'a> Reader<'a> {
             self.window.resize(take, 0);
             self.start = at;
             let read = self.file.read_at(&mut self.window, at);
-            read.map_err(|source| WalError::Io { doing: "read", path: self.path.into(), source })?;
+            read.map_err(|source| match is_lost(&source) {
+                true => {
+                    let reason = format!("a sector of the next {take} bytes cannot be read: {source}");
+                    WalError::Damaged { file: self.path.into(), offset: at, reason }
+                }
+                false => WalError::Io { doing: "read", path: self.path.into(), source },
+            })?;
         }
         let from = (at - self.start) as usize;
         Ok(from..from + len)

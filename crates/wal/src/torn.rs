@@ -2,7 +2,8 @@
 //!
 //! A power loss during a sync leaves any subset of the sectors of that batch; the others read as before, and
 //! since the log only grows into zeros, they are zeros. So in a torn batch the first bad record has at least
-//! one sector in which its bytes are all zeros. A flipped bit or a misplaced sector does not look like that.
+//! one sector that is all zeros from the record on. A flipped bit or a misplaced sector does not look like that,
+//! unless the batch has such a sector of its own ([`could_look_torn`]).
 //!
 //! Only the last batch can be torn. Every batch begins with a mark, which is written after everything before
 //! it was synced. A mark behind the bad record proves that the record had been durable and may have been
@@ -19,6 +20,22 @@ pub(crate) enum Verdict {
     Torn,
     /// Anything else, and the reason.
     Damaged(String),
+}
+
+/// Whether one flipped bit could make this batch, written at `offset`, look torn: its part of a sector has at most
+/// one bit set, or a sector ends with what may be a frame of one bit.
+pub(crate) fn could_look_torn(batch: &[u8], offset: u64) -> bool {
+    let has_two_bits = |bytes: &[u8]| {
+        let mut bits = 0;
+        bytes.iter().any(|byte| {
+            bits += byte.count_ones();
+            bits >= 2
+        })
+    };
+    let is_one_bit = |frame: &[u8; FRAME]| u64::from_le_bytes(*frame).is_power_of_two();
+    let (first, rest) = batch.split_at(batch.len().min((SECTOR - offset % SECTOR) as usize));
+    let mut sectors = std::iter::once(first).chain(rest.chunks(SECTOR as usize));
+    sectors.any(|sector| !has_two_bits(sector) || sector.last_chunk().is_some_and(is_one_bit))
 }
 
 /// Classifies the bad record at which `reader` stopped, in the last segment, whose number is `seq`. `marked`
@@ -74,10 +91,10 @@ fn explained_by_missing_sectors(reader: &mut Reader<'_>) -> Result<Result<(), St
     if let Err(reason) = record::decode_header(front, len) {
         // All of the header, or its second part, may lie in a missing sector.
         let next_sector = (body / SECTOR + 1) * SECTOR;
-        let first_missing = is_zero(reader, body, next_sector.min(end))?;
+        let first_missing = body < end && is_missing(reader, body)?;
         let straddles = next_sector < body + MAX_HEADER as u64 && next_sector < end;
-        let second_missing = straddles && is_zero(reader, next_sector, (next_sector + SECTOR).min(end))?;
-        let cut_short = end - body < MAX_HEADER as u64 && short;
+        let second_missing = straddles && is_missing(reader, next_sector)?;
+        let cut_short = end - body < MAX_HEADER as u64 && short && !is_whole_record(reader, body)?;
         if !(first_missing || second_missing || cut_short) {
             return Ok(Err(reason.into()));
         }
@@ -89,17 +106,27 @@ fn explained_by_missing_sectors(reader: &mut Reader<'_>) -> Result<Result<(), St
     }
     let mut from = body;
     while from < end {
-        let to = ((from / SECTOR + 1) * SECTOR).min(end);
-        if is_zero(reader, from, to)? {
+        if is_missing(reader, from)? {
             return Ok(Ok(()));
         }
-        from = to;
+        from = (from / SECTOR + 1) * SECTOR;
     }
     Ok(Err("its checksum does not hold, and no sector of it is missing".into()))
 }
 
-fn is_zero(reader: &mut Reader<'_>, from: u64, to: u64) -> Result<bool, WalError> {
-    Ok(from < to && reader.bytes(from, to - from)?.iter().all(|&b| b == 0))
+/// Whether there are only zeros from `from`, which is inside the file, to the end of its sector.
+fn is_missing(reader: &mut Reader<'_>, from: u64) -> Result<bool, WalError> {
+    let to = ((from / SECTOR + 1) * SECTOR).min(reader.size);
+    Ok(reader.bytes(from, to - from)?.iter().all(|&b| b == 0))
+}
+
+/// Whether the few bytes from `body` to the end of the file are a record with data. Then its frame is damaged, and
+/// the file was not cut.
+fn is_whole_record(reader: &mut Reader<'_>, body: u64) -> Result<bool, WalError> {
+    let rest = reader.bytes(body, reader.size - body)?;
+    let has_data =
+        |len| record::decode_header(&rest[..len], len as u64).is_ok_and(|header| header.data_at < len);
+    Ok((1..=rest.len()).any(has_data))
 }
 
 /// Searches behind the bad record for the offsets of the first mark, and of the first record whose checksum

@@ -13,6 +13,7 @@ use crate::reader::{Frontier, LogReader};
 use crate::record::Encoder;
 use crate::recovery::{self, Recovered};
 use crate::segment::SegmentName;
+use crate::torn;
 use crate::zeros::ZerosAhead;
 
 /// Options of a log.
@@ -59,6 +60,8 @@ pub struct Wal {
     zeros: ZerosAhead,
     /// The end of the last mark. A batch right behind it needs no other.
     marked_at: u64,
+    /// Whether the last batch needs a mark behind it, because damage to it could look like a torn write.
+    needs_mark: bool,
     /// The index of the entry appended last.
     last: Index,
     encoder: Encoder,
@@ -148,6 +151,7 @@ impl Wal {
             last_batch: 0,
             zeros: ZerosAhead::default(),
             marked_at: offset,
+            needs_mark: false,
             last: entries.last().map_or(Index(0), |entry| entry.index),
             encoder,
             next: None,
@@ -191,6 +195,7 @@ impl Wal {
             last_batch: 0,
             zeros: ZerosAhead::default(),
             marked_at: 0,
+            needs_mark: false,
             last: tail.last,
             encoder: Encoder { buf: Vec::new(), crc: tail.crc },
             next: None,
@@ -272,6 +277,7 @@ impl Wal {
             let path = self.tail_name().path(&self.dir);
             return self.poisoned(WalError::Io { doing, path, source });
         }
+        self.needs_mark = torn::could_look_torn(&self.encoder.buf, self.offset);
         self.last_batch = self.encoder.buf.len() as u64;
         self.offset += self.last_batch;
         self.encoder.buf.clear();
@@ -281,8 +287,8 @@ impl Wal {
     }
 
     /// Does work that later batches would otherwise wait for: creates the next segment once this one is half
-    /// full, begins it once this one is full, and writes zeros ahead of small batches. Call it when no one
-    /// waits. If no file can be created, the current segment grows until one can.
+    /// full, begins it once this one is full, and writes zeros ahead of small batches and a mark behind those that
+    /// need one. Call it after a sync, when no request waits. If no file can be created, the current segment grows until one can.
     pub fn prepare(&mut self) -> Result<(), WalError> {
         self.check()?;
         if self.offset >= self.options.segment_bytes && self.encoder.buf.is_empty() {
@@ -295,13 +301,27 @@ impl Wal {
                 Err(e) => return self.poisoned(e),
             }
         }
-        match self.zeros.write(&*self.tail, self.offset, self.last_batch) {
+        let zeros = self.zeros.write(&*self.tail, self.offset, self.last_batch);
+        let marked = self.write_mark_ahead();
+        match zeros.and(marked) {
             Err(source) if !is_temporary(&source) => {
                 let path = self.tail_name().path(&self.dir);
-                self.poisoned(WalError::Io { doing: "write zeros ahead in", path, source })
+                self.poisoned(WalError::Io { doing: "write ahead of the end of", path, source })
             }
             _ => Ok(()),
         }
+    }
+
+    /// Writes the mark that the next batch will begin with, without a sync. It proves that the last batch was
+    /// synced. For a full segment the next segment proves that.
+    fn write_mark_ahead(&mut self) -> io::Result<()> {
+        let is_due = std::mem::take(&mut self.needs_mark) && self.encoder.buf.is_empty();
+        if !is_due || self.marked_at == self.offset || self.offset >= self.options.segment_bytes {
+            return Ok(());
+        }
+        let mut mark = Encoder { buf: Vec::new(), crc: self.encoder.crc };
+        mark.mark(self.tail_name().seq, self.offset);
+        self.tail.write_at(&mark.buf, self.offset)
     }
 
     /// Keeps so many bytes of the log beside what is needed, for backups.

@@ -97,6 +97,103 @@ fn a_flipped_bit_is_harmless_or_refused_and_never_believed() {
     assert!(refused > 1000 && same > 0);
 }
 
+/// The last batch was acknowledged and is not known to be committed, so only the log itself shows that it is not torn.
+/// Its values have sectors of zeros or of one bit, and it begins at every position in a sector.
+#[test]
+fn a_flipped_bit_in_the_last_batch_never_cuts_it() {
+    let one_bit = |len: usize| [vec![0; len], vec![1]].concat();
+    let values =
+        [vec![0; 1100], one_bit(1100), one_bit(20), vec![7; 14], vec![7; 15], vec![7; 16], Vec::new()];
+    let mut refused = 0;
+    for lead in (0..512).step_by(8) {
+        for (number, value) in values.iter().enumerate() {
+            let disk: Arc<MemoryDisk> = Arc::default();
+            let mut wal = create(&disk, 4096);
+            wal.append(Some(&state(1, 1, 0)), &[entry(1, 1, &vec![9; lead])]).unwrap();
+            wal.sync().unwrap();
+            let before = disk.image().into_values().next().unwrap();
+            let vote = state(2, 2, 0);
+            wal.append(Some(&vote).filter(|_| lead % 16 == number % 2 * 8), &[entry(1, 2, value)]).unwrap();
+            wal.sync().unwrap();
+            wal.prepare().unwrap();
+            let (path, data) = disk.image().into_iter().next().unwrap();
+            let read = |data: Vec<u8>| {
+                let opened = open(&MemoryDisk::from_image(&[(path.clone(), data)].into()), 4096, 0);
+                opened.map(|(_, found)| (found.hard_state, found.entries))
+            };
+            let truth = read(data.clone()).unwrap();
+            // Every byte that the batch has changed loses a bit, and some of its zeros gain one.
+            for at in (0..data.len()).filter(|at| data[*at] != before[*at] || at % 256 == 255) {
+                let mut damaged = data.clone();
+                damaged[at] ^= 1 << (data[at].trailing_zeros() % 8);
+                match read(damaged) {
+                    Ok(found) => assert!(found == truth, "lead {lead}, value {number}, byte {at}: {found:?}"),
+                    Err(WalError::Damaged { .. }) => refused += 1,
+                    Err(error) => panic!("lead {lead}, value {number}, byte {at}: {error}"),
+                }
+            }
+        }
+    }
+    assert!(refused > 10_000, "{refused}");
+}
+
+/// A segment without reserved space ends with its last record.
+#[test]
+fn a_flipped_bit_in_the_last_frame_is_not_taken_for_a_short_file() {
+    let disk: Arc<MemoryDisk> = Arc::default();
+    let mut wal = create(&disk, 4096);
+    wal.append(Some(&state(3, 2, 1)), &[entry(1, 1, b"a")]).unwrap();
+    wal.sync().unwrap();
+    let mut image = disk.image();
+    let data = image.values_mut().next().unwrap();
+    let end = (data.iter().rposition(|byte| *byte != 0).unwrap() + 1).next_multiple_of(8);
+    data.truncate(end);
+    // The hard state has 16 bytes behind its frame.
+    data[end - 24 + 1] ^= 1;
+    assert!(matches!(open(&MemoryDisk::from_image(&image), 4096, 0), Err(WalError::Damaged { .. })));
+}
+
+#[test]
+fn a_scrub_finds_a_flipped_bit_in_any_segment_of_an_open_log() {
+    use crate::Disk as _;
+    let (image, _) = small_log();
+    let disk = MemoryDisk::from_image(&image);
+    let (wal, _) = open(&disk, SEGMENT, 9).unwrap();
+    let scrub = || {
+        let (mut scrub, mut steps) = (wal.reader().scrub(), 1);
+        while scrub.step(100)? {
+            steps += 1;
+        }
+        Ok::<_, WalError>(steps)
+    };
+    assert!(scrub().unwrap() > image.len());
+    for (path, data) in &image {
+        let file = disk.open(path).unwrap();
+        // No checksum covers padding, which consists of zeros.
+        for (at, byte) in (0..).zip(data).filter(|(_, byte)| **byte != 0) {
+            file.write_at(&[byte ^ 0x40], at).unwrap();
+            match scrub() {
+                Err(WalError::Damaged { file, .. }) => assert_eq!(&file, path),
+                // The proof in a mark only matters behind a torn write.
+                Ok(_) => assert!(data[..at as usize].windows(2).rev().take(8).any(|two| two == [0x1a, 8])),
+                Err(error) => panic!("byte {at} of {}: {error}", path.display()),
+            }
+            file.write_at(&[*byte], at).unwrap();
+        }
+    }
+}
+
+#[test]
+fn an_unreadable_sector_is_damage() {
+    let (image, _) = small_log();
+    let disk = MemoryDisk::from_image(&image);
+    disk.fail_reads(rustix::io::Errno::IO.raw_os_error());
+    let error = open(&disk, SEGMENT, 0).unwrap_err();
+    assert!(matches!(&error, WalError::Damaged { file, .. } if image.contains_key(file)), "{error}");
+    disk.fail_reads(rustix::io::Errno::NOMEM.raw_os_error());
+    assert!(matches!(open(&disk, SEGMENT, 0), Err(WalError::Io { .. })));
+}
+
 #[test]
 fn a_missing_or_shortened_segment_is_never_a_shorter_log() {
     let (image, durable) = small_log();
