@@ -48,7 +48,7 @@
 //! | [`Cluster`], [`Alarms`] | members and versions, alarms |
 //! | [`snapshot`] | exports the state and installs that of another member |
 //! | [`restore`], [`take_over`] | begin a cluster from a backup, or continue from etcd's own data |
-//! | [`Sums`] | a running sum over all that was applied, by which members compare their states |
+//! | [`Sums`] | a running sum over all that was applied, and a checksum of users, roles, leases and members, by which members compare their states |
 //! | [`Shared`] | the handle for readers |
 #![forbid(unsafe_code)]
 
@@ -71,6 +71,7 @@ mod restore;
 mod run;
 mod shared;
 pub mod snapshot;
+mod state_sum;
 mod sum;
 mod tables;
 mod takeover;
@@ -87,5 +88,5 @@ pub use rejection::{ClientError, Failure, ReadFailure, Rejection};
 pub use reply::{Applied, AuthReply, Body, Outcome, Reply};
 pub use restore::{Restored, restore};
 pub use shared::{Published, Shared};
-pub use sum::{Agreement, Mark, SUM_FORMAT, Sums, compare_sums};
+pub use sum::{Agreement, Mark, STATE_FORMAT, SUM_FORMAT, Sums, compare_states, compare_sums};
 pub use takeover::{Membership, is_v2, take_over};

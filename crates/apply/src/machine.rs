@@ -27,6 +27,7 @@ use crate::quota::Quota;
 use crate::rejection::{Failure, ReadFailure, Rejection};
 use crate::reply::{Applied, Body, Reply};
 use crate::shared::{Published, Shared};
+use crate::state_sum::StateSum;
 use crate::sum::Sums;
 use crate::tables::{load_authentication, load_leases};
 
@@ -63,6 +64,7 @@ pub struct Machine {
     pub(crate) shared_alarms: Published<Alarms>,
     pub(crate) options: Options,
     pub(crate) sums: Sums,
+    state_sum: StateSum,
     applied: (Index, Term),
     sealed: Index,
     /// Changes of tables since the last seal.
@@ -90,8 +92,8 @@ impl Machine {
         let (cluster, alarms) = (Cluster::load(&backend)?, Alarms::load(&backend)?);
         let consistent = backend.consistent();
         let applied = (Index(consistent.index), Term(consistent.term));
-        let sums = Sums::default();
-        sums.begin(applied.0);
+        let (sums, state_sum) = (Sums::default(), StateSum::load(&backend)?);
+        sums.begin(applied.0, state_sum.at(writer.current_revision()));
         let shared = Shared {
             store: store.clone(),
             lessor: Arc::clone(&lessor),
@@ -113,6 +115,7 @@ impl Machine {
             shared_alarms: shared.alarms.clone(),
             options,
             sums,
+            state_sum,
             applied,
             sealed: applied.0,
             ops,
@@ -166,7 +169,9 @@ impl Machine {
         };
         self.applied = (entry.index, entry.term);
         let events = applied.events.as_ref().map_or(&[][..], |(_, events)| events);
-        self.sums.add(entry.index, events, &self.ops[ops_before..]);
+        let ops = &self.ops[ops_before..];
+        self.state_sum.change(ops);
+        self.sums.add(entry.index, events, ops, self.state_sum.at(self.writer.current_revision()));
         Ok(applied)
     }
 
@@ -189,9 +194,11 @@ impl Machine {
         cluster: Cluster,
         alarms: Alarms,
         mut users: auth::Store,
+        state_sum: StateSum,
     ) {
         self.applied = (meta.index, meta.term);
-        self.sums.begin(meta.index);
+        self.sums.begin(meta.index, state_sum.at(self.writer.current_revision()));
+        self.state_sum = state_sum;
         self.sealed = meta.index;
         self.ops = users.take_ops();
         self.auth.replace(users);

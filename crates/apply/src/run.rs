@@ -163,7 +163,7 @@ impl Machine {
         if let Some(op) = op {
             if op.value.is_none() && request.alarm == AlarmType::Corrupt as i32 {
                 // Or the same difference would raise the alarm again.
-                self.sums.begin(self.applied().0);
+                self.sums.restart_running_sum(self.applied().0);
             }
             self.ops.push(op);
             self.shared_alarms.set(self.alarms.clone());

@@ -30,6 +30,7 @@ use crate::alarms::Alarms;
 use crate::cluster::{self, Cluster};
 use crate::machine::Machine;
 use crate::rejection::Failure;
+use crate::state_sum::StateSum;
 use crate::tables::{damage, load_authentication, load_leases};
 use crate::v2_store;
 
@@ -158,6 +159,7 @@ pub struct Prepared<'a> {
     alarms: Alarms,
     users: auth::Store,
     leases: Vec<lease::Stored>,
+    state_sum: StateSum,
 }
 
 /// Makes a state of a received body, an etcd backend file. Nothing of it is shown, and entries can be applied
@@ -180,8 +182,9 @@ pub fn prepare<'a, 'b>(
         Failure::NotUnderstood { index, term, what }
     })?;
     let (users, leases) = (load_authentication(&incoming)?, load_leases(&incoming)?);
+    let state_sum = StateSum::load(&incoming)?;
     let store = mvcc::Prepared::new(incoming).map_err(Failure::Store)?;
-    Ok(Prepared { meta, store, cluster, alarms, users, leases })
+    Ok(Prepared { meta, store, cluster, alarms, users, leases, state_sum })
 }
 
 /// The result of an install.
@@ -202,7 +205,7 @@ impl Machine {
     /// # Panics
     /// If the snapshot's index is not above the applied one.
     pub fn install(&mut self, prepared: Prepared<'_>) -> Result<Installed, Failure> {
-        let Prepared { meta, store, cluster, alarms, users, leases } = prepared;
+        let Prepared { meta, store, cluster, alarms, users, leases, state_sum } = prepared;
         let applied = self.applied().0;
         assert!(meta.index > applied, "a snapshot of entry {} for a state at {applied}", meta.index);
         let mut lessor = Lessor::restore(self.options.lease, leases);
@@ -212,7 +215,7 @@ impl Machine {
         }
         let old = self.lessor.lock().replace(lessor);
         drop(old);
-        self.reset(&meta, cluster, alarms, users);
+        self.reset(&meta, cluster, alarms, users, state_sum);
         Ok(Installed { revision: self.writer.current_revision() })
     }
 }

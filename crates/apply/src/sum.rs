@@ -15,8 +15,8 @@
 //! are kept as marks: for each power of two the latest indexes that it divides, and its double does not. Recent marks are
 //! close to each other and old ones far apart, in 16 KiB.
 //!
-//! The sum finds what an entry did differently, and not a difference that was there before, until an entry writes
-//! something else because of it. Hashes of the stored data find the others.
+//! The running sum finds what an entry did differently, and not a difference that was there before. So the checksum of
+//! the state (`state_sum.rs`) is kept at the same indexes. Hashes of the stored data find older differences in keys.
 
 use std::sync::Arc;
 
@@ -30,6 +30,9 @@ use serde::{Deserialize, Serialize};
 /// an entry writes, of which a test keeps the sum.
 pub const SUM_FORMAT: u32 = 1;
 
+/// The number of this way to compute the checksum of the state. Members with different ones cannot be compared.
+pub const STATE_FORMAT: u32 = 1;
+
 /// The marks that are kept for each power of two.
 const MARKS_PER_LEVEL: usize = 16;
 const LEVELS: usize = u64::BITS as usize;
@@ -39,13 +42,19 @@ const LEVELS: usize = u64::BITS as usize;
 pub struct Mark {
     /// The entry's index.
     pub index: u64,
-    /// The sum, counted from an index that only this member knows.
+    /// The running sum, counted from an index that only this member knows, or the checksum of the state.
     pub sum: u64,
 }
 
 /// The running sum of one member, which clones share. Only the applying thread changes it.
 #[derive(Clone, Default)]
-pub struct Sums(Arc<Mutex<Marks>>);
+pub struct Sums(Arc<Mutex<Series>>);
+
+#[derive(Default)]
+struct Series {
+    running: Marks,
+    states: Marks,
+}
 
 struct Marks {
     sum: u64,
@@ -69,33 +78,53 @@ impl Marks {
         let place = (index.0 >> level >> 1) as usize % MARKS_PER_LEVEL;
         self.levels[level][place] = Mark { index: index.0, sum: self.sum };
     }
+
+    fn begin(at: Index, sum: u64) -> Marks {
+        let mut marks = Marks { sum, ..Marks::default() };
+        marks.mark(at);
+        marks
+    }
+
+    fn kept(&self) -> Vec<Mark> {
+        self.levels.iter().flatten().filter(|mark| mark.index > 0).copied().collect()
+    }
 }
 
 impl Sums {
-    /// Begins anew with the state after this entry.
-    pub(crate) fn begin(&self, at: Index) {
-        let mut marks = self.0.lock();
-        *marks = Marks::default();
-        marks.mark(at);
+    /// Begins anew with the state after this entry, whose checksum is `state`.
+    pub(crate) fn begin(&self, at: Index, state: u64) {
+        *self.0.lock() = Series { running: Marks::begin(at, 0), states: Marks::begin(at, state) };
     }
 
-    /// Adds the rows of the next entry.
-    pub(crate) fn add(&self, index: Index, events: &[Event], ops: &[TableOp]) {
+    /// Forgets what the entries up to this one have written.
+    pub(crate) fn restart_running_sum(&self, at: Index) {
+        self.0.lock().running = Marks::begin(at, 0);
+    }
+
+    /// Adds the rows of the next entry, and the checksum of the state after it.
+    pub(crate) fn add(&self, index: Index, events: &[Event], ops: &[TableOp], state: u64) {
         let rows = events.iter().map(event_checksum).chain(ops.iter().map(op_checksum));
         let written = (0u64..).zip(rows).fold(0u64, |sum, (place, checksum)| {
             sum.wrapping_add(mix(index.0, place << 32 | u64::from(checksum)))
         });
-        let mut marks = self.0.lock();
-        marks.sum = marks.sum.wrapping_add(written);
-        marks.mark(index);
+        let Series { running, states } = &mut *self.0.lock();
+        (running.sum, states.sum) = (running.sum.wrapping_add(written), state);
+        running.mark(index);
+        states.mark(index);
     }
 
-    /// All marks, by index.
+    /// All marks of the running sum, by index.
     pub fn marks(&self) -> Vec<Mark> {
-        let marks = self.0.lock();
-        let mut kept: Vec<Mark> =
-            marks.levels.iter().flatten().filter(|mark| mark.index > 0).copied().collect();
-        drop(marks);
+        self.sorted(|series| &series.running)
+    }
+
+    /// All marks of the checksum of the state, by index.
+    pub fn states(&self) -> Vec<Mark> {
+        self.sorted(|series| &series.states)
+    }
+
+    fn sorted(&self, of: fn(&Series) -> &Marks) -> Vec<Mark> {
+        let mut kept = of(&self.0.lock()).kept();
         kept.sort_unstable();
         kept
     }
@@ -167,15 +196,36 @@ pub fn compare_sums(some: &[Mark], others: &[Mark]) -> Agreement {
     agreement
 }
 
+/// Compares the checksums of the states of two members at the last index that both have. The marks are in the order
+/// of their indexes.
+pub fn compare_states(some: &[Mark], others: &[Mark]) -> Agreement {
+    let mut common = some.iter().rev().filter_map(|mark| {
+        let other = others.binary_search_by_key(&mark.index, |other| other.index).ok()?;
+        Some((mark.index, mark.sum == others[other].sum))
+    });
+    let mut until = match common.next() {
+        None => return Agreement::Unknown,
+        Some((_, true)) => return Agreement::Same,
+        Some((index, false)) => index,
+    };
+    for (index, is_same) in common {
+        if is_same {
+            return Agreement::Different { after: index, until };
+        }
+        until = index;
+    }
+    Agreement::Different { after: 0, until }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn sums(from: u64, to: u64, rows: impl Fn(u64) -> &'static str) -> Vec<Mark> {
         let sums = Sums::default();
-        sums.begin(Index(from));
+        sums.begin(Index(from), 0);
         for index in from + 1..=to {
-            sums.add(Index(index), &[], &[TableOp::put(Table::Cluster, "k", rows(index))]);
+            sums.add(Index(index), &[], &[TableOp::put(Table::Cluster, "k", rows(index))], 0);
         }
         sums.marks()
     }
@@ -191,6 +241,20 @@ mod tests {
         assert_eq!(compare_sums(&long, &sums(100_000, 100_000, |_| "v")), Agreement::Unknown);
         assert_eq!(compare_sums(&long, &sums(100_001, 100_050, |_| "v")), Agreement::Unknown);
         assert_eq!(compare_sums(&long, &[]), Agreement::Unknown);
+    }
+
+    #[test]
+    fn states_are_compared_at_the_last_common_index() {
+        let marks = |marks: &[(u64, u64)]| -> Vec<Mark> {
+            marks.iter().map(|&(index, sum)| Mark { index, sum }).collect()
+        };
+        let own = marks(&[(4, 40), (6, 60), (7, 70), (8, 80)]);
+        let compare = |others| compare_states(&own, &marks(others));
+        assert_eq!(compare(&[(5, 50), (9, 90)]), Agreement::Unknown);
+        assert_eq!(compare(&[(7, 70), (9, 91)]), Agreement::Same);
+        assert_eq!(compare(&[(4, 41), (7, 70)]), Agreement::Same, "the difference is gone");
+        assert_eq!(compare(&[(4, 40), (6, 61), (8, 81)]), Agreement::Different { after: 4, until: 6 });
+        assert_eq!(compare(&[(7, 71)]), Agreement::Different { after: 0, until: 7 });
     }
 
     #[test]

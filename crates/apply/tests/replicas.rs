@@ -16,7 +16,8 @@ use api::membershippb::{
 };
 use api::raftpb::ConfChange;
 use apply::{
-    Agreement, Alarms, Applied, ChangeContext, Cluster, Mark, Member, Outcome, Quota, compare_sums, to_json,
+    Agreement, Alarms, Applied, ChangeContext, Cluster, Mark, Member, Outcome, Quota, compare_states,
+    compare_sums, to_json,
 };
 use backend::{Table, Target};
 use lease::Stored;
@@ -131,10 +132,11 @@ fn apply_with_faults(
     log: &[Entry],
     rng: &mut Rng,
     snapshots: &[Snapshot],
-    sums: &[Mark],
+    sums: &apply::Sums,
 ) -> (TestMember, BTreeMap<usize, EntryResult>, usize) {
     let mut results: BTreeMap<usize, EntryResult> = BTreeMap::new();
     let mut installed = 0;
+    let (marks, states) = (sums.marks(), sums.states());
     loop {
         let at = test_member.machine.applied().0.0 as usize;
         let Some(entry) = log.get(at) else { break };
@@ -144,12 +146,14 @@ fn apply_with_faults(
         if let Some(before) = results.insert(at, applied) {
             assert_eq!(results[&at], before, "entry {} came to something else", entry.index);
         }
-        let agreement = compare_sums(&test_member.shared.sums.marks(), sums);
-        assert!(
-            !matches!(agreement, Agreement::Different { .. }),
-            "a false alarm at {}: {agreement:?}",
-            entry.index
-        );
+        let own = &test_member.shared.sums;
+        for agreement in [compare_sums(&own.marks(), &marks), compare_states(&own.states(), &states)] {
+            assert!(
+                !matches!(agreement, Agreement::Different { .. }),
+                "a false alarm at {}: {agreement:?}",
+                entry.index
+            );
+        }
         match rng.below(42) {
             0..=9 => test_member.machine.seal(),
             10..=13 => _ = test_member.backend.flush().unwrap(),
@@ -236,7 +240,7 @@ fn replicas_reach_the_same_state() {
         let quota = Quota::from_flag(if seed % 2 == 0 { 0 } else { 1 });
         let options = apply::Options { quota, ..apply::Options::default() };
         let (b, results_of_b, installs) =
-            apply_with_faults(TestMember::new(options), &log, &mut rng, &snapshots, &a.shared.sums.marks());
+            apply_with_faults(TestMember::new(options), &log, &mut rng, &snapshots, &a.shared.sums);
         installed += installs;
         let context = format!("seed {seed}");
         for (at, b) in &results_of_b {
@@ -249,8 +253,11 @@ fn replicas_reach_the_same_state() {
         let state = State::of(&a);
         assert_eq!(State::of(&b), state, "{context}");
         // The state in memory equals the one after a restart.
-        assert_eq!(State::of(&a.restart()), state, "{context}");
-        assert_eq!(State::of(&b.restart()), state, "{context}");
+        let checksum = a.shared.sums.states().pop();
+        for restarted in [a.restart(), b.restart()] {
+            assert_eq!(State::of(&restarted), state, "{context}");
+            assert_eq!(restarted.shared.sums.states().pop(), checksum, "{context}");
+        }
         effective += results.iter().filter(|results| results.outcome.is_ok()).count();
     });
     assert!(!all || effective > 25 * 150, "only {effective} entries took effect");
@@ -298,5 +305,19 @@ fn the_sum_of_a_log_is_that_of_other_versions() {
     assert_eq!(
         (apply::SUM_FORMAT, marks.last()),
         (1, Some(&Mark { index: 300, sum: 8_400_413_174_544_126_741 }))
+    );
+}
+
+/// If this number changes, so must [`apply::STATE_FORMAT`], unless only the log of this test has changed.
+#[test]
+fn the_checksum_of_a_state_is_that_of_other_versions() {
+    let mut test_member = TestMember::new(apply::Options::default());
+    for entry in log(&mut Rng::new(1), 300) {
+        test_member.machine.apply(&entry, Duration::ZERO).unwrap();
+    }
+    let checksum = test_member.shared.sums.states().pop();
+    assert_eq!(
+        (apply::STATE_FORMAT, checksum),
+        (1, Some(Mark { index: 300, sum: 13_998_479_991_644_045_438 }))
     );
 }

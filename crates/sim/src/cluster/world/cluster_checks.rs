@@ -57,12 +57,15 @@ impl World {
     /// a snapshot.
     fn compare_sums(&self) -> Checked {
         let members = self.slots.iter().filter_map(Slot::member);
-        let sums: Vec<_> = members.map(|member| (member.id, member.shared().sums.marks())).collect();
+        let sums: Vec<_> = members.map(|member| (member.id, member.shared().sums.clone())).collect();
         for ((one, sums_of_one), (other, sums_of_other)) in sums.iter().zip(sums.iter().skip(1)) {
-            let agreement = apply::compare_sums(sums_of_one, sums_of_other);
+            let agreements = [
+                apply::compare_sums(&sums_of_one.marks(), &sums_of_other.marks()),
+                apply::compare_states(&sums_of_one.states(), &sums_of_other.states()),
+            ];
             ensure!(
-                !matches!(agreement, apply::Agreement::Different { .. }),
-                "the sums of members {one:x} and {other:x} differ: {agreement:?}"
+                !agreements.iter().any(|agreement| matches!(agreement, apply::Agreement::Different { .. })),
+                "the sums of members {one:x} and {other:x} differ: {agreements:?}"
             );
         }
         Ok(())
