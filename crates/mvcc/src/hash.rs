@@ -67,7 +67,8 @@ impl Store {
     /// [`Store::compacted_hashes`]. Call it before [`Store::compact_step`] removes the first row. Members
     /// that execute the same compactions get the same hashes, whatever their current revision.
     ///
-    /// `None` if no compaction is scheduled, one has begun already, or one was interrupted by a restart.
+    /// `None` if no compaction is scheduled, one has begun already, or one was interrupted by a restart. A
+    /// compaction to revision 0 has no hash, since that number stands for the current revision.
     ///
     /// # Errors
     /// When the store fails.
@@ -76,7 +77,7 @@ impl Store {
             // Compaction steps hold this lock, so the view is older than the first one.
             let sweep = self.shared.sweep.lock();
             let target = self.compact_revision();
-            let Some(finished) = sweep.before(target) else { return Ok(None) };
+            let Some(finished) = sweep.before(target).filter(|_| target > 0) else { return Ok(None) };
             (Snapshot { compact: target, ..self.snapshot()? }, finished)
         };
         if self.shared.compacted_hashes.lock().last().is_some_and(|last| last.revision >= snapshot.compact) {
