@@ -1,6 +1,6 @@
 //! Checks that all members have the same data, in etcd's three ways and one of Cairn's.
 //!
-//! | check | when | by whom | if members differ |
+//! | check | when | by | if members differ |
 //! |---|---|---|---|
 //! | initial | before clients are served, if the gate `InitialCorruptCheck` is on | a member that starts with data | it does not start |
 //! | periodic | every `--corrupt-check-time` | the leader | the alarm `CORRUPT` |
@@ -10,17 +10,18 @@
 //! The first two hash the whole store on every member when they run. The third compares the hashes that each member made at
 //! its last compactions: the compactor hashes the history that it is about to compact, so a member that compacts every five
 //! minutes reads its store once in that time, with low priority. The last one reads nothing: each member sums up what it
-//! applies ([`apply::Sums`]), so it is known within seconds which one has begun to differ. Members of etcd have no such sum. If
-//! they, or members that do not answer, leave no majority, all data are hashed.
+//! applies, and keeps a checksum of its users, roles, leases, member list and revision ([`apply::Sums`]). Members of etcd
+//! have no such sums.
 //!
-//! A majority decides which members are damaged (`verdict`). etcd does so only for compactions. Its periodic check trusts
-//! the leader, and blames a follower even if the leader is the damaged one; and its initial check also keeps healthy
-//! members from starting while any other one differs.
+//! A majority decides which members are damaged (`verdict`). If one check leaves no majority, the others run too, and a
+//! difference that still names no member raises the alarm for member 0. While an alarm is raised the leader repeats all
+//! checks, and ends the alarm when its cause is gone (`causes`).
 //!
 //! A lone member hashes too, since HashKV answers a compacted revision with the hash taken when it was compacted, as etcd does.
 //! Hashing that took more than 50 ms pauses for twenty times as long as it took, so that no client can keep a disk busy by
-//! compacting. An alarm needs members that differ twice in a row.
+//! compacting.
 
+mod causes;
 mod peer_hashes;
 mod verdict;
 
@@ -29,211 +30,242 @@ use std::time::{Duration, Instant};
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType};
-use mvcc::ReadError;
+use mvcc::{HashKv, ReadError};
+use parking_lot::Mutex;
 
 use crate::calls::hashes::HashError;
 use crate::member::Member;
 use crate::repair;
+use causes::Causes;
 use peer_hashes::PeerHash;
-use verdict::{Compared, Damaged, Looks};
+use verdict::{Findings, Ids, OwnHashes, UNKNOWN_MEMBER};
 
-/// The time before members that did not answer, or that differ, are asked again.
-///
-/// Members count as damaged only if they differ twice. A compaction between two answers can change the hash of a store
-/// without keys, in etcd and so here: see [`mvcc::Store::hash_kv`].
-const AGAIN: Duration = Duration::from_millis(250);
+/// The time before members that did not respond, or whose hashes differ, are asked again.
+const RETRY: Duration = Duration::from_millis(250);
+
+/// A comparison of all data is followed by a pause this many times as long, if it is repeated because of an alarm.
+const PAUSE_FACTOR: u32 = 4;
 
 /// Runs the periodic checks while this member leads, until it stops.
 pub(crate) async fn monitor(member: &Arc<Member>) {
-    tokio::join!(current_data(member), compactions(member), sums(member));
+    let monitor = Monitor { member, causes: Mutex::default() };
+    tokio::join!(monitor.check_current_data(), monitor.check_compactions(), monitor.check_sums());
 }
 
-async fn current_data(member: &Arc<Member>) {
-    let interval = member.config().corrupt_check;
-    if interval.is_zero() {
-        return;
-    }
-    tracing::info!(
-        "local-member-id" = format!("{:x}", member.id()),
-        interval = ?interval,
-        "enabled corruption checking"
-    );
-    loop {
-        tokio::time::sleep(interval).await;
-        if member.raft().is_leader()
-            && let Err(error) = check_current_data(member).await
-        {
-            tracing::warn!(error, "failed to check hash KV");
-        }
-    }
+/// The checks of one member, which raise and end the alarm.
+struct Monitor<'a> {
+    member: &'a Arc<Member>,
+    causes: Mutex<Causes>,
 }
 
-async fn check_current_data(member: &Arc<Member>) -> Result<(), String> {
-    let mut damaged = compare_current_data(member).await?;
-    if !damaged.is_empty() {
-        tokio::time::sleep(AGAIN).await;
-        damaged = compare_current_data(member).await?;
-    }
-    raise(member, &damaged).await;
-    Ok(())
-}
-
-async fn compare_current_data(member: &Arc<Member>) -> Result<Damaged, String> {
-    let words = |error: ReadError| error.to_string();
-    let (first, _) = member.hash_at(0).await.map_err(words)?;
-    let answers = member.ask_hashes(first.revision).await;
-    // By now this member has applied all that the others had when they answered.
-    member.linearize().await.map_err(|error| error.to_string())?;
-    let (second, current_revision) = member.hash_at(0).await.map_err(words)?;
-    let looks = Looks { first, second, current_revision };
-    let damaged = verdict::of_current_data(member.id(), &looks, &answers);
-    let checked = answers.iter().filter(|other| other.answer.is_ok()).count();
-    tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
-    Ok(damaged)
-}
-
-/// After all data were hashed because too few sums were known: the time before that happens again.
-const DOUBT: Duration = Duration::from_secs(600);
-
-async fn sums(member: &Arc<Member>) {
-    let mut hashed_at: Option<Instant> = None;
-    loop {
-        tokio::time::sleep(member.config().sum_interval).await;
-        if !member.raft().is_leader() {
-            continue;
-        }
-        let mut damaged = check_sums(member).await;
-        if !damaged.is_empty() {
-            tokio::time::sleep(AGAIN).await;
-            damaged = check_sums(member).await;
-        }
-        if !damaged.contains(&verdict::ANYBODY) {
-            raise(member, &damaged).await;
-        } else if hashed_at.is_none_or(|at| at.elapsed() > DOUBT) {
-            tracing::error!(
-                "members have applied entries in different ways, and there is no majority; comparing all data"
-            );
-            hashed_at = Some(Instant::now());
-            if let Err(error) = check_current_data(member).await {
-                tracing::warn!(error, "failed to check hash KV");
-            }
-        }
-    }
-}
-
-async fn check_sums(member: &Arc<Member>) -> Damaged {
-    let sums = member.ask_sums().await;
-    verdict::of_sums(&sums, member.cluster().members.len())
-}
-
-async fn compactions(member: &Arc<Member>) {
-    if !member.config().compact_hash_check {
-        return;
-    }
-    let mut known = Known::default();
-    loop {
-        tokio::time::sleep(member.config().compact_hash_check_time).await;
-        if member.raft().is_leader() {
-            check_compactions(member, &mut known).await;
-        }
-    }
-}
-
-/// The results of earlier checks of compactions.
-#[derive(Default)]
-struct Known {
-    /// The compactions up to here are good.
-    good: i64,
-    /// The number of checks in a row in which members differed, and too few answered to tell which ones are damaged.
-    doubtful: u32,
-}
-
-/// The checks that wait for members which have not compacted as far yet. After these, all members are reported as
-/// damaged.
-const PATIENT_LOOKS: u32 = 3;
-
-/// Compares compactions from the latest to the oldest, until one has the hashes of all members.
-async fn check_compactions(member: &Arc<Member>, known: &mut Known) {
-    let hashes = member.store().compacted_hashes();
-    let unchecked = hashes.iter().rev().take_while(|hash| hash.revision > known.good);
-    let doubtful = std::mem::take(&mut known.doubtful);
-    let mut number = 0;
-    for hash in unchecked {
-        let mut answers = member.ask_hashes(hash.revision).await;
-        if answers.is_empty() {
+impl Monitor<'_> {
+    async fn check_current_data(&self) {
+        let (member, interval) = (self.member, self.member.config().corrupt_check);
+        if interval.is_zero() {
             return;
         }
-        number += 1;
-        let mut compared = verdict::of_compaction(member.id(), hash, &answers);
-        if let Compared::Different(_) = compared {
-            tokio::time::sleep(AGAIN).await;
-            answers = member.ask_hashes(hash.revision).await;
-            compared = verdict::of_compaction(member.id(), hash, &answers);
-        }
-        match compared {
-            Compared::Incomplete => continue,
-            Compared::Equal => {
-                tracing::info!(
-                    "number-of-peers-checked" = answers.len(),
-                    revision = hash.revision,
-                    compactRevision = hash.compact_revision,
-                    "successfully checked hash on whole cluster"
-                );
-                known.good = known.good.max(hash.revision);
+        tracing::info!(
+            "local-member-id" = format!("{:x}", member.id()),
+            interval = ?interval,
+            "enabled corruption checking"
+        );
+        loop {
+            tokio::time::sleep(interval).await;
+            if member.raft().is_leader() {
+                let findings = compare_current_data(member).await;
+                if findings.has_difference() {
+                    self.raise(&findings.and(compare_sums(member).await)).await;
+                }
             }
-            // The other members will soon have compacted that far.
-            Compared::Doubtful if doubtful < PATIENT_LOOKS => known.doubtful = doubtful + 1,
-            Compared::Doubtful => raise(member, &Damaged::from([verdict::ANYBODY])).await,
-            Compared::Different(damaged) => raise(member, &damaged).await,
         }
-        break;
+    }
+
+    async fn check_compactions(&self) {
+        let member = self.member;
+        if !member.config().compact_hash_check {
+            return;
+        }
+        let mut checked = 0;
+        loop {
+            tokio::time::sleep(member.config().compact_hash_check_time).await;
+            if member.raft().is_leader() {
+                let mut findings = compare_new_compactions(member, &mut checked).await;
+                if damaged(member, &findings).contains(&UNKNOWN_MEMBER) {
+                    findings = findings.and(compare_all(member).await);
+                }
+                self.raise(&findings).await;
+            }
+        }
+    }
+
+    /// Compares the sums, and all data if these leave no majority or an alarm is raised.
+    async fn check_sums(&self) {
+        let member = self.member;
+        let mut pause_ends = Instant::now();
+        loop {
+            self.causes.lock().follow(&raised(member), &member.cluster());
+            tokio::time::sleep(member.config().sum_interval).await;
+            if !member.raft().is_leader() {
+                continue;
+            }
+            let mut findings = compare_sums(member).await;
+            self.end_alarms(&findings).await;
+            if !raised(member).is_empty() || damaged(member, &findings).contains(&UNKNOWN_MEMBER) {
+                let began = Instant::now();
+                if began < pause_ends {
+                    continue;
+                }
+                findings = findings.and(compare_all(member).await);
+                pause_ends = Instant::now() + PAUSE_FACTOR * began.elapsed();
+            }
+            self.raise(&findings).await;
+            self.end_alarms(&findings).await;
+        }
+    }
+
+    /// Raises the alarm for the damaged members, except for those that repair themselves.
+    async fn raise(&self, findings: &Findings) {
+        let member = self.member;
+        for id in damaged(member, findings).into_iter().filter(|id| !member.has_corrupt_alarm(*id)) {
+            // If writes are refused already, an alarm that names the member is better: it ends with the member's removal.
+            if repair::is_left_to_itself(member, id).await && !member.has_corrupt_alarm(UNKNOWN_MEMBER) {
+                tracing::warn!("member-id" = format!("{id:x}"), "left a damaged member to repair itself");
+                continue;
+            }
+            let message = match id {
+                UNKNOWN_MEMBER => "members differ, and no majority shows which one is damaged",
+                _ => "a member differs from a majority of the voters",
+            };
+            tracing::error!("member-id" = format!("{id:x}"), "{message}; raising the alarm CORRUPT");
+            self.set_alarm(id, AlarmAction::Activate).await;
+        }
+        self.causes.lock().note(&raised(member), findings);
+    }
+
+    async fn end_alarms(&self, findings: &Findings) {
+        let ended = self.causes.lock().ended(&raised(self.member), findings, &self.member.cluster());
+        for id in ended {
+            tracing::info!(
+                "member-id" = format!("{id:x}"),
+                "the cause of the alarm CORRUPT is gone; ending it"
+            );
+            self.set_alarm(id, AlarmAction::Deactivate).await;
+        }
+    }
+
+    async fn set_alarm(&self, id: u64, action: AlarmAction) {
+        let alarm = AlarmRequest { member_id: id, action: action.into(), alarm: AlarmType::Corrupt.into() };
+        if let Err(error) = self.member.propose(alarm).await {
+            // The next check retries.
+            tracing::warn!("member-id" = format!("{id:x}"), %error, ?action, "failed to change the alarm CORRUPT");
+        }
+    }
+}
+
+/// The members that an alarm names.
+fn raised(member: &Member) -> Ids {
+    member.alarms().get(AlarmType::Corrupt.into()).map(|alarm| alarm.member_id).collect()
+}
+
+/// The verdict, without members that were removed while they were compared.
+fn damaged(member: &Member, findings: &Findings) -> Ids {
+    let cluster = member.cluster();
+    &findings.damaged(&cluster.voters(), &(&raised(member) | &cluster.removed)) - &cluster.removed
+}
+
+/// True if a majority of the voters has applied, compacted or stored something else than this member.
+pub(crate) async fn differs_from_majority(member: &Arc<Member>) -> bool {
+    let is_named = |findings: Findings| damaged(member, &findings).contains(&member.id());
+    is_named(compare_sums(member).await) || is_named(compare_all(member).await)
+}
+
+/// Compares the last compaction, the current data and the sums.
+async fn compare_all(member: &Arc<Member>) -> Findings {
+    let compaction = match member.store().compacted_hashes().last() {
+        Some(hash) => compare_compaction(member, hash).await,
+        None => Findings::default(),
+    };
+    compaction.and(compare_current_data(member).await).and(compare_sums(member).await)
+}
+
+async fn compare_sums(member: &Member) -> Findings {
+    Findings::of_sums(&member.ask_sums().await)
+}
+
+/// Repeats a comparison of hashes that has found a difference. A compaction between two responses can change the hash of a
+/// store without keys, in etcd and so here: see [`mvcc::Store::hash_kv`].
+async fn confirmed<F: Future<Output = Findings>>(compare: impl Fn() -> F) -> Findings {
+    let findings = compare().await;
+    if !findings.has_difference() {
+        return findings;
+    }
+    tokio::time::sleep(RETRY).await;
+    compare().await
+}
+
+async fn compare_current_data(member: &Member) -> Findings {
+    confirmed(|| async {
+        hash_current_data(member).await.unwrap_or_else(|error| {
+            tracing::warn!(error, "failed to check hash KV");
+            Findings::default()
+        })
+    })
+    .await
+}
+
+async fn hash_current_data(member: &Member) -> Result<Findings, String> {
+    let text = |error: ReadError| error.to_string();
+    let (first, _) = member.hash_at(0).await.map_err(text)?;
+    let answers = member.ask_hashes(first.revision).await;
+    // After this the member has applied all that the others had when they responded.
+    member.linearize().await.map_err(|error| error.to_string())?;
+    let (second, current_revision) = member.hash_at(0).await.map_err(text)?;
+    let checked = answers.iter().filter(|other| other.answer.is_ok()).count();
+    tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
+    Ok(Findings::of_current_data(member.id(), &OwnHashes { first, second, current_revision }, &answers))
+}
+
+async fn compare_compaction(member: &Member, hash: &HashKv) -> Findings {
+    confirmed(|| async {
+        Findings::of_compaction(member.id(), hash, &member.ask_hashes(hash.revision).await)
+    })
+    .await
+}
+
+/// Compares the compactions above `checked` from the latest to the oldest, until one differs or has the hashes of all
+/// members. That one is the new `checked` if all are equal.
+async fn compare_new_compactions(member: &Member, checked: &mut i64) -> Findings {
+    let members: Vec<u64> = member.cluster().members.keys().copied().collect();
+    let mut hashes = member.store().compacted_hashes();
+    hashes.retain(|hash| hash.revision > *checked && members.len() > 1);
+    let (mut number, mut findings) = (0, Findings::default());
+    for hash in hashes.iter().rev() {
+        number += 1;
+        findings = compare_compaction(member, hash).await;
+        if findings.has_difference() {
+            break;
+        }
+        if members.iter().all(|other| findings.agree(member.id(), *other)) {
+            tracing::info!(
+                "number-of-peers-checked" = members.len() - 1,
+                revision = hash.revision,
+                compactRevision = hash.compact_revision,
+                "successfully checked hash on whole cluster"
+            );
+            *checked = hash.revision;
+            break;
+        }
     }
     if number > 0 {
         tracing::info!("number-of-hashes-checked" = number, "finished compaction hash check");
     }
-}
-
-/// True if this member has applied, compacted or stored something else than a majority.
-pub(crate) async fn differs_from_majority(member: &Arc<Member>) -> bool {
-    let own = member.id();
-    if check_sums(member).await.contains(&own) {
-        return true;
-    }
-    if let Some(hash) = member.store().compacted_hashes().last() {
-        let answers = member.ask_hashes(hash.revision).await;
-        if let Compared::Different(damaged) = verdict::of_compaction(own, hash, &answers)
-            && damaged.contains(&own)
-        {
-            return true;
-        }
-    }
-    compare_current_data(member).await.is_ok_and(|damaged| damaged.contains(&own))
-}
-
-/// Raises the alarm CORRUPT for these members, except for those that repair themselves.
-async fn raise(member: &Arc<Member>, damaged: &Damaged) {
-    for id in damaged.iter().filter(|id| !member.has_corrupt_alarm(**id)) {
-        if repair::is_left_to_itself(member, *id).await {
-            tracing::warn!("member-id" = format!("{id:x}"), "left a damaged member to repair itself");
-            continue;
-        }
-        let alarm = AlarmRequest {
-            member_id: *id,
-            action: AlarmAction::Activate.into(),
-            alarm: AlarmType::Corrupt.into(),
-        };
-        if let Err(error) = member.propose(alarm).await {
-            // The next check finds it again.
-            tracing::warn!("member-id" = format!("{id:x}"), %error, "failed to raise the alarm CORRUPT");
-        }
-    }
+    findings
 }
 
 /// Compares this member's data with all others', before it serves clients.
 ///
 /// # Errors
-/// Another member holds something else, and this one has no majority on its side, in etcd's words; or the
-/// store cannot be read.
+/// Another member holds something else, and no majority agrees with this one, with etcd's text; or the store cannot be read.
 pub(crate) async fn initial(member: &Arc<Member>) -> Result<(), String> {
     let id = format!("{:x}", member.id());
     let timeout = member.request_timeout();
@@ -241,17 +273,20 @@ pub(crate) async fn initial(member: &Arc<Member>) -> Result<(), String> {
     let hash = member.hash_at(0).await;
     let (hash, _) = hash.map_err(|error| format!("{id} failed to fetch hash ({error})"))?;
     let until = Instant::now() + timeout;
-    let answers = loop {
-        let answers = member.ask_hashes(hash.revision).await;
-        // Members that start at the same time cannot answer yet, and may have the same data as this one.
-        let may_still_answer = answers.iter().any(|other| matches!(other.answer, Err(HashError::Failed(_))));
-        if !verdict::is_doubtful(&hash, &answers) || !may_still_answer || Instant::now() > until {
-            break answers;
+    let (answers, is_in_doubt) = loop {
+        let (answers, sums) = tokio::join!(member.ask_hashes(hash.revision), compare_sums(member));
+        // This member may be behind, so only equal revisions are compared, as those of a compaction are.
+        let findings = Findings::of_compaction(member.id(), &hash, &answers).and(sums);
+        let is_in_doubt = findings.is_in_doubt(member.id(), &member.cluster().voters());
+        // Members that start at the same time cannot respond yet, and may have the same data as this one.
+        let may_still_respond = answers.iter().any(|other| matches!(other.answer, Err(HashError::Failed(_))));
+        if !is_in_doubt || !may_still_respond || Instant::now() > until {
+            break (answers, is_in_doubt);
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY).await;
     };
     for PeerHash { id: other, answer } in &answers {
-        let words = match answer {
+        let message = match answer {
             Ok(answer) if answer.hash == hash.hash => continue,
             Ok(answer) if answer.compact_revision == hash.compact_revision => {
                 "found different hash values from remote peer"
@@ -272,10 +307,10 @@ pub(crate) async fn initial(member: &Arc<Member>) -> Result<(), String> {
             "remote-peer-revision" = answer.map(|answer| answer.current_revision),
             "remote-peer-compact-revision" = answer.map(|answer| answer.compact_revision),
             "remote-peer-hash" = answer.map(|answer| answer.hash),
-            "{words}"
+            "{message}"
         );
     }
-    if verdict::is_doubtful(&hash, &answers) {
+    if is_in_doubt {
         return Err(format!("{id} found data inconsistency with peers"));
     }
     tracing::info!("local-member-id" = id, "initial corruption checking passed; no corruption");

@@ -1,19 +1,18 @@
 //! The hashes and sums of this member and of all others.
 
 use api::etcdserverpb::AlarmType;
-use apply::Mark;
 use futures_util::future::join_all;
 use mvcc::{HashKv, ReadError};
 
 use crate::background;
 use crate::calls::hashes::{self, Answer, HashError};
-use crate::calls::sums;
+use crate::calls::sums::{self, Report};
 use crate::member::Member;
 
 /// The answer of another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerHash {
-    /// Who.
+    /// The member's id.
     pub(crate) id: u64,
     /// Its hash, or why there is none.
     pub(crate) answer: Result<Answer, HashError>,
@@ -64,16 +63,16 @@ impl Member {
         .await
     }
 
-    /// The marks of the running sums of all members that know theirs, this one's first.
-    pub(crate) async fn ask_sums(&self) -> Vec<(u64, Vec<Mark>)> {
-        let own = (self.id(), self.shared().sums.marks());
+    /// The reports of all members that respond with one, this one's first.
+    pub(crate) async fn ask_sums(&self) -> Vec<(u64, Report)> {
+        let own = (self.id(), Report::of(self));
         let cluster = self.cluster();
         let others = cluster.members.values().filter(|other| other.id != self.id());
         let answers = join_all(others.map(|other| async {
             for url in &other.peer_urls {
                 let (ids, limit) = ((self.cluster_id(), other.id), self.request_timeout());
-                if let Some(marks) = sums::ask(self.credentials(), url, ids, limit).await {
-                    return Some((other.id, marks));
+                if let Some(report) = sums::ask(self.credentials(), url, ids, limit).await {
+                    return Some((other.id, report));
                 }
             }
             None

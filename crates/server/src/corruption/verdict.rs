@@ -1,212 +1,252 @@
-//! Decides which members are damaged, given their hashes. Without I/O, so that every case can be tested.
+//! Decides which members are damaged. Without I/O, so that every case can be tested.
 //!
-//! Hashes are comparable only at the same revision and the same compacted revision. If members differ, those are
-//! damaged that do not agree with a majority of all. Without a majority nobody can tell, and the alarm names member 0,
-//! which stands for all of them (etcd's number).
+//! Every check only records which pairs of members agree and which differ; the leader counts as one member like any
+//! other. One rule then names members, in [`Findings::damaged`]:
+//!
+//! - A member is damaged if a majority of the voters agree with each other and differ from it. Learners do not count, since
+//!   their data are a copy of the leader's.
+//! - A difference that names no member names member 0, which stands for the whole cluster, as in etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use apply::{Agreement, Mark, compare_sums};
+use apply::{Agreement, compare_states, compare_sums};
 use mvcc::HashKv;
 
 use super::peer_hashes::PeerHash;
 use crate::calls::hashes::Answer;
+use crate::calls::sums::Report;
 
-/// The member in the alarm if nobody can tell which one is damaged.
-pub(crate) const ANYBODY: u64 = 0;
+/// The member in the alarm if no majority shows which one is damaged.
+pub(crate) const UNKNOWN_MEMBER: u64 = 0;
 
-/// Members that are damaged.
-pub(crate) type Damaged = BTreeSet<u64>;
+/// Ids of members.
+pub(crate) type Ids = BTreeSet<u64>;
+
+/// What is known of two members. Of two findings the greater one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Relation {
+    /// They agree in a check that covers a part of their data.
+    Similar,
+    /// The hashes of their current data are equal.
+    Equal,
+    Different,
+}
+
+/// The results of comparisons of members.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Findings {
+    /// By the lower and the higher id. A member differs from itself if two of its own hashes do.
+    pairs: BTreeMap<(u64, u64), Relation>,
+    /// The members that have found damage on their own disks.
+    self_reported: Ids,
+}
 
 /// The member's own two hashes: one before the others were asked, and one after a read round that followed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Looks {
+pub(crate) struct OwnHashes {
     pub(crate) first: HashKv,
     pub(crate) second: HashKv,
     /// The member's revision at the second hash.
     pub(crate) current_revision: i64,
 }
 
-/// The members whose data contradicts both hashes of the leader `own`, or a majority.
-pub(crate) fn of_current_data(own: u64, looks: &Looks, answers: &[PeerHash]) -> Damaged {
-    let Looks { first, second, current_revision } = *looks;
-    let mut damaged = Damaged::new();
-    if first.hash != second.hash
-        && (first.revision, first.compact_revision) == (second.revision, second.compact_revision)
-    {
-        tracing::warn!(
-            "revision-1" = first.revision,
-            "compact-revision-1" = first.compact_revision,
-            "hash-1" = first.hash,
-            "revision-2" = second.revision,
-            "compact-revision-2" = second.compact_revision,
-            "hash-2" = second.hash,
-            "found hash mismatch"
-        );
-        return Damaged::from([own]);
+impl Findings {
+    /// Compares what members have applied, and their users, roles, leases, member lists and revisions.
+    pub(crate) fn of_sums(reports: &[(u64, Report)]) -> Findings {
+        let mut findings = Findings::default();
+        for ((one, ours), (other, theirs)) in pairs(reports) {
+            let checks = [
+                (compare_sums(&ours.marks, &theirs.marks), "members have applied entries in different ways"),
+                (
+                    compare_states(&ours.states, &theirs.states),
+                    "members differ in their revisions, users, roles, leases or member lists",
+                ),
+            ];
+            for (agreement, message) in checks {
+                match agreement {
+                    Agreement::Unknown => {}
+                    Agreement::Same => findings.note(*one, *other, Relation::Similar),
+                    Agreement::Different { after, until } => {
+                        tracing::error!(
+                            "member-id" = format!("{one:x}"),
+                            "peer-id" = format!("{other:x}"),
+                            "after-index" = after,
+                            "until-index" = until,
+                            "{message}"
+                        );
+                        findings.note(*one, *other, Relation::Different);
+                    }
+                }
+            }
+        }
+        findings.self_reported =
+            reports.iter().filter(|(_, report)| report.is_damaged).map(|(id, _)| *id).collect();
+        findings
     }
-    for (id, answer) in hashes(answers) {
-        if answer.current_revision > current_revision {
+
+    /// Compares the hashes of the history before a compaction.
+    pub(crate) fn of_compaction(own: u64, hash: &HashKv, answers: &[PeerHash]) -> Findings {
+        Findings::of_hashes(own, hash, answers, Relation::Similar)
+    }
+
+    /// Compares the hashes of the current data.
+    pub(crate) fn of_current_data(own: u64, own_hashes: &OwnHashes, answers: &[PeerHash]) -> Findings {
+        let OwnHashes { first, second, current_revision } = *own_hashes;
+        let mut findings = Findings::of_hashes(own, &first, answers, Relation::Equal);
+        if first.hash != second.hash
+            && (first.revision, first.compact_revision) == (second.revision, second.compact_revision)
+        {
             tracing::warn!(
-                "leader-revision" = current_revision,
-                "follower-revision" = answer.current_revision,
-                "follower-peer-id" = format!("{id:x}"),
-                "revision from follower must be less than or equal to leader's"
+                "revision-1" = first.revision,
+                "compact-revision-1" = first.compact_revision,
+                "hash-1" = first.hash,
+                "revision-2" = second.revision,
+                "compact-revision-2" = second.compact_revision,
+                "hash-2" = second.hash,
+                "found hash mismatch"
             );
-            damaged.insert(id);
+            findings.note(own, own, Relation::Different);
         }
-        if answer.compact_revision > second.compact_revision {
-            tracing::warn!(
-                "leader-compact-revision" = second.compact_revision,
-                "follower-compact-revision" = answer.compact_revision,
-                "follower-peer-id" = format!("{id:x}"),
-                "compact revision from follower must be less than or equal to leader's"
-            );
-            damaged.insert(id);
+        // This member has applied all entries that the others had. If one is ahead, either of the two may be damaged.
+        for (id, answer) in hashes(answers) {
+            if answer.current_revision > current_revision {
+                tracing::warn!(
+                    "leader-revision" = current_revision,
+                    "follower-revision" = answer.current_revision,
+                    "follower-peer-id" = format!("{id:x}"),
+                    "revision from follower must be less than or equal to leader's"
+                );
+                findings.note(own, id, Relation::Different);
+            }
+            // A compaction to revision 0 removes nothing, and a member of etcd forgets it at a restart.
+            if answer.compact_revision > second.compact_revision.max(0) {
+                tracing::warn!(
+                    "leader-compact-revision" = second.compact_revision,
+                    "follower-compact-revision" = answer.compact_revision,
+                    "follower-peer-id" = format!("{id:x}"),
+                    "compact revision from follower must be less than or equal to leader's"
+                );
+                findings.note(own, id, Relation::Different);
+            }
         }
-        if answer.compact_revision == first.compact_revision && answer.hash != first.hash {
-            tracing::warn!(
-                "leader-compact-revision" = first.compact_revision,
-                "leader-hash" = first.hash,
-                "follower-compact-revision" = answer.compact_revision,
-                "follower-hash" = answer.hash,
-                "follower-peer-id" = format!("{id:x}"),
-                "same compact revision then hashes must match"
-            );
+        findings
+    }
+
+    /// Compares hashes at one revision. They are comparable if they begin at the same compacted revision.
+    fn of_hashes(own: u64, hash: &HashKv, answers: &[PeerHash], if_equal: Relation) -> Findings {
+        let mut all = vec![(own, hash.compact_revision, hash.hash)];
+        all.extend(hashes(answers).map(|(id, answer)| (id, answer.compact_revision, answer.hash)));
+        let mut findings = Findings::default();
+        for (&(one, compacted, ours), &(other, _, theirs)) in
+            pairs(&all).filter(|(one, other)| one.1 == other.1)
+        {
+            if ours != theirs {
+                tracing::error!(
+                    revision = hash.revision,
+                    "compact-revision" = compacted,
+                    "member-id" = format!("{one:x}"),
+                    "member-hash" = ours,
+                    "peer-id" = format!("{other:x}"),
+                    "peer-hash" = theirs,
+                    "Detected hash mismatch"
+                );
+            }
+            findings.note(one, other, if ours == theirs { if_equal } else { Relation::Different });
         }
+        findings
     }
-    damaged.extend(minority(own, &first, answers));
-    damaged
-}
 
-/// The members that have applied entries in another way than a majority of all `members`, given the marks of those that
-/// know theirs.
-pub(crate) fn of_sums(sums: &[(u64, Vec<Mark>)], members: usize) -> Damaged {
-    let (mut damaged, mut any_differ) = (Damaged::new(), false);
-    for (id, marks) in sums {
-        let compared = sums.iter().map(|(other, theirs)| (*other, theirs, compare_sums(marks, theirs)));
-        let differ: Vec<(u64, &Vec<Mark>, u64, u64)> = compared
-            .filter_map(|(other, theirs, agreement)| match agreement {
-                Agreement::Different { after, until } => Some((other, theirs, after, until)),
-                Agreement::Same | Agreement::Unknown => None,
-            })
-            .collect();
-        let Some((_, _, after, until)) = differ.first() else { continue };
-        any_differ = true;
-        let agree = |one: &Vec<Mark>| {
-            differ.iter().filter(|(_, other, ..)| compare_sums(one, other) == Agreement::Same).count()
-        };
-        if differ.iter().any(|(_, one, ..)| agree(one) > members / 2) {
-            tracing::error!(
-                "member-id" = format!("{id:x}"),
-                "peer-ids" = differ.iter().map(|(id, ..)| format!("{id:x}")).collect::<Vec<_>>().join(","),
-                "after-index" = after,
-                "until-index" = until,
-                "a member has applied entries in another way than a majority"
-            );
-            damaged.insert(*id);
+    /// Adds the results of another check.
+    pub(crate) fn and(mut self, other: Findings) -> Findings {
+        other.pairs.into_iter().for_each(|((one, other), relation)| self.note(one, other, relation));
+        self.self_reported.extend(other.self_reported);
+        self
+    }
+
+    fn note(&mut self, one: u64, other: u64, relation: Relation) {
+        let known = self.pairs.entry((one.min(other), one.max(other))).or_insert(relation);
+        *known = relation.max(*known);
+    }
+
+    fn relation(&self, one: u64, other: u64) -> Option<Relation> {
+        self.pairs.get(&(one.min(other), one.max(other))).copied()
+    }
+
+    fn differences(&self) -> impl Iterator<Item = [u64; 2]> {
+        let different = self.pairs.iter().filter(|(_, relation)| **relation == Relation::Different);
+        different.map(|((one, other), _)| [*one, *other])
+    }
+
+    /// Whether any two members differ.
+    pub(crate) fn has_difference(&self) -> bool {
+        self.differences().next().is_some()
+    }
+
+    /// The members that differ from another one.
+    pub(crate) fn differing(&self) -> Ids {
+        self.differences().flatten().collect()
+    }
+
+    /// Whether two members were compared and do not differ. A member agrees with itself.
+    pub(crate) fn agree(&self, one: u64, other: u64) -> bool {
+        self.relation(one, other).map_or(one == other, |relation| relation != Relation::Different)
+    }
+
+    /// Whether the current data of two members have the same hash, and the members differ in nothing else.
+    pub(crate) fn have_equal_data(&self, one: u64, other: u64) -> bool {
+        self.relation(one, other).map_or(one == other, |relation| relation == Relation::Equal)
+    }
+
+    /// Whether this member has found damage on its own disk.
+    pub(crate) fn reports_damage(&self, id: u64) -> bool {
+        self.self_reported.contains(&id)
+    }
+
+    /// The members that a majority of the `voters` agrees against. Also [`UNKNOWN_MEMBER`] if two members differ of which
+    /// neither is named, or among those that are `known` to be damaged.
+    pub(crate) fn damaged(&self, voters: &[u64], known: &Ids) -> Ids {
+        let mut damaged = self.differing();
+        damaged.retain(|id| {
+            let differs =
+                |voter: &&u64| *voter != id && self.relation(**voter, *id) == Some(Relation::Different);
+            let against: Vec<u64> = voters.iter().filter(differs).copied().collect();
+            let agreeing = |one: u64| against.iter().filter(|other| self.agree(one, **other)).count();
+            against.iter().any(|one| is_majority(agreeing(*one), voters))
+        });
+        if self.differences().any(|pair| !pair.iter().any(|id| damaged.contains(id) || known.contains(id))) {
+            damaged.insert(UNKNOWN_MEMBER);
         }
+        damaged
     }
-    if any_differ && damaged.is_empty() { Damaged::from([ANYBODY]) } else { damaged }
-}
 
-/// The result of comparing the hashes of a compaction.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Compared {
-    /// All members have the same hash.
-    Equal,
-    /// All answers are the same, but some are missing.
-    Incomplete,
-    /// Some differ, and the missing answers may show which ones are damaged.
-    Doubtful,
-    /// These members are damaged.
-    Different(Damaged),
-}
-
-/// Compares the hashes of the history before a compaction.
-pub(crate) fn of_compaction(own: u64, hash: &HashKv, answers: &[PeerHash]) -> Compared {
-    for other in answers {
-        let reason = match &other.answer {
-            Err(_) => "no response".to_owned(),
-            Ok(answer) if answer.compact_revision != hash.compact_revision => format!(
-                "the peer's CompactRevision {} doesn't match leader's CompactRevision {}",
-                answer.compact_revision, hash.compact_revision
-            ),
-            Ok(_) => continue,
-        };
-        tracing::debug!(
-            "leader-id" = format!("{own:x}"),
-            "peer-id" = format!("{:x}", other.id),
-            reason,
-            "Skipped peer's hash"
-        );
-    }
-    let damaged = minority(own, hash, answers);
-    let is_complete = comparable(hash, answers).count() == answers.len();
-    match (damaged.is_empty(), is_complete) {
-        (true, true) => Compared::Equal,
-        (true, false) => Compared::Incomplete,
-        (false, false) if damaged.contains(&ANYBODY) => Compared::Doubtful,
-        (false, _) => Compared::Different(damaged),
+    /// Whether this member differs from another one, and no majority of the `voters` agrees with it.
+    pub(crate) fn is_in_doubt(&self, id: u64, voters: &[u64]) -> bool {
+        let agreeing = voters.iter().filter(|voter| self.agree(id, **voter)).count();
+        self.differing().contains(&id) && !is_majority(agreeing, voters)
     }
 }
 
-/// True if another member differs at the same revision and compacted revision, and no majority agrees.
-pub(crate) fn is_doubtful(hash: &HashKv, answers: &[PeerHash]) -> bool {
-    let same = 1 + comparable(hash, answers).filter(|(_, answer)| answer.hash == hash.hash).count();
-    let differ = comparable(hash, answers).any(|(_, answer)| answer.hash != hash.hash);
-    differ && same < quorum(answers)
-}
-
-/// The size of a majority of all members.
-fn quorum(answers: &[PeerHash]) -> usize {
-    let members = answers.len() + 1;
-    members / 2 + 1
+pub(crate) fn is_majority(count: usize, voters: &[u64]) -> bool {
+    count > voters.len() / 2
 }
 
 fn hashes(answers: &[PeerHash]) -> impl Iterator<Item = (u64, Answer)> + '_ {
     answers.iter().filter_map(|other| Some((other.id, *other.answer.as_ref().ok()?)))
 }
 
-fn comparable<'a>(hash: &HashKv, answers: &'a [PeerHash]) -> impl Iterator<Item = (u64, Answer)> + 'a {
-    let compact_revision = hash.compact_revision;
-    hashes(answers).filter(move |(_, answer)| answer.compact_revision == compact_revision)
-}
-
-/// The members that differ from a majority; [`ANYBODY`] if there is no majority.
-fn minority(own: u64, hash: &HashKv, answers: &[PeerHash]) -> Damaged {
-    let mut members: BTreeMap<u32, Damaged> = BTreeMap::from([(hash.hash, Damaged::from([own]))]);
-    for (id, answer) in comparable(hash, answers) {
-        members.entry(answer.hash).or_default().insert(id);
-    }
-    if members.len() == 1 {
-        return Damaged::new();
-    }
-    let majority = members.iter().find(|(_, ids)| ids.len() >= quorum(answers)).map(|(hash, _)| *hash);
-    for (other, ids) in members.iter().filter(|(other, _)| Some(**other) != majority) {
-        tracing::error!(
-            "leader-id" = format!("{own:x}"),
-            "leader-revision" = hash.revision,
-            "leader-compact-revision" = hash.compact_revision,
-            "leader-hash" = hash.hash,
-            "peer-hash" = other,
-            "peer-ids" = ids.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(","),
-            "quorum-exist" = majority.is_some(),
-            "Detected hash mismatch"
-        );
-    }
-    match majority {
-        None => Damaged::from([ANYBODY]),
-        Some(majority) => {
-            members.into_iter().filter(|(other, _)| *other != majority).flat_map(|(_, ids)| ids).collect()
-        }
-    }
+/// Every two items, once.
+fn pairs<T>(items: &[T]) -> impl Iterator<Item = (&T, &T)> {
+    items.iter().enumerate().flat_map(|(at, one)| items[at + 1..].iter().map(move |other| (one, other)))
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
+    use apply::Mark;
+
     use super::*;
     use crate::calls::hashes::HashError;
+
+    const NONE: [u64; 0] = [];
 
     fn kv(hash: u32, compact_revision: i64, revision: i64) -> HashKv {
         HashKv { hash, compact_revision, revision }
@@ -220,102 +260,112 @@ mod tests {
         PeerHash { id, answer: Err(HashError::Future) }
     }
 
+    fn current_data(first: HashKv, second: HashKv, answers: &[PeerHash]) -> Findings {
+        Findings::of_current_data(1, &OwnHashes { first, second, current_revision: second.revision }, answers)
+    }
+
+    /// The verdict of member 1, if all members vote.
     fn periodic(first: HashKv, second: HashKv, answers: &[PeerHash]) -> Vec<u64> {
-        let looks = Looks { first, second, current_revision: second.revision };
-        of_current_data(1, &looks, answers).into_iter().collect()
+        let voters: Vec<u64> = (1..).take(answers.len() + 1).collect();
+        current_data(first, second, answers).damaged(&voters, &Ids::new()).into_iter().collect()
     }
 
-    #[test]
-    fn equal_hashes_are_no_alarm_and_neither_is_silence() {
-        let same = kv(7, 2, 10);
-        assert_eq!(periodic(same, same, &[]), [0_u64; 0]);
-        assert_eq!(periodic(same, same, &[silent(2), silent(3)]), [0_u64; 0]);
-        assert_eq!(periodic(same, same, &[says(2, 7, 2, 10), says(3, 7, 2, 10)]), [0_u64; 0]);
-        // Writes and a compaction in between: nothing can be compared.
-        assert_eq!(periodic(same, kv(8, 2, 11), &[says(2, 7, 2, 11)]), [0_u64; 0]);
-        assert_eq!(periodic(same, kv(8, 5, 10), &[says(2, 9, 5, 10)]), [0_u64; 0]);
-        assert_eq!(periodic(same, same, &[says(2, 9, 1, 10)]), [0_u64; 0], "another compact revision");
+    /// Members 1, 2, … with these hashes of their current data; 0 stands for a member that does not respond.
+    pub(in crate::corruption) fn with_hashes(hashes: &[u32]) -> Findings {
+        let answer = |(id, hash): (u64, &u32)| if *hash == 0 { silent(id) } else { says(id, *hash, 2, 10) };
+        let answers: Vec<PeerHash> = (2..).zip(&hashes[1..]).map(answer).collect();
+        current_data(kv(hashes[0], 2, 10), kv(hashes[0], 2, 10), &answers)
     }
 
-    #[test]
-    fn a_leader_with_two_different_hashes_is_corrupt() {
-        assert_eq!(periodic(kv(7, 2, 10), kv(8, 2, 10), &[says(2, 7, 2, 10)]), [1]);
-    }
-
-    #[test]
-    fn a_follower_ahead_of_the_leader_is_corrupt() {
-        let same = kv(7, 2, 10);
-        assert_eq!(periodic(same, same, &[says(2, 7, 2, 11), says(3, 7, 2, 10)]), [2]);
-        assert_eq!(periodic(same, same, &[says(2, 7, 3, 10), says(3, 7, 2, 10)]), [2]);
-    }
-
-    #[test]
-    fn members_that_differ_from_the_majority_are_corrupt_also_the_leader() {
-        let same = kv(7, 2, 10);
-        assert_eq!(periodic(same, same, &[says(2, 9, 2, 10), says(3, 7, 2, 10)]), [2]);
-        assert_eq!(periodic(same, same, &[says(2, 9, 2, 10), says(3, 9, 2, 10)]), [1]);
-        let five = [says(2, 9, 2, 10), says(3, 7, 2, 10), says(4, 8, 2, 10), says(5, 7, 2, 10)];
-        assert_eq!(periodic(same, same, &five), [2, 4]);
-    }
-
-    #[test]
-    fn without_a_majority_no_member_is_corrupt() {
-        let same = kv(7, 2, 10);
-        assert_eq!(periodic(same, same, &[says(2, 9, 2, 10)]), [ANYBODY]);
-        assert_eq!(periodic(same, same, &[says(2, 9, 2, 10), silent(3)]), [ANYBODY]);
-        assert_eq!(periodic(same, same, &[says(2, 9, 2, 10), says(3, 8, 2, 10)]), [ANYBODY]);
-        // Two of five that agree are no majority, though more than any others.
-        let five = [says(2, 9, 2, 10), says(3, 7, 2, 10), silent(4), silent(5)];
-        assert_eq!(periodic(same, same, &five), [ANYBODY]);
-    }
-
-    /// Members that have applied ten entries, each with its own number for the entry at which it differs.
-    #[test]
-    fn a_majority_of_sums_decides_who_is_damaged() {
-        let sums = |rows: &[u64]| -> Vec<(u64, Vec<Mark>)> {
-            let marks =
-                |row| (1..=10).map(|index| Mark { index, sum: if index > 5 { row } else { 0 } }).collect();
-            (1..).zip(rows).map(|(id, row)| (id, marks(*row))).collect()
+    /// The same with checksums of their states; member `damaged` reports damage.
+    pub(in crate::corruption) fn with_states(states: &[u32], damaged: u64) -> Findings {
+        let report = |(id, state): (u64, &u32)| {
+            let states = vec![Mark { index: 9, sum: (*state).into() }];
+            (*state > 0).then_some((id, Report { marks: Vec::new(), states, is_damaged: id == damaged }))
         };
-        let damaged = |rows: &[u64], members| of_sums(&sums(rows), members).into_iter().collect::<Vec<u64>>();
-        assert_eq!(damaged(&[7, 7, 7], 3), [0_u64; 0]);
-        assert_eq!(damaged(&[7], 3), [0_u64; 0], "nobody else answers");
-        assert_eq!(damaged(&[7, 7, 8], 3), [3]);
-        assert_eq!(damaged(&[8, 7, 7], 3), [1], "the leader");
-        assert_eq!(damaged(&[7, 8], 2), [ANYBODY]);
-        assert_eq!(damaged(&[7, 8], 3), [ANYBODY], "the third is a member of etcd");
-        assert_eq!(damaged(&[7, 7, 8, 9], 5), [ANYBODY]);
-        assert_eq!(damaged(&[7, 7, 8, 9, 7], 5), [3, 4]);
-        let mut restarted = sums(&[7, 7, 8]);
-        restarted[1].1.clear();
-        assert_eq!(of_sums(&restarted, 3), Damaged::from([ANYBODY]), "it knows nothing yet");
+        Findings::of_sums(&(1..).zip(states).filter_map(report).collect::<Vec<_>>())
+    }
+
+    /// Up to five members and any number of learners among them. Each has one of three states, or does not respond.
+    #[test]
+    fn exactly_the_members_that_a_majority_agrees_against_are_named_and_every_difference_names_one() {
+        for members in 1..=5 {
+            for case in 0..4_u32.pow(members) {
+                let states: Vec<u32> = (0..members).map(|member| case / 4_u32.pow(member) % 4).collect();
+                for voters in (1..=members as usize).filter(|_| states[0] > 0) {
+                    let votes = |state| states[..voters].iter().filter(|other| **other == state).count();
+                    let majority = (1..4).find(|state| 2 * votes(*state) > voters);
+                    let others =
+                        |than| (1..).zip(&states).filter(move |(_, state)| ![0, than].contains(state));
+                    let expected: Ids = match majority {
+                        Some(majority) => others(majority).map(|(id, _)| id).collect(),
+                        None => others(states[0]).map(|_| UNKNOWN_MEMBER).collect(),
+                    };
+                    let voters: Vec<u64> = (1..).take(voters).collect();
+                    for findings in [with_hashes(&states), with_states(&states, 0)] {
+                        assert_eq!(findings.damaged(&voters, &Ids::new()), expected, "{states:?} {voters:?}");
+                    }
+                }
+            }
+        }
     }
 
     #[test]
-    fn a_compaction_is_checked_again_until_all_members_have_answered() {
-        let hash = kv(7, 2, 10);
-        assert_eq!(of_compaction(1, &hash, &[says(2, 7, 2, 12), says(3, 7, 2, 9)]), Compared::Equal);
-        assert_eq!(of_compaction(1, &hash, &[says(2, 7, 2, 12), silent(3)]), Compared::Incomplete);
-        assert_eq!(of_compaction(1, &hash, &[says(2, 7, 2, 12), says(3, 9, 10, 12)]), Compared::Incomplete);
-        let different = |ids: &[u64]| Compared::Different(ids.iter().copied().collect());
-        assert_eq!(of_compaction(1, &hash, &[says(2, 7, 2, 1), says(3, 9, 2, 1)]), different(&[3]));
-        assert_eq!(of_compaction(1, &hash, &[says(2, 9, 2, 1), says(3, 9, 2, 1)]), different(&[1]));
-        assert_eq!(of_compaction(1, &hash, &[says(2, 9, 2, 1), silent(3)]), Compared::Doubtful);
-        assert_eq!(of_compaction(1, &hash, &[says(2, 9, 2, 1)]), different(&[ANYBODY]));
-        let five = [says(2, 9, 2, 1), says(3, 7, 2, 1), says(4, 7, 2, 1), silent(5)];
-        assert_eq!(of_compaction(1, &hash, &five), different(&[2]), "no answer changes nothing");
+    fn hashes_that_cannot_be_compared_are_no_difference() {
+        let same = kv(7, 2, 10);
+        // Writes and a compaction in between.
+        assert_eq!(periodic(same, kv(8, 2, 11), &[says(2, 7, 2, 11)]), NONE);
+        assert_eq!(periodic(same, kv(8, 5, 10), &[says(2, 9, 5, 10)]), NONE);
+        assert_eq!(periodic(same, same, &[says(2, 9, 1, 10)]), NONE, "another compact revision");
+        let never = kv(7, -1, 10);
+        assert_eq!(periodic(never, never, &[says(2, 7, 0, 10)]), NONE, "a compaction to revision 0");
     }
 
     #[test]
-    fn a_start_is_refused_if_a_member_differs_and_no_majority_agrees() {
-        let hash = kv(7, 2, 10);
-        let doubtful = |answers: &[PeerHash]| is_doubtful(&hash, answers);
-        assert!(!doubtful(&[]));
-        assert!(!doubtful(&[silent(2), silent(3)]));
-        assert!(!doubtful(&[says(2, 7, 2, 12), silent(3), says(4, 9, 3, 12)]), "another compact revision");
-        assert!(!doubtful(&[says(2, 9, 2, 12), says(3, 7, 2, 12)]), "two of three agree");
-        assert!(doubtful(&[says(2, 9, 2, 12), says(3, 9, 2, 12)]));
-        assert!(doubtful(&[says(2, 9, 2, 12), silent(3)]));
-        assert!(doubtful(&[says(2, 9, 2, 12), says(3, 7, 2, 12), silent(4), silent(5)]));
+    fn a_leader_with_two_different_hashes_raises_the_alarm() {
+        assert_eq!(periodic(kv(7, 2, 10), kv(8, 2, 10), &[says(2, 7, 2, 10)]), [UNKNOWN_MEMBER]);
+        assert_eq!(periodic(kv(7, 2, 10), kv(8, 2, 10), &[says(2, 8, 2, 10), says(3, 8, 2, 10)]), [1]);
+    }
+
+    #[test]
+    fn the_revision_of_the_leader_is_not_trusted() {
+        let same = kv(7, 2, 10);
+        assert_eq!(periodic(same, same, &[says(2, 7, 2, 11), says(3, 7, 2, 11)]), [1]);
+        assert_eq!(periodic(same, same, &[says(2, 9, 3, 10), says(3, 9, 3, 10)]), [1]);
+        assert_eq!(periodic(same, same, &[says(2, 7, 2, 11), silent(3)]), [UNKNOWN_MEMBER]);
+        // The third member may only be slow, and on its way to revision 11.
+        assert_eq!(periodic(same, same, &[says(2, 7, 2, 11), says(3, 7, 2, 10)]), [UNKNOWN_MEMBER]);
+    }
+
+    #[test]
+    fn checks_complete_each_other() {
+        let damaged = |findings: Findings| findings.damaged(&[1, 2, 3], &Ids::new());
+        // The third is a member of etcd, which has no sums.
+        assert_eq!(damaged(with_states(&[7, 8, 0], 0)), [UNKNOWN_MEMBER].into());
+        assert_eq!(damaged(with_states(&[7, 8, 0], 0).and(with_hashes(&[1, 2, 1]))), [2].into());
+        // The members differ in a role, which no hash of keys shows.
+        assert_eq!(damaged(with_states(&[7, 8, 0], 0).and(with_hashes(&[1, 1, 1]))), [UNKNOWN_MEMBER].into());
+    }
+
+    #[test]
+    fn running_sums_name_the_member_that_wrote_something_else() {
+        let report = |(id, row): (u64, u64)| {
+            let marks = (1..=10).map(|index| Mark { index, sum: if index > 5 { row } else { 0 } }).collect();
+            (id, Report { marks, states: Vec::new(), is_damaged: false })
+        };
+        let findings = Findings::of_sums(&[(1, 8), (2, 7), (3, 7)].map(report));
+        assert_eq!(findings.damaged(&[1, 2, 3], &Ids::new()), [1].into());
+    }
+
+    #[test]
+    fn a_member_that_is_named_already_explains_its_differences() {
+        assert_eq!(with_hashes(&[7, 8, 0]).damaged(&[1, 2, 3], &[2].into()), Ids::new());
+    }
+
+    #[test]
+    fn a_member_is_in_doubt_if_it_differs_and_no_majority_agrees() {
+        let in_doubt = |hashes: &[u32]| with_hashes(hashes).is_in_doubt(1, &[1, 2, 3, 4, 5][..hashes.len()]);
+        assert!(!in_doubt(&[7]) && !in_doubt(&[7, 0, 0]) && !in_doubt(&[7, 9, 7]));
+        assert!(in_doubt(&[7, 9, 9]) && in_doubt(&[7, 9, 0]) && in_doubt(&[7, 9, 7, 0, 0]));
     }
 }
