@@ -3,6 +3,7 @@
 
 mod access;
 mod availability;
+mod bit_flips;
 mod cluster;
 mod corruption;
 mod forged_messages;
