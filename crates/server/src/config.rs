@@ -169,6 +169,9 @@ pub struct Config {
     #[serde(skip)]
     #[default(Config::SUM_INTERVAL)]
     pub sum_interval: Duration,
+    /// `--scrub-interval`: the shortest time between two background checks of the store and the WAL; zero means never.
+    #[default(Duration::from_secs(30))]
+    pub scrub_interval: Duration,
     /// `--watch-progress-notify-interval`.
     #[serde(rename = "watch-progress-notify-interval")]
     #[default(Duration::from_secs(600))]

@@ -17,6 +17,7 @@
 //! | snapshots for other members, and backups | `snapshots` |
 //! | compaction, defragmentation, free space and the quota | `compaction` |
 //! | the comparison of all members' data | `corruption` |
+//! | the background check of this member's files | `scrub` |
 //! | a member that sets damaged data aside and comes back, with `--auto-repair` | `repair` |
 //! | users, passwords and tokens | `access` |
 //! | who did what to which keys | `access_log`, `authors` |
@@ -61,6 +62,7 @@ mod phases;
 mod repair;
 mod requests;
 mod run;
+mod scrub;
 mod shard;
 mod slow;
 mod snapshots;

@@ -93,6 +93,8 @@ metrics! {
         "Time to encode a group of records for the write-ahead log.", 0.001, 14);
     // A gauge, as etcd's.
     wal_bytes = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.");
+    scrub_finished = gauge("cairn_scrub_last_success_timestamp_seconds",
+        "Unix time at which a scrub of the database and the WAL last found no damage; 0 before the first one.");
     // See [`Metrics::committed`]. A commit to redb has no phases, as bbolt's has, so both are the same.
     backend_commit = histogram("etcd_disk_backend_commit_duration_seconds",
         "Time of a commit of applied changes to the backend.", 0.001, 14);

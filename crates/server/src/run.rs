@@ -33,6 +33,7 @@ use crate::membership::shared_secret;
 use crate::membership::versions;
 use crate::moments;
 use crate::repair;
+use crate::scrub;
 use crate::shard::Shard;
 use crate::snapshots::scheduled;
 
@@ -64,6 +65,8 @@ pub struct Server {
     apply: Option<JoinHandle<()>>,
     flusher: Option<JoinHandle<()>>,
     compactor: Option<JoinHandle<()>>,
+    /// The thread ends when the sender is dropped.
+    scrub: Option<(std::sync::mpsc::Sender<std::convert::Infallible>, JoinHandle<()>)>,
     backup: Option<JoinHandle<()>>,
     shards: Vec<JoinHandle<()>>,
     stop_flushing: Arc<AtomicBool>,
@@ -119,6 +122,7 @@ impl Server {
             apply: None,
             flusher: None,
             compactor: None,
+            scrub: None,
             backup: None,
             shards: Vec::new(),
             stop_flushing: Arc::clone(&stop_flushing),
@@ -138,6 +142,10 @@ impl Server {
                 scheduled::run(&on, &reader, &backups);
                 Ok(())
             }));
+        }
+        if !member.config().scrub_interval.is_zero() {
+            let (on, reader, (stop, stopped)) = (shared(), wal.reader(), std::sync::mpsc::channel());
+            server.scrub = Some((stop, server.spawn("scrub", move || scrub::run(&on, &reader, &stopped))));
         }
         let (on, reader) = (shared(), wal.reader());
         server.log_reader = Some(server.spawn("log-reader", move || read_log(&on, &reader)));
@@ -231,6 +239,8 @@ impl Server {
         join(self.apply.take());
         self.stop_compacting.store(true, Ordering::Release);
         member.wake_compactor();
+        let scrub = self.scrub.take().map(|(_stop, thread)| thread);
+        join(scrub);
         join(self.compactor.take());
         self.stop_flushing.store(true, Ordering::Release);
         member.backend().ask_for_flush();

@@ -1,12 +1,16 @@
-//! Each of the three checks finds damaged members and names them, whichever member leads.
+//! Each check finds damaged members and names them, whichever member leads, and the alarm ends with its cause.
 
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::{RunningMember, leader, put, ready, start_cluster_with, wait_until};
+use crate::support::{
+    MemberSetup, RunningMember, leader, put, ready, start_cluster_with, wait_for, wait_until,
+};
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use apply::Rejection;
+use backend::{Backend, Storage, Table, TableOp};
+use prost::Message as _;
 use server::Config;
 
 /// The interval of the checks in these tests.
@@ -79,38 +83,202 @@ fn compact(running: &RunningMember, revision: i64) {
     });
 }
 
-/// The member has lost the newest row, and gives its revision to the next write.
-#[test]
-fn a_member_that_applies_entries_in_another_way_is_found_within_seconds() {
-    let directory = tempfile::tempdir().unwrap();
-    let settings = |config| Config { sum_interval: CHECK_INTERVAL, ..quiet(config) };
-    let members = start_cluster_with(directory.path(), &["a", "b", "c"], settings);
-    let put_on_leader = |members: &[RunningMember], value: &str| members[leader(members)].put("key", value);
-    let mut members = members;
-    for value in ["1", "2"] {
-        put_on_leader(&members, value).unwrap();
-    }
-    let damaged = (leader(&members) + 1) % 3;
-    let running = members.remove(damaged);
-    wait_until("the member has what was put", || running.member().store().current_revision() == 3);
-    running.member().backend().delete_rows(vec![backend::row_key(3, 0)]);
-    running.member().backend().flush_all().unwrap();
-    let (id, setup) = (running.id(), running.stop());
-    members.push(RunningMember::start(&setup, setup.listen(), settings(setup.config(&[]))).unwrap());
-    ready(&members);
-    assert_eq!(members[2].member().store().current_revision(), 2);
-    assert!(members.iter().all(|running| alarms(running).is_empty()));
+fn checks_sums(config: Config) -> Config {
+    Config { sum_interval: CHECK_INTERVAL, ..quiet(config) }
+}
 
-    put_on_leader(&members, "3").unwrap();
-    wait_until("the alarm is raised", || members.iter().all(|running| alarms(running) == [id]));
+/// Three members at revision 3 that compare their sums, stopped.
+fn stopped_cluster(directory: &Path) -> Vec<MemberSetup> {
+    let members = start_cluster_with(directory, &["a", "b", "c"], checks_sums);
+    for value in ["1", "2"] {
+        members[leader(&members)].put("key", value).unwrap();
+    }
+    for running in &members {
+        wait_until("the member has what was put", || running.member().store().current_revision() == 3);
+    }
+    members.into_iter().map(RunningMember::stop).collect()
+}
+
+fn start(setup: &MemberSetup) -> RunningMember {
+    RunningMember::start(setup, setup.listen(), checks_sums(setup.config(&[]))).unwrap()
+}
+
+/// Changes the store of a stopped member so that all checksums hold, as a restore from another backup does.
+fn change_store(setup: &MemberSetup, change: impl FnOnce(&Backend)) {
+    let path = setup.config(&[]).backend_path();
+    let mut store = None;
+    // A thread that hashes may close the store a moment after the member has stopped.
+    wait_until("the store is closed", || {
+        store = Backend::open(Storage::File(path.clone()), backend::Options::default()).ok();
+        store.is_some()
+    });
+    let store = store.unwrap();
+    change(&store);
+    store.flush_all().unwrap();
+}
+
+fn lose_newest_row(store: &Backend) {
+    store.delete_rows(vec![backend::row_key(3, 0)]);
+}
+
+fn wait_for_alarms(members: &[RunningMember], ids: &[u64]) {
+    wait_until("the alarms are the expected ones", || members.iter().all(|running| alarms(running) == ids));
+}
+
+/// No entry has to be applied for that.
+#[test]
+fn a_member_with_another_revision_user_role_lease_or_member_list_is_found_within_seconds() {
+    let changes: [fn(&Backend); 5] = [
+        lose_newest_row,
+        |store| {
+            let user = api::authpb::User { name: "eve".into(), ..Default::default() };
+            store.write_ops(vec![TableOp::put(Table::AuthUsers, "eve", user.encode_to_vec())]);
+        },
+        |store| {
+            let role = api::authpb::Role { name: "all".into(), ..Default::default() };
+            store.write_ops(vec![TableOp::put(Table::AuthRoles, "all", role.encode_to_vec())]);
+        },
+        |store| {
+            let lease = api::leasepb::Lease { id: 7, ttl: 3600, remaining_ttl: 0 };
+            store.write_ops(vec![TableOp::put(
+                Table::Lease,
+                7_i64.to_be_bytes().to_vec(),
+                lease.encode_to_vec(),
+            )]);
+        },
+        |store| {
+            let mut row = None;
+            store
+                .scan_table(Table::Members, |_, json| row = apply::from_json::<apply::Member>(json))
+                .unwrap();
+            let mut member = row.unwrap();
+            member.peer_urls.push("http://127.0.0.1:1".to_owned());
+            let key = apply::Member::row_key(member.id);
+            store.write_ops(vec![TableOp::put(Table::Members, key, apply::to_json(&member))]);
+        },
+    ];
+    for change in changes {
+        let directory = tempfile::tempdir().unwrap();
+        let setups = stopped_cluster(directory.path());
+        change_store(&setups[2], change);
+        let members: Vec<RunningMember> = setups.iter().map(start).collect();
+        wait_for_alarms(&members, &[members[2].id()]);
+        members.into_iter().for_each(|running| _ = running.stop());
+    }
+}
+
+/// One of three members is down, so there is no majority, whether the damaged or the healthy member leads.
+#[test]
+fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_with_its_removal() {
+    for leads in [0, 1] {
+        let directory = tempfile::tempdir().unwrap();
+        let setups = stopped_cluster(directory.path());
+        change_store(&setups[1], lose_newest_row);
+        // The other member waits too long to be elected.
+        let start_follower = |setup: &MemberSetup| {
+            let config =
+                Config { election_timeout: Duration::from_secs(50), ..checks_sums(setup.config(&[])) };
+            RunningMember::start(setup, setup.listen(), config).unwrap()
+        };
+        let mut members: Vec<RunningMember> = (0..2)
+            .map(|at| if at == leads { start(&setups[at]) } else { start_follower(&setups[at]) })
+            .collect();
+        wait_for_alarms(&members, &[0]);
+
+        members.push(start(&setups[2]));
+        let id = members[1].id();
+        wait_for_alarms(&members, &[id]);
+
+        members.remove(1).stop();
+        members[0].run(move |member| async move {
+            let is_removed = || async {
+                let _ = member.remove_member(id).await;
+                member.cluster().removed.contains(&id).then_some(())
+            };
+            wait_for("the damaged member is removed", is_removed).await;
+        });
+        wait_for_alarms(&members, &[]);
+        members.into_iter().for_each(|running| _ = running.stop());
+    }
+}
+
+#[test]
+fn the_alarm_returns_after_a_disarm_and_ends_when_the_member_has_the_right_data() {
+    let directory = tempfile::tempdir().unwrap();
+    let setups = stopped_cluster(directory.path());
+    let (store, copy) = (setups[2].config(&[]).backend_path(), directory.path().join("copy"));
+    change_store(&setups[2], |_| {});
+    std::fs::copy(&store, &copy).unwrap();
+    change_store(&setups[2], lose_newest_row);
+    let mut members: Vec<RunningMember> = setups[..2].iter().map(start).collect();
+    ready(&members);
+    members.push(start(&setups[2]));
+    let id = members[2].id();
+    wait_for_alarms(&members, &[id]);
     let disarm = AlarmRequest {
         member_id: id,
         action: AlarmAction::Deactivate.into(),
         alarm: AlarmType::Corrupt.into(),
     };
     members[0].run(move |member| async move { member.propose(disarm).await.unwrap().unwrap() });
-    put_on_leader(&members, "4").unwrap();
+    wait_for_alarms(&members[..1], &[id]);
+
+    members.remove(2).stop();
+    std::fs::rename(&copy, &store).unwrap();
+    members.push(start(&setups[2]));
+    wait_for_alarms(&members, &[]);
     members.into_iter().for_each(|running| _ = running.stop());
+}
+
+/// Revision 0 also stands for the current one, whose hash must not be that of this compaction.
+#[test]
+fn a_compaction_to_revision_0_and_a_restart_raise_no_alarm() {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = |config| Config { corrupt_check: CHECK_INTERVAL, ..checks_compactions(config) };
+    let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], settings);
+    compact(&members[leader(&members)], 0);
+    let setup = members.remove((leader(&members) + 1) % 3).stop();
+    change_store(&setup, |_| {});
+    members.push(RunningMember::start(&setup, setup.listen(), settings(setup.config(&[]))).unwrap());
+    ready(&members);
+    members[leader(&members)].put("key", "1").unwrap();
+    let hashed = || members[2].member().metrics().hash_rev.get_sample_count();
+    let before = hashed();
+    wait_until("the restarted member was compared", || hashed() >= before + 4);
+    for running in &members {
+        assert_eq!((alarms(running), running.member().store().compacted_hashes()), (vec![], vec![]));
+    }
+    members.into_iter().for_each(|running| _ = running.stop());
+}
+
+/// The damage stops no request that does not need the damaged data.
+#[test]
+fn the_scrub_finds_damage_in_the_store_and_in_the_wal_that_no_request_reads() {
+    use std::os::unix::fs::FileExt as _;
+    for name in ["member/cairn.redb", "member/wal/0000000000000000-0000000000000000.wal"] {
+        let directory = tempfile::tempdir().unwrap();
+        let settings = |config| Config { scrub_interval: Duration::from_millis(2), ..config };
+        let running = start_cluster_with(directory.path(), &["a"], settings).remove(0);
+        let member = running.member();
+        running.put("cold", &"frozen ".repeat(200)).unwrap();
+        running.put("later", &"x".repeat(20_000)).unwrap();
+        member.backend().flush_all().unwrap();
+        wait_until("a pass has ended", || member.metrics().scrub_finished.get() > 0);
+        assert_eq!(member.damage(), None);
+
+        let file =
+            std::fs::File::options().read(true).write(true).open(running.setup.data_dir.join(name)).unwrap();
+        let mut start = Vec::new();
+        std::io::Read::read_to_end(&mut std::io::Read::take(&file, 1 << 20), &mut start).unwrap();
+        for (at, _) in (0..).zip(start.windows(6)).filter(|(_, bytes)| bytes == b"frozen") {
+            file.write_all_at(b"g", at).unwrap();
+        }
+        wait_until("the damage is found", || member.damage().is_some());
+        assert!(member.damage().unwrap().contains(name), "{:?}", member.damage());
+        running.put("warm", "1").unwrap();
+        assert_eq!((running.get("warm").unwrap().as_deref(), alarms(&running)), (Some("1"), vec![]));
+        running.stop();
+    }
 }
 
 #[test]
@@ -119,7 +287,7 @@ fn a_compaction_shows_which_follower_is_damaged() {
     let (members, damaged) = cluster(directory.path(), |leads| (leads + 1) % 3, checks_compactions);
     compact(&members[leader(&members)], 4);
     wait_for_alarm(&members, members[damaged].id());
-    // An operator disarms the alarm, and only a new compaction raises it again.
+    // An operator can disarm the alarm.
     let id = members[damaged].id();
     let disarm = AlarmRequest {
         member_id: id,

@@ -218,6 +218,8 @@ pub(crate) const FLAGS: &[Flag] = &[
         "Number of machines, from the start of the --join list, that create the cluster. 0 means all of them, and requires at least two."),
     row(CAIRNS, "preferred-leaders", List, "", Active,
         "Names of the members that should lead, best first. Any other member leads only while none of these can. Give all members the same list."),
+    row(CAIRNS, "scrub-interval", Duration, "30s", Active,
+        "Minimum time between background checks of the database and the WAL against their checksums. A check reads 256 KiB of the database per second; a large database waits longer between checks, up to a day. 0 disables the checks."),
     row(CAIRNS, "auto-promote", Bool, "false", Active,
         "While this member is the leader, promote learners to voters as soon as they have caught up."),
     row(CAIRNS, "auto-replace", Bool, "false", Active,

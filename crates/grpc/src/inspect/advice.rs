@@ -30,12 +30,18 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
             AlarmType::Nospace => format!(
                 "{who} has reached its quota, and writes are refused. Delete keys and compact, or raise --quota-backend-bytes."
             ),
+            AlarmType::Corrupt if alarm.member_id == 0 => {
+                "Members have different data, and writes are refused. No majority shows which one is damaged: start all members, and remove no data before the alarm names one.".to_owned()
+            }
             AlarmType::Corrupt => format!(
-                "{who} has other data than the rest, and writes are refused. Start all members with --auto-repair; or remove it from the cluster, add it anew, and call `etcdctl alarm disarm`."
+                "{who} has other data than the rest, and writes are refused. Start all members with --auto-repair; or remove it from the cluster, which ends the alarm, and add it anew."
             ),
             AlarmType::None => continue,
         });
     }
+    advice.extend(member.damage().map(|damage| {
+        format!("This member's data are damaged. Replace it, or start all members with --auto-repair. The damage: {damage}")
+    }));
     advice.extend(member.repair_news());
     if let Some(silent) = member.disk_silence() {
         advice.push(format!("The disk of the log has not answered for {} s.", silent.as_secs()));

@@ -66,6 +66,11 @@ fn read_elsewhere(member: &Member) -> Registry {
     to.gauge("etcd_server_quota_backend_bytes", "The database quota in bytes.", member.quota() as f64);
     let used = quota::percent(member.backend().size_in_use(), member.quota());
     to.gauge(
+        "cairn_server_data_damaged",
+        "Whether this member has found damage in its database or WAL.",
+        flag(member.damage().is_some()),
+    );
+    to.gauge(
         "cairn_server_quota_nearly_reached",
         "Whether the database has reached 80% of its quota.",
         flag(member.quota() > 0 && used >= quota::WARN),
