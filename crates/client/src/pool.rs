@@ -116,8 +116,12 @@ impl Pool {
     pub(crate) async fn lacks_tls(&self, broken: &Picked) -> Option<String> {
         let State { endpoints, need_tls, settings, .. } = &*self.state;
         let diagnose = || crate::explain::tls_mismatch(&endpoints[broken.at], settings);
-        let mistake = need_tls[broken.at].get_or_init(diagnose).await;
-        mistake.clone().filter(|_| need_tls.iter().all(|known| matches!(known.get(), Some(Some(_)))))
+        let mistake = match need_tls[broken.at].get() {
+            // A certificate may have been renewed since.
+            Some(Some(_)) => diagnose().await,
+            _ => need_tls[broken.at].get_or_init(diagnose).await.clone(),
+        };
+        mistake.filter(|_| need_tls.iter().all(|known| matches!(known.get(), Some(Some(_)))))
     }
 
     /// Why there is no connection, in the words of Go's client.
