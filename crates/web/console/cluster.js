@@ -181,6 +181,7 @@ function facts(own, members) {
 
 /** @param {import('./messages').Point[]} points */
 function curves(points) {
+  if (!points.length) return [h('p', { class: 'faint' }, 'No data yet: the member has just started.')];
   /** @type {[string, Exclude<keyof import('./messages').Point, 'time'>, (value: number) => string][]} */
   const charts = [
     ['Reads per second', 'reads_per_second', often],
