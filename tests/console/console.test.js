@@ -9,23 +9,12 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
 import { chromium } from 'playwright-core';
-import { BINARY, base64, cluster, freePorts } from './members.js';
+import { ALONE, BINARY, base64, cluster, freePorts } from './members.js';
 import { networkPolicy, pod, secret } from './objects.js';
 
 const WIDE = { width: 1280, height: 860 };
 const NARROW = { width: 360, height: 740 };
 const SCHEMES = /** @type {const} */ (['light', 'dark']);
-
-/** Keeps the browser from looking for anybody but the members. */
-const ALONE = [
-  '--no-proxy-server',
-  '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost',
-  '--disable-background-networking',
-  '--disable-component-update',
-  '--disable-sync',
-  '--disable-quic',
-  '--disable-gpu',
-];
 
 /** @typedef {import('playwright-core').Page} Page */
 
@@ -213,6 +202,21 @@ test('an operator looks at a cluster through a follower', async (t) => {
     assert.doesNotMatch((await page.locator('main').textContent()) ?? '', /NaN/);
   });
 
+  await t.test('the log names the author of a deletion, and the command that undoes it', async () => {
+    await page.getByRole('link', { name: 'Recent changes' }).click();
+    const entry = page.getByRole('listitem').filter({ hasText: 'A client from 127.0.0.1 deleted 2 keys under /old/' });
+    await entry.getByText('Details and undo').click();
+    const command = (await entry.locator('code').textContent()) ?? '';
+    assert.match(
+      command,
+      /^cairn undo --to \d+ --seen \d+ --plan [0-9a-f]{8} \/old\/ --endpoints \S+ --cluster-id \w+$/,
+    );
+    await leading.put('/old/c', 'x');
+    await page.getByRole('link', { name: '/old/c' }).waitFor();
+    assert.deepEqual(await page.locator('details[open] code').allTextContents(), [command], 'the open entry stays');
+    await pictures(page, 'log');
+  });
+
   await t.test('markup in keys and values is text', async () => {
     await page.goto(`${console}#keys:%3Cscript`);
     await page.getByRole('link', { name: 'window.hit' }).click();
@@ -366,6 +370,9 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await page.goto(`${console}#top`);
     await sees(page, 'These figures lack m');
     await pictures(page, 'top-member-down');
+    await page.goto(`${console}#log`);
+    await sees(page, 'A client from 127.0.0.1');
+    await pictures(page, 'log-member-down');
     await leading.kill();
     await page.goto(`${console}#keys`);
     await sees(page, 'This member has no leader.');

@@ -10,6 +10,17 @@ import { createInterface } from 'node:readline';
 
 export const BINARY = process.env.CAIRN_BIN ?? new URL('../../target/debug/cairn', import.meta.url).pathname;
 
+/** Browser flags that prevent connections to anything but the members. */
+export const ALONE = [
+  '--no-proxy-server',
+  '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost',
+  '--disable-background-networking',
+  '--disable-component-update',
+  '--disable-sync',
+  '--disable-quic',
+  '--disable-gpu',
+];
+
 /** What scripts wait for in the log. */
 const READY = 'ready to serve client requests';
 

@@ -66,6 +66,7 @@ const PAGES: &[(&[&str], bool)] = &[
     (&["docs/benchmarks.md"], false),
     // Proxies stand in front of a cluster.
     (&["docs/clusters.md", "docs/proxies.md"], false),
+    (&["docs/console.md"], false),
     (&["docs/getting-started.md"], false),
     (&["docs/http.md"], true),
     (&["docs/inside.md"], true),

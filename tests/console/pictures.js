@@ -1,0 +1,42 @@
+// Takes the screenshots in docs/pictures from a real cluster under some load:
+//
+//   CAIRN_CHROMIUM=$(command -v chromium) node --test tests/console/pictures.js
+
+import { test } from 'node:test';
+import { setTimeout } from 'node:timers/promises';
+import { chromium } from 'playwright-core';
+import { ALONE, base64, cluster } from './members.js';
+import { pod } from './objects.js';
+
+/** The charts get a point every ten seconds. */
+const LOAD_SECONDS = 70;
+
+test('screenshots for the manual', async (t) => {
+  const members = await cluster(t, 3, ['--enable-console-writes', '--election-timeout=3000']);
+  const [member] = members;
+  const { ID } = await member.call('lease/grant', { TTL: 3600 });
+  for (let step = 0, end = Date.now() + LOAD_SECONDS * 1000; Date.now() < end; step++) {
+    await members[step % 3].put(`/shop/orders/${step}`, 'x'.repeat(900), step % 9 ? {} : { lease: ID });
+    await member.call('kv/range', { key: base64(`/shop/orders/${step}`) });
+    await setTimeout(100 + 80 * Math.sin(step / 40));
+  }
+  await member.put('/registry/pods/default/web', pod('nginx:1.28'));
+  await member.put('/registry/pods/default/web', pod('nginx:1.29'));
+  await member.put('/shop/stock/apples', '30');
+  await members[1].call('kv/deleterange', { key: base64('/shop/orders/10'), range_end: base64('/shop/orders/103') });
+  await member.put('/shop/stock/apples', '29');
+
+  const browser = await chromium.launch({ executablePath: process.env.CAIRN_CHROMIUM, args: ALONE });
+  t.after(() => browser.close());
+  const page = await browser.newPage({ viewport: { width: 1200, height: 740 } });
+  for (const [name, place, text] of [
+    ['cluster', 'cluster', 'All 3 members are up'],
+    ['key', 'key:/registry/pods/default/web?as=diff', 'nginx:1.29'],
+    ['log', 'log:/shop/', 'deleted 4 keys'],
+  ]) {
+    await page.goto(`${member.url}/console/#${place}`);
+    await page.getByText(text).first().waitFor();
+    if (name === 'log') await page.getByText('Details and undo').nth(1).click();
+    await page.screenshot({ path: new URL(`../../docs/pictures/${name}.png`, import.meta.url).pathname });
+  }
+});
