@@ -15,8 +15,9 @@ use http_body_util::{BodyExt as _, Limited};
 
 use crate::connect::Address;
 pub use crate::connection::Credentials;
-use crate::connection::{Content, Requests};
+use crate::connection::{Content, Requests, UNSIGNED_RESPONSE, drive_with};
 use crate::serve::HEAD;
+use crate::signature::SignedBody;
 
 /// The longest answer that is read, bytes.
 const LONGEST: usize = 16 << 20;
@@ -130,6 +131,27 @@ pub fn post(path: &str, kind: &'static str, body: impl Into<Bytes>) -> Request<B
     request
 }
 
+/// As an extension of a request: the member for which it is meant. If the members share a secret, no other one receives it.
+#[derive(Clone, Copy, Debug)]
+pub struct To(pub u64);
+
+/// True if the member at `url` shares the secret of `credentials`, and accepts only signed requests.
+///
+/// # Errors
+/// It does not respond.
+pub async fn requires_signatures(
+    credentials: Credentials<'_>,
+    url: &str,
+    limit: Duration,
+) -> Result<bool, ClientError> {
+    let address = Address::of(url).map_err(ClientError::Url)?;
+    let exchange = async {
+        let (mut requests, driver) = Requests::connect(&address, credentials, (limit, WRITE_TIMEOUT)).await?;
+        Ok(drive_with(driver, requests.requires_signatures()).await?)
+    };
+    tokio::time::timeout(limit, exchange).await.unwrap_or(Err(ClientError::TimedOut))
+}
+
 /// Sends a request to a peer's URL, as in `http://10.0.0.1:2380`. It is signed if the credentials have a secret and the peer
 /// knows it. The answer may have any status.
 pub async fn send(
@@ -144,6 +166,7 @@ pub async fn send(
     let exchange = async {
         let send = async |requests: &mut Requests| {
             let (head, body) = request.clone().into_parts();
+            requests.expect(head.extensions.get::<To>().map(|to| to.0));
             requests.send(head.method, &head.uri.to_string(), head.headers, Content::Whole(body)).await
         };
         let mut kept = Unused::take(&key);
@@ -171,11 +194,15 @@ pub async fn send(
                 Err(other) => ClientError::Malformed(other.to_string()),
             }
         })?;
+        let body = body.to_bytes();
+        if head.extensions.get::<SignedBody>().is_some_and(|signed| !signed.covers(&body)) {
+            return Err(ClientError::Malformed(UNSIGNED_RESPONSE.to_owned()));
+        }
         // A peer that refuses a request may not have read all of it.
         if head.status.is_success() && requests.ready().await.is_ok() {
             Unused::put(key, requests);
         }
-        Ok(Response::from_parts(head, body.to_bytes()))
+        Ok(Response::from_parts(head, body))
     };
     tokio::time::timeout(limit, exchange).await.unwrap_or(Err(ClientError::TimedOut))
 }

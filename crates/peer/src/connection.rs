@@ -84,6 +84,8 @@ pub(crate) struct Requests {
     secret: Secret,
     /// Known after the first request that has to be signed.
     host: Option<Host>,
+    /// The member that must be at the other end, if that is known.
+    expected: Option<u64>,
 }
 
 impl Requests {
@@ -97,7 +99,12 @@ impl Requests {
         let stream = TokioIo::new(PeerStream::new(stream, limits.1));
         let (sender, driver) = http1::handshake(stream).await.map_err(io::Error::other)?;
         let secret = secret.cloned().unwrap_or_default();
-        Ok((Requests { sender, address: address.clone(), secret, host: None }, driver))
+        Ok((Requests { sender, address: address.clone(), secret, host: None, expected: None }, driver))
+    }
+
+    /// Sends signed requests only to the member `id`. Another member may have its address by now.
+    pub(crate) fn expect(&mut self, id: Option<u64>) {
+        self.expected = id;
     }
 
     /// True if the next request can be sent: the connection is open, and the last answer was read.
@@ -125,21 +132,30 @@ impl Requests {
         *request.method_mut() = method;
         *request.uri_mut() = path.parse().map_err(|_| invalid(path))?;
         *request.headers_mut() = headers;
-        if self.secret.is_set() && !paths::is_open(request.uri().path()) {
-            self.sign(&mut request).await?;
+        if !self.secret.is_set() || paths::is_open(request.uri().path()) {
+            return self.exchange(request).await;
         }
-        self.exchange(request).await
+        self.sign(&mut request).await?;
+        let mut response = self.exchange(request).await?;
+        if let Some(Host::Fellow { signer, .. }) = &self.host {
+            let status = response.status();
+            signer.check(&mut response).map_err(|_| denied(format!("{UNSIGNED_RESPONSE} ({status})")))?;
+        }
+        Ok(response)
     }
 
     async fn sign(&mut self, request: &mut Request<Content>) -> io::Result<()> {
         self.greet().await?;
-        let Some(Host::Fellow { signer, .. }) = &mut self.host else {
+        let Some(Host::Fellow { id, signer }) = &mut self.host else {
             return match self.secret.is_demanded() {
                 true => Err(denied(STRANGER.to_owned())),
                 // The secret is being introduced.
                 false => Ok(()),
             };
         };
+        if let Some(expected) = self.expected.filter(|expected| expected != id) {
+            return Err(denied(format!("the peer is member {id:x}, not {expected:x}")));
+        }
         let whole = match request.body() {
             Content::Whole(bytes) => Some(bytes.clone()),
             Content::Database(_) => None,
@@ -152,13 +168,27 @@ impl Requests {
         Ok(())
     }
 
-    /// The id of the peer, if it shares this member's secret.
-    pub(crate) async fn fellow(&mut self) -> io::Result<Option<u64>> {
+    /// The id of the peer if it shares this member's secret, and whether it requires signatures if its release says so.
+    pub(crate) async fn fellow(&mut self) -> io::Result<Option<(u64, Option<bool>)>> {
         self.greet().await?;
         Ok(match &self.host {
-            Some(Host::Fellow { id, .. }) => Some(*id),
+            Some(Host::Fellow { id, signer }) => Some((*id, signer.is_required())),
             _ => None,
         })
+    }
+
+    /// True if the peer shares this member's secret and requires signatures.
+    pub(crate) async fn requires_signatures(&mut self) -> io::Result<bool> {
+        match self.fellow().await? {
+            None => Ok(false),
+            Some((_, Some(is_required))) => Ok(is_required),
+            // An earlier release shows it only by refusing an unsigned request.
+            Some((_, None)) => {
+                let mut request = Request::new(Content::Whole(Bytes::new()));
+                *request.uri_mut() = paths::MESSAGE.parse().map_err(|_| invalid(paths::MESSAGE))?;
+                Ok(self.exchange(request).await?.status() == StatusCode::UNAUTHORIZED)
+            }
+        }
     }
 
     async fn greet(&mut self) -> io::Result<()> {
@@ -168,7 +198,7 @@ impl Requests {
         let greeting = Greeting::new();
         let mut request = Request::new(Content::Whole(Bytes::new()));
         *request.uri_mut() = paths::PROBING.parse().map_err(|_| invalid(paths::PROBING))?;
-        request.headers_mut().extend([greeting.header()]);
+        request.headers_mut().extend(greeting.headers(&self.secret));
         let (head, body) = self.exchange(request).await?.into_parts();
         if head.status != StatusCode::OK {
             // Most likely a machine that looks for a place in a cluster.
@@ -191,6 +221,10 @@ impl Requests {
 /// Why a peer is not spoken to.
 pub(crate) const STRANGER: &str = "the peer does not prove that it knows the secret of this cluster's members; it needs the same \
                         ETCD_CLUSTER_SECRET";
+
+/// Why a response is not believed.
+pub(crate) const UNSIGNED_RESPONSE: &str = "the response lacks a valid signature; a proxy between members must pass each \
+                                            connection through unchanged, and must not pool connections";
 
 /// The peer is there, and this member does not speak with it.
 fn denied(why: String) -> io::Error {

@@ -23,6 +23,8 @@ pub(crate) struct Link {
     pub(crate) is_etcd: AtomicBool,
     /// True if it has proved that it knows this member's secret.
     pub(crate) shares_secret: AtomicBool,
+    /// It has proved that in the way of an earlier release.
+    pub(crate) greets_without_proof: AtomicBool,
     pub(crate) message: Channel,
     pub(crate) append: Channel,
     pub(crate) pipeline: Channel,
@@ -124,6 +126,7 @@ impl Link {
             is_member,
             is_etcd: AtomicBool::new(false),
             shares_secret: AtomicBool::new(false),
+            greets_without_proof: AtomicBool::new(false),
             message: Channel::new(STREAM),
             append: Channel::new(STREAM),
             pipeline: Channel::new(PIPELINE),

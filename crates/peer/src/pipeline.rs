@@ -106,6 +106,7 @@ async fn post(
                 requests
             }
         };
+        requests.expect(Some(link.id));
         let sent = requests.send(Method::POST, paths::MESSAGE, headers, Content::Whole(body)).await;
         let response = sent.map_err(|error| error.to_string())?;
         let status = response.status();

@@ -189,10 +189,17 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
     Ok(Stream { connection, body, process: identity::process(&head.headers) })
 }
 
-/// Notes whether the peer knows the secret of this cluster's members. If all of them do, nobody else is believed.
+/// Notes whether the peer knows the secret of this cluster's members. If a member requires signatures, so does this one from now
+/// on, and it accepts no stream from a peer without the secret.
 async fn check_secret(hub: &Hub, link: &Link, requests: &mut Requests) -> Result<(), Failure> {
     let secret = &hub.settings.secret;
-    let shares_secret = requests.fellow().await? == Some(link.id);
+    let is_required =
+        requests.fellow().await?.filter(|(id, _)| *id == link.id).map(|(_, is_required)| is_required);
+    let shares_secret = is_required.is_some();
+    link.greets_without_proof.store(is_required == Some(None), Ordering::Relaxed);
+    if is_required == Some(Some(true)) {
+        secret.demand();
+    }
     let knew = link.shares_secret.swap(shares_secret, Ordering::Relaxed);
     if secret.is_demanded() && !shares_secret {
         return Err(Failure::Declined(connection::STRANGER.to_owned()));

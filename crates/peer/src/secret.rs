@@ -4,8 +4,8 @@
 //! and the openings of streams ([`crate::signature`]). The end that is dialled proves that it knows the secret too, or whoever has
 //! the address of a dead member could speak for it. Everybody may ask who the members are, and for versions ([`crate::paths`]).
 //!
-//! Signatures are sent at once, and demanded once every member has proved to this one that it knows the secret, which it then
-//! notes on its disk. An explicit setting would need a second round of restarts, which `helm upgrade` does not make, and one
+//! Signatures are sent at once, and demanded once every member has proved to this one that it knows the secret, or once another
+//! member demands them. It then notes that on its disk. An explicit setting would need a second round of restarts, which `helm upgrade` does not make, and one
 //! forgotten member would cut off leases and streams half-way through the first. The price: until the last member has the secret,
 //! and for ever beside a member of etcd, the port is as open as without one; only admissions take the secret from the first
 //! moment on.

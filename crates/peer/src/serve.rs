@@ -117,7 +117,14 @@ async fn connection(hub: Arc<Hub>, stream: Stream, from: String, other: mpsc::Se
         let (hub, guest, other) = (Arc::clone(&hub), Arc::clone(&guest), other.clone());
         async move {
             Ok::<Answer, Infallible>(match admit(&hub, &guest, request) {
-                Ok(request) => answer(&hub, &guest, request, other).await,
+                Ok(request) => {
+                    let signed = request.extensions().get::<Signed>().cloned();
+                    let mut answer = answer(&hub, &guest, request, other).await;
+                    if let Some(signed) = signed {
+                        sign(&signed, &mut answer).await;
+                    }
+                    answer
+                }
                 Err(why) => refuse(StatusCode::UNAUTHORIZED, why),
             })
         }
@@ -133,6 +140,19 @@ async fn connection(hub: Arc<Hub>, stream: Stream, from: String, other: mpsc::Se
         },
         () = revoked => tracing::warn!(from, "closed a connection of a peer whose certificate was revoked"),
     }
+}
+
+/// Signs the response to a signed request.
+async fn sign(request: &Signed, answer: &mut Answer) {
+    let body = match answer.body() {
+        Reply::Stream(_) => None,
+        Reply::Full(full) => Some(full.clone()),
+    };
+    let body = match body {
+        Some(full) => full.collect().await.ok().map(|body| body.to_bytes()),
+        None => None,
+    };
+    request.sign_response(answer.status(), answer.headers_mut(), body.as_deref());
 }
 
 /// Checks the signature of a request, which then has [`Signed`] among its extensions. Once all members are known to sign, only
@@ -346,7 +366,14 @@ async fn snapshot(hub: &Arc<Hub>, request: Request<Incoming>) -> Answer {
 
 fn probing(hub: &Hub, guest: &Guest, headers: &HeaderMap) -> Answer {
     let mut answer = Response::new(Reply::Full(probe::answer().into()));
-    answer.headers_mut().extend(guest.greet(&hub.settings.secret, hub.settings.id, headers));
+    let has_earlier_peer =
+        || hub.links().iter().any(|link| link.greets_without_proof.load(Ordering::Relaxed));
+    answer.headers_mut().extend(guest.greet(
+        &hub.settings.secret,
+        hub.settings.id,
+        headers,
+        has_earlier_peer,
+    ));
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     answer
 }

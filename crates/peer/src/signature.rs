@@ -1,38 +1,57 @@
-//! Signatures of requests between members that share a secret.
+//! Signatures of requests and responses between members that share a secret.
 //!
 //! ```text
 //!   client                                                   member
-//!   GET /raft/probing     X-Cairn-Nonce: a            --->
+//!   GET /raft/probing     X-Cairn-Nonce: a
+//!                         X-Cairn-Proof: HMAC(a)      --->
 //!                                                     <---   X-Cairn-Proof: its id, b, HMAC(a, b, its id)
-//!   POST /raft            X-Cairn-Signature: HMAC(a, b, 1, method, path, receiver, digest of the body)  --->
+//!   POST /raft            X-Cairn-Signature: HMAC(a, b, 1, method, path, sender, receiver, digest of the body)  --->
+//!                         <---   X-Cairn-Signature: HMAC(a, b, 1, status, cluster id, digest of the body)
 //! ```
 //!
-//! `a` and `b` are random, and the requests of a connection are counted. So a signature counts once: not on another
-//! connection, nor at another member. No clock is looked at, since those of members may differ. A member that knows no secret
-//! answers without a proof, and gets unsigned requests.
+//! `a` and `b` are random, and the requests of a connection are counted. So a signature is valid once: not on another
+//! connection, nor at another member. No clock is used, since those of members may differ. A member that has no secret
+//! responds without a proof, and gets unsigned requests. The messages of a stream are not signed, only its opening.
 //!
-//! What costs time under load is not signed: the messages of a stream. Only its opening is.
+//! A proof lets its receiver guess the secret offline. So a member that requires signatures sends one only to a client that has
+//! sent its own.
+//!
+//! # Earlier releases
+//!
+//! They send no proof with the greeting, do not sign the sender, and sign no responses. The current form is used if `a` begins
+//! and `b` ends with [`VERSION`]. Both numbers are part of every signature, so the marks cannot be removed on the way. `b` also says
+//! whether the member requires signatures. A member answers greetings without a proof while one of its peers is known to run an
+//! earlier release, which it learns from its own connections to that peer.
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::{digest, hmac};
 
-use crate::identity::{self, RAFT_TO, id_text, parse_id};
+use crate::identity::{self, CLUSTER_ID, FROM, PEER_URLS, RAFT_TO, id_text, parse_id};
 use crate::secret::Secret;
 
 /// The client's random number.
 const NONCE: HeaderName = HeaderName::from_static("x-cairn-nonce");
-/// The member's id and random number, and a proof for each secret that it knows.
+/// A proof for each secret that the sender knows. In a response, the member's id and random number come first.
 const PROOF: HeaderName = HeaderName::from_static("x-cairn-proof");
-/// The signature of a request. The trailer with this name is that of its body.
+/// The signature of a request or a response. The trailer with this name is that of its body.
 pub(crate) const SIGNATURE: HeaderName = HeaderName::from_static("x-cairn-signature");
 /// The SHA-256 of the body, or [`LATER`].
 const DIGEST: HeaderName = HeaderName::from_static("x-cairn-digest");
 /// The body is signed by a trailer.
 const LATER: &str = "trailer";
+/// The digest of a response that is a stream.
+const STREAM: &str = "stream";
+
+/// The mark in the random numbers of this release.
+const VERSION: &str = "v2";
+/// The mark before it, of a member that requires signatures.
+const REQUIRED: &str = "r";
 
 /// The beginnings of what is signed, so that none of these can stand for another.
+const OF_GREETING: &[u8] = b"cairn greeting";
+const OF_RESPONSE: &[u8] = b"cairn response";
 const OF_MEMBER: &[u8] = b"cairn member";
 const OF_REQUEST: &[u8] = b"cairn request";
 const OF_BODY: &[u8] = b"cairn body";
@@ -70,6 +89,10 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
     digits.chunks(2).map(|pair| u8::try_from(pair[0] << 4 | pair[1]).ok()).collect()
 }
 
+fn digest_of(body: &[u8]) -> String {
+    hex(digest::digest(&digest::SHA256, body).as_ref())
+}
+
 fn random() -> String {
     let mut number = [0; 16];
     SystemRandom::new().fill(&mut number).expect("the system has random numbers");
@@ -93,12 +116,29 @@ struct Session {
 }
 
 impl Session {
+    /// True unless one end runs an earlier release.
+    fn is_current(&self) -> bool {
+        self.numbers.starts_with(VERSION) && self.numbers.ends_with(VERSION)
+    }
+
+    /// What the signature of the response to the last request covers.
+    fn response(&self, status: StatusCode, headers: &HeaderMap) -> Vec<u8> {
+        let (number, status) = (self.requests.to_le_bytes(), status.as_str().as_bytes());
+        let [cluster, digest] = [CLUSTER_ID, DIGEST].map(|name| identity::text(headers, &name).as_bytes());
+        joined(&[OF_RESPONSE, self.numbers.as_bytes(), &number, status, cluster, digest])
+    }
+
     /// What the signature of the next request covers.
     fn head(&self, method: &Method, path: &str, headers: &HeaderMap) -> Vec<u8> {
         let number = self.requests.to_le_bytes();
         let (to, digest) = (identity::text(headers, &RAFT_TO), identity::text(headers, &DIGEST));
         let (numbers, method) = (self.numbers.as_bytes(), method.as_str().as_bytes());
-        joined(&[OF_REQUEST, numbers, &number, method, path.as_bytes(), to.as_bytes(), digest.as_bytes()])
+        let mut parts =
+            vec![OF_REQUEST, numbers, &number, method, path.as_bytes(), to.as_bytes(), digest.as_bytes()];
+        if self.is_current() {
+            parts.extend([FROM, PEER_URLS, CLUSTER_ID].map(|name| identity::text(headers, &name).as_bytes()));
+        }
+        joined(&parts)
     }
 
     /// For a body that is signed by a trailer.
@@ -126,11 +166,12 @@ pub(crate) enum Host {
 
 impl Greeting {
     pub(crate) fn new() -> Greeting {
-        Greeting(random())
+        Greeting(format!("{VERSION}{}", random()))
     }
 
-    pub(crate) fn header(&self) -> (HeaderName, HeaderValue) {
-        (NONCE, value(&self.0))
+    pub(crate) fn headers(&self, secret: &Secret) -> HeaderMap {
+        let proofs = secret.keys().iter().map(|key| sign(key, &[OF_GREETING, self.0.as_bytes()]));
+        HeaderMap::from_iter([(NONCE, value(&self.0)), (PROOF, value(&proofs.collect::<Vec<_>>().join(" ")))])
     }
 
     /// Reads the answer.
@@ -158,17 +199,47 @@ impl Greeting {
 pub(crate) struct Signer(Session);
 
 impl Signer {
+    /// Whether the member requires signatures. None if it runs an earlier release, which does not say.
+    pub(crate) fn is_required(&self) -> Option<bool> {
+        self.0.numbers.strip_suffix(VERSION).map(|rest| rest.ends_with(REQUIRED))
+    }
+
+    /// Checks the response to the last signed request. Its extension [`SignedBody`] then checks the body.
+    pub(crate) fn check<B>(&self, response: &mut Response<B>) -> Result<(), Forged> {
+        let Signer(session) = self;
+        if !session.is_current() {
+            return Ok(());
+        }
+        let headers = response.headers();
+        let signature = unhex(identity::text(headers, &SIGNATURE)).ok_or(Forged)?;
+        hmac::verify(&session.keys[0], &session.response(response.status(), headers), &signature)
+            .map_err(|_| Forged)?;
+        let digest = SignedBody(identity::text(headers, &DIGEST).to_owned());
+        response.extensions_mut().insert(digest);
+        Ok(())
+    }
+
     /// Signs a request. Without its body the result signs that.
     pub(crate) fn sign<B>(&mut self, request: &mut Request<B>, body: Option<&[u8]>) -> Option<Seal> {
         let Signer(session) = self;
         session.requests += 1;
-        let digest = body.map(|body| hex(digest::digest(&digest::SHA256, body).as_ref()));
+        let digest = body.map(digest_of);
         let digest = value(digest.as_deref().unwrap_or(LATER));
         request.headers_mut().insert(DIGEST, digest);
         let head = session.head(request.method(), target(request), request.headers());
         let signature = hex(hmac::sign(&session.keys[0], &head).as_ref());
         request.headers_mut().insert(SIGNATURE, value(&signature));
         body.is_none().then(|| session.seal())
+    }
+}
+
+/// The digest with which a response was signed.
+#[derive(Clone)]
+pub(crate) struct SignedBody(String);
+
+impl SignedBody {
+    pub(crate) fn covers(&self, body: &[u8]) -> bool {
+        digest_of(body) == self.0
     }
 }
 
@@ -190,18 +261,25 @@ pub(crate) struct Signed {
 pub(crate) struct Forged;
 
 impl Guest {
-    /// The header that answers a greeting, if the request is one and there is a secret.
+    /// The header that answers a greeting, if the request is one and there is a secret. `has_earlier_peer` says whether a
+    /// member runs a release that greets without a proof.
     pub(crate) fn greet(
         &self,
         secret: &Secret,
         id: u64,
         headers: &HeaderMap,
+        has_earlier_peer: impl FnOnce() -> bool,
     ) -> Option<(HeaderName, HeaderValue)> {
         let theirs = identity::text(headers, &NONCE);
         if theirs.is_empty() || !secret.is_set() {
             return None;
         }
-        let ours = random();
+        let is_proof = |proof| is_signed(secret.keys(), &[OF_GREETING, theirs.as_bytes()], proof);
+        let is_required = secret.is_demanded();
+        if is_required && !identity::text(headers, &PROOF).split(' ').any(is_proof) && !has_earlier_peer() {
+            return None;
+        }
+        let ours = format!("{}{}{VERSION}", random(), if is_required { REQUIRED } else { "" });
         let numbers = theirs.to_owned() + &ours;
         let parts = [OF_MEMBER, numbers.as_bytes(), &id.to_le_bytes()];
         let proofs: String = secret.keys().iter().map(|key| format!(" {}", sign(key, &parts))).collect();
@@ -217,18 +295,26 @@ impl Guest {
         session.requests += 1;
         let head = session.head(request.method(), target(request), request.headers());
         let signature = unhex(signature).ok_or(Forged)?;
-        if !session.keys.iter().any(|key| hmac::verify(key, &head, &signature).is_ok()) {
-            return Err(Forged);
-        }
+        let key =
+            session.keys.iter().find(|key| hmac::verify(key, &head, &signature).is_ok()).ok_or(Forged)?;
         let digest = identity::text(request.headers(), &DIGEST).to_owned();
-        Ok(Some(Signed { digest, session: session.clone() }))
+        Ok(Some(Signed { digest, session: Session { keys: vec![key.clone()], ..session.clone() } }))
     }
 }
 
 impl Signed {
     /// True if the request was signed with this body.
     pub(crate) fn covers(&self, body: &[u8]) -> bool {
-        hex(digest::digest(&digest::SHA256, body).as_ref()) == self.digest
+        digest_of(body) == self.digest
+    }
+
+    /// Signs the response to this request. `body` is none for a stream.
+    pub(crate) fn sign_response(&self, status: StatusCode, headers: &mut HeaderMap, body: Option<&[u8]>) {
+        if self.session.is_current() {
+            headers.insert(DIGEST, value(body.map(digest_of).as_deref().unwrap_or(STREAM)));
+            let signature = hmac::sign(&self.session.keys[0], &self.session.response(status, headers));
+            headers.insert(SIGNATURE, value(&hex(signature.as_ref())));
+        }
     }
 
     /// For the body, if a trailer signs it.
@@ -289,7 +375,7 @@ mod tests {
     /// Greets a member with the id 7.
     fn greet(ours: &str, theirs: &str) -> (Host, Guest) {
         let (greeting, guest) = (Greeting::new(), Guest::default());
-        let answer = guest.greet(&secret(theirs), 7, &HeaderMap::from_iter([greeting.header()]));
+        let answer = guest.greet(&secret(theirs), 7, &greeting.headers(&secret(ours)), || false);
         (greeting.read(&secret(ours), &HeaderMap::from_iter(answer)), guest)
     }
 
@@ -336,7 +422,10 @@ mod tests {
         let (mut signer, guest) = connected();
         let unsigned = Request::post("/raft").body(()).unwrap();
         assert!(guest.check(&unsigned).unwrap().is_none());
-        let changes: [fn(&mut Request<()>); 5] = [
+        let changes: [fn(&mut Request<()>); 8] = [
+            |request| drop(request.headers_mut().insert(FROM, value("8"))),
+            |request| drop(request.headers_mut().insert(PEER_URLS, value("http://elsewhere:2380"))),
+            |request| drop(request.headers_mut().insert(CLUSTER_ID, value("8"))),
             |request| *request.method_mut() = Method::GET,
             |request| *request.uri_mut() = "/raft?b".parse().unwrap(),
             |request| drop(request.headers_mut().insert(RAFT_TO, value("8"))),
@@ -349,6 +438,55 @@ mod tests {
             assert_eq!(guest.check(&changed).err(), Some(Forged));
         }
         assert!(guest.check(&request(&mut signer, "x")).unwrap().is_some(), "the count goes on");
+    }
+
+    #[test]
+    fn a_response_is_valid_only_unchanged_and_for_its_request() {
+        let (mut signer, guest) = connected();
+        let respond = |signer: &mut Signer| {
+            let (mut response, signed) =
+                (Response::new(()), guest.check(&request(signer, "x")).unwrap().unwrap());
+            signed.sign_response(StatusCode::OK, response.headers_mut(), Some(b"body"));
+            response
+        };
+        let mut first = respond(&mut signer);
+        assert_eq!(signer.check(&mut first), Ok(()));
+        let body = first.extensions().get::<SignedBody>().unwrap();
+        assert!(body.covers(b"body") && !body.covers(b"another"));
+        let changes: [fn(&mut Response<()>); 4] = [
+            |response| *response.status_mut() = StatusCode::GONE,
+            |response| drop(response.headers_mut().insert(CLUSTER_ID, value("8"))),
+            |response| drop(response.headers_mut().insert(DIGEST, value(&digest_of(b"another")))),
+            |response| drop(response.headers_mut().remove(SIGNATURE)),
+        ];
+        for change in changes {
+            let mut changed = respond(&mut signer);
+            change(&mut changed);
+            assert_eq!(signer.check(&mut changed), Err(Forged));
+        }
+        assert_eq!(signer.check(&mut first), Err(Forged), "it belongs to an earlier request");
+    }
+
+    #[test]
+    fn a_member_that_requires_signatures_proves_the_secret_only_to_its_members() {
+        let required = secret(OLD);
+        required.demand();
+        let greeting = Greeting::new();
+        let response = |headers: &HeaderMap, has_earlier_peer: bool| {
+            Guest::default().greet(&required, 7, headers, || has_earlier_peer)
+        };
+        let without_proof = HeaderMap::from_iter([(NONCE, value("00"))]);
+        assert_eq!(response(&without_proof, false), None);
+        assert_eq!(response(&greeting.headers(&secret(NEW)), false), None);
+        assert!(response(&without_proof, true).is_some(), "a member of an earlier release greets like this");
+        let proof = HeaderMap::from_iter(response(&greeting.headers(&required), false));
+        let Host::Fellow { signer, .. } = greeting.read(&required, &proof) else { panic!("no proof") };
+        assert_eq!((signer.is_required(), connected().0.is_required()), (Some(true), Some(false)));
+        let (name, text) = (PROOF, identity::text(&proof, &PROOF));
+        for unmarked in [text.replace("rv2", "v2"), text.replace("rv2", "r")] {
+            let changed = HeaderMap::from_iter([(name.clone(), value(&unmarked))]);
+            assert!(matches!(greeting.read(&required, &changed), Host::Stranger), "{unmarked}");
+        }
     }
 
     #[test]

@@ -119,6 +119,12 @@ fn small_requests_are_signed_on_one_connection() {
             let answer = client::send(ours, &one.url, question.clone(), TIMEOUT).await.unwrap();
             assert_eq!((answer.status().as_u16(), &answer.body()[..]), (200, &b"true b\"x\""[..]));
         }
+        for (id, is_sent) in [(1, true), (2, false)] {
+            let mut addressed = question.clone();
+            addressed.extensions_mut().insert(client::To(id));
+            assert_eq!(client::send(ours, &one.url, addressed, TIMEOUT).await.is_ok(), is_sent, "to {id}");
+        }
+        assert!(client::requires_signatures(ours, &one.url, TIMEOUT).await.unwrap());
         let unsigned = client::send(&tls, &one.url, question, TIMEOUT).await.unwrap();
         assert_eq!(unsigned.status(), 401);
         let open = client::send(&tls, &one.url, client::get("/open"), TIMEOUT).await.unwrap();

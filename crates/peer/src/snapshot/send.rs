@@ -103,6 +103,7 @@ async fn post(
     headers.insert(TRAILER, HeaderValue::from_name(DATABASE_CRC));
     let connected = Requests::connect(address, settings.credentials(), settings.limits()).await;
     let (mut requests, driver) = connected.map_err(|error| error.to_string())?;
+    requests.expect(Some(message.to.0));
     let answer = async {
         let body = Content::Database(Box::new(body));
         let sent = requests.send(Method::POST, paths::SNAPSHOT, headers, body).await;
