@@ -3,14 +3,14 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use backend::{Backend, Storage, row_key};
 use etcd_client::{AlarmAction, AlarmType};
 use tempfile::TempDir;
-use tests::support::Rng;
-use tests::{Cluster, Plan, connect_as, wait_for};
+use tests::support::{Rng, get};
+use tests::{Cluster, Plan, System, connect_as, wait_for};
 
 use crate::load::Load;
 
@@ -75,11 +75,52 @@ async fn write(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+async fn logs(cluster: &Cluster, index: usize, text: &str) -> Result<()> {
+    let found = wait_for(text, async || cluster.log(index).contains(text).then_some(())).await;
+    found.with_context(|| cluster.log_tails())
+}
+
+/// Stops a member and corrupts its WAL, so that it cannot start.
+fn damage(cluster: &mut Cluster, index: usize) -> Result<()> {
+    cluster.kill(index)?;
+    turn_over(&log(cluster.data_directory(index))?, ENOUGH, &mut Rng(1))
+}
+
+/// The numbers of voters and of learners.
+async fn roles(cluster: &Cluster, at: usize) -> Result<(usize, usize)> {
+    let list = cluster.client(&[at]).await?.member_list().await?;
+    let learners = list.members().iter().filter(|member| member.is_learner()).count();
+    Ok((list.members().len() - learners, learners))
+}
+
+fn port(endpoint: &str) -> Result<u16> {
+    Ok(endpoint.rsplit_once(':').context("a port")?.1.parse()?)
+}
+
+/// Waits until the alarm for blocked repairs is raised, or until it has ended.
+async fn until_blocked(cluster: &Cluster, at: usize, is_blocked: bool) -> Result<()> {
+    let has_alarm =
+        async || Some(cluster.status(at).await?.errors().concat().contains("alarm:REPAIR_BLOCKED"));
+    let found =
+        wait_for("the alarm changes", async || has_alarm().await.filter(|has| *has == is_blocked)).await;
+    found.map(drop).with_context(|| cluster.log_tails())
+}
+
+/// Writes into `repair.json` what fbcf692 writes when its member has found damage.
+fn begin_as_fbcf692(data: &Path) -> Result<()> {
+    const FIXTURE: &str =
+        include_str!("../../crates/server/tests/fixtures/repair-fbcf692/leaving/repair.json");
+    let (path, mut record) = (data.join("repair.json"), serde_json::from_str::<serde_json::Value>(FIXTURE)?);
+    let own: serde_json::Value = serde_json::from_slice(&fs::read(&path)?)?;
+    for field in ["cluster", "member", "peer_urls", "others"] {
+        record[field] = own[field].clone();
+    }
+    record["last"]["former"] = own["member"].clone();
+    Ok(fs::write(path, record.to_string())?)
+}
+
 async fn repaired(cluster: &Cluster, index: usize) -> Result<()> {
-    let log = || cluster.log(index);
-    wait_for("it repairs itself", async || log().contains(REPAIRED).then_some(()))
-        .await
-        .with_context(|| cluster.log_tails())
+    logs(cluster, index, REPAIRED).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,6 +147,10 @@ async fn a_member_with_a_damaged_log_comes_back_without_it_once_a_day() -> Resul
         ensure!(!cluster.ended(damaged).await?.success(), "seed {seed}: it goes on");
         ensure!(cluster.log(damaged).contains("once in a day at most"), "{}", cluster.log_tails());
         ensure!(evidence(&data)?.len() == 1, "nothing else is set aside");
+        let other = cluster.others(damaged)[0];
+        until_blocked(&cluster, other, true).await?;
+        cluster.client(&[other]).await?.put("the alarm", "stops no writes", None).await?;
+        ensure!(get(port(&cluster.endpoint(other))?, "/health")?.status == 200, "nor a probe");
     }
     Ok(())
 }
@@ -205,6 +250,22 @@ async fn a_member_with_other_data_comes_back_and_the_alarm_for_it_is_lifted() ->
     wait_for("the alarm is lifted", async || has_alarm().await.filter(|has| !*has)).await?;
     client.put("another", "one", None).await?;
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
+
+    // The data that were set aside may contain the member's own removal, and still make a new cluster.
+    for index in cluster.indexes() {
+        cluster.kill(index)?;
+    }
+    let data = cluster.data_directory(2).to_owned();
+    fs::remove_dir_all(data.join("member"))?;
+    fs::rename(data.join(evidence(&data)?.concat()), data.join("member"))?;
+    cluster.flags_mut().push("--force-new-cluster".to_owned());
+    for _ in 0..2 {
+        cluster.start_member(2)?;
+        let alone = async || roles(&cluster, 2).await.ok().filter(|roles| *roles == (1, 0));
+        wait_for("it is alone", alone).await.with_context(|| cluster.log_tails())?;
+        cluster.kill(2)?;
+        cluster.flags_mut().retain(|flag| flag != "--force-new-cluster");
+    }
     Ok(())
 }
 
@@ -231,6 +292,8 @@ async fn a_damaged_leader_with_its_log_elsewhere_comes_back_where_users_log_in()
     let process = cluster.pid(leader)?;
     repaired(&cluster, leader).await?;
     ensure!(cluster.pid(leader)? == process, "a service manager sees one process all the time");
+    let name = fs::read_to_string(format!("/proc/{process}/comm"))?;
+    ensure!(name == "cairn\n", "the process is named {name}");
     ensure!(evidence(cluster.data_directory(leader))?.len() == 1, "the damaged store is kept");
     let names = fs::read_dir(&log)?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     ensure!(names.filter(|name| name.starts_with("damaged-")).count() == 1, "the damaged log is kept");
@@ -295,10 +358,164 @@ async fn damaged_data_keep_their_place_until_the_others_are_a_quorum() -> Result
     .await
     .with_context(|| cluster.log_tails())?;
     ensure!(evidence(&data)?.is_empty(), "the data are in their place");
+    let peer_port = port(&cluster.peer_endpoint(2))?;
+    wait_for("a liveness probe connects", async || get(peer_port, "/").ok()).await?;
     cluster.start_member(1)?;
     repaired(&cluster, 2).await?;
     ensure!(evidence(&data)?.len() == 1, "the damaged data are kept");
     let found = cluster.client(&[2]).await?.get("0", None).await?;
     ensure!(found.count() == 1, "it has the data of the others");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_member_stays_out_until_its_address_is_added() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    write(&cluster).await?;
+    damage(&mut cluster, 2)?;
+    cluster.remove(2).await?;
+    cluster.start_member(2)?;
+    ensure!(!cluster.ended(2).await?.success(), "it exits with an error");
+    ensure!(cluster.log(2).contains("`etcdctl member add NAME"), "{}", cluster.log_tails());
+    ensure!(roles(&cluster, 0).await? == (2, 0) && evidence(cluster.data_directory(2))?.is_empty());
+
+    let (mut client, learner) =
+        (cluster.client(&[0]).await?, etcd_client::MemberAddOptions::new().with_is_learner());
+    client.member_add([cluster.advertised_peer(2)], Some(learner)).await?;
+    cluster.start_member(2)?;
+    repaired(&cluster, 2).await?;
+    ensure!(roles(&cluster, 0).await? == (2, 1), "it has the role that the operator gave it");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_remains_one_and_does_not_block_the_repair_of_a_voter() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    let learner = cluster.add(System::Cairn, true).await?;
+    cluster.start_member(learner)?;
+    logs(&cluster, learner, "published local member").await?;
+    write(&cluster).await?;
+    let record = cluster.data_directory(learner).join("repair.json");
+    wait_for("it knows the others", async || record.exists().then_some(())).await?;
+    for index in [learner, 2] {
+        damage(&mut cluster, index)?;
+        cluster.start_member(index)?;
+        repaired(&cluster, index).await?;
+        cluster.client(&[0]).await?.put("a write", "for the list to be current", None).await?;
+        ensure!(roles(&cluster, 0).await? == (3, 1), "after the repair of {index}");
+    }
+    Ok(())
+}
+
+/// A process that is killed when this is dropped.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_copy_does_not_replace_the_original_while_that_is_down() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    write(&cluster).await?;
+    cluster.kill(2)?;
+    let (copy, output) = (cluster.directory().join("copy"), cluster.directory().join("copy.log"));
+    ensure!(Command::new("cp").arg("-a").arg(cluster.data_directory(2)).arg(&copy).status()?.success());
+    turn_over(&log(&copy)?, ENOUGH, &mut Rng(1))?;
+    let mut command = Command::new(tests::binary());
+    command.args(["--auto-repair", "--name=m2", "--data-dir"]).arg(&copy);
+    for flag in ["listen-peer-urls", "listen-client-urls", "advertise-client-urls"] {
+        command.arg(format!("--{flag}=http://127.0.0.1:0"));
+    }
+    let _copy = Process(command.stdout(Stdio::null()).stderr(File::create(&output)?).spawn()?);
+    let is_refused = || fs::read_to_string(&output).ok().filter(|log| log.contains("runs on a copy"));
+    let refused = wait_for("the copy is refused", async || is_refused()).await;
+    refused.with_context(|| fs::read_to_string(&output).unwrap_or_default())?;
+    cluster.restart(2).await?;
+    let list = cluster.client(&[0]).await?.member_list().await?;
+    ensure!(list.members().iter().any(|member| member.id() == cluster.id(2)), "{list:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_damaged_members_of_three_serve_on_and_raise_the_alarm() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    write(&cluster).await?;
+    for index in cluster.indexes() {
+        cluster.kill(index)?;
+    }
+    // Without a leader nothing is granted, and they start with their data, which can still be read.
+    for index in [1, 2] {
+        begin_as_fbcf692(cluster.data_directory(index))?;
+        cluster.start_member(index)?;
+    }
+    cluster.leader_of(&[1, 2]).await?;
+    cluster.start_member(0)?;
+    until_blocked(&cluster, 0, true).await?;
+    logs(&cluster, 1, "no quorum").await?;
+    cluster.client(&[0]).await?.put("writes", "go on", None).await?;
+    ensure!(roles(&cluster, 0).await? == (3, 0), "no member has left");
+
+    // One of them is down for a moment, so nothing is lost by its removal. Then the other one follows.
+    cluster.terminate(2).await?;
+    cluster.start_member(2)?;
+    for index in [2, 1] {
+        repaired(&cluster, index).await?;
+    }
+    until_blocked(&cluster, 0, false).await?;
+    ensure!(roles(&cluster, 0).await? == (3, 0), "both have their votes");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn force_new_cluster_cancels_a_repair_that_waits() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    write(&cluster).await?;
+    cluster.wait_for_same_data(&[0, 1, 2]).await?;
+    for index in cluster.indexes() {
+        cluster.kill(index)?;
+    }
+    begin_as_fbcf692(cluster.data_directory(2))?;
+    cluster.flags_mut().push("--force-new-cluster".to_owned());
+    for _ in 0..2 {
+        cluster.restart(2).await?;
+        let mut client = cluster.client(&[2]).await?;
+        client.put("it", "writes", None).await?;
+        ensure!(client.get("0", None).await?.count() == 1, "it has its data");
+        cluster.terminate(2).await?;
+        cluster.flags_mut().retain(|flag| flag != "--force-new-cluster");
+    }
+    ensure!(!cluster.log(2).contains("waiting until the cluster"), "{}", cluster.log_tails());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_repairs_itself_once_it_has_the_secret_that_it_asks_for_also_from_a_pipe() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    write(&cluster).await?;
+    let mut client = cluster.client(&[0]).await?;
+    client.user_add("root", "word", None).await?;
+    client.user_grant_role("root", "root").await?;
+    client.auth_enable().await?;
+    let record = cluster.data_directory(2).join("repair.json");
+    let is_closed = || fs::read_to_string(&record).ok().filter(|record| record.contains("\"closed\": true"));
+    wait_for("it knows that users log in", async || is_closed()).await?;
+    damage(&mut cluster, 2)?;
+    cluster.start_member(2)?;
+    ensure!(!cluster.ended(2).await?.success() && cluster.log(2).contains("ETCD_CLUSTER_SECRET"));
+
+    let pipes = cluster.directory().to_owned();
+    cluster.flags_mut().push(format!("--cluster-secret-file={}/{{name}}.pipe", pipes.display()));
+    cluster.kill(0)?;
+    cluster.kill(1)?;
+    for index in cluster.indexes() {
+        let pipe = pipes.join(format!("m{index}.pipe"));
+        ensure!(Command::new("mkfifo").arg(&pipe).status()?.success());
+        cluster.start_member(index)?;
+        fs::write(pipe, "known-to-all-members-of-this-cluster")?;
+    }
+    repaired(&cluster, 2).await
 }

@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use tests::support::request;
-use tests::{Cluster, Plan, wait_for};
+use tests::{Cluster, Plan, System, wait_for};
 
 const OLD: &str = "the-secret-of-last-year";
 const NEW: &str = "the-secret-of-this-year";
@@ -71,4 +71,32 @@ async fn a_secret_is_introduced_changed_and_taken_away_while_clients_are_served(
     cluster.flags_mut().push(format!("--cluster-secret-file={}", file.display()));
     restart_all(&mut cluster, NEW).await?;
     until_closed(&cluster, 2).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_member_requires_signatures_although_another_member_is_down() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("secret");
+    std::fs::write(&file, OLD)?;
+    let mut cluster =
+        Cluster::start(Plan::of(3).flags(&[&format!("--cluster-secret-file={}", file.display())])).await?;
+    until_closed(&cluster, 1).await?;
+    let new = cluster.add(System::Cairn, true).await?;
+    cluster.kill(2)?;
+    let stranger = |cluster: &Cluster, index| {
+        let port = cluster.peer_endpoint(index).rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        request(port?, "POST", "/raft").ok().map(|answer| answer.status)
+    };
+    cluster.start_member(new)?;
+    let first = wait_for("the new member responds", async || stranger(&cluster, new)).await?;
+    ensure!(first == 401, "its first response to a stranger is {first}");
+
+    // A member that has lost the requirement, as with an old disk image, adopts it from the others.
+    cluster.kill(1)?;
+    let note = cluster.data_directory(1).join("member/secret-is-demanded");
+    std::fs::remove_file(&note)?;
+    cluster.start_member(1)?;
+    wait_for("it stores the requirement", async || note.exists().then_some(())).await?;
+    ensure!(stranger(&cluster, 1) == Some(401));
+    Ok(())
 }

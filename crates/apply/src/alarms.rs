@@ -27,6 +27,14 @@ impl Alarms {
         self.raised(AlarmType::Corrupt)
     }
 
+    /// The name of a kind of alarm; `NONE` for an unknown one.
+    pub fn name(alarm: i32) -> &'static str {
+        match alarm {
+            crate::REPAIR_BLOCKED => "REPAIR_BLOCKED",
+            _ => AlarmType::try_from(alarm).unwrap_or(AlarmType::None).as_str_name(),
+        }
+    }
+
     fn raised(&self, alarm: AlarmType) -> bool {
         self.get(alarm as i32).next().is_some()
     }

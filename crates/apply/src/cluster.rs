@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::{ChangeContext, Downgrade, Member, from_json, to_json};
 use crate::rejection::{Failure, Rejection};
+use crate::repair::Repair;
 use crate::tables::{Tables, damage};
 
 pub(crate) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
@@ -26,6 +27,9 @@ pub struct Cluster {
     pub members: BTreeMap<u64, Member>,
     /// The ids of removed members, which must not be used again.
     pub removed: BTreeSet<u64>,
+    /// The removed members that were to return without their data, by their former ids. Members that ran etcd or an earlier
+    /// release at the time lack the record, so it must not be compared between members.
+    pub repairs: BTreeMap<u64, Repair>,
     /// The cluster version, as `major.minor.patch`; `None` until the first leader has set it.
     pub version: Option<String>,
     /// The last requested downgrade, if there was one.
@@ -68,10 +72,11 @@ impl Cluster {
                 damaged = Some(failure);
             }
         })?;
-        tables.scan(Table::MembersRemoved, &mut |key, _| {
+        tables.scan(Table::MembersRemoved, &mut |key, value| {
             if let Err(failure) = cluster.load_removed(key) {
                 damaged = Some(failure);
             }
+            cluster.repairs.extend(Member::parse_row_key(key).zip(from_json(value)));
         })?;
         if let Some(version) = tables.get(Table::Cluster, CLUSTER_VERSION)? {
             match std::str::from_utf8(&version).ok().filter(|text| is_version(text)) {
@@ -186,9 +191,13 @@ impl Cluster {
             _ => Refused::CONTRADICTION,
         })?;
         let Some(member) = member else {
-            let ops = self.remove(id);
+            let [deleted, mut removed] = self.remove(id);
+            if let Some(repair) = from_json::<Repair>(&change.context) {
+                removed.value = Some(to_json(&repair));
+                self.repairs.insert(id, repair);
+            }
             self.assert_agreement();
-            return Ok(ops.into());
+            return Ok(vec![deleted, removed]);
         };
         let row = member_row(&member);
         self.members.insert(id, member);

@@ -45,7 +45,7 @@
 //! | [`Machine`] | applies entries |
 //! | [`txn`] | the semantics of reads and writes |
 //! | [`check`], [`permission`], [`quota`] | validation before a request is proposed, required permissions, the quota |
-//! | [`Cluster`], [`Alarms`] | members and versions, alarms |
+//! | [`Cluster`], [`Repair`], [`Alarms`] | members and versions, repairs of members, alarms |
 //! | [`snapshot`] | exports the state and installs that of another member |
 //! | [`restore`], [`take_over`] | begin a cluster from a backup, or continue from etcd's own data |
 //! | [`Sums`] | a running sum over all that was applied, and a checksum of users, roles, leases and members, by which members compare their states |
@@ -66,6 +66,7 @@ pub mod permission;
 pub mod quota;
 pub mod read;
 mod rejection;
+mod repair;
 mod reply;
 mod restore;
 mod run;
@@ -85,6 +86,7 @@ pub use machine::{Machine, Options, admit};
 pub use member::{ChangeContext, Downgrade, Member, from_json, to_json};
 pub use quota::Quota;
 pub use rejection::{ClientError, Failure, ReadFailure, Rejection};
+pub use repair::{REPAIR_BLOCKED, Repair};
 pub use reply::{Applied, AuthReply, Body, Outcome, Reply};
 pub use restore::{Restored, restore};
 pub use shared::{Published, Shared};

@@ -59,6 +59,11 @@ pub struct Downgrade {
 }
 
 impl Member {
+    /// Whether it has published its name, which it does at its first start.
+    pub fn has_started(&self) -> bool {
+        !self.name.is_empty() || !self.client_urls.is_empty()
+    }
+
     /// The key of its row: the id in hexadecimal, without leading zeros.
     pub fn row_key(id: u64) -> Bytes {
         Bytes::from(format!("{id:x}"))

@@ -5,5 +5,6 @@ mod against_model;
 mod authentication;
 mod golden;
 mod limits;
+mod repairs;
 mod replicas;
 mod support;

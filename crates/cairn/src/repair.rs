@@ -1,42 +1,95 @@
-//! `--auto-repair`: what happens between two lives of a damaged member ([`server::begin_repair`]).
+//! `--auto-repair`: the restart of the process of a damaged member ([`server::begin_repair`]).
 
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::sync::{LazyLock, Mutex, PoisonError};
 
 use server::InitialCluster;
 
 use crate::bootstrap::wait;
 use crate::config::Config;
+use crate::listeners::Ports;
 use crate::{logging, systemd};
 
-/// Waits until the cluster has taken this member back, and sets its data aside.
-///
-/// # Errors
-/// The data cannot be set aside, or a signal ends the process.
-pub(crate) fn rejoin(config: &Config, name: &str, peer_tls: tls::Client) -> Result<InitialCluster, String> {
-    // The others may take a while.
-    let _extension = systemd::extend_start_timeout();
-    let member = server::Config { peer_tls, ..config.member.clone() };
-    wait(server::rejoin(&member, name))?
+/// The variable that is set if standard input has the [`PIPES`] of the previous process.
+const PIPES_ON_STDIN: &str = "CAIRN_PIPES_ON_STDIN";
+
+/// The contents of pipes from which settings were read, as in `--cluster-secret-file=<(...)`. A pipe can be read only once.
+static PIPES: LazyLock<Mutex<BTreeMap<PathBuf, Vec<u8>>>> = LazyLock::new(|| {
+    let inherited = std::env::var_os(PIPES_ON_STDIN).and_then(|_| serde_json::from_reader(io::stdin()).ok());
+    Mutex::new(inherited.unwrap_or_default())
+});
+
+/// Reads a file with settings. If it is a pipe, its contents are kept for the process after a restart.
+pub(crate) fn read_settings(path: &Path) -> io::Result<Vec<u8>> {
+    let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(contents) = pipes.get(path) {
+        return Ok(contents.clone());
+    }
+    let contents = std::fs::read(path)?;
+    if !path.is_file() {
+        pipes.insert(path.to_owned(), contents.clone());
+    }
+    Ok(contents)
 }
 
-/// Replaces this process by one with the same arguments and the same id. So nothing in memory outlives the damage, and no service
-/// manager counts a restart, or has to make one.
+/// Asks the cluster for the repair, and sets the data aside if it is granted. Only the peer ports stay open meanwhile, so that
+/// clients try other members.
+///
+/// # Errors
+/// The member was removed for good, the data cannot be set aside, or a signal ends the process.
+pub(crate) fn rejoin(config: &Config, name: &str, ports: Ports) -> Result<Option<InitialCluster>, String> {
+    // The others may take a while.
+    let _extension = systemd::extend_start_timeout();
+    let Ports { mut listeners, peer_tls, .. } = ports;
+    let peer = std::mem::take(&mut listeners.peer);
+    drop(listeners);
+    let member = server::Config { peer_tls, ..config.member.clone() };
+    wait(server::rejoin(&member, name, peer))?
+}
+
+/// Replaces this process with one that has the same arguments and the same id. Nothing in memory outlives the damage, and no
+/// service manager has to restart it.
 pub(crate) fn start_anew() -> ExitCode {
-    const SELF: &str = "/proc/self/exe";
-    // This one also works after the file was replaced by that of another version.
-    let program = match Path::new(SELF).exists() {
-        true => Ok(SELF.into()),
-        false => std::env::current_exe(),
-    };
-    let mut arguments = std::env::args_os();
-    let name = arguments.next().unwrap_or_default();
     drop(logging::Finish);
-    let error = match program {
-        Ok(program) => Command::new(program).arg0(name).args(arguments).exec(),
+    let error = match successor() {
+        Ok(mut command) => command.exec(),
         Err(error) => error,
     };
-    tracing::error!(%error, "cannot start anew; the next start goes on with the repair");
+    tracing::error!(%error, "cannot restart the process; the next start continues the repair");
     ExitCode::FAILURE
+}
+
+fn successor() -> io::Result<Command> {
+    // This path also works after the file was replaced with that of another version.
+    const SELF: &str = "/proc/self/exe";
+    let program = if Path::new(SELF).exists() { SELF.into() } else { std::env::current_exe()? };
+    let mut arguments = std::env::args_os();
+    let mut command = Command::new(program);
+    command.arg0(arguments.next().unwrap_or_default()).args(arguments);
+    let pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+    if !pipes.is_empty() {
+        // A socket keeps secrets off the disk and out of the environment. Nothing reads it yet, so a write must not block.
+        let (mut ours, theirs) = UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        ours.write_all(&serde_json::to_vec(&*pipes)?)?;
+        command.stdin(OwnedFd::from(theirs)).env(PIPES_ON_STDIN, "1");
+    }
+    Ok(command)
+}
+
+/// Gives a restarted process its name back, by which `ps` and `pgrep` find it. Linux has named it after `/proc/self/exe`.
+pub(crate) fn restore_process_name() {
+    let is_renamed = std::fs::read("/proc/self/comm").is_ok_and(|name| name == b"exe\n");
+    let called = std::env::args_os().next().map(PathBuf::from).filter(|_| is_renamed);
+    if let Some(name) = called.as_deref().and_then(Path::file_name) {
+        // The name is a convenience.
+        let _ = std::fs::write("/proc/self/comm", name.as_bytes());
+    }
 }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use server::{ClusterState, InitialCluster, Server, ThreadFailure};
+use server::{ClusterState, InitialCluster, Server, StartError, ThreadFailure};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -33,6 +33,7 @@ const REMOVED_DELAY: Duration = Duration::from_secs(1);
 /// Runs a member until a signal, an error or its removal from the cluster. The exit code is 0 unless it was an error.
 pub(crate) fn serve(config: &Config) -> ExitCode {
     core_files::forbid();
+    repair::restore_process_name();
     match start(config) {
         Ok(started) => wait(started),
         Err(NotStarted::Damaged) => repair::start_anew(),
@@ -76,10 +77,7 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     let mut ports = Ports::open(config)?;
     let mut rejoined = None;
     if server::is_repairing(&config.member) {
-        let peer_tls = ports.peer_tls.clone();
-        // Or clients would wait for answers meanwhile.
-        drop(ports);
-        rejoined = Some(repair::rejoin(config, &member_name(config), peer_tls)?);
+        rejoined = repair::rejoin(config, &member_name(config), ports)?;
         ports = Ports::open(config)?;
     }
     let Ports { listeners, peer_tls, client_cert_auth } = ports;
@@ -95,10 +93,12 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     let extension = member.takes_over().then(systemd::extend_start_timeout);
     let settings = member.clone();
     let mut server = Server::start(member, report).map_err(|error| {
-        match error.is_damage() && server::begin_repair(&settings, &error.to_string()) {
-            true => NotStarted::Damaged,
-            false => NotStarted::Failed(error.to_string()),
-        }
+        let is_repaired = match &error {
+            // The log says whether it was removed for its repair.
+            StartError::Removed(_) => server::is_repairing(&settings),
+            error => error.is_damage() && server::begin_repair(&settings, &error.to_string()),
+        };
+        if is_repaired { NotStarted::Damaged } else { NotStarted::Failed(error.to_string()) }
     })?;
     drop(extension);
     let (serve, serving) = watch::channel(false);
@@ -245,7 +245,7 @@ fn wait(started: Started) -> ExitCode {
     let failure = runtime.block_on(async {
         let name = tokio::select! {
             failure = failures.recv() => return failure.map(|failure| failure.to_string()),
-            () = removed => return None,
+            () = removed => return server.member().awaits_repair().then(|| "it was removed".to_owned()),
             never = ready => match never {},
             _ = interrupt.recv() => "interrupt",
             _ = terminate.recv() => "terminated",

@@ -67,7 +67,7 @@ impl Maintenance for MaintenanceService {
         }
         for alarm in member.alarms().get(AlarmType::None.into()) {
             // As Go prints the message of an alarm.
-            let kind = AlarmType::try_from(alarm.alarm).map_or("NONE", |kind| kind.as_str_name());
+            let kind = apply::Alarms::name(alarm.alarm);
             errors.push(format!("memberID:{} alarm:{kind}", alarm.member_id));
         }
         let cluster = member.cluster();

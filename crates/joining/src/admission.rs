@@ -32,7 +32,7 @@ pub struct JoinRequest {
     /// The random number of the process; 0 from versions that send none.
     #[serde(default)]
     pub process: u64,
-    /// The id that the machine had as a member, if it sets damaged data aside; else 0.
+    /// The id of a damaged member of an earlier release, which asks for its repair in this way; else 0.
     #[serde(default)]
     pub repairs: u64,
 }
@@ -60,6 +60,12 @@ pub trait Leader {
     /// For how long a member could be reached; none if it cannot be.
     fn connected_for(&self, id: u64) -> Option<Duration>;
 
+    /// `--max-learners`.
+    fn max_learners(&self) -> usize;
+
+    /// Whether it promotes every learner that has caught up.
+    fn promotes_learners(&self) -> bool;
+
     /// What it knows of the other members' logs.
     fn raft_status(&self) -> raft::Status;
 
@@ -82,9 +88,15 @@ pub trait Leader {
     fn pause(&self) -> impl Future<Output = ()>;
 }
 
-/// The admissions of one member: one at a time.
+/// The admissions and repairs that one member decides on: one at a time.
 #[derive(Debug, Default)]
-pub struct Admissions(Mutex<Option<Admitted>>);
+pub struct Admissions(pub(crate) Mutex<Decisions>);
+
+#[derive(Debug, Default)]
+pub(crate) struct Decisions {
+    last: Option<Admitted>,
+    pub(crate) repairs: crate::repair::Memory,
+}
 
 /// The last machine that was admitted.
 #[derive(Clone, Copy, Debug)]
@@ -105,12 +117,13 @@ pub async fn admit(
     if !leader.is_leader() {
         return Err(AdmissionError::NotLeader);
     }
-    let mut last = admissions.0.lock().await;
+    let last = &mut admissions.0.lock().await.last;
     leader.linearize().await?;
     let cluster = leader.cluster();
     let added = last.filter(|last| last.process == request.process && request.process != 0);
     let added = added.map(|last| last.id);
-    match judge(&cluster, request, added, |id| leader.connected_for(id)) {
+    let learners = Learners { limit: leader.max_learners(), are_promoted: leader.promotes_learners() };
+    match judge(&cluster, request, added, learners, |id| leader.connected_for(id)) {
         Verdict::Refuse(words) => return Err(AdmissionError::Refused(words)),
         Verdict::Added => return Ok(cluster.members.values().cloned().collect()),
         Verdict::Add => {}
@@ -151,9 +164,10 @@ pub async fn admit_expected(
     request: &JoinRequest,
     why: &str,
 ) -> Result<Vec<Member>, AdmissionError> {
-    let mut last = admissions.0.lock().await;
+    let last = &mut admissions.0.lock().await.last;
     let cluster = leader.cluster();
-    let id = expected(&cluster, request).ok_or_else(|| AdmissionError::Refused(why.to_owned()))?;
+    let id =
+        expected(&cluster, &request.peer_urls).ok_or_else(|| AdmissionError::Refused(why.to_owned()))?.id;
     if last.is_some_and(|last| last.id == id && last.process != request.process) {
         return Err(AdmissionError::Refused(format!(
             "another machine, or an earlier process of this one, has joined as {id:x}; remove that member and add it anew"
@@ -171,10 +185,19 @@ pub async fn admit_expected(
 }
 
 /// The member with exactly these addresses, if it has never started.
-fn expected(cluster: &Cluster, request: &JoinRequest) -> Option<u64> {
-    let is_new = |member: &&Member| member.name.is_empty() && member.client_urls.is_empty();
-    let mut same = cluster.members.values().filter(|member| member.peer_urls == request.peer_urls);
-    same.next().filter(is_new).map(|member| member.id)
+pub(crate) fn expected<'a>(cluster: &'a Cluster, peer_urls: &[String]) -> Option<&'a Member> {
+    cluster
+        .members
+        .values()
+        .find(|member| member.peer_urls == peer_urls)
+        .filter(|member| !member.has_started())
+}
+
+/// How the leader treats learners.
+#[derive(Clone, Copy, Debug)]
+struct Learners {
+    limit: usize,
+    are_promoted: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -193,6 +216,7 @@ fn judge(
     cluster: &Cluster,
     request: &JoinRequest,
     added: Option<u64>,
+    learners: Learners,
     connected_for: impl Fn(u64) -> Option<Duration>,
 ) -> Verdict {
     let members = cluster.members.values();
@@ -232,15 +256,23 @@ fn judge(
         former.is_none_or(|former| former.id != member.id) || planted::is("dead-learner-blocks")
     };
     let others = || cluster.members.values().filter(is_other);
-    if let Some(learner) = others().find(|member| member.is_learner)
-        // Planted: two-join-at-once.
-        && !planted::is("two-join-at-once")
-    {
-        return Verdict::Refuse(format!("one at a time: {:x} is joining", learner.id));
+    // A learner that is meant to remain one does not count as joining.
+    let is_joining = |member: &&Member| member.is_learner && (learners.are_promoted || !member.has_started());
+    let repaired = cluster.unfinished_repair().map(|(_, repair)| repair.successor);
+    let repaired = repaired.filter(|id| former.is_none_or(|former| former.id != *id));
+    // Planted: two-join-at-once.
+    if !planted::is("two-join-at-once") {
+        if let Some(id) = others().find(is_joining).map(|member| member.id).or(repaired) {
+            return Verdict::Refuse(format!("one at a time: {id:x} is joining"));
+        }
+        // Checked before the former member is removed.
+        if others().filter(|member| member.is_learner).count() >= learners.limit {
+            return Verdict::Refuse("the cluster has as many learners as --max-learners allows".to_owned());
+        }
     }
     let voters = cluster.voters().len();
     let is_healthy = |member: &&Member| connected_for(member.id).is_some_and(|time| time > HEALTHY);
-    let running = others().filter(is_healthy).count();
+    let running = others().filter(|member| !member.is_learner).filter(is_healthy).count();
     if running < voters / 2 + 1 {
         return Verdict::Refuse(format!(
             "{running} of {voters} members have been connected for some time: no quorum"
@@ -301,6 +333,7 @@ mod tests {
     use super::*;
 
     const LONG: Duration = Duration::from_secs(60);
+    const PROMOTED: Learners = Learners { limit: 1, are_promoted: true };
 
     /// Members 1, 2, … named a, b, …; a capital letter is a learner.
     fn cluster(names: &str) -> Cluster {
@@ -329,11 +362,11 @@ mod tests {
     }
 
     fn judged(cluster: &Cluster, name: &str, host: &str, connected: &[u64]) -> Verdict {
-        judge(cluster, &request(name, host), None, |id| connected.contains(&id).then_some(LONG))
+        judge(cluster, &request(name, host), None, PROMOTED, |id| connected.contains(&id).then_some(LONG))
     }
 
     fn refusal(cluster: &Cluster, request: &JoinRequest, connected: &[u64]) -> String {
-        match judge(cluster, request, None, |id| connected.contains(&id).then_some(LONG)) {
+        match judge(cluster, request, None, PROMOTED, |id| connected.contains(&id).then_some(LONG)) {
             Verdict::Refuse(words) => words,
             other => panic!("{other:?}"),
         }
@@ -355,8 +388,21 @@ mod tests {
         assert!(refusal(&three, &request("a", "a"), &[2]).contains("1 of 3 members"));
         assert!(refusal(&cluster("abcD"), &request("a", "a"), &[2, 3, 4]).contains("one at a time: 4"));
         let restarted = |id| Some(if id == 1 { Duration::from_millis(1) } else { LONG });
-        let verdict = judge(&three, &request("a", "a"), None, restarted);
+        let verdict = judge(&three, &request("a", "a"), None, PROMOTED, restarted);
         assert!(matches!(verdict, Verdict::Refuse(_)), "a member that has just started runs: {verdict:?}");
+    }
+
+    #[test]
+    fn a_standing_learner_blocks_only_at_the_limit_and_never_counts_for_the_quorum() {
+        let judged = |limit, connected: &[u64]| {
+            let learners = Learners { limit, are_promoted: false };
+            judge(&cluster("abcD"), &request("a", "a"), None, learners, |id| {
+                connected.contains(&id).then_some(LONG)
+            })
+        };
+        assert_eq!(judged(2, &[2, 3, 4]), Verdict::Replace(1));
+        assert!(matches!(judged(1, &[2, 3, 4]), Verdict::Refuse(words) if words.contains("--max-learners")));
+        assert!(matches!(judged(2, &[2, 4]), Verdict::Refuse(words) if words.contains("no quorum")));
     }
 
     #[test]
@@ -364,19 +410,21 @@ mod tests {
         let mut four = cluster("abcD");
         let added = four.members.get_mut(&4).unwrap();
         (added.name, added.client_urls) = (String::new(), Vec::new());
-        let judged = |added| judge(&four, &request("d", "d"), added, |id| (id < 4).then_some(LONG));
+        let judged = |added| judge(&four, &request("d", "d"), added, PROMOTED, |id| (id < 4).then_some(LONG));
         assert_eq!(judged(Some(4)), Verdict::Added);
         assert_eq!(judged(None), Verdict::Replace(4), "it may have started, and lost its disk");
     }
 
     #[test]
     fn a_place_is_for_the_machine_at_its_address_until_it_has_started() {
+        let place =
+            |of: &Cluster, host| expected(of, &request("any", host).peer_urls).map(|member| member.id);
         let mut four = cluster("abcd");
-        assert_eq!(expected(&four, &request("d", "d")), None, "it runs");
+        assert_eq!(place(&four, "d"), None, "it runs");
         let added = four.members.get_mut(&4).unwrap();
         (added.name, added.client_urls) = (String::new(), Vec::new());
-        assert_eq!(expected(&four, &request("any", "d")), Some(4));
-        assert_eq!(expected(&four, &request("d", "e")), None);
+        assert_eq!(place(&four, "d"), Some(4));
+        assert_eq!(place(&four, "e"), None);
     }
 
     #[test]

@@ -4,13 +4,17 @@
 //! cluster together with the others or joins one ([`find_cluster`]). To join, it asks the leader for admission
 //! ([`admit`]): the leader removes the member that the machine was before, if there is one, and adds a learner. A learner
 //! that has caught up gets a vote ([`promote_learners`]). Where not every machine may join, it gets a place that somebody
-//! has made for it ([`admit_expected`]). A member that sets damaged data aside comes back in the same way ([`rejoin`]).
+//! has made for it ([`admit_expected`]).
+//!
+//! A member with damaged data asks for its repair ([`request_repair`]), and the leader decides through the log
+//! ([`grant_repair`]).
 //!
 //! | file | what |
 //! |---|---|
 //! | `bootstrap` | the rule that says who bootstraps the cluster and who joins it |
-//! | `search` | what a machine without data does until it has a cluster |
+//! | `search` | what a machine without data, or with damaged data, does until it has a place in a cluster |
 //! | `admission` | what the leader does for machines that join, and for learners |
+//! | `repair` | what the leader does for damaged members |
 //!
 //! Nothing here does I/O or reads a clock. [`Network`] and [`Leader`] are what the code needs of its surroundings: `server`
 //! implements them with sockets and a member, `sim` with a simulated network and a simulated member. So the simulator runs
@@ -19,6 +23,7 @@
 
 mod admission;
 mod bootstrap;
+mod repair;
 mod search;
 
 pub use admission::{
@@ -26,4 +31,8 @@ pub use admission::{
     has_caught_up, promote_learners,
 };
 pub use bootstrap::{Applicant, Known, Probe};
-pub use search::{Found, Network, find_cluster, rejoin};
+pub use repair::{
+    ALARM_AFTER, Condition, Grant, MIN_VOTERS, RepairError, RepairLeader, RepairRequest, continue_repairs,
+    grant_repair, too_few_voters, undamaged_voter,
+};
+pub use search::{Found, Network, find_cluster, request_repair};

@@ -1,10 +1,11 @@
-//! What a machine without data does until it has a cluster.
+//! What a machine without data does until it has a cluster, and how a damaged member asks for its repair.
 
 use apply::Member;
 use futures_util::future::join_all;
 
 use crate::admission::{AdmissionError, JoinRequest};
 use crate::bootstrap::{Applicant, Decision, Known, Probe, decide};
+use crate::repair::{Grant, RepairError, RepairRequest};
 
 /// How a machine without data reaches the others. Every call ends within a bounded time.
 pub trait Network {
@@ -17,6 +18,13 @@ pub trait Network {
         url: &str,
         request: &JoinRequest,
     ) -> impl Future<Output = Option<Result<Vec<Member>, AdmissionError>>>;
+
+    /// Sends a request for a repair to the member at an address. None: no response.
+    fn request_repair(
+        &self,
+        url: &str,
+        request: &RepairRequest,
+    ) -> impl Future<Output = Option<Result<Grant, RepairError>>>;
 
     /// Waits between two rounds of probes.
     fn pause(&self) -> impl Future<Output = ()>;
@@ -54,7 +62,7 @@ pub async fn find_cluster(
                 let own = probes.iter().position(|probe| probe.is_from(applicant.process));
                 let peer_urls =
                     own.map_or_else(|| peer_urls.to_vec(), |at| vec![applicant.addresses[at].clone()]);
-                match join(applicant, 0, &peer_urls, &probes, network).await {
+                match join(applicant, &peer_urls, &probes, network).await {
                     Ok(members) => return Found::Joined { peer_urls, members },
                     Err(reason) => reason,
                 }
@@ -69,39 +77,50 @@ pub async fn find_cluster(
     }
 }
 
-/// Has a member that was `former` taken back into its cluster as a learner, for as long as that takes; the members then. It never
-/// bootstraps a cluster: if nobody serves, the data are on the disks of members that are down.
-pub async fn rejoin(
-    applicant: &Applicant,
-    (cluster_id, former): (u64, u64),
-    peer_urls: &[String],
+/// Asks the leader of the cluster `cluster_id` once for a repair. `addresses` are peer URLs of members, which name the others.
+///
+/// # Errors
+/// The repair is not granted. Without a leader that is [`RepairError::Blocked`].
+pub async fn request_repair(
+    cluster_id: u64,
+    addresses: &[String],
+    request: &RepairRequest,
     network: &impl Network,
-) -> Vec<Member> {
-    let mut logged = String::new();
-    loop {
-        let mut probes = join_all(applicant.addresses.iter().map(|url| network.probe(url))).await;
-        for probe in &mut probes {
-            // Somebody else may have the address by now.
-            if probe.member().is_some_and(|known| known.cluster_id != cluster_id) {
-                *probe = Probe::Unreachable;
+) -> Result<Grant, RepairError> {
+    let (mut probed, mut members) = (Vec::new(), Vec::new());
+    let mut next = addresses.to_vec();
+    // The given addresses, then those that were added since.
+    for _ in 0..2 {
+        let probes = join_all(next.iter().map(|url| network.probe(url))).await;
+        let mut named = Vec::new();
+        for (url, probe) in next.iter().zip(&probes) {
+            // Another cluster may have the address by now.
+            if let Some(known) = probe.member().filter(|known| known.cluster_id == cluster_id) {
+                members.push(url.clone());
+                named.extend(known.members.iter().flat_map(|member| member.peer_urls.iter().cloned()));
             }
         }
-        let reason = match join(applicant, former, peer_urls, &probes, network).await {
-            Ok(members) => return members,
-            Err(reason) => reason,
-        };
-        if reason != logged {
-            tracing::warn!(name = applicant.name, reason, "waiting until the cluster takes this member back");
-            logged = reason;
-        }
-        network.pause().await;
+        probed.append(&mut next);
+        named.sort_unstable();
+        named.dedup();
+        next = named.into_iter().filter(|url| !probed.contains(url)).collect();
     }
+    let mut reason = "no member can be reached".to_owned();
+    let mut refusal = None;
+    for url in &members {
+        match network.request_repair(url, request).await {
+            None => {}
+            Some(Err(RepairError::NotLeader)) => "the cluster has no leader now".clone_into(&mut reason),
+            Some(Err(RepairError::Blocked(words))) => refusal = Some(words),
+            Some(decided) => return decided,
+        }
+    }
+    Err(RepairError::Blocked(refusal.unwrap_or(reason)))
 }
 
 /// Asks one member after the other for admission, until the leader grants it; the members then.
 async fn join(
     applicant: &Applicant,
-    repairs: u64,
     peer_urls: &[String],
     probes: &[Probe],
     network: &impl Network,
@@ -110,7 +129,7 @@ async fn join(
         name: applicant.name.clone(),
         peer_urls: peer_urls.to_vec(),
         process: applicant.process,
-        repairs,
+        repairs: 0,
     };
     let mut urls: Vec<&String> = Vec::new();
     for (address, Known { members, .. }) in

@@ -47,7 +47,8 @@ use crate::bootstrap::first_start::FirstStart;
 use crate::bootstrap::no_sync::NoSync;
 use crate::config::{Config, has_wal};
 use crate::leadership::lost_entries;
-use crate::membership::versions;
+use crate::membership::{shared_secret, versions};
+use crate::repair::rejoin::check_forced_start;
 use crate::snapshots;
 
 /// The size of redb's page cache. Puts fill it with the pages that they write, so it is part of the memory of every busy member.
@@ -192,9 +193,13 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
     leave_note(&member_dir);
     let new = !has_wal(&wal_dir);
     let mut remotes = Vec::new();
+    if config.force_new_cluster {
+        check_forced_start(config, new).map_err(StartError::Cluster)?;
+    }
     if new {
         refuse_applied(config, &backend, &wal_dir)?;
         let first_start = first_start::decide(config).map_err(StartError::Cluster)?;
+        shared_secret::inherit(config, &first_start.remotes).map_err(StartError::Cluster)?;
         for dir in [&member_dir, &wal_dir] {
             sync_above(&*disk, dir)?;
         }
@@ -220,7 +225,7 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
     let begin = Index(backend.consistent().index);
     let (mut machine, shared) = open_machine(config, &backend)?;
     let term = Term(backend.consistent().term);
-    if shared.cluster.get().removed.contains(&id) {
+    if shared.cluster.get().removed.contains(&id) && !config.force_new_cluster {
         return Err(StartError::Removed(id));
     }
     if let Some(words) = versions::refuses(shared.cluster.get().version.as_deref()) {
@@ -247,7 +252,7 @@ fn restore_node(config: &Config, id: u64, seed: u64, restored: Restored) -> Resu
     let limits = raft::Limits {
         catch_up_entries: config.catchup_entries,
         catch_up_bytes: CATCH_UP_BYTES,
-        learners: config.max_learners,
+        learners: config.learner_limit(),
         snapshot_ticks: (SNAPSHOT_LIMIT.as_millis() / config.heartbeat.as_millis().max(1)) as u64,
         ..settings.limits
     };

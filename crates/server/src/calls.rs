@@ -29,13 +29,13 @@ use self::join::JOIN;
 use self::leases::{LEASES, LEASES_BATCH, LEASES_INTERNAL};
 use self::members::MEMBERS;
 use self::promote::PROMOTE;
-use self::repair::{REPAIRED, SUSPECTED};
+use self::repair::{CONDITION, REPAIR, REPAIRED, SUSPECTED};
 use self::sums::SUMS;
 use self::versions::{DOWNGRADE_ENABLED, VERSION};
 use crate::member::Member;
 
 /// The paths that are answered to everybody, also if the members share a secret. Their requests are sent without one.
-pub(crate) const OPEN: &[&str] = &[MEMBERS, VERSION, DOWNGRADE_ENABLED];
+pub(crate) const OPEN: &[&str] = &[MEMBERS, CONDITION, VERSION, DOWNGRADE_ENABLED];
 
 /// The most requests that wait.
 const MAX_WAITING: usize = 1024;
@@ -90,7 +90,10 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
             error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed")
         }
         LEASES | LEASES_BATCH | LEASES_INTERNAL => leases::answer(member, path, request.body()).await,
-        JOIN | REPAIRED | SUSPECTED if method != Method::POST => not_allowed(&Method::POST),
+        CONDITION if method != Method::GET => not_allowed(&Method::GET),
+        CONDITION => repair::answer_condition(member),
+        JOIN | REPAIR | REPAIRED | SUSPECTED if method != Method::POST => not_allowed(&Method::POST),
+        REPAIR => repair::answer_repair(member, &request).await,
         REPAIRED => repair::answer_repaired(member, &request).await,
         SUSPECTED => repair::answer_suspicion(member),
         JOIN => with_cluster_id(member, join::answer(member, &request).await),

@@ -320,6 +320,11 @@ impl Config {
         crate::snapshots::directory(&self.data_dir.join("member"))
     }
 
+    /// The number of learners that the cluster may have for a while: a repaired voter returns as one more.
+    pub(crate) fn learner_limit(&self) -> usize {
+        self.max_learners.saturating_add(usize::from(self.auto_repair))
+    }
+
     /// The election timeout in ticks.
     pub(crate) fn election_ticks(&self) -> u64 {
         let ticks = self.election_timeout.as_millis() / self.heartbeat.as_millis().max(1);

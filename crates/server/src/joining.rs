@@ -11,13 +11,15 @@ use std::time::Duration;
 
 use apply::Member as Other;
 use http::StatusCode;
-use joining::{AdmissionError, Applicant, Found, JoinRequest, Network, Probe};
+use joining::{
+    AdmissionError, Applicant, Found, Grant, JoinRequest, Network, Probe, RepairError, RepairRequest,
+};
 use peer::client::{ClientError, Credentials};
 use tls::Listener;
 
 use crate::bootstrap::first_start::founders;
 use crate::bootstrap::identity::cluster_id;
-use crate::calls::{join, members};
+use crate::calls::{join, members, repair};
 use crate::config::ClusterState;
 use crate::member::Member;
 
@@ -117,6 +119,10 @@ impl Network for Sockets<'_> {
         request: &JoinRequest,
     ) -> Option<Result<Vec<Other>, AdmissionError>> {
         join::ask(self.0, url, request).await
+    }
+
+    async fn request_repair(&self, url: &str, request: &RepairRequest) -> Option<Result<Grant, RepairError>> {
+        repair::ask(self.0, url, request).await
     }
 
     async fn pause(&self) {

@@ -6,7 +6,7 @@
 //!
 //! The member list is replicated state, in the same record as raft's configuration, changed by the same entries one at a time.
 //! The two are compared after every change and at every start. `--max-learners` is checked by the member that is asked and by the
-//! leader, not where the entry is applied, or members with other flags would diverge.
+//! leader, not where the entry is applied, or members with other flags would diverge. A repair may exceed it by one.
 
 pub(crate) mod downgrade;
 pub(crate) mod peer_events;
@@ -17,10 +17,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use apply::{ChangeContext, Cluster, Member as Other, Rejection};
+use apply::{ChangeContext, Cluster, Member as Other, Rejection, Repair};
 use engine::Error;
 use joining::{CAUGHT_UP_PERCENT, HEALTHY, has_caught_up};
-use raft::{Change, ChangeKind, ConfChange, NodeId};
+use raft::{Change, ChangeKind, ConfChange, NodeId, Term};
 
 use crate::bootstrap::identity::member_id;
 use crate::member::Member;
@@ -296,18 +296,40 @@ impl Member {
         self.cluster().members.get(&self.id()).is_some_and(|own| own.is_learner)
     }
 
+    /// Removes a damaged member and keeps a place for it, as the leader of `term`. [`joining`] has checked the quorum.
+    pub(crate) async fn remove_for_repair(self: &Arc<Self>, term: Term, id: u64, repair: &Repair) -> Changed {
+        let change = Change { kind: ChangeKind::RemoveNode, node: NodeId(id) };
+        self.change_with(change, &apply::to_json(repair), self.config().max_learners, Some(term)).await
+    }
+
+    /// Adds the learner for which a repair keeps a place, if the cluster then has at most `max_learners`.
+    pub(crate) async fn add_successor(self: &Arc<Self>, repair: &Repair, max_learners: usize) -> Changed {
+        let change = Change { kind: ChangeKind::AddLearnerNode, node: NodeId(repair.successor) };
+        self.change_with(change, &apply::to_json(&repair.learner()), max_learners, None).await
+    }
+
     async fn change(self: &Arc<Self>, kind: ChangeKind, id: u64, context: &[u8]) -> Changed {
-        let change = Change { kind, node: NodeId(id) };
+        self.change_with(Change { kind, node: NodeId(id) }, context, self.config().max_learners, None).await
+    }
+
+    async fn change_with(
+        self: &Arc<Self>,
+        change: Change,
+        context: &[u8],
+        max_learners: usize,
+        only_in: Option<Term>,
+    ) -> Changed {
+        let Change { kind, node: NodeId(id) } = change;
         // A change that would be rejected need not be proposed, and this member knows the present number of learners.
         // The leader counts them again when no other change is pending. A flag must not decide how an entry is applied.
         let named = ConfChange { id: 0, change, context: context.into() };
-        let check = || self.cluster().check(&named, self.config().max_learners);
+        let check = || self.cluster().check(&named, max_learners);
         if check().is_err() {
             // This member may be behind.
             self.linearize().await?;
             check().map_err(ChangeError::Rejected)?;
         }
-        let members = self.propose_change(change, context.into()).await?;
+        let members = self.propose_change(change, context.into(), only_in).await?;
         let members = members.map_err(ChangeError::Rejected)?;
         tracing::info!(
             "local-member-id" = format!("{:x}", self.id()),

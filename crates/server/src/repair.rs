@@ -1,78 +1,93 @@
-//! `--auto-repair`: a member whose data are damaged comes back without them, and gets those of the others.
+//! `--auto-repair`: a member whose data are damaged returns without them, and gets those of the others.
 //!
-//! | step | by whom | after a crash |
+//! The leader decides through the log; the rules are in [`joining`]. This module has the damaged member's side.
+//!
+//! | step | `repair.json` | after a crash |
 //! |---|---|---|
-//! | its disk has damaged data, or a majority has other data than it | the member; the leader has told it to look | |
-//! | `repair.json` says so, and the process starts anew | the member | the next start goes on |
-//! | it is removed from the cluster and added as a learner | the leader, as for a machine with a lost disk ([`joining`]) | the next start asks again |
-//! | its data are renamed | the member | the next start renames the rest |
-//! | it gets a snapshot, and compares its data with the others' before it serves clients | the member | the next start compares |
-//! | it gets its vote | the leader, which it asks | the next start asks |
+//! | the member finds damage, or that a majority has other data | `leaving` | the next start asks |
+//! | it asks the leader, and runs on meanwhile if it can | | the next start asks |
+//! | the leader removes it and adds a learner; the process restarts | | the log has its place |
+//! | its data are renamed | `joining` | the next start renames the rest |
+//! | it gets a snapshot, and compares its data with the others' before it serves clients | | the next start compares |
+//! | the leader promotes it if it was a voter | `done` | the log has its role |
 //!
-//! The alarm `CORRUPT` stops the writes of all clients, on every version alike. So the leader raises none for a member that says
-//! that it repairs itself, for [`PATIENCE`]. One that was raised before is lifted as soon as the member is out of the cluster.
+//! A member never leaves on its own. Until the repair is granted its data stay in place, and it serves and votes as it would
+//! without the flag. If the damage stops it, the process restarts, asks for some seconds, and tries to start again.
 //!
-//! The data keep their place until the cluster has taken the member back, which it does only while the others are a quorum.
-//! A member that must not repair itself ([`record::Record::refusal`]) says why, and goes on as without the flag.
+//! The alarm `CORRUPT` stops the writes of all clients, so the leader raises none for a member whose repair is under way
+//! ([`is_left_to_itself`]).
+//!
+//! | module | what |
+//! |---|---|
+//! | this one | a member that runs |
+//! | `rejoin` | the process before its member runs, and after it has failed |
+//! | `leader` | the leader's side |
+//! | `record`, `set_aside` | `repair.json`, and the damaged files |
 
-pub(crate) mod record;
+pub(crate) mod leader;
+mod record;
+pub(crate) mod rejoin;
 mod set_aside;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType};
-use joining::{Applicant, HEALTHY};
+use joining::{ALARM_AFTER, Condition, RepairError};
 use parking_lot::Mutex;
-use peer::client::Credentials;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
 use self::record::{Record, Repair, Stage};
+pub use self::rejoin::{begin_repair, is_repairing, rejoin};
+use self::rejoin::{lacks_room, log_refusal, log_waiting, record_damage, sockets};
 use crate::calls::repair::{ask_for_vote, tell_suspicion};
-use crate::config::{ClusterState, Config};
 use crate::corruption;
-use crate::joining::{InitialCluster, Sockets, by_name};
 use crate::member::Member;
-use crate::membership::checked_urls;
 use crate::run::ThreadFailure;
 use crate::waiting::next_look;
 
-/// How long the leader leaves a damaged member to itself before it raises the alarm.
+/// How long the leader waits for the repair of a member with other data before it raises `CORRUPT`.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How often a member looks whether it is damaged, and whether the other members have changed.
+/// How often a member checks for damage, and whether the other members have changed.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Free bytes that are left on the disk beside old and new data.
-const RESERVE: u64 = 128 << 20;
+/// The delay before a request to the leader is repeated.
+const RETRY: Duration = Duration::from_millis(500);
 
 /// What a running member knows of damage, its own and that of others.
 #[derive(Default)]
 pub(crate) struct Repairs {
+    /// A copy of `repair.json`.
     record: Mutex<Record>,
     damage: OnceLock<String>,
+    /// The source of the random number of this process.
+    random: RandomState,
+    /// When the repair of this member counts as blocked, unless it is granted before.
+    blocked_at: OnceLock<Instant>,
     /// The leader suspects this member.
     suspected: Notify,
-    /// Since when members know that they are suspected, on the leader.
+    /// On the leader: since when members are suspected.
     told: Mutex<BTreeMap<u64, Instant>>,
 }
 
 impl Member {
-    /// What is damaged of this member's data, as far as that has shown itself.
+    /// The damage that this member has found in its data.
     pub fn damage(&self) -> Option<String> {
         self.repairs.damage.get().cloned().or_else(|| self.backend().damage())
     }
 
+    /// Reports that this member's data are damaged. With `--auto-repair` it then asks for its repair.
     pub(crate) fn note_damage(&self, damage: String) {
         // The first one is the cause of the others.
         let _ = self.repairs.damage.set(damage);
     }
 
-    /// Since when this member repairs itself, in seconds since 1970, and whether that is over; none if it never has.
+    /// When the last repair began, in seconds since 1970, and whether it is over; none if there was none.
     pub fn last_repair(&self) -> Option<(i64, bool)> {
         let record = self.repairs.record.lock();
         record.last.as_ref().map(|last| (last.since, last.stage == Stage::Done))
@@ -82,119 +97,157 @@ impl Member {
     pub fn repair_news(&self) -> Option<String> {
         let last = self.repairs.record.lock().last.clone()?;
         let since = backup::time_text(last.since);
-        if last.stage != Stage::Done {
-            return Some(format!(
+        let kept = set_aside::kept(self.config(), &last.file_time());
+        match last.stage {
+            Stage::Leaving => Some(format!(
+                "This member is damaged, and has been waiting for its repair since {since}. Its log has the reason."
+            )),
+            Stage::Joining => Some(format!(
                 "This member repairs itself since {since}: its data were damaged, and it gets those of the others."
-            ));
+            )),
+            Stage::Done => kept.exists().then(|| {
+                format!(
+                    "This member has repaired itself at {since}, since its data were damaged. Check its disk, and remove {} when it \
+                     is no longer needed.",
+                    kept.display()
+                )
+            }),
         }
-        let kept = set_aside::kept(self.config(), &file_time(last.since));
-        kept.exists().then(|| {
-            format!(
-                "This member has repaired itself at {since}, since its data were damaged. Look at its disk, and remove {} when nobody \
-                 needs it.",
-                kept.display()
-            )
-        })
     }
 
-    /// The leader suspects this member, which looks for itself. True if it would repair itself.
+    /// True if this member has asked for its repair, so that its removal is expected.
+    pub fn awaits_repair(&self) -> bool {
+        self.config().auto_repair && self.repairs.record.lock().in_stage(Stage::Leaving).is_some()
+    }
+
+    pub(crate) fn condition(&self) -> Condition {
+        Condition { process: self.repairs.random.hash_one(0), is_damaged: self.damage().is_some() }
+    }
+
+    /// The leader suspects this member, which then compares its data with the others'. Returns true if it can be repaired.
     pub(crate) fn suspect(&self) -> bool {
-        let repairs = self.config().auto_repair && self.repair_refusal().is_none();
-        if repairs {
-            self.repairs.suspected.notify_one();
-        }
-        repairs
-    }
-
-    /// Why this member must not leave now, in words for people.
-    fn repair_refusal(&self) -> Option<String> {
-        let cluster = self.cluster();
-        let is_there = |id: &&u64| self.connected_for(**id).is_some_and(|time| time > HEALTHY);
-        let voters = cluster.voters();
-        let others = voters.iter().filter(|id| **id != self.id()).filter(is_there).count();
-        let record = self.repairs.record.lock().clone();
-        record.refusal(backup::unix_time()).or_else(|| {
-            (others < voters.len() / 2 + 1)
-                .then(|| format!("only {others} of {} voting members would be left: no quorum", voters.len()))
-        })
+        self.repairs.suspected.notify_one();
+        let is_blocked = self.repairs.blocked_at.get().is_some_and(|at| *at <= Instant::now());
+        self.config().auto_repair && !is_blocked
     }
 }
 
 // ---- the damaged member, while it runs
 
-/// Reads the record of an earlier process. True if this member has come back without its data, and was not compared with
-/// the others yet.
+/// Reads the record of an earlier process. Returns true if this member has returned without its data, and has not compared its
+/// new data with the others' yet.
 pub(crate) fn resume(member: &Member) -> bool {
-    let record = Record::read(&member.config().data_dir);
-    let joins = record.last.as_ref().is_some_and(|last| last.stage == Stage::Joining);
+    let config = member.config();
+    let mut record = Record::read(&config.data_dir);
+    // The operator has made a new cluster of this directory, or has replaced its data.
+    let is_void = config.force_new_cluster
+        || record.in_stage(Stage::Leaving).is_some()
+            && (record.cluster, record.member) != (member.cluster_id(), member.id());
+    if is_void && record.last.take_if(|last| last.stage != Stage::Done).is_some() {
+        log_failure(Record::update(&config.data_dir, |record| record.last = None));
+    }
+    if let Some(last) = record.in_stage(Stage::Leaving).filter(|_| config.auto_repair) {
+        member.note_damage(last.damage.clone());
+    }
+    let joins = record.in_stage(Stage::Joining).is_some();
     *member.repairs.record.lock() = record;
     joins
 }
 
-/// Waits until a member that has come back has the data of the others, before these are compared. The alarm of its former
-/// self is lifted at once.
+/// Waits until a member that has returned has the data of the others, before these are compared. Ends the alarm `CORRUPT` of
+/// its former id.
 pub(crate) async fn catch_up(member: &Arc<Member>) {
-    let last = member.repairs.record.lock().last.clone();
-    let Some(Repair { former, .. }) = last.filter(|last| last.stage == Stage::Joining) else { return };
+    let last = member.repairs.record.lock().in_stage(Stage::Joining).cloned();
+    let Some(Repair { former, .. }) = last else { return };
     member.wait_for_leader().await;
     let lift = AlarmRequest {
         member_id: former,
         action: AlarmAction::Deactivate.into(),
         alarm: AlarmType::Corrupt.into(),
     };
-    // Its answer comes once this member has applied it.
+    // The response comes once this member has applied it.
     while member.propose(lift).await.is_err() || member.linearize().await.is_err() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Ends a repair, and then looks for damage, until the member stops. Does nothing without `--auto-repair`.
+/// Runs both sides of repairs until the member stops. It begins before the member is ready, which a damaged one may never be.
 pub(crate) async fn monitor(member: &Arc<Member>, failures: &UnboundedSender<ThreadFailure>) {
-    if !member.config().auto_repair {
-        return;
-    }
-    finish(member).await;
-    let (mut logged, mut compared) = (String::new(), None);
+    let own = async {
+        finish(member).await;
+        if member.config().auto_repair {
+            let damage = wait_for_damage(member).await;
+            ask_until_removed(member, &damage).await;
+            // The receiver is gone once the process is ending.
+            let _ = failures.send(ThreadFailure { thread: "corruption check".to_owned(), cause: damage });
+        }
+    };
+    tokio::join!(own, leader::continue_repairs(member));
+}
+
+async fn wait_for_damage(member: &Arc<Member>) -> String {
+    // The last comparison because of an alarm, which may last long. A comparison reads all data.
+    let mut compared: Option<Instant> = None;
+    let mut is_suspected = false;
     loop {
-        remember(member).await;
-        if let Some(damage) = find_damage(member, &mut compared).await {
-            match member.repair_refusal() {
-                None => {
-                    let on = Arc::clone(member);
-                    // Or the others would wait for a new leader. If that fails, the process is ending.
-                    let _ = tokio::task::spawn_blocking(move || on.hand_over()).await;
-                    let _ =
-                        failures.send(ThreadFailure { thread: "corruption check".to_owned(), cause: damage });
-                    return;
-                }
-                Some(reason) if reason != logged => {
-                    refuse(&damage, &reason);
-                    logged = reason;
-                }
-                Some(_) => {}
+        let is_ready = *member.phases.ready.borrow();
+        if is_ready || member.repairs.record.lock().member != member.id() {
+            remember(member).await;
+        }
+        let is_due =
+            compared.is_none_or(|at| at.elapsed() > PATIENCE) && member.has_corrupt_alarm(member.id());
+        if is_ready && (is_suspected || is_due) && member.damage().is_none() {
+            compared = is_due.then(Instant::now).or(compared);
+            if corruption::differs_from_majority(member).await {
+                member.note_damage("its data differ from those of a majority of the members".to_owned());
             }
         }
-        next_look(INTERVAL).await;
+        if let Some(damage) = member.damage() {
+            return damage;
+        }
+        is_suspected = tokio::select! {
+            () = member.repairs.suspected.notified() => true,
+            () = member.published(), if !is_ready => false,
+            () = next_look(INTERVAL) => false,
+        };
     }
 }
 
-/// `compared` is the time of the last comparison because of an alarm, which may stand for long and reads all data.
-async fn find_damage(member: &Arc<Member>, compared: &mut Option<Instant>) -> Option<String> {
-    if let Some(damage) = member.damage() {
-        return Some(damage);
+/// Asks the leader for the repair until the cluster has removed this member.
+async fn ask_until_removed(member: &Arc<Member>, damage: &str) {
+    let config = member.config();
+    let mut logged = String::new();
+    loop {
+        leader::hand_over(member).await;
+        remember(member).await;
+        let text = damage.to_owned();
+        let recorded = on_disk(member, move |config| match config.force_new_cluster {
+            true => Err("it runs with --force-new-cluster".to_owned()),
+            false => record_damage(config, &text),
+        });
+        let obstacle = recorded.await.err().or_else(|| lacks_room(config));
+        let patience = if obstacle.is_some() { Duration::ZERO } else { ALARM_AFTER };
+        member.repairs.blocked_at.get_or_init(|| Instant::now() + patience);
+        let cluster = member.cluster();
+        let urls: Vec<String> = cluster.members.values().flat_map(|one| one.peer_urls.clone()).collect();
+        let mut request = member.repairs.record.lock().request(member.condition().process, obstacle.clone());
+        request.member = member.id();
+        let reason =
+            match joining::request_repair(member.cluster_id(), &urls, &request, &sockets(config)).await {
+                // The next process asks again, and sets the data aside or exits.
+                Ok(_) | Err(RepairError::Removed(_)) => return,
+                Err(RepairError::Blocked(reason)) => obstacle.clone().unwrap_or(reason),
+                Err(RepairError::NotLeader) => logged.clone(),
+            };
+        if reason != logged {
+            match obstacle {
+                Some(_) => log_refusal(damage, &reason),
+                None => log_waiting(&reason),
+            }
+            logged = reason;
+        }
+        tokio::time::sleep(if request.obstacle.is_some() { INTERVAL } else { RETRY }).await;
     }
-    // The permit of an earlier call counts, so this does not wait.
-    let is_suspected =
-        tokio::time::timeout(Duration::ZERO, member.repairs.suspected.notified()).await.is_ok();
-    let is_due = compared.is_none_or(|at| at.elapsed() > PATIENCE) && member.has_corrupt_alarm(member.id());
-    if is_due {
-        *compared = Some(Instant::now());
-    }
-    if (is_suspected || is_due) && corruption::differs_from_majority(member).await {
-        // Noted, since the member may have to wait until the others are a quorum.
-        member.note_damage("its data differ from those of a majority of the members".to_owned());
-    }
-    member.damage()
 }
 
 /// Keeps in the record how a damaged member finds the others.
@@ -202,39 +255,59 @@ async fn remember(member: &Arc<Member>) {
     let cluster = member.cluster();
     let Some(own) = cluster.members.get(&member.id()) else { return };
     let others = cluster.members.values().filter(|other| other.id != own.id);
+    let returning = cluster.unfinished_repair().filter(|(_, repair)| !repair.is_learner);
     let before = member.repairs.record.lock().clone();
     let record = Record {
         cluster: member.cluster_id(),
         member: own.id,
         peer_urls: own.peer_urls.clone(),
         others: others.flat_map(|other| other.peer_urls.iter().cloned()).collect(),
-        voters: cluster.voters().len(),
+        voters: cluster.voters().len() + usize::from(returning.is_some()),
+        is_learner: own.is_learner,
         closed: member.auth().is_enabled() && !member.config().secret.is_set(),
         last: before.last.clone(),
     };
     if record != before {
-        store(member, record).await;
+        store(member, move |stored| *stored = Record { last: stored.last.take(), ..record }).await;
     }
 }
 
-async fn store(member: &Arc<Member>, record: Record) {
-    *member.repairs.record.lock() = record.clone();
-    let on = Arc::clone(member);
-    let written = tokio::task::spawn_blocking(move || record.write(&on.config().data_dir)).await;
-    if let Ok(Err(error)) = written {
-        tracing::warn!(%error, "cannot write repair.json, by which a damaged member finds the others");
+async fn store(member: &Arc<Member>, change: impl FnOnce(&mut Record) + Send + 'static) {
+    log_failure(on_disk(member, |config| Record::update(&config.data_dir, change)).await);
+}
+
+fn log_failure(written: Result<(), String>) {
+    if let Err(error) = written {
+        tracing::warn!(error, "cannot write repair.json, by which a damaged member finds the others");
     }
 }
 
-/// Gets the vote of a member that has come back.
+/// Changes `repair.json` on a thread that may block, and then reads it again.
+async fn on_disk(
+    member: &Arc<Member>,
+    change: impl FnOnce(&crate::Config) -> Result<(), String> + Send + 'static,
+) -> Result<(), String> {
+    let member = Arc::clone(member);
+    let changed = tokio::task::spawn_blocking(move || {
+        let changed = change(member.config());
+        let record = Record::read(&member.config().data_dir);
+        *member.repairs.record.lock() = record;
+        changed
+    });
+    changed.await.unwrap_or_else(|error| Err(error.to_string()))
+}
+
+/// Waits until a member that has returned has its former role, and records the end of its repair.
 async fn finish(member: &Arc<Member>) {
     let record = member.repairs.record.lock().clone();
-    let Some(last) = record.last.clone().filter(|last| last.stage == Stage::Joining) else { return };
+    let Some(last) = record.in_stage(Stage::Joining).cloned() else { return };
+    member.published().await;
     let mut logged = String::new();
-    while member.is_learner() {
-        tokio::time::sleep(Duration::from_millis(500)).await;
+    // A leader of an earlier release promotes it only on request.
+    while member.is_learner() && record.is_owed_vote(member.cluster().voters().len()) {
+        tokio::time::sleep(RETRY).await;
         let (cluster, limit) = (member.cluster(), member.request_timeout());
-        let leader = cluster.members.get(&member.raft().leader());
+        let leader = cluster.members.get(&member.raft().leader()).filter(|_| member.is_learner());
         for url in leader.into_iter().flat_map(|leader| &leader.peer_urls) {
             if let Err(error) = ask_for_vote(member.credentials(), url, member.id(), limit).await
                 && error != logged
@@ -244,22 +317,24 @@ async fn finish(member: &Arc<Member>) {
             }
         }
     }
+    let done = Repair { stage: Stage::Done, ..last.clone() };
+    store(member, |record| record.last = Some(done)).await;
     tracing::info!(
         "local-member-id" = format!("{:x}", member.id()),
         "former-member-id" = format!("{:x}", last.former),
         damage = last.damage,
-        "the member has repaired itself: it has the data of the others, and its vote"
+        "the member has repaired itself: it has the data of the others, and {}",
+        if member.is_learner() { "is a learner" } else { "its vote" }
     );
-    store(member, Record { last: Some(Repair { stage: Stage::Done, ..last }), ..record }).await;
 }
 
 // ---- the leader
 
-/// True if a damaged member is left to itself for now, and needs no alarm.
+/// True if the repair of a member with other data is under way, so that it needs no alarm `CORRUPT` for now.
 pub(crate) async fn is_left_to_itself(member: &Arc<Member>, id: u64) -> bool {
     let cluster = member.cluster();
     let Some(damaged) = cluster.members.get(&id).filter(|_| member.config().auto_repair) else {
-        return false;
+        return cluster.repairs.contains_key(&id);
     };
     let since = *member.repairs.told.lock().entry(id).or_insert_with(Instant::now);
     if since.elapsed() > PATIENCE {
@@ -273,111 +348,6 @@ pub(crate) async fn is_left_to_itself(member: &Arc<Member>, id: u64) -> bool {
             return repairs;
         }
     }
-    // It may have left already.
+    // It may have stopped for its repair.
     true
-}
-
-// ---- the process, before and after the member runs
-
-/// Has a damaged member repair itself at the next start of the process. False if it must not.
-pub fn begin_repair(config: &Config, damage: &str) -> bool {
-    if !config.auto_repair || config.force_new_cluster {
-        return false;
-    }
-    let (now, record) = (backup::unix_time(), Record::read(&config.data_dir));
-    if let Some(reason) = record.refusal(now).or_else(|| lacks_room(config)) {
-        refuse(damage, &reason);
-        return false;
-    }
-    let last = Repair { since: now, damage: damage.to_owned(), former: record.member, stage: Stage::Leaving };
-    tracing::warn!(
-        "local-member-id" = format!("{:x}", last.former),
-        damage,
-        "the member repairs itself: it leaves the cluster, and comes back without its damaged data"
-    );
-    let written = Record { last: Some(last), ..record }.write(&config.data_dir);
-    written.inspect_err(|error| refuse(damage, &format!("cannot write repair.json: {error}"))).is_ok()
-}
-
-/// A time as names of files have it.
-fn file_time(since: i64) -> String {
-    backup::time_text(since).replace(':', "")
-}
-
-fn refuse(damage: &str, reason: &str) {
-    tracing::error!(damage, reason, "the member is damaged, and does not repair itself");
-}
-
-fn lacks_room(config: &Config) -> Option<String> {
-    free_space(&config.data_dir).and_then(|free| room_refusal(set_aside::size(&config.backend_path()), free))
-}
-
-/// A snapshot is received beside the store that is made of it, and the old data stay.
-fn room_refusal(store: u64, free: u64) -> Option<String> {
-    let needed = 2 * store + RESERVE;
-    (free < needed).then(|| {
-        format!("its disk has {free} free bytes, and new data beside the old ones may take {needed}; nothing is removed")
-    })
-}
-
-fn free_space(dir: &Path) -> Option<u64> {
-    let disk = rustix::fs::statvfs(dir).ok()?;
-    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
-}
-
-/// True if a start has to begin with [`rejoin`].
-pub fn is_repairing(config: &Config) -> bool {
-    let last = Record::read(&config.data_dir).last;
-    last.is_some_and(|last| match last.stage {
-        Stage::Leaving => config.auto_repair,
-        Stage::Joining => !config.holds_member(),
-        Stage::Done => false,
-    })
-}
-
-/// Waits until the cluster has taken this member back as a learner, and sets its damaged data aside. The member is to start
-/// as `name`, and then needs the result as the flags of a first start.
-///
-/// # Errors
-/// The data cannot be renamed, or there is no random number.
-pub async fn rejoin(config: &Config, name: &str) -> Result<InitialCluster, String> {
-    let record = Record::read(&config.data_dir);
-    let last = record.last.clone().ok_or("repair.json is gone")?;
-    let applicant = Applicant {
-        process: getrandom::u64().map_err(|error| format!("no random number: {error}"))?,
-        name: name.to_owned(),
-        addresses: record.others.clone(),
-        founders: 0,
-        token: String::new(),
-    };
-    let peer_urls = checked_urls(&record.peer_urls).ok_or("repair.json has no address of this member")?;
-    let network = Sockets(Credentials { tls: &config.peer_tls, secret: Some(&config.secret) });
-    let members = joining::rejoin(&applicant, (record.cluster, last.former), &peer_urls, &network).await;
-    if last.stage == Stage::Leaving {
-        let kept = set_aside::set_aside(config, &file_time(last.since));
-        let kept = kept.map_err(|error| format!("cannot set the damaged data aside: {error}"))?;
-        tracing::warn!(
-            paths = kept.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(","),
-            bytes = kept.iter().map(|path| set_aside::size(path)).sum::<u64>(),
-            damage = last.damage,
-            "set the damaged data aside; remove them when nobody needs them any more"
-        );
-        let record = Record { last: Some(Repair { stage: Stage::Joining, ..last }), ..record };
-        record.write(&config.data_dir).map_err(|error| format!("cannot write repair.json: {error}"))?;
-    }
-    Ok(InitialCluster { state: ClusterState::Existing, members: by_name(name, &peer_urls, &members) })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_keeps_its_damaged_data_while_the_disk_has_no_room_for_others() {
-        for (store, free) in [(0, RESERVE), (1 << 30, (2 << 30) + RESERVE)] {
-            assert_eq!(room_refusal(store, free), None);
-            let refusal = room_refusal(store, free - 1).unwrap_or_default();
-            assert!(refusal.contains("nothing is removed"), "{refusal}");
-        }
-    }
 }

@@ -112,11 +112,13 @@ impl Member {
         outcome.map(|(outcome, _)| outcome)
     }
 
-    /// Proposes a change of the members, waits until it is applied here, and returns the members after it.
+    /// Proposes a change of the members, waits until it is applied here, and returns the members after it. With `only_in`,
+    /// the change enters the log only in that term.
     pub async fn propose_change(
         &self,
         change: Change,
         context: Vec<u8>,
+        only_in: Option<Term>,
     ) -> Result<Result<Vec<apply::Member>, Rejection>, Error> {
         let kind = match change.kind {
             ChangeKind::AddNode => ConfChangeType::ConfChangeAddNode,
@@ -133,7 +135,7 @@ impl Member {
                     context: (!context.is_empty()).then(|| context.into()),
                 };
                 let data = change.encode_to_vec().into();
-                Ok(Proposal { id: id.0, kind: EntryKind::ConfChange, data, only_in: None })
+                Ok(Proposal { id: id.0, kind: EntryKind::ConfChange, data, only_in })
             })
         })?;
         let (outcome, _) = self.outcome(answer).await?;

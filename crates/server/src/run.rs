@@ -318,7 +318,6 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
             quota::monitor(member),
             free_space::monitor(member),
             moments::monitor(member),
-            repair::monitor(member, failures),
             joining::admission::promote_learners(member),
             shared_secret::demand_once_shared(member)
         );
@@ -326,6 +325,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
     tokio::select! {
         () = working => {}
         () = lost_entries::monitor(member, failures) => {}
+        () = repair::monitor(member, failures) => {}
         () = member.stopping() => {}
     }
 }

@@ -66,7 +66,7 @@ impl Member {
 
     /// This member has been removed from the cluster.
     pub(crate) fn is_removed(&self) {
-        if !self.phases.removed.send_replace(true) {
+        if !self.phases.removed.send_replace(true) && !self.awaits_repair() {
             tracing::error!(
                 "local-member-id" = format!("{:x}", self.id()),
                 error = "the member has been permanently removed from the cluster",

@@ -60,7 +60,24 @@ fn members_find_damaged_data_and_come_back_without_them() {
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!("{repaired} members came back");
-    assert!(repaired > 10, "only {repaired} members found damage");
+    assert!(repaired > 5, "only {repaired} members were repaired");
+}
+
+#[test]
+fn repairs_make_nothing_worse_under_two_faults_at_once() {
+    let (mut all, mut wrong) = (sim::cluster::RepairCounts::default(), Vec::new());
+    testkit::seeds::run(Bounds::of(of(1..41)), sim::cluster::repair, |seed, result, _| match result {
+        Ok(counts) => {
+            all.granted += counts.granted;
+            all.beside_another += counts.beside_another;
+            all.blocked += counts.blocked;
+            all.refused += counts.refused;
+        }
+        Err(error) => wrong.push(format!("seed {seed}: {error}")),
+    });
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    println!("{all:?}");
+    assert!(all.granted > 20 && all.beside_another > 5 && all.blocked > 0 && all.refused > 0, "{all:?}");
 }
 
 #[test]

@@ -40,7 +40,8 @@ pub(crate) async fn check(member: &Arc<Member>, excluded: &[String], serializabl
 fn alarm(member: &Member, excluded: &[String]) -> Option<&'static str> {
     member.alarms().get(AlarmType::None.into()).find_map(|alarm| {
         let kind = AlarmType::try_from(alarm.alarm).unwrap_or(AlarmType::None);
-        if excluded.iter().any(|name| name == kind.as_str_name()) {
+        // A blocked repair stops no requests, and a failed probe would restart healthy members.
+        if alarm.alarm == apply::REPAIR_BLOCKED || excluded.iter().any(|name| name == kind.as_str_name()) {
             return None;
         }
         Some(match kind {

@@ -143,7 +143,7 @@ fn join(config: &Config) -> Result<FirstStart, String> {
         ));
     }
     let learners = known.members.iter().filter(|member| member.is_learner).count();
-    if learners > config.max_learners {
+    if learners > config.learner_limit() {
         return Err(format!(
             "current cluster has {learners} learners, exceeding maxLearners limit of {}",
             config.max_learners

@@ -3,11 +3,14 @@
 //! For a cluster that has lost its quorum for good. All entries of the log count as committed: the log notes the commit
 //! index late, and nobody is left who could tell whether a client was answered. As in etcd, entries that remove all
 //! other members are appended as committed too, without asking anybody. The other members must never run again.
+//!
+//! A repair does not stand in the way: a member that was removed for one becomes a member again, and the place that is kept
+//! for another member is given up.
 
 use std::time::Duration;
 
 use api::raftpb::{ConfChange, ConfChangeType};
-use apply::{ChangeContext, Machine, Member as Other, Shared};
+use apply::{ChangeContext, Cluster, Machine, Member as Other, Shared};
 use backend::Backend;
 use bytes::Bytes;
 use prost::Message as _;
@@ -17,6 +20,7 @@ use wal::{Recovered, Wal};
 use crate::bootstrap::StartError;
 use crate::config::Config;
 use crate::flush_thread::FLUSH_BYTES;
+use crate::repair::rejoin::check_forced_start;
 
 /// Applies all entries of `recovered`, and appends those that make the member `id` the only one.
 pub(crate) fn alone(
@@ -43,7 +47,9 @@ pub(crate) fn alone(
         }
     }
     machine.seal();
+    let was_removed = machine.cancel_repair(id);
     let cluster = shared.cluster.get();
+    check_forced_start(config, cluster.members.is_empty()).map_err(StartError::Cluster)?;
     let members: Vec<Other> = cluster.members.values().cloned().collect();
     if cluster.removed.contains(&id) {
         return Err(StartError::Removed(id));
@@ -52,7 +58,7 @@ pub(crate) fn alone(
         .entries
         .last()
         .map_or(recovered.hard_state.term, |last| last.term.max(recovered.hard_state.term));
-    let changes = changes(config, id, &members);
+    let changes = changes(config, id, &cluster);
     let entries: Vec<Entry> = (committed.0 + 1..)
         .zip(&changes)
         .map(|(index, change)| Entry {
@@ -65,6 +71,14 @@ pub(crate) fn alone(
     let last = entries.last().map_or(committed, |entry| entry.index);
     let hard_state = HardState { term, commit: last, ..recovered.hard_state };
     wal.append(Some(&hard_state), &entries).and_then(|()| wal.sync()).map_err(StartError::Wal)?;
+    if was_removed {
+        // The log alone would not add it again, so the store must be durable before any client is served.
+        for entry in &entries {
+            machine.apply(entry, Duration::ZERO).map_err(StartError::Machine)?;
+        }
+        machine.seal();
+        backend.flush_all().map_err(StartError::Backend)?;
+    }
     recovered.entries.extend(entries);
     recovered.hard_state = hard_state;
     tracing::info!(
@@ -88,14 +102,20 @@ fn removes(entry: &Entry, id: u64) -> bool {
 
 /// First this member becomes a voter, if it is none, because the last voter cannot be removed; then all others are
 /// removed.
-fn changes(config: &Config, id: u64, members: &[Other]) -> Vec<ConfChange> {
+fn changes(config: &Config, id: u64, cluster: &Cluster) -> Vec<ConfChange> {
     let change = |kind: ConfChangeType, node_id, context: Option<Bytes>| ConfChange {
         id: None,
         r#type: Some(kind.into()),
         node_id: Some(node_id),
         context,
     };
-    let own = members.iter().find(|member| member.id == id);
+    let own = cluster.members.get(&id);
+    // Its successor may have its address, and has to be removed before it is added.
+    let takes_address = |other: &&Other| {
+        own.is_none() && other.is_learner && other.peer_urls.iter().any(|url| config.peer_urls.contains(url))
+    };
+    let (first, last): (Vec<&Other>, Vec<&Other>) =
+        cluster.members.values().filter(|member| member.id != id).partition(takes_address);
     let vote = match own {
         None => {
             let (name, peer_urls) = (config.name.clone(), config.peer_urls.clone());
@@ -108,7 +128,15 @@ fn changes(config: &Config, id: u64, members: &[Other]) -> Vec<ConfChange> {
         Some(_) => None,
     };
     let added = vote.map(|context| change(ConfChangeType::ConfChangeAddNode, id, Some(context)));
-    let others = members.iter().filter(|member| member.id != id);
-    let removed = others.map(|other| change(ConfChangeType::ConfChangeRemoveNode, other.id, None));
-    added.into_iter().chain(removed).collect()
+    let remove = |other: u64| change(ConfChangeType::ConfChangeRemoveNode, other, None);
+    let mut changes: Vec<ConfChange> = first.iter().map(|other| remove(other.id)).chain(added).collect();
+    if let Some((_, repair)) = cluster.unfinished_repair()
+        && !cluster.members.contains_key(&repair.successor)
+    {
+        let learner = Some(apply::to_json(&repair.learner()));
+        changes.push(change(ConfChangeType::ConfChangeAddLearnerNode, repair.successor, learner));
+        changes.push(remove(repair.successor));
+    }
+    changes.extend(last.iter().map(|other| remove(other.id)));
+    changes
 }

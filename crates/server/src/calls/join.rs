@@ -16,7 +16,7 @@ use crate::member::Member;
 pub(super) const JOIN: &str = "/members/join";
 
 /// How long an admission may take: a member is removed, and one is added.
-const LIMIT: Duration = Duration::from_secs(15);
+pub(super) const LIMIT: Duration = Duration::from_secs(15);
 
 /// Admits a machine.
 pub(super) async fn answer(member: &Arc<Member>, request: &Request<Bytes>) -> Response<Bytes> {

@@ -7,10 +7,11 @@ use apply::{Cluster, Member as Other};
 use bytes::Bytes;
 use engine::Error;
 use http::Request;
-use joining::{AdmissionError, JoinRequest, Leader};
+use joining::{AdmissionError, JoinRequest, Leader, RepairError, RepairRequest};
 
 use crate::member::Member;
 use crate::membership::{ChangeError, checked_urls};
+use crate::repair;
 use crate::waiting::next_look;
 
 /// How often the leader looks whether a learner has caught up.
@@ -25,8 +26,22 @@ impl Member {
         let is_signed = peer::is_signed(request);
         let request: JoinRequest =
             apply::from_json(request.body()).ok_or_else(|| refused("unreadable request"))?;
-        let lack = self.lack(is_signed, self.lets_back(&request));
         let peer_urls = checked_urls(&request.peer_urls).ok_or_else(|| refused("bad peer URLs"))?;
+        if request.repairs != 0 {
+            let request = RepairRequest { member: request.repairs, peer_urls, process: None, obstacle: None };
+            return match repair::leader::grant(self, request, is_signed).await {
+                Ok(grant) => Ok(grant.members),
+                Err(RepairError::NotLeader) => Err(AdmissionError::NotLeader),
+                Err(RepairError::Blocked(reason) | RepairError::Removed(reason)) => Err(refused(&reason)),
+            };
+        }
+        let lack = match self.config().auto_replace {
+            true => self.lacks_secret(is_signed),
+            false => Some(
+                "the members of this cluster take no machines by themselves: they were started without --join and \
+                 --auto-replace, or with --auto-replace=false",
+            ),
+        };
         let (leader, request) = (ThisMember(self), JoinRequest { peer_urls, ..request });
         let Some(lack) = lack else {
             return joining::admit(&leader, self.admissions(), &request).await;
@@ -42,28 +57,15 @@ impl Member {
         joining::admit_expected(&leader, self.admissions(), &request, &why).await
     }
 
-    /// True if a member that repairs itself asks for its own place, or for the one that it has left, and may have it.
-    fn lets_back(&self, request: &JoinRequest) -> bool {
-        let cluster = self.cluster();
-        let has_its_url = |member: &Other| member.peer_urls.iter().any(|url| request.peer_urls.contains(url));
-        self.config().auto_repair
-            && (cluster.removed.contains(&request.repairs)
-                || cluster.members.get(&request.repairs).is_some_and(has_its_url))
-    }
-
-    /// What a machine lacks to join by itself.
-    fn lack(&self, is_signed: bool, lets_back: bool) -> Option<&'static str> {
+    /// Why a request to change the members, which no user has sent, needs a signature that it lacks.
+    pub(crate) fn lacks_secret(&self, is_signed: bool) -> Option<&'static str> {
         let is_closed = self.shared().auth.is_enabled();
-        match (self.config().auto_replace || lets_back, self.config().secret.is_set()) {
-            (false, _) => Some(
-                "the members of this cluster take no machines by themselves: they were started without --join and \
-                 --auto-replace, or with --auto-replace=false",
-            ),
-            (true, true) if !is_signed => Some(
+        match self.config().secret.is_set() {
+            true if !is_signed => Some(
                 "the members of this cluster share a secret, which this machine does not know: give it the same \
                  ETCD_CLUSTER_SECRET",
             ),
-            (true, false) if is_closed => Some(
+            false if is_closed => Some(
                 "authentication is on, so machines join with a secret that all share: give the members and this machine \
                  the same ETCD_CLUSTER_SECRET",
             ),
@@ -79,7 +81,7 @@ pub(crate) async fn promote_learners(member: &Arc<Member>) {
     }
 }
 
-struct ThisMember<'a>(&'a Arc<Member>);
+pub(crate) struct ThisMember<'a>(pub(crate) &'a Arc<Member>);
 
 impl Leader for ThisMember<'_> {
     fn id(&self) -> u64 {
@@ -96,6 +98,14 @@ impl Leader for ThisMember<'_> {
 
     fn connected_for(&self, id: u64) -> Option<Duration> {
         self.0.connected_for(id)
+    }
+
+    fn max_learners(&self) -> usize {
+        self.0.config().max_learners
+    }
+
+    fn promotes_learners(&self) -> bool {
+        self.0.config().auto_promote
     }
 
     fn raft_status(&self) -> raft::Status {
@@ -127,7 +137,7 @@ fn refused(words: &str) -> AdmissionError {
     AdmissionError::Refused(words.to_owned())
 }
 
-fn admission_error(error: ChangeError) -> AdmissionError {
+pub(crate) fn admission_error(error: ChangeError) -> AdmissionError {
     match error {
         ChangeError::Failed(Error::NotLeader) => AdmissionError::NotLeader,
         error => AdmissionError::Refused(error.to_string()),

@@ -1,17 +1,33 @@
-//! From when on this member speaks only with those that know the secret of the cluster.
+//! Whether the cluster requires signatures on the peer port.
 //!
-//! A secret is introduced member by member, and until the last one has it, unsigned requests have to be taken. Once every
-//! member has proved to this one that it knows the secret, this one demands it, and notes that in its data directory: after
-//! a restart nobody can speak for a member that is down. Members of etcd know no secret, so beside one it is never demanded.
+//! A secret is introduced member by member, and until the last one has it, unsigned requests must be accepted. The first member
+//! to which all others have proved the secret turns the requirement on, and from then on it belongs to the cluster:
+//!
+//! - Every member keeps it in its data directory, so it holds after a restart, even if no other member runs.
+//! - Every member announces it, signed, when a peer connects, and that peer adopts it.
+//! - A new member asks for it before it writes its first WAL entry or opens its peer port ([`inherit`]).
+//!
+//! It is not an entry of the log, because a new member needs it before it can trust any sender of the log. Members of etcd have
+//! no secret, so beside one it is never turned on. The word `unsigned` in the secret turns it off.
 
+use std::fs::File;
+use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use apply::Member as Other;
+use futures_util::future::join_all;
+use peer::client::{self, Credentials};
+
+use crate::calls::members;
 use crate::config::Config;
 use crate::member::Member;
 
 /// How often a member looks whether all others know the secret.
 const LOOK: Duration = Duration::from_millis(500);
+
+/// How long a new member waits for each member that it asks.
+const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a secret may take to reach all members before the log names those without it.
 const INTRODUCTION: Duration = Duration::from_secs(60);
@@ -21,6 +37,33 @@ pub(crate) const NOTE: &str = "secret-is-demanded";
 
 fn note(config: &Config) -> PathBuf {
     config.data_dir.join("member").join(NOTE)
+}
+
+fn write_note(config: &Config) -> io::Result<()> {
+    File::create(note(config))?.sync_all()?;
+    File::open(config.data_dir.join("member"))?.sync_all()
+}
+
+/// Adopts the requirement of the cluster that a new member joins. `others` are its members.
+///
+/// # Errors
+/// None of them responds, or the requirement cannot be stored.
+pub(crate) fn inherit(config: &Config, others: &[Other]) -> Result<(), String> {
+    if !config.secret.is_set() || config.secret.takes_unsigned() || others.is_empty() {
+        return Ok(());
+    }
+    let credentials = Credentials { tls: &config.peer_tls, secret: Some(&config.secret) };
+    let urls = others.iter().flat_map(|other| &other.peer_urls);
+    let questions: Vec<_> =
+        urls.map(|url| client::requires_signatures(credentials, url, ASK_TIMEOUT)).collect();
+    let responses: Vec<bool> = members::wait(join_all(questions)).into_iter().flatten().flatten().collect();
+    if responses.is_empty() {
+        return Err("cannot ask any member whether the cluster requires signatures".to_owned());
+    }
+    match responses.contains(&true) {
+        true => write_note(config).map_err(|error| format!("{}: {error}", note(config).display())),
+        false => Ok(()),
+    }
 }
 
 /// Before the member speaks with others: demands the secret if it did so before.
@@ -45,23 +88,23 @@ pub(crate) fn resume(config: &Config) {
     }
 }
 
-/// Demands the secret as soon as all members know it.
+/// Demands the secret as soon as all members know it, and stores the requirement, also one that a peer has announced.
 pub(crate) async fn demand_once_shared(member: &Member) {
     let config = member.config();
-    if !config.secret.is_set() || config.secret.takes_unsigned() {
+    if !config.secret.is_set() || config.secret.takes_unsigned() || note(config).exists() {
         return;
     }
     let started = Instant::now();
     let mut has_warned = false;
-    while !config.secret.is_demanded() {
+    loop {
         let cluster = member.cluster();
         let others = cluster.members.values().filter(|other| other.id != member.id());
         let strangers: Vec<&str> = others
             .filter(|other| !member.peers().shares_secret(other.id))
             .map(|other| other.name.as_str())
             .collect();
-        if strangers.is_empty() && cluster.members.contains_key(&member.id()) {
-            if let Err(error) = std::fs::write(note(config), "") {
+        if config.secret.is_demanded() || strangers.is_empty() && cluster.members.contains_key(&member.id()) {
+            if let Err(error) = write_note(config) {
                 tracing::warn!(%error, "cannot note that all members share a secret; after a restart they are asked again");
             }
             config.secret.demand();

@@ -222,8 +222,8 @@ fn alarms(member: &Member) -> Option<GaugeVec> {
     let gauges = GaugeVec::new(options, &["server_id", "alarm_type"]).expect("a valid metric name");
     let mut any = false;
     for alarm in member.alarms().get(AlarmType::None.into()) {
-        let kind = AlarmType::try_from(alarm.alarm).unwrap_or(AlarmType::None);
-        gauges.with_label_values(&[format!("{:x}", alarm.member_id).as_str(), kind.as_str_name()]).set(1.0);
+        let kind = apply::Alarms::name(alarm.alarm);
+        gauges.with_label_values(&[format!("{:x}", alarm.member_id).as_str(), kind]).set(1.0);
         any = true;
     }
     any.then_some(gauges)

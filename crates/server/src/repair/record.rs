@@ -7,15 +7,14 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use joining::{MIN_VOTERS, RepairRequest};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 const FILE: &str = "repair.json";
 
 /// The seconds in which a member repairs itself once at most.
 const DAY: i64 = 24 * 60 * 60;
-
-/// The fewest voters among which a majority is left if one of them is damaged.
-const MIN_VOTERS: usize = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -27,8 +26,10 @@ pub(crate) struct Record {
     pub(crate) peer_urls: Vec<String>,
     /// The peer URLs of all other members.
     pub(crate) others: Vec<String>,
-    /// The number of voting members.
+    /// The number of voting members, including one that is being repaired.
     pub(crate) voters: usize,
+    /// Whether the member is a learner. Earlier releases do not write it.
+    pub(crate) is_learner: bool,
     /// True if users log in, and the members share no secret by which one knows the other.
     pub(crate) closed: bool,
     /// The last repair.
@@ -44,6 +45,16 @@ pub(crate) struct Repair {
     /// The id that the member had.
     pub(crate) former: u64,
     pub(crate) stage: Stage,
+    /// Whether the cluster has promised it a vote. None if an earlier release began or granted the repair.
+    #[serde(default)]
+    pub(crate) gets_vote: Option<bool>,
+}
+
+impl Repair {
+    /// When it began, as the names of files have it.
+    pub(crate) fn file_time(&self) -> String {
+        backup::time_text(self.since).replace(':', "")
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +64,7 @@ pub(crate) enum Stage {
     Leaving,
     /// They are set aside, and the member is a learner without them.
     Joining,
-    /// The member has its vote again.
+    /// The member has its former role.
     Done,
 }
 
@@ -64,8 +75,20 @@ impl Record {
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
-    /// Replaces the file, durably.
-    pub(crate) fn write(&self, data_dir: &Path) -> io::Result<()> {
+    /// Changes the file, durably.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub(crate) fn update(data_dir: &Path, change: impl FnOnce(&mut Record)) -> Result<(), String> {
+        // The main thread writes it when the member fails, while the member's tasks still run.
+        static WRITING: Mutex<()> = Mutex::new(());
+        let _writing = WRITING.lock();
+        let mut record = Record::read(data_dir);
+        change(&mut record);
+        record.write(data_dir).map_err(|error| format!("cannot write {FILE}: {error}"))
+    }
+
+    fn write(&self, data_dir: &Path) -> io::Result<()> {
         let path = data_dir.join(FILE);
         let beside: PathBuf = path.with_extension("new");
         let mut file =
@@ -77,20 +100,39 @@ impl Record {
         File::open(data_dir)?.sync_all()
     }
 
-    /// Why the member must not repair itself now, in words for people.
-    pub(crate) fn refusal(&self, now: i64) -> Option<String> {
+    /// The last repair, if it is in this stage.
+    pub(crate) fn in_stage(&self, stage: Stage) -> Option<&Repair> {
+        self.last.as_ref().filter(|last| last.stage == stage)
+    }
+
+    /// The request for a repair, from the process with this random number.
+    pub(crate) fn request(&self, process: u64, obstacle: Option<String>) -> RepairRequest {
+        RepairRequest {
+            member: self.member,
+            peer_urls: self.peer_urls.clone(),
+            process: Some(process),
+            obstacle,
+        }
+    }
+
+    /// True if the member, which has returned as a learner to a cluster with so many voters, was a voter.
+    pub(crate) fn is_owed_vote(&self, voters: usize) -> bool {
+        let promised = self.last.as_ref().and_then(|last| last.gets_vote);
+        // Earlier releases keep no role, but a voter is missing if it was one.
+        promised.unwrap_or(!self.is_learner && voters < self.voters)
+    }
+
+    /// Why the member does not ask for a repair now. These checks can only prevent one: the leader decides.
+    pub(crate) fn obstacle(&self, now: i64, has_secret: bool) -> Option<String> {
         if self.member == 0 {
             return Some(
                 "it has not run with --auto-repair yet, and does not know the other members".to_owned(),
             );
         }
-        if self.voters < MIN_VOTERS {
-            return Some(format!(
-                "the cluster has {} voting members, too few to lose one or to tell which one is right",
-                self.voters
-            ));
+        if self.voters < MIN_VOTERS && !self.is_learner {
+            return Some(joining::too_few_voters(self.voters));
         }
-        if self.closed {
+        if self.closed && !has_secret {
             return Some(
                 "authentication is on, so members know each other by a secret that all share: give them the same \
                  ETCD_CLUSTER_SECRET"
@@ -120,19 +162,41 @@ mod tests {
 
     #[test]
     fn a_member_repairs_itself_once_a_day_and_never_beside_a_single_other_one() {
-        let refused = |record: &Record, now| record.refusal(now).unwrap_or_default();
-        assert_eq!(record(3).refusal(0), None);
+        let refused = |record: &Record, now| record.obstacle(now, false).unwrap_or_default();
+        assert_eq!(record(3).obstacle(0, false), None);
         assert!(refused(&Record::default(), 0).contains("has not run with --auto-repair"));
         for voters in [1, 2] {
             assert!(refused(&record(voters), 0).contains("too few"));
         }
         assert!(refused(&Record { closed: true, ..record(3) }, 0).contains("ETCD_CLUSTER_SECRET"));
-        let last = Repair { since: 1_000_000, damage: "x".to_owned(), former: 9, stage: Stage::Done };
+        assert_eq!(Record { closed: true, ..record(3) }.obstacle(0, true), None, "it has the secret by now");
+        let last = Repair {
+            since: 1_000_000,
+            damage: "x".to_owned(),
+            former: 9,
+            stage: Stage::Done,
+            gets_vote: None,
+        };
         let again = Record { last: Some(last), ..record(3) };
         for now in [0, 1_000_000, 1_000_000 + DAY - 1] {
             assert!(refused(&again, now).contains("once in a day"), "{now}");
         }
-        assert_eq!(again.refusal(1_000_000 + DAY), None);
+        assert_eq!(again.obstacle(1_000_000 + DAY, false), None);
+    }
+
+    #[test]
+    fn the_files_of_fbcf692_are_understood() {
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/repair-fbcf692");
+        for (name, stage) in [("leaving", Stage::Leaving), ("joining", Stage::Joining), ("done", Stage::Done)]
+        {
+            let record = Record::read(&fixtures.join(name));
+            let last = record.in_stage(stage).unwrap();
+            assert!(last.former != 0 && record.cluster != 0 && !last.damage.is_empty(), "{record:?}");
+            assert_eq!((record.peer_urls.len(), record.others.len(), record.voters), (1, 2, 3));
+            assert_eq!(record.request(7, None).member == last.former, stage != Stage::Done);
+            assert!(record.is_owed_vote(2), "a voter is missing");
+            assert!(!record.is_owed_vote(3), "all voters are there, so it was a learner");
+        }
     }
 
     #[test]

@@ -22,14 +22,37 @@ pub(crate) fn kept(config: &Config, time: &str) -> PathBuf {
     config.data_dir.join(format!("member-damaged-{time}"))
 }
 
+/// Where the WAL is kept if it is outside the data directory. Its directory may be a volume, which cannot be renamed.
+fn kept_log(config: &Config, time: &str) -> Option<PathBuf> {
+    let log = config.wal_dir();
+    (config.wal_dir.is_some() || log.is_symlink()).then(|| log.join(format!("damaged-{time}")))
+}
+
+/// True if some of the data have been set aside, so that the member must not start with the rest.
+pub(crate) fn has_begun(config: &Config, time: &str) -> bool {
+    kept(config, time).exists() || kept_log(config, time).is_some_and(|log| log.exists())
+}
+
+/// Instructions for putting the data back.
+pub(crate) fn how_to_undo(config: &Config, time: &str) -> String {
+    let member = config.data_dir.join("member");
+    let data = format!("replace {} with {}", member.display(), kept(config, time).display());
+    match kept_log(config, time) {
+        None => data,
+        Some(log) => format!(
+            "replace the files in {} with those in {}, remove that directory, {data}",
+            config.wal_dir().display(),
+            log.display()
+        ),
+    }
+}
+
 /// Sets everything aside; `time` is the same in each call for one repair. Returns the new paths.
 pub(crate) fn set_aside(config: &Config, time: &str) -> io::Result<Vec<PathBuf>> {
     let (member, log) = (config.data_dir.join("member"), config.wal_dir());
     let kept = kept(config, time);
     let mut all = vec![kept.clone()];
-    // Its directory may be a volume of its own, which cannot be renamed.
-    if config.wal_dir.is_some() || log.is_symlink() {
-        let kept_log = log.join(format!("damaged-{time}"));
+    if let Some(kept_log) = kept_log(config, time) {
         move_files(&log, &kept_log)?;
         all.push(kept_log);
     }

@@ -1,5 +1,5 @@
 //! The `async` tasks of a simulated member that found its cluster by itself: it publishes its name and, while it leads,
-//! admits machines and promotes learners. That code is the server's, in `joining`.
+//! admits machines, promotes learners and decides on repairs. That code is the server's, in `joining`.
 //!
 //! Tasks know nothing of the member. They see a [`LeaderView`] of it, and return [`TaskRequest`]s, which the member's
 //! thread turns into proposals and read rounds as `server/joining/admission.rs` does.
@@ -10,13 +10,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::etcdserverpb::AlarmRequest;
+use api::etcdserverpb::alarm_request::AlarmAction;
 use api::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use api::raftpb::{ConfChange, ConfChangeType};
-use apply::{ChangeContext, Cluster, Member};
-use joining::{AdmissionError, Admissions, JoinRequest, Leader};
-use raft::Message;
+use apply::{Alarms, ChangeContext, Cluster, Member, REPAIR_BLOCKED, Repair, Shared};
+use joining::{AdmissionError, Admissions, Condition, JoinRequest, Leader, RepairLeader, RepairRequest};
+use raft::{Message, Term};
 
-use super::event::PendingAdmission;
+use super::event::{PendingAdmission, ProcessId, RepairAnswer};
 use super::network::peer_url;
 use super::pending::{Pending, Task, poll};
 use super::plan::{MILLISECOND, SECOND, Time};
@@ -42,6 +44,9 @@ struct LeaderView {
     id: u64,
     now: Cell<Time>,
     leads: Cell<bool>,
+    auto_promote: bool,
+    is_damaged: Cell<bool>,
+    alarms: RefCell<Arc<Alarms>>,
     cluster: RefCell<Arc<Cluster>>,
     status: RefCell<Option<raft::Status>>,
     connected: RefCell<BTreeMap<u64, Duration>>,
@@ -51,7 +56,12 @@ struct LeaderView {
 /// What a task asks of its member.
 pub(crate) enum TaskRequest {
     Linearize(Pending<bool>),
-    ChangeMembers(ConfChange, Pending<bool>),
+    /// With a term, the change enters the log only in that one.
+    ChangeMembers(ConfChange, Option<Term>, Pending<bool>),
+    Alarm(AlarmRequest, Pending<bool>),
+    AskCondition(String, Pending<Option<Condition>>),
+    HandOver(u64),
+    AnswerRepair(ProcessId, Pending<RepairAnswer>, RepairAnswer),
     PublishAttributes(ClusterMemberAttrSetRequest, Pending<bool>),
     Pause(Time, Pending<()>),
     AnswerAdmission(PendingAdmission, Result<Vec<Member>, AdmissionError>),
@@ -59,11 +69,14 @@ pub(crate) enum TaskRequest {
 
 impl JoinTasks {
     /// The tasks of a member that starts.
-    pub(crate) fn new(id: u64, name: String) -> JoinTasks {
+    pub(crate) fn new(id: u64, name: String, auto_promote: bool) -> JoinTasks {
         let view = Rc::new(LeaderView {
             id,
             now: Cell::default(),
             leads: Cell::default(),
+            auto_promote,
+            is_damaged: Cell::default(),
+            alarms: RefCell::default(),
             cluster: RefCell::default(),
             status: RefCell::default(),
             connected: RefCell::default(),
@@ -72,12 +85,28 @@ impl JoinTasks {
         let (publishing, promoting) = (Rc::clone(&view), Rc::clone(&view));
         let publish: Task<()> = Box::pin(async move { publishing.publish_attributes(name).await });
         let promote: Task<()> = Box::pin(async move { joining::promote_learners(&*promoting).await });
-        JoinTasks {
-            view,
-            admissions: Rc::default(),
-            running: RefCell::new(vec![(Time::MAX, publish), (Time::MAX, promote)]),
-            received: RefCell::default(),
-        }
+        let admissions = Rc::<Admissions>::default();
+        let (repairing, decisions) = (Rc::clone(&view), Rc::clone(&admissions));
+        let repair: Task<()> = Box::pin(async move { repairing.continue_repairs(&decisions).await });
+        let tasks = [publish, repair].into_iter().chain(auto_promote.then_some(promote));
+        let running = RefCell::new(tasks.map(|task| (Time::MAX, task)).collect());
+        JoinTasks { view, admissions, running, received: RefCell::default() }
+    }
+
+    /// A damaged process asks for its repair, and waits until `deadline`.
+    pub(crate) fn grant_repair(
+        &self,
+        request: RepairRequest,
+        from: ProcessId,
+        reply: Pending<RepairAnswer>,
+        deadline: Time,
+    ) {
+        let (view, admissions) = (Rc::clone(&self.view), Rc::clone(&self.admissions));
+        let task = async move {
+            let answer = joining::grant_repair(&*view, &admissions, &request).await;
+            view.requests.borrow_mut().push(TaskRequest::AnswerRepair(from, reply, Some(answer)));
+        };
+        self.running.borrow_mut().push((deadline, Box::pin(task)));
     }
 
     /// A machine without data asks for admission, and waits until `deadline`.
@@ -112,13 +141,16 @@ impl JoinTasks {
         &self,
         now: Time,
         leads: bool,
-        cluster: Arc<Cluster>,
+        is_damaged: bool,
+        shared: &Shared,
         status: raft::Status,
     ) -> Vec<TaskRequest> {
         let view = &self.view;
         view.now.set(now);
         view.leads.set(leads);
-        view.cluster.replace(cluster);
+        view.is_damaged.set(is_damaged);
+        view.cluster.replace(shared.cluster.get());
+        view.alarms.replace(shared.alarms.get());
         view.status.replace(Some(status));
         let received = self.received.borrow();
         let connected = received.iter().filter(|(_, (_, last))| now <= *last + DISCONNECTED_AFTER);
@@ -141,7 +173,22 @@ impl LeaderView {
     /// Changes the members; false if that was refused, or if its outcome is unknown.
     fn change(&self, kind: ConfChangeType, id: u64, context: Option<bytes::Bytes>) -> Pending<bool> {
         let change = ConfChange { id: None, r#type: Some(kind.into()), node_id: Some(id), context };
-        self.request(|reply| TaskRequest::ChangeMembers(change, reply))
+        self.request(|reply| TaskRequest::ChangeMembers(change, None, reply))
+    }
+
+    /// Continues repairs, and hands over while this member is damaged, as `server/repair/leader.rs` does.
+    async fn continue_repairs(&self, admissions: &Admissions) {
+        loop {
+            let is_busy = joining::continue_repairs(self, admissions).await;
+            if self.is_damaged.get()
+                && self.leads.get()
+                && let Some(to) = joining::undamaged_voter(self).await
+            {
+                self.requests.borrow_mut().push(TaskRequest::HandOver(to));
+            }
+            let pause = if is_busy { SECOND / 4 } else { 2 * SECOND };
+            self.request(|reply| TaskRequest::Pause(pause, reply)).await;
+        }
     }
 
     /// Publishes this member's name and client URLs, as `server/run.rs` does.
@@ -177,6 +224,14 @@ impl Leader for LeaderView {
         if id == self.id { Some(Duration::MAX) } else { self.connected.borrow().get(&id).copied() }
     }
 
+    fn max_learners(&self) -> usize {
+        1
+    }
+
+    fn promotes_learners(&self) -> bool {
+        self.auto_promote
+    }
+
     fn raft_status(&self) -> raft::Status {
         self.status.borrow().clone().expect("there is one since the first poll")
     }
@@ -208,5 +263,45 @@ impl Leader for LeaderView {
 
     async fn pause(&self) {
         self.request(|reply| TaskRequest::Pause(LEARNER_INTERVAL, reply)).await;
+    }
+}
+
+impl RepairLeader for LeaderView {
+    fn now(&self) -> Duration {
+        Duration::from_micros(self.now.get())
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.is_damaged.get()
+    }
+
+    fn learner_limit(&self) -> usize {
+        // One more beside a learner that is meant to remain one.
+        self.max_learners() + usize::from(!self.auto_promote)
+    }
+
+    async fn condition(&self, url: &str) -> Option<Condition> {
+        self.request(|reply| TaskRequest::AskCondition(url.to_owned(), reply)).await
+    }
+
+    async fn remove_for_repair(&self, term: Term, id: u64, repair: &Repair) -> Result<(), AdmissionError> {
+        let (kind, context) = (ConfChangeType::ConfChangeRemoveNode, Some(apply::to_json(repair)));
+        let change = ConfChange { id: None, r#type: Some(kind.into()), node_id: Some(id), context };
+        done(self.request(|reply| TaskRequest::ChangeMembers(change, Some(term), reply)).await)
+    }
+
+    async fn add_successor(&self, repair: &Repair) -> Result<(), AdmissionError> {
+        let context = Some(apply::to_json(&repair.learner()));
+        done(self.change(ConfChangeType::ConfChangeAddLearnerNode, repair.successor, context).await)
+    }
+
+    fn blocked(&self) -> Vec<u64> {
+        self.alarms.borrow().get(REPAIR_BLOCKED).map(|alarm| alarm.member_id).collect()
+    }
+
+    async fn set_blocked(&self, id: u64, is_blocked: bool) {
+        let action = if is_blocked { AlarmAction::Activate } else { AlarmAction::Deactivate };
+        let alarm = AlarmRequest { member_id: id, action: action.into(), alarm: REPAIR_BLOCKED };
+        self.request(|reply| TaskRequest::Alarm(alarm, reply)).await;
     }
 }

@@ -3,11 +3,23 @@
 use std::collections::BTreeMap;
 
 use super::checks::{Checked, Checks, Violation};
-use super::event::{Admission, Event, JoinEvent, PendingAdmission, ProcessId};
+use super::event::{Admission, Event, JoinEvent, PendingAdmission, ProcessId, RepairAnswer, RepairEvent};
 use super::network::Network;
+use super::pending::Pending;
 use super::plan::{FaultCounts, Plan, Time};
 use super::queue::Queue;
 use crate::Random;
+
+/// What a machine knows about its damaged data.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Damage {
+    /// The member whose data they are.
+    pub(crate) member: u64,
+    /// The random number of the process that asks for the repair.
+    pub(crate) process: u64,
+    /// The member cannot run with them.
+    pub(crate) is_fatal: bool,
+}
 
 /// The plan, time, chance, the network, and the invariants.
 pub(crate) struct Env {
@@ -20,6 +32,8 @@ pub(crate) struct Env {
     pub(crate) trace: u64,
     /// By member.
     pub(crate) machines: BTreeMap<u64, usize>,
+    /// By machine.
+    pub(crate) damaged: BTreeMap<usize, Damage>,
     /// How often the process on each machine was started.
     pub(crate) starts: Vec<u64>,
     /// Added to each sync, by machine.
@@ -45,6 +59,7 @@ impl Env {
             checks,
             fault_counts: FaultCounts::default(),
             trace,
+            damaged: BTreeMap::new(),
             starts: vec![0; machines],
             sync_delay: vec![0; machines],
             apply_delay: vec![0; machines],
@@ -74,6 +89,21 @@ impl Env {
     pub(crate) fn check(&mut self, checked: Checked) {
         if let Err(violation) = checked {
             self.violation.get_or_insert(violation);
+        }
+    }
+
+    /// Sends a machine's response to a request for a repair.
+    pub(crate) fn answer_repair(
+        &mut self,
+        from: usize,
+        to: ProcessId,
+        reply: Pending<RepairAnswer>,
+        answer: RepairAnswer,
+    ) {
+        let now = self.now();
+        if let Some(time) = self.network.send(from, to.0, now, &mut self.random)[0] {
+            self.queue
+                .at(time, Event::Join(JoinEvent::Repair(RepairEvent::RequestAnswered(to, reply, answer))));
         }
     }
 

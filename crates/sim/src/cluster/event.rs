@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use apply::Member;
-use joining::{AdmissionError, JoinRequest, Probe};
+use joining::{AdmissionError, Condition, Grant, JoinRequest, Probe, RepairError, RepairRequest};
 use raft::{Message, NodeId};
 
 use super::pending::Pending;
@@ -69,6 +69,8 @@ pub(crate) enum MemberEvent {
     ProcessResumed,
     /// A machine without data asks for admission, and waits until then.
     Admit(Box<JoinRequest>, PendingAdmission, Time),
+    /// A damaged process asks for its repair, and waits until then.
+    GrantRepair(Box<RepairRequest>, ProcessId, Pending<RepairAnswer>, Time),
     /// The member's `async` tasks are polled.
     RunTasks,
     /// The pause of an `async` task is over.
@@ -100,9 +102,10 @@ impl MemberEvent {
                 ThreadName::Shard(token.client % shards)
             }
             MemberEvent::PollShard(shard) | MemberEvent::Sweep(shard) => ThreadName::Shard(*shard),
-            MemberEvent::Admit(..) | MemberEvent::RunTasks | MemberEvent::ResumeTask(_) => {
-                ThreadName::Shard(0)
-            }
+            MemberEvent::Admit(..)
+            | MemberEvent::GrantRepair(..)
+            | MemberEvent::RunTasks
+            | MemberEvent::ResumeTask(_) => ThreadName::Shard(0),
         }
     }
 }
@@ -191,7 +194,25 @@ pub(crate) enum JoinEvent {
     Wipe(ProcessId),
     /// A disk is lost, or another fault of such machines is injected.
     Fault,
+    Repair(RepairEvent),
 }
+
+/// An event of a damaged machine and its leader.
+#[derive(Debug)]
+pub(crate) enum RepairEvent {
+    /// The machine begins a round of requests.
+    Ask(usize),
+    /// Its request arrives at a machine, with a deadline.
+    RequestArrives(usize, RepairRequest, ProcessId, Pending<RepairAnswer>, Time),
+    RequestAnswered(ProcessId, Pending<RepairAnswer>, RepairAnswer),
+    /// A leader asks the process at a URL for its condition.
+    AskCondition(ProcessId, String, Pending<Option<Condition>>),
+    ConditionArrives(usize, ProcessId, Pending<Option<Condition>>),
+    ConditionAnswered(ProcessId, Pending<Option<Condition>>, Option<Condition>),
+}
+
+/// A member's response to a request for a repair; none if it does not respond.
+pub(crate) type RepairAnswer = Option<Result<Grant, RepairError>>;
 
 /// What a member answers to a request for admission; none if it does not answer.
 pub(crate) type Admission = Option<Result<Vec<Member>, AdmissionError>>;

@@ -12,41 +12,14 @@ use crate::Random;
 const HEALS_WITHIN: Time = 120 * SECOND;
 
 /// Starts machines that are all given the same `--join`, and injects faults. Once those have ended, every name must
-/// become a voter. Returns how many members found their data damaged.
+/// become a voter. Returns how many members were repaired.
 ///
 /// # Errors
 /// An invariant is broken.
 pub(crate) fn run(seed: u64) -> Result<u64, Violation> {
     let mut random = Random::new(seed ^ 0x0bad_5eed);
     let founders = [1, 3, 3, 3, 5][random.below(5) as usize];
-    let faults = vec![
-        Fault::Loss,
-        Fault::Delay,
-        Fault::Partition,
-        Fault::OneWayPartition,
-        Fault::ProcessKill,
-        Fault::PowerLoss,
-        Fault::SlowDisk,
-        Fault::Pause,
-        Fault::Transfer,
-    ];
-    let plan = Plan {
-        members: founders,
-        clients: 2,
-        readers: 0,
-        lease_clients: 0,
-        watchers: 0,
-        think_time: SECOND / 2,
-        fault_interval: 6 * SECOND,
-        faults,
-        ..Plan::from_seed(seed)
-    };
-    let mut world = World::with_plan(plan, seed);
-    for slot in &mut world.slots {
-        slot.identity = None;
-    }
-    world.env.machines.clear();
-    world.joining = Some(Joining { founders, ..Joining::default() });
+    let mut world = world(plan(seed, founders), seed, Joining { founders, ..Joining::default() });
     world.begin();
     world.env.queue.at(10 * SECOND, Event::Fault);
     world.env.queue.at(0, Event::Join(JoinEvent::Fault));
@@ -75,5 +48,42 @@ pub(crate) fn run(seed: u64) -> Result<u64, Violation> {
     world.until(world.env.queue.now + 15 * SECOND)?;
     world.check_final_state()?;
     world.check_linearizability()?;
-    Ok(world.joining().repaired)
+    Ok(world.joining().repairs.granted)
+}
+
+/// The plan of a run in which machines find their cluster by themselves.
+pub(crate) fn plan(seed: u64, founders: usize) -> Plan {
+    let faults = vec![
+        Fault::Loss,
+        Fault::Delay,
+        Fault::Partition,
+        Fault::OneWayPartition,
+        Fault::ProcessKill,
+        Fault::PowerLoss,
+        Fault::SlowDisk,
+        Fault::Pause,
+        Fault::Transfer,
+    ];
+    Plan {
+        members: founders,
+        clients: 2,
+        readers: 0,
+        lease_clients: 0,
+        watchers: 0,
+        think_time: SECOND / 2,
+        fault_interval: 6 * SECOND,
+        faults,
+        ..Plan::from_seed(seed)
+    }
+}
+
+/// Machines of which none is a member yet.
+pub(crate) fn world(plan: Plan, seed: u64, joining: Joining) -> World {
+    let mut world = World::with_plan(plan, seed);
+    for slot in &mut world.slots {
+        slot.identity = None;
+    }
+    world.env.machines.clear();
+    world.joining = Some(joining);
+    world
 }

@@ -20,11 +20,11 @@ use apply::Member;
 use joining::{Applicant, Found, Known, Probe};
 use raft::NodeId;
 
-use super::applicants::{CLUSTER, Joining, Question, RemovedDisk, Search};
+use super::applicants::{CLUSTER, Joining, Outcome, Question, RemovedDisk, Search};
 use super::checks::{Checked, LogMirror, ensure};
 use super::disk::Disk;
 use super::env::Env;
-use super::event::{Event, JoinEvent, MemberEvent, PendingAdmission, ProcessId};
+use super::event::{Event, JoinEvent, MemberEvent, PendingAdmission, ProcessId, RepairEvent};
 use super::member::Identity;
 use super::network::peer_url;
 use super::pending::Pending;
@@ -69,9 +69,14 @@ impl World {
                 pending.reply.set(answer);
                 self.run_search(pending.applicant)
             }
+            JoinEvent::Repair(event) => self.handle_repair_event(event),
             JoinEvent::Dial(process_id) => self.dial(process_id),
             JoinEvent::Wipe((machine, start)) => {
-                if self.slots[machine].removed && self.env.starts[machine] == start {
+                // A damaged machine learns from the leader whether it may return.
+                let is_due = self.env.starts[machine] == start && !self.env.damaged.contains_key(&machine);
+                if is_due && self.slots[machine].removed && !self.env.plan.auto_promote {
+                    self.return_after_removal(machine);
+                } else if is_due && self.slots[machine].removed {
                     self.remove_disk(machine);
                     self.env.queue.after(SECOND, Event::Start(machine));
                 }
@@ -129,14 +134,17 @@ impl World {
     }
 
     /// Runs the search of a machine until it waits, and sends its questions.
-    fn run_search(&mut self, process_id: ProcessId) -> Checked {
+    pub(crate) fn run_search(&mut self, process_id: ProcessId) -> Checked {
         let machine = process_id.0;
         let search = self.joining().searches.get_mut(&machine);
         let Some(search) = search.filter(|search| search.process_id == process_id) else { return Ok(()) };
         let (found, questions) = search.run();
         if let Some(found) = found {
             self.joining().searches.remove(&machine);
-            return self.start_member(machine, found);
+            return match found {
+                Outcome::Cluster(found) => self.start_member(machine, found),
+                Outcome::Repair(decision) => self.repair_decided(machine, decision),
+            };
         }
         for question in questions {
             self.send_question(process_id, question);
@@ -157,6 +165,15 @@ impl World {
                     self.env.queue.at(time, Event::Join(probe));
                 }
             }
+            Question::Repair(address, request, reply) => {
+                let timeout = RepairEvent::RequestAnswered(process_id, reply.clone(), None);
+                self.env.queue.after(ADMISSION_TIMEOUT, Event::Join(JoinEvent::Repair(timeout)));
+                let deadline = self.env.queue.now + ADMISSION_TIMEOUT;
+                if let Some((machine, time)) = self.send_to_address(process_id.0, &address) {
+                    let request = RepairEvent::RequestArrives(machine, request, process_id, reply, deadline);
+                    self.env.queue.at(time, Event::Join(JoinEvent::Repair(request)));
+                }
+            }
             Question::Admission(address, request, reply) => {
                 let pending = PendingAdmission { applicant: process_id, reply };
                 let timeout = JoinEvent::RequestAnswered(pending.clone(), None);
@@ -172,7 +189,7 @@ impl World {
 
     /// Sends something to an address. Returns the machine there and the time of arrival, unless it is lost or the sender
     /// cannot resolve the address.
-    fn send_to_address(&mut self, from: usize, address: &str) -> Option<(usize, Time)> {
+    pub(crate) fn send_to_address(&mut self, from: usize, address: &str) -> Option<(usize, Time)> {
         let machine = (0..self.slots.len()).find(|machine| peer_url(*machine) == address)?;
         let resolved = !self.joining().unresolved.contains(&(from, machine));
         let Env { network, queue, random, .. } = &mut *self.env;
@@ -193,7 +210,7 @@ impl World {
                 Probe::Member(Known { cluster_id: CLUSTER, members })
             }
             None => match self.joining().searches.get(&machine) {
-                Some(search) => Probe::Applicant(search.applicant.clone()),
+                Some(search) => search.applicant.clone().map_or(Probe::Unreachable, Probe::Applicant),
                 None => Probe::Unreachable,
             },
         };
@@ -204,7 +221,7 @@ impl World {
     }
 
     /// Starts a machine that has found its cluster as a member of it.
-    fn start_member(&mut self, machine: usize, found: Found) -> Checked {
+    pub(crate) fn start_member(&mut self, machine: usize, found: Found) -> Checked {
         let founder = |(at, name): (usize, String)| Member {
             id: at as u64 + 1,
             name,
@@ -297,14 +314,18 @@ impl World {
         }
     }
 
-    fn stop_machine(&mut self, machine: usize) {
+    pub(crate) fn stop_machine(&mut self, machine: usize) {
         self.joining().searches.remove(&machine);
+        if self.env.damaged.contains_key(&machine) {
+            self.ask_later(machine);
+        }
         let power = self.env.random.one_in(2);
         self.power_off(machine, power);
     }
 
-    /// Gives a machine an empty disk. Returns the old one if it had a member's data.
+    /// Gives a machine an empty disk. Returns the old one if it had a member's data, and these are not known to be damaged.
     pub(crate) fn remove_disk(&mut self, machine: usize) -> Option<RemovedDisk> {
+        let is_damaged = self.env.damaged.remove(&machine).is_some();
         let slot = &mut self.slots[machine];
         slot.removed = false;
         let first_unsynced = slot.first_unsynced.take();
@@ -312,11 +333,11 @@ impl World {
         let identity = slot.identity.take()?;
         let durable = std::mem::take(&mut self.env.checks.durable[machine]);
         self.env.checks.removed_disks.insert(identity.id, durable.clone());
-        Some(RemovedDisk { disk, identity, durable, first_unsynced })
+        (!is_damaged).then_some(RemovedDisk { disk, identity, durable, first_unsynced })
     }
 
     /// True if a quorum would still have its data. Without one no cluster can heal.
-    fn may_lose_disk(&mut self, machine: usize) -> bool {
+    pub(crate) fn may_lose_disk(&mut self, machine: usize) -> bool {
         let founders = self.joining().founders;
         if !self.joining().serves {
             let serves = (0..founders).all(|machine| {
@@ -330,9 +351,10 @@ impl World {
             }
         }
         // The machine with the name of the first one may be about to replace a member that has its data.
-        if self.joining().searches.contains_key(&founders) {
+        if self.env.plan.auto_promote && self.joining().searches.contains_key(&founders) {
             return false;
         }
+        let dismissed = self.joining().dismissed;
         let conf = self.env.checks.conf_at(self.env.checks.last());
         // Those who start without the last change need a quorum of the configuration before it.
         let mut running = (0..self.slots.len()).filter(|at| self.slots[*at].member().is_some());
@@ -342,7 +364,9 @@ impl World {
         let runs = |id: &&NodeId| {
             self.has_data(**id) && {
                 let at = self.env.machines[&id.0];
-                at != machine && self.slots[at].process.is_some()
+                // A damaged member, or one that the operator removes, may be gone at any moment.
+                let stays = !self.env.damaged.contains_key(&at) && dismissed != Some(at);
+                at != machine && self.slots[at].process.is_some() && stays
             }
         };
         // A learner may be promoted at this moment.
@@ -351,9 +375,10 @@ impl World {
         running > conf.voters.len() / 2 && running + conf.learners.iter().filter(runs).count() > all / 2
     }
 
-    /// True if a member's disk is in its machine.
+    /// True if a member's disk is in its machine, and the member can run with it.
     fn has_data(&self, id: NodeId) -> bool {
         let at = self.env.machines.get(&id.0);
+        let at = at.filter(|at| self.env.damaged.get(*at).is_none_or(|damage| !damage.is_fatal));
         at.is_some_and(|at| self.slots[*at].identity.as_ref().is_some_and(|identity| identity.id == id.0))
     }
 
@@ -380,6 +405,10 @@ impl World {
                 "since entry {index} the voters are {:?}, and only {with_data} of them have their data",
                 conf.voters
             );
+            if !self.env.plan.auto_promote {
+                self.check_roles(index, &conf)?;
+                continue;
+            }
             ensure!(conf.learners.len() < 2, "since entry {index} two join at once: {:?}", conf.learners);
         }
         Ok(())

@@ -323,7 +323,10 @@ impl Member {
             log_writer: RefCell::new(LogWriter::new(wal)),
             flusher: RefCell::new(Flusher::new(now)),
             last_tick: Cell::new(clock.read(env.queue.now)),
-            join_tasks: identity.name.clone().map(|name| JoinTasks::new(identity.id, name)),
+            join_tasks: identity
+                .name
+                .clone()
+                .map(|name| JoinTasks::new(identity.id, name, plan.auto_promote)),
             started: Instant::now(),
             batchers: RefCell::default(),
             snapshot_bodies: RefCell::default(),

@@ -54,7 +54,7 @@
 //! | `applicants` | machines without data that look for their cluster |
 //! | `world` | machines, processes, clients, and the event loop |
 //! | `faults`, `joining` | the handling of faults, and of machines that find their cluster by themselves |
-//! | `healing`, `leader_changes`, `links`, `backups` | runs of their own: lost disks, a lease under many leaders, cut links, a store of backups that fails |
+//! | `healing`, `repairs`, `leader_changes`, `links`, `backups` | runs of their own: lost disks, damaged members, a lease under many leaders, cut links, a store of backups that fails |
 //! | `bad_disks` | runs of their own: slow disks on all members, a rolled-back disk, a cloned disk |
 //! | `seeds` | many seeds, and planted bugs |
 //!
@@ -91,6 +91,7 @@ mod network;
 mod pending;
 mod plan;
 mod queue;
+mod repairs;
 mod request_handler;
 mod requests;
 pub mod seeds;
@@ -102,6 +103,7 @@ mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+pub use applicants::RepairCounts;
 pub use plan::{Fault, FaultCounts, Plan, Time};
 pub use world::Report;
 
@@ -118,6 +120,9 @@ pub fn run(seed: u64) -> Result<Report, String> {
         if seed % 4 == 2 {
             healing::run(seed)?;
         }
+        if seed % 8 == 3 {
+            repairs::run(seed)?;
+        }
         if seed % 4 == 1 {
             backups::run(seed)?;
         }
@@ -129,7 +134,7 @@ pub fn run(seed: u64) -> Result<Report, String> {
 }
 
 /// Runs only the part of a history in which machines find their cluster by themselves, and lose disks. Returns how many members
-/// found their data damaged.
+/// were repaired.
 ///
 /// # Errors
 /// A description of what was wrong.
@@ -154,6 +159,14 @@ pub fn with_bad_disks(seed: u64) -> Result<(), String> {
 /// A description of what was wrong.
 pub fn with_short_pauses(seed: u64) -> Result<(), String> {
     describe_failure(|| leader_changes::pause_an_idle_leader(seed))
+}
+
+/// Runs only the part of a history in which members are damaged, two at a time, and are repaired.
+///
+/// # Errors
+/// A description of what was wrong.
+pub fn repair(seed: u64) -> Result<RepairCounts, String> {
+    describe_failure(|| repairs::run(seed))
 }
 
 /// Turns a violation or a panic into text.

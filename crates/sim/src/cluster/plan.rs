@@ -134,6 +134,8 @@ pub struct Plan {
     pub fault_interval: Time,
     /// The kinds of faults that are injected.
     pub faults: Vec<Fault>,
+    /// Where machines find their cluster by themselves: every learner is promoted.
+    pub auto_promote: bool,
     /// Bytes of a segment of the log.
     pub segment_bytes: u64,
     /// Bytes of the log that are kept for backups.
@@ -181,6 +183,7 @@ impl Plan {
             think_time: if busy { 20 + random.below(150) } else { 300 + random.below(1500) } * MILLISECOND,
             fault_interval: if busy { 1 + random.below(3) } else { 1 + random.below(8) } * SECOND,
             faults,
+            auto_promote: true,
             segment_bytes: 4096 << random.below(4),
             log_kept: 0,
             snapshot_count: 5 + random.below(100),

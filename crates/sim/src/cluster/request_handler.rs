@@ -3,13 +3,12 @@
 use std::rc::Rc;
 
 use api::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
-use api::membershippb::ClusterMemberAttrSetRequest;
 use api::raft_request::{self, Command};
 use engine::{Answer, Error, RequestId};
 use lease::{LeaseId, PrimaryTerm, Renewal};
 use mvcc::{KeyRange, RangeQuery};
 use prost::Message as _;
-use raft::{EntryKind, NodeId, Proposal};
+use raft::{EntryKind, NodeId, Proposal, Term};
 
 use super::checks::ensure;
 use super::event::{Event, MemberEvent};
@@ -43,7 +42,9 @@ impl RequestHandler<'_> {
             ClientRequest::Range(range) => self.read(ReadWaiter::Range(token, range))?,
             ClientRequest::Serializable(range) => self.read_serializable(token, range)?,
             ClientRequest::Renew(id) => self.renew(token, id)?,
-            ClientRequest::Change(change) => self.propose_change(ProposalWaiter::Client(token), change)?,
+            ClientRequest::Change(change) => {
+                self.propose_change(ProposalWaiter::Client(token), change, None)?
+            }
             ClientRequest::Promote(id) => match self.member().engine.status().is_leader() {
                 true => self.read(ReadWaiter::Promote(token, id))?,
                 false => self.answer(token, self.not_leader()),
@@ -66,10 +67,15 @@ impl RequestHandler<'_> {
         })
     }
 
-    fn propose_change(&self, waiter: ProposalWaiter, change: api::raftpb::ConfChange) -> Done {
+    fn propose_change(
+        &self,
+        waiter: ProposalWaiter,
+        change: api::raftpb::ConfChange,
+        only_in: Option<Term>,
+    ) -> Done {
         self.submit(waiter, |id| {
             let data = api::raftpb::ConfChange { id: Some(id.0), ..change }.encode_to_vec().into();
-            Proposal { id: id.0, kind: EntryKind::ConfChange, data, only_in: None }
+            Proposal { id: id.0, kind: EntryKind::ConfChange, data, only_in }
         })
     }
 
@@ -208,7 +214,7 @@ impl RequestHandler<'_> {
             node_id: Some(id),
             context: Some(apply::to_json(&context)),
         };
-        self.propose_change(ProposalWaiter::Client(token), change)
+        self.propose_change(ProposalWaiter::Client(token), change, None)
     }
 
     /// Sends an answer to a client, unless a fault loses it.
@@ -228,15 +234,16 @@ impl RequestHandler<'_> {
         self.read(ReadWaiter::Task(reply))
     }
 
-    pub(crate) fn change_members(&self, change: api::raftpb::ConfChange, reply: Pending<bool>) -> Done {
-        self.propose_change(ProposalWaiter::Task(reply), change)
-    }
-
-    pub(crate) fn publish_attributes(
+    pub(crate) fn change_members(
         &self,
-        request: &ClusterMemberAttrSetRequest,
+        change: api::raftpb::ConfChange,
+        only_in: Option<Term>,
         reply: Pending<bool>,
     ) -> Done {
+        self.propose_change(ProposalWaiter::Task(reply), change, only_in)
+    }
+
+    pub(crate) fn propose_for_task(&self, request: &impl Command, reply: Pending<bool>) -> Done {
         self.propose(ProposalWaiter::Task(reply), request)
     }
 

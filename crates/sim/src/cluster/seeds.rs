@@ -118,6 +118,9 @@ pub const PLANTED: &[(&str, &str)] = &[
     ("replace-the-living", "a machine replaces a member that runs, by its name"),
     ("two-join-at-once", "a machine is admitted while another one joins"),
     ("promote-too-early", "a learner gets its vote without having the log"),
+    ("two-repairs-at-once", "a member is removed for its repair while another one is being repaired"),
+    ("repaired-learner-votes", "a learner returns from its repair with a vote"),
+    ("copy-is-repaired", "a copy of a member's directory is granted that member's repair"),
     ("dead-learner-blocks", "a learner that lost its disk cannot be replaced"),
 ];
 

@@ -10,7 +10,7 @@ use raft::{Body, Index, Message, NodeId, Snapshot};
 
 use super::admissions::TaskRequest;
 use super::checks::Violation;
-use super::event::{Event, MemberEvent, ProcessId};
+use super::event::{Event, JoinEvent, MemberEvent, ProcessId, RepairEvent};
 use super::member::{Done, Halt, Member, body_path, target};
 use super::plan::{MILLISECOND, SECOND, Time};
 use super::request_handler::RequestHandler;
@@ -105,6 +105,12 @@ impl Member {
             MemberEvent::Admit(request, pending, deadline) => {
                 if let Some(tasks) = &self.join_tasks {
                     tasks.admit(*request, pending, deadline);
+                }
+                return self.run_tasks(thread);
+            }
+            MemberEvent::GrantRepair(request, from, reply, deadline) => {
+                if let Some(tasks) = &self.join_tasks {
+                    tasks.grant_repair(*request, from, reply, deadline);
                 }
                 return self.run_tasks(thread);
             }
@@ -267,12 +273,24 @@ impl Member {
         let status = engine::status(thread);
         let now = thread.env(|env| env.now());
         let leads = self.engine.status().is_leader();
-        for request in tasks.run(now, leads, self.shared().cluster.get(), status) {
+        let is_damaged = thread.env(|env| env.damaged.contains_key(&self.process_id.0));
+        for request in tasks.run(now, leads, is_damaged, self.shared(), status) {
             match request {
                 TaskRequest::Linearize(reply) => handler.linearize(reply)?,
-                TaskRequest::ChangeMembers(change, reply) => handler.change_members(change, reply)?,
+                TaskRequest::ChangeMembers(change, term, reply) => {
+                    handler.change_members(change, term, reply)?
+                }
                 TaskRequest::PublishAttributes(request, reply) => {
-                    handler.publish_attributes(&request, reply)?;
+                    handler.propose_for_task(&request, reply)?
+                }
+                TaskRequest::Alarm(request, reply) => handler.propose_for_task(&request, reply)?,
+                TaskRequest::AskCondition(url, reply) => thread.env(|env| {
+                    let event = RepairEvent::AskCondition(self.process_id, url, reply);
+                    env.queue.after(1, Event::Join(JoinEvent::Repair(event)));
+                }),
+                TaskRequest::HandOver(to) => self.engine.inbox().transfer(NodeId(to)),
+                TaskRequest::AnswerRepair(to, reply, answer) => {
+                    thread.env(|env| env.answer_repair(self.process_id.0, to, reply, answer));
                 }
                 TaskRequest::Pause(time, reply) => thread.after(|_| time, MemberEvent::ResumeTask(reply)),
                 TaskRequest::AnswerAdmission(pending, answer) => {

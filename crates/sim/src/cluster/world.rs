@@ -308,6 +308,9 @@ impl World {
             return Ok(());
         }
         let Some(identity) = slot.identity.clone() else { return Ok(()) };
+        if self.env.damaged.get(&machine).is_some_and(|damage| damage.is_fatal) {
+            return Ok(());
+        }
         let disk = slot.disk.restart();
         slot.disk = disk.clone();
         self.env.starts[machine] += 1;
@@ -332,10 +335,7 @@ impl World {
         };
         match started {
             Err(Halt::Stopped(_)) if damaged => {
-                // As with `--auto-repair`: it comes back without its data.
-                self.joining().repaired += 1;
-                self.remove_disk(machine);
-                self.env.queue.after(SECOND, Event::Start(machine));
+                self.note_damage(machine, identity.id, true);
                 Ok(())
             }
             Ok(member) => {

@@ -1,0 +1,84 @@
+//! Repairs: members that the cluster has removed in order to add them again without their damaged data.
+//!
+//! A repair begins with an ordinary removal whose context is a [`Repair`]. The context is kept as the value of the removed
+//! member's row. etcd and earlier releases ignore both the context and that value, so they apply the same change and write
+//! a row with the same key. For that reason a repair never decides how an entry is applied; only the leader reads it, to
+//! decide what it proposes next. Everything else about a repair follows from the member list:
+//!
+//! | the successor is | the repair |
+//! |---|---|
+//! | neither a member nor removed | waits until the leader adds it |
+//! | a learner that has not started, or is owed a vote | waits until it has caught up |
+//! | anything else | is over |
+
+use backend::{Table, TableOp};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::Cluster;
+use crate::machine::Machine;
+use crate::member::Member;
+
+/// The kind of the alarm for a damaged member whose repair cannot go on. Unlike etcd's kinds, it refuses no requests.
+pub const REPAIR_BLOCKED: i32 = 100;
+
+/// The place that the cluster keeps for a member that it has removed for a repair.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repair {
+    /// The id under which the member returns.
+    pub successor: u64,
+    /// Its peer URLs.
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Vec<String>,
+    /// Whether it was a learner, and so remains one.
+    #[serde(rename = "isLearner")]
+    pub is_learner: bool,
+}
+
+impl Repair {
+    /// The successor as it is added: always a learner at first.
+    pub fn learner(&self) -> Member {
+        Member {
+            id: self.successor,
+            peer_urls: self.peer_urls.clone(),
+            is_learner: true,
+            ..Member::default()
+        }
+    }
+}
+
+impl Cluster {
+    /// The repair that is in progress, with the id of the member that it has removed.
+    pub fn unfinished_repair(&self) -> Option<(u64, &Repair)> {
+        let is_unfinished = |repair: &Repair| match self.members.get(&repair.successor) {
+            Some(successor) => successor.is_learner && !(repair.is_learner && successor.has_started()),
+            // The operator may have given the address to another member in the meantime.
+            None => {
+                let mut urls = self.members.values().flat_map(|member| &member.peer_urls);
+                !self.removed.contains(&repair.successor) && !urls.any(|url| repair.peer_urls.contains(url))
+            }
+        };
+        self.repairs
+            .iter()
+            .map(|(former, repair)| (*former, repair))
+            .find(|(_, repair)| is_unfinished(repair))
+    }
+
+    /// The repair that has created the member `id`.
+    pub fn repair_that_added(&self, id: u64) -> Option<&Repair> {
+        self.repairs.values().find(|repair| repair.successor == id)
+    }
+}
+
+impl Machine {
+    /// Allows the id of a member that a repair has removed to be added again, for `--force-new-cluster`. The change becomes
+    /// durable with the next entry that is applied. Returns false if no repair has removed the member.
+    pub fn cancel_repair(&mut self, id: u64) -> bool {
+        if self.cluster.repairs.remove(&id).is_none() {
+            return false;
+        }
+        self.cluster.removed.remove(&id);
+        self.ops.push(TableOp::delete(Table::MembersRemoved, Member::row_key(id)));
+        self.shared_cluster.set(self.cluster.clone());
+        true
+    }
+}

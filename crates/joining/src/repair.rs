@@ -1,0 +1,546 @@
+//! The leader's part of a repair: a member with damaged data is removed, and returns as a learner without them.
+//!
+//! ```text
+//! damaged member              leader                                      log
+//! request ──────────────────► checks the address, the quorum, the queue ► remove F, keep a place for S
+//!                                                                       ► add the learner S
+//! renames its data ◄───────── grant
+//! starts as S, compares data                                            ► S has started
+//!                             S has caught up, and F was a voter        ► promote S
+//! ```
+//!
+//! The state of a repair is in the log ([`apply::Repair`]), so any leader continues it ([`continue_repairs`]). [`decide`] is a
+//! function of that state and of what the leader has just observed. Its rules:
+//!
+//! - One repair runs at a time, until its member has the role that it had.
+//! - A voter is removed only if the other voters are a quorum. If it still runs, these must also be undamaged and up to date,
+//!   because the cluster loses a working vote.
+//! - Only the process that listens at a member's peer URL can ask for its repair. A copy of its directory cannot.
+//! - A member that was removed in any other way stays out, and so does an old copy of one that was repaired.
+//! - A repair that cannot go on raises the alarm [`apply::REPAIR_BLOCKED`], which ends with its cause.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use apply::{Cluster, Member, Repair};
+use futures_util::future::join_all;
+use raft::{Index, Term};
+use serde::{Deserialize, Serialize};
+
+use crate::admission::{AdmissionError, Admissions, HEALTHY, Leader, expected, has_caught_up};
+
+/// How long a repair may be blocked before the alarm is raised. It covers an election and [`HEALTHY`].
+pub const ALARM_AFTER: Duration = Duration::from_secs(10);
+
+/// The smallest number of voters among which one can be repaired.
+pub const MIN_VOTERS: usize = 3;
+
+/// A damaged member's request for its repair. It is repeated until it is granted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairRequest {
+    /// The id that belongs to the damaged data.
+    pub member: u64,
+    /// Its peer URLs, as it last knew them.
+    pub peer_urls: Vec<String>,
+    /// The random number of the process. None from earlier releases, which do not listen while they wait.
+    pub process: Option<u64>,
+    /// Why the member cannot be repaired now. The request then only raises the alarm.
+    pub obstacle: Option<String>,
+}
+
+/// What a process reports about itself at its peer URL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Condition {
+    /// The random number of the process.
+    pub process: u64,
+    /// Whether it knows that its data are damaged.
+    pub is_damaged: bool,
+}
+
+/// The cluster has removed the damaged member, and has a place for its machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// The member that the machine becomes.
+    pub successor: Member,
+    /// All members.
+    pub members: Vec<Member>,
+    /// Whether the successor is to be promoted. None if the log does not say: the operator or an earlier release added it.
+    pub gets_vote: Option<bool>,
+}
+
+/// Why a repair is not granted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RepairError {
+    /// Only the leader decides.
+    NotLeader,
+    /// Not now, for this reason.
+    Blocked(String),
+    /// Never, for this reason: the data are those of a removed member.
+    Removed(String),
+}
+
+impl From<AdmissionError> for RepairError {
+    fn from(error: AdmissionError) -> Self {
+        match error {
+            AdmissionError::NotLeader => Self::NotLeader,
+            AdmissionError::Refused(reason) => Self::Blocked(reason),
+        }
+    }
+}
+
+/// What repairs need of a member that may lead.
+pub trait RepairLeader: Leader {
+    /// The time on a monotonic clock.
+    fn now(&self) -> Duration;
+
+    /// Whether it knows that its own data are damaged.
+    fn is_damaged(&self) -> bool;
+
+    /// The number of learners that the cluster can have, including the successor of a repair.
+    fn learner_limit(&self) -> usize;
+
+    /// Asks the process at a peer URL for its condition, in bounded time.
+    fn condition(&self, url: &str) -> impl Future<Output = Option<Condition>>;
+
+    /// Removes the member `id` for a repair. The proposal must not enter the log of another term.
+    fn remove_for_repair(
+        &self,
+        term: Term,
+        id: u64,
+        repair: &Repair,
+    ) -> impl Future<Output = Result<(), AdmissionError>>;
+
+    /// Adds the successor of a repair.
+    fn add_successor(&self, repair: &Repair) -> impl Future<Output = Result<(), AdmissionError>>;
+
+    /// The members that the alarm for blocked repairs names.
+    fn blocked(&self) -> Vec<u64>;
+
+    /// Raises or ends that alarm for a member. A failure is retried by a later call.
+    fn set_blocked(&self, id: u64, is_blocked: bool) -> impl Future<Output = ()>;
+}
+
+/// What a leader remembers between requests. The next leader needs none of it.
+#[derive(Debug, Default)]
+pub(crate) struct Memory {
+    term: Term,
+    /// The end of the log when a removal had an unknown outcome. Nothing is decided until that is applied.
+    unsettled: Index,
+    /// Blocked repairs, by member.
+    waiting: BTreeMap<u64, Waiting>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Waiting {
+    since: Duration,
+    /// The commit index at the last refusal.
+    committed: Index,
+}
+
+impl Memory {
+    fn enter(&mut self, term: Term) {
+        if self.term != term {
+            *self = Memory { term, ..Memory::default() };
+        }
+    }
+
+    /// Notes that a repair cannot go on, and raises the alarm once `delay` has passed.
+    async fn block(&mut self, leader: &impl RepairLeader, id: u64, reason: &str, delay: Duration) {
+        let (now, committed) = (leader.now(), leader.raft_status().hard_state.commit);
+        let waiting = self.waiting.entry(id).or_insert(Waiting { since: now, committed });
+        waiting.committed = committed;
+        if now.saturating_sub(waiting.since) >= delay && !leader.blocked().contains(&id) {
+            leader.set_blocked(id, true).await;
+            if leader.blocked().contains(&id) {
+                tracing::error!("member-id" = format!("{id:x}"), reason, "the repair of a member is blocked");
+            }
+        }
+    }
+}
+
+/// Where a request leads, by the log.
+#[derive(Clone, Copy, Debug)]
+enum Place<'a> {
+    /// To a member that has to be removed first.
+    Taken(&'a Member),
+    /// To a successor that has not been added yet.
+    Reserved(&'a Repair),
+    /// To a member that has never started.
+    Ready(&'a Member),
+}
+
+impl<'a> Place<'a> {
+    fn of(cluster: &'a Cluster, request: &RepairRequest) -> Result<Place<'a>, String> {
+        let former = request.member;
+        if let Some(member) = cluster.members.get(&former) {
+            return Ok(Place::Taken(member));
+        }
+        // A successor that never got its data may have been replaced in turn.
+        let chain = std::iter::successors(cluster.repairs.get(&former), |repair| {
+            cluster.repairs.get(&repair.successor)
+        });
+        if let Some(repair) = chain.take(cluster.repairs.len()).last() {
+            match cluster.members.get(&repair.successor) {
+                Some(successor) if successor.has_started() => {
+                    return Err(format!(
+                        "member {former:x} has been repaired already, and is now {:x}; these data are an old copy",
+                        successor.id
+                    ));
+                }
+                Some(successor) => return Ok(Place::Ready(successor)),
+                None if cluster.unfinished_repair().is_some_and(|(_, unfinished)| unfinished == repair) => {
+                    return Ok(Place::Reserved(repair));
+                }
+                None => {}
+            }
+        }
+        match expected(cluster, &request.peer_urls) {
+            Some(added) => Ok(Place::Ready(added)),
+            None => Err(format!(
+                "member {former:x} has been permanently removed from the cluster; to let this machine in again, run \
+                 `etcdctl member add NAME --peer-urls={}` and start it",
+                request.peer_urls.join(",")
+            )),
+        }
+    }
+
+    fn id(self) -> u64 {
+        match self {
+            Place::Taken(member) | Place::Ready(member) => member.id,
+            Place::Reserved(repair) => repair.successor,
+        }
+    }
+
+    fn peer_urls(self) -> &'a [String] {
+        match self {
+            Place::Taken(member) | Place::Ready(member) => &member.peer_urls,
+            Place::Reserved(repair) => &repair.peer_urls,
+        }
+    }
+}
+
+/// What the leader knows about one member.
+#[derive(Clone, Copy, Debug, Default)]
+struct Observed {
+    connected_for: Option<Duration>,
+    /// The end of its log, as far as it has acknowledged that to this leader.
+    matched: Index,
+    is_damaged: bool,
+}
+
+/// What the leader knows besides the log.
+#[derive(Clone, Debug, Default)]
+struct View {
+    leader: u64,
+    members: BTreeMap<u64, Observed>,
+    /// The peer URLs at which the requesting process has answered.
+    requester_at: Vec<String>,
+    /// A recent commit index. A member that has it is up to date.
+    committed: Index,
+    learner_limit: usize,
+}
+
+impl View {
+    fn of(&self, id: u64) -> Observed {
+        self.members.get(&id).copied().unwrap_or_default()
+    }
+}
+
+/// What the leader does about a request.
+#[derive(Debug, PartialEq, Eq)]
+enum Decision {
+    Remove(u64, Repair),
+    Add(Repair),
+    Grant(u64),
+    /// The repair of this member has to wait, which leads to the alarm.
+    Wait(u64, String),
+    /// The request does not speak for a member.
+    Refuse(RepairError),
+}
+
+fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
+    let place = match Place::of(cluster, request) {
+        Ok(place) => place,
+        Err(reason) => return Decision::Refuse(RepairError::Removed(reason)),
+    };
+    let (id, urls) = (place.id(), place.peer_urls());
+    let is_connected = view.of(id).connected_for.is_some();
+    let is_the_member = match request.process {
+        Some(_) => urls.iter().any(|url| view.requester_at.contains(url)),
+        None => !is_connected && urls == request.peer_urls,
+    };
+    // Planted: copy-is-repaired.
+    if !is_the_member && !planted::is("copy-is-repaired") {
+        let reason = format!(
+            "this process does not answer at {}, the peer URL of member {id:x}: it runs on a copy of that member's data, or \
+             the URL needs `etcdctl member update`",
+            urls.join(",")
+        );
+        // A member with an obstacle may exit as soon as it has reported that.
+        return match (place, &request.obstacle) {
+            (Place::Taken(_), Some(obstacle)) if !is_connected => Decision::Wait(id, obstacle.clone()),
+            _ => Decision::Refuse(RepairError::Blocked(reason)),
+        };
+    }
+    let member = match place {
+        Place::Reserved(repair) => return Decision::Add(repair.clone()),
+        // An empty disk must not return under an id that has acknowledged entries.
+        Place::Ready(member) if view.of(id).matched == Index(0) => return Decision::Grant(member.id),
+        Place::Ready(member) | Place::Taken(member) => member,
+    };
+    match request.obstacle.clone().map_or_else(|| may_remove(cluster, member, view), Err) {
+        Ok(()) => Decision::Remove(id, plan(cluster, member, request.process.unwrap_or(0))),
+        Err(reason) => Decision::Wait(id, reason),
+    }
+}
+
+/// Checks that the cluster can do without `member`, and can add its successor.
+fn may_remove(cluster: &Cluster, member: &Member, view: &View) -> Result<(), String> {
+    if view.of(view.leader).is_damaged || member.id == view.leader {
+        return Err("the leader is damaged, and has found no undamaged voter to take over".to_owned());
+    }
+    // Planted: two-repairs-at-once.
+    if let Some((former, repair)) = cluster.unfinished_repair()
+        && repair.successor != member.id
+        && !planted::is("two-repairs-at-once")
+    {
+        return Err(format!(
+            "one repair at a time: member {former:x} is being repaired, and returns as {:x}",
+            repair.successor
+        ));
+    }
+    if member.is_learner {
+        return Ok(());
+    }
+    let voters = cluster.voters();
+    if voters.len() < MIN_VOTERS {
+        return Err(too_few_voters(voters.len()));
+    }
+    let learners = cluster.members.len() - voters.len();
+    if learners >= view.learner_limit {
+        return Err(format!("the cluster has {learners} learners, and --max-learners allows no more"));
+    }
+    let still_votes = view.of(member.id).connected_for.is_some();
+    let is_reliable = |id: &&u64| {
+        let other = view.of(**id);
+        let is_sound = !other.is_damaged && (**id == view.leader || other.matched >= view.committed);
+        other.connected_for.is_some_and(|time| time > HEALTHY) && (is_sound || !still_votes)
+    };
+    let others = voters.iter().filter(|id| **id != member.id).filter(is_reliable).count();
+    if others <= voters.len() / 2 {
+        return Err(format!(
+            "only {others} of {} voting members are healthy and have been connected for some time: no quorum",
+            voters.len()
+        ));
+    }
+    Ok(())
+}
+
+/// The reason why a cluster with fewer than [`MIN_VOTERS`] repairs no voter.
+pub fn too_few_voters(voters: usize) -> String {
+    format!("the cluster has {voters} voting members, too few to lose one or to tell which one is right")
+}
+
+/// The place for the successor of `member`.
+fn plan(cluster: &Cluster, member: &Member, salt: u64) -> Repair {
+    let is_free = |id: &u64| {
+        *id != 0
+            && !cluster.members.contains_key(id)
+            && !cluster.removed.contains(id)
+            && cluster.repair_that_added(*id).is_none()
+    };
+    let first = (member.id ^ salt).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
+    let successor = (0..).map(|step| first.wrapping_add(step)).find(is_free).expect("ids outnumber members");
+    // A successor that fails before its promotion passes on the role that it was owed.
+    let is_learner =
+        member.is_learner && cluster.repair_that_added(member.id).is_none_or(|earlier| earlier.is_learner);
+    // Planted: repaired-learner-votes.
+    let is_learner = is_learner && !planted::is("repaired-learner-votes");
+    Repair { successor, peer_urls: member.peer_urls.clone(), is_learner }
+}
+
+/// Handles the request of a damaged member, if `leader` leads.
+///
+/// # Errors
+/// The repair is not granted.
+pub async fn grant_repair(
+    leader: &impl RepairLeader,
+    admissions: &Admissions,
+    request: &RepairRequest,
+) -> Result<Grant, RepairError> {
+    if !leader.is_leader() {
+        return Err(RepairError::NotLeader);
+    }
+    let hard_state = leader.raft_status().hard_state;
+    let conditions = ask_conditions(leader, request).await;
+    let memory = &mut admissions.0.lock().await.repairs;
+    memory.enter(hard_state.term);
+    leader.linearize().await?;
+    // A removal, an addition and the grant.
+    for _ in 0..3 {
+        let status = leader.raft_status();
+        if !leader.is_leader() || status.hard_state.term != hard_state.term {
+            return Err(RepairError::NotLeader);
+        }
+        if status.applied < memory.unsettled {
+            break;
+        }
+        let cluster = leader.cluster();
+        let committed = memory.waiting.get(&request.member).map_or(hard_state.commit, |last| last.committed);
+        let view = View { committed, ..observe(leader, &cluster, &status, request, &conditions) };
+        match decide(&cluster, request, &view) {
+            Decision::Remove(id, repair) => {
+                if let Err(error) = leader.remove_for_repair(hard_state.term, id, &repair).await {
+                    memory.unsettled = leader.raft_status().last;
+                    return Err(error.into());
+                }
+                tracing::warn!(
+                    "removed-member-id" = format!("{id:x}"),
+                    "successor-member-id" = format!("{:x}", repair.successor),
+                    "removed a damaged member, which returns without its data"
+                );
+            }
+            Decision::Add(repair) => leader.add_successor(&repair).await?,
+            Decision::Grant(id) => {
+                return Ok(Grant {
+                    successor: cluster.members[&id].clone(),
+                    members: cluster.members.values().cloned().collect(),
+                    gets_vote: cluster.repair_that_added(id).map(|repair| !repair.is_learner),
+                });
+            }
+            Decision::Wait(id, reason) => {
+                let delay = if request.obstacle.is_some() { Duration::ZERO } else { ALARM_AFTER };
+                memory.block(leader, id, &reason, delay).await;
+                return Err(RepairError::Blocked(reason));
+            }
+            Decision::Refuse(error) => return Err(error),
+        }
+    }
+    Err(RepairError::Blocked("an earlier change of the members is not applied yet".to_owned()))
+}
+
+/// The conditions of the process at the requested place and of all connected members, by peer URL.
+async fn ask_conditions(leader: &impl RepairLeader, request: &RepairRequest) -> BTreeMap<String, Condition> {
+    let cluster = leader.cluster();
+    let Ok(place) = Place::of(&cluster, request) else { return BTreeMap::new() };
+    let is_asked = |member: &&Member| {
+        member.id != leader.id() && member.id != place.id() && leader.connected_for(member.id).is_some()
+    };
+    let others = cluster.members.values().filter(is_asked).flat_map(|member| &member.peer_urls);
+    let ask = async |url: &String| Some((url.clone(), leader.condition(url).await?));
+    let mut questions = Vec::new();
+    for url in others.chain(place.peer_urls()) {
+        questions.push(ask(url));
+    }
+    join_all(questions).await.into_iter().flatten().collect()
+}
+
+fn observe(
+    leader: &impl RepairLeader,
+    cluster: &Cluster,
+    status: &raft::Status,
+    request: &RepairRequest,
+    conditions: &BTreeMap<String, Condition>,
+) -> View {
+    let observed = |member: &Member| Observed {
+        connected_for: leader.connected_for(member.id),
+        matched: matched(status, member.id),
+        is_damaged: match member.id == leader.id() {
+            true => leader.is_damaged(),
+            false => member.peer_urls.iter().filter_map(|url| conditions.get(url)).any(|one| one.is_damaged),
+        },
+    };
+    let requester = conditions.iter().filter(|(_, condition)| Some(condition.process) == request.process);
+    View {
+        leader: leader.id(),
+        members: cluster.members.values().map(|member| (member.id, observed(member))).collect(),
+        requester_at: requester.map(|(url, _)| url.clone()).collect(),
+        committed: status.hard_state.commit,
+        learner_limit: leader.learner_limit(),
+    }
+}
+
+fn matched(status: &raft::Status, id: u64) -> Index {
+    status.peers.iter().find(|peer| peer.id.0 == id).map_or(Index(0), |peer| peer.matched)
+}
+
+/// Takes the next step of the repair in the log, and ends alarms whose cause is gone, if `leader` leads. Call it every second
+/// or two. Returns true if a repair is in progress.
+pub async fn continue_repairs(leader: &impl RepairLeader, admissions: &Admissions) -> bool {
+    if !leader.is_leader() || leader.cluster().unfinished_repair().is_none() && leader.blocked().is_empty() {
+        return false;
+    }
+    end_alarms(leader, admissions).await;
+    if leader.cluster().unfinished_repair().is_none() {
+        return false;
+    }
+    let memory = &mut admissions.0.lock().await.repairs;
+    if leader.linearize().await.is_err() {
+        return true;
+    }
+    let (cluster, status) = (leader.cluster(), leader.raft_status());
+    memory.enter(status.hard_state.term);
+    let Some((former, repair)) = cluster.unfinished_repair() else { return false };
+    let id = repair.successor;
+    match cluster.members.get(&id) {
+        None => {
+            if let Err(AdmissionError::Refused(reason)) = leader.add_successor(repair).await {
+                memory.block(leader, former, &reason, ALARM_AFTER).await;
+            }
+        }
+        Some(_) if leader.connected_for(id).is_none() => {
+            let reason = "the member was removed for its repair, and has not returned";
+            memory.block(leader, id, reason, ALARM_AFTER).await;
+        }
+        Some(successor) => {
+            memory.waiting.remove(&id);
+            // It publishes its name only after it has compared its data with those of the others.
+            if successor.has_started() && has_caught_up(matched(&status, id).0, status.stable.0) {
+                // The next call retries it.
+                let _ = leader.promote(id).await;
+            }
+        }
+    }
+    true
+}
+
+/// Ends the alarm for members that are gone, or that run and are not damaged.
+async fn end_alarms(leader: &impl RepairLeader, admissions: &Admissions) {
+    for id in leader.blocked() {
+        let cluster = leader.cluster();
+        let is_over = match cluster.members.get(&id) {
+            None => cluster.unfinished_repair().is_none_or(|(former, repair)| {
+                former != id || cluster.members.contains_key(&repair.successor)
+            }),
+            Some(_) if id == leader.id() => !leader.is_damaged(),
+            Some(_) if leader.connected_for(id).is_none() => false,
+            Some(member) => {
+                let conditions = join_all(member.peer_urls.iter().map(|url| leader.condition(url))).await;
+                conditions.into_iter().flatten().any(|condition| !condition.is_damaged)
+            }
+        };
+        if is_over {
+            admissions.0.lock().await.repairs.waiting.remove(&id);
+            leader.set_blocked(id, false).await;
+        }
+    }
+}
+
+/// The voter to which a damaged leader hands over: one that is connected and reports no damage, with the longest log.
+pub async fn undamaged_voter(leader: &impl RepairLeader) -> Option<u64> {
+    let (cluster, status) = (leader.cluster(), leader.raft_status());
+    let mut voters = cluster.voters();
+    voters.retain(|id| *id != leader.id() && leader.connected_for(*id).is_some());
+    voters.sort_by_key(|id| std::cmp::Reverse(matched(&status, *id)));
+    for id in voters {
+        let conditions =
+            join_all(cluster.members[&id].peer_urls.iter().map(|url| leader.condition(url))).await;
+        if !conditions.into_iter().flatten().any(|condition| condition.is_damaged) {
+            return Some(id);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests;
