@@ -217,8 +217,13 @@ async fn wait_for_damage(member: &Arc<Member>) -> String {
 async fn ask_until_removed(member: &Arc<Member>, damage: &str) {
     let config = member.config();
     let mut logged = String::new();
+    let (mut may_hand_over, mut backoff) = (Instant::now(), RETRY);
     loop {
-        leader::hand_over(member).await;
+        // With backoff, because `--preferred-leaders` may bring the leadership back again and again.
+        if may_hand_over <= Instant::now() && leader::hand_over(member).await {
+            may_hand_over = Instant::now() + backoff;
+            backoff = (2 * backoff).min(PATIENCE);
+        }
         remember(member).await;
         let text = damage.to_owned();
         let recorded = on_disk(member, move |config| match config.force_new_cluster {
@@ -344,7 +349,7 @@ pub(crate) async fn is_left_to_itself(member: &Arc<Member>, id: u64) -> bool {
         return member.suspect();
     }
     for url in &damaged.peer_urls {
-        if let Some(repairs) = tell_suspicion(member.credentials(), url, member.request_timeout()).await {
+        if let Some(repairs) = tell_suspicion(member.credentials(), url, id, member.request_timeout()).await {
             return repairs;
         }
     }

@@ -124,9 +124,16 @@ pub(super) fn answer_suspicion(member: &Member) -> Response<Bytes> {
     reply(StatusCode::OK, TEXT, member.suspect().to_string())
 }
 
-/// Reports a suspicion to the member at `url`. None if no member runs there.
-pub(crate) async fn tell_suspicion(credentials: Credentials<'_>, url: &str, limit: Duration) -> Option<bool> {
-    let response = client::send(credentials, url, client::post(SUSPECTED, TEXT, ""), limit).await.ok()?;
+/// Reports a suspicion to the member `id` at `url`. None if it does not run there.
+pub(crate) async fn tell_suspicion(
+    credentials: Credentials<'_>,
+    url: &str,
+    id: u64,
+    limit: Duration,
+) -> Option<bool> {
+    let mut request = client::post(SUSPECTED, TEXT, "");
+    request.extensions_mut().insert(client::To(id));
+    let response = client::send(credentials, url, request, limit).await.ok()?;
     (response.status() != StatusCode::SERVICE_UNAVAILABLE).then(|| &response.body()[..] == b"true")
 }
 

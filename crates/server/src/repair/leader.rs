@@ -46,13 +46,16 @@ pub(super) async fn continue_repairs(member: &Arc<Member>) {
 }
 
 /// Transfers the leadership of a damaged member, which must neither send its state to others nor decide on its own repair.
-pub(super) async fn hand_over(member: &Arc<Member>) {
-    if member.raft().is_leader()
-        && let Some(to) = joining::undamaged_voter(&ThisMember(member)).await
-        && let Err(error) = member.move_leader(to).await
-    {
-        tracing::warn!(%error, "the damaged leader cannot transfer its leadership");
+/// Returns true if it has done so.
+pub(super) async fn hand_over(member: &Arc<Member>) -> bool {
+    if !member.raft().is_leader() {
+        return false;
     }
+    let Some(to) = joining::undamaged_voter(&ThisMember(member)).await else { return false };
+    let moved = member.move_leader(to).await;
+    moved
+        .inspect_err(|error| tracing::warn!(%error, "the damaged leader cannot transfer its leadership"))
+        .is_ok()
 }
 
 /// True if a member may run etcd. A cluster version below 3.6 shows one that is down, too.
