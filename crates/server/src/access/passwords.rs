@@ -14,6 +14,11 @@ use tokio::sync::oneshot;
 /// Passwords that may wait for a thread; further ones are refused.
 const MAX_WAITING: usize = 1_024;
 
+/// From so many waiting passwords on, the newest go first: the oldest are close to their deadlines, and would be checked for
+/// clients that have given up by the end. Every so many turns the oldest goes first all the same, so that none waits for ever.
+const CROWD: usize = 8;
+const OLDEST_EVERY: usize = 4;
+
 /// The valid costs of bcrypt.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 /// etcd's default for `--bcrypt-cost`, also used for invalid values.
@@ -43,7 +48,8 @@ impl fmt::Display for PasswordError {
 
 impl std::error::Error for PasswordError {}
 
-type Job = Box<dyn FnOnce() + Send>;
+/// Returns false if it did nothing because its client has gone.
+type Job = Box<dyn FnOnce() -> bool + Send>;
 
 /// The threads that hash. They start with the first password.
 pub(crate) struct Passwords {
@@ -61,6 +67,8 @@ struct Shared {
 #[derive(Default)]
 struct State {
     jobs: VecDeque<Job>,
+    /// The jobs that were done.
+    turns: usize,
     running: usize,
     idle: usize,
     closed: bool,
@@ -109,10 +117,11 @@ impl Passwords {
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
         let (answer, receiver) = oneshot::channel();
         self.post(Box::new(move || {
-            // Passwords of disconnected clients are skipped.
-            if !answer.is_closed() {
+            let is_wanted = !answer.is_closed();
+            if is_wanted {
                 let _ = answer.send(work());
             }
+            is_wanted
         }))?;
         receiver.await.map_err(|_| Error::Stopped)
     }
@@ -176,10 +185,12 @@ impl Shared {
     fn work(&self) {
         let mut state = self.state.lock();
         loop {
-            if let Some(job) = state.jobs.pop_front() {
+            let is_newest_first = state.jobs.len() >= CROWD && !state.turns.is_multiple_of(OLDEST_EVERY);
+            if let Some(job) = if is_newest_first { state.jobs.pop_back() } else { state.jobs.pop_front() } {
                 drop(state);
-                job();
+                let was_done = job();
                 state = self.state.lock();
+                state.turns += usize::from(was_done);
             } else if state.closed {
                 return;
             } else {
@@ -275,6 +286,21 @@ mod tests {
     }
 
     #[test]
+    fn in_a_crowd_the_newest_go_first_and_the_oldest_are_not_forgotten() {
+        let (shared, order) = (Shared::default(), Arc::new(Mutex::new(Vec::new())));
+        for number in 0..CROWD + 5 {
+            let order = Arc::clone(&order);
+            shared.state.lock().jobs.push_back(Box::new(move || {
+                order.lock().push(number);
+                true
+            }));
+        }
+        shared.state.lock().closed = true;
+        shared.work();
+        assert_eq!(*order.lock(), [0, 12, 11, 10, 1, 9, 2, 3, 4, 5, 6, 7, 8]);
+    }
+
+    #[test]
     fn the_queue_of_passwords_is_bounded() {
         let passwords = Passwords::new(4);
         let (hold, held) = std::sync::mpsc::channel::<()>();
@@ -282,7 +308,7 @@ mod tests {
         let mut refused = 0;
         for _ in 0..MAX_WAITING + 2 * passwords.threads {
             let held = Arc::clone(&held);
-            let post = passwords.post(Box::new(move || _ = held.lock().recv()));
+            let post = passwords.post(Box::new(move || held.lock().recv().is_ok()));
             refused += usize::from(post == Err(Error::TooManyRequests));
         }
         // Passwords that are being hashed do not count. Their number depends on the threads.
