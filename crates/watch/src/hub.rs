@@ -158,6 +158,7 @@ impl Hub {
             idle: true,
         });
         self.streams[stream.0].watchers.insert(id, Some(watcher));
+        self.streams[stream.0].active += 1;
         if start > self.revision {
             self.add_synced(watcher);
         } else {
@@ -303,6 +304,7 @@ impl Hub {
         self.unregister(key);
         let Some(watcher) = self.watchers.remove(key) else { return };
         let stream = &mut self.streams[watcher.stream];
+        stream.active -= 1;
         for queued in watcher.queue {
             self.counts.pending_events -= queued.delivery.events.len();
             self.counts.pending_bytes -= stream.memory.release(queued);

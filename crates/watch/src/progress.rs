@@ -72,7 +72,7 @@ impl Hub {
     /// Answers the waiting progress requests of a stream that can be answered now.
     pub(crate) fn answer_progress(&mut self, key: Key) {
         let Some(stream) = self.streams.get_mut(key) else { return };
-        if stream.watchers.values().all(Option::is_none) {
+        if stream.active == 0 {
             stream.progress_requests.clear();
         }
         // Planted: a progress response covers unsynced watchers.

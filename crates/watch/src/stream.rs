@@ -19,6 +19,8 @@ pub(crate) struct Stream {
     /// The watchers by id. `None` for one that was canceled by a compaction: its id stays in use until the
     /// client cancels it.
     pub(crate) watchers: BTreeMap<i64, Option<Key>>,
+    /// The number of `watchers` that are not `None`.
+    pub(crate) active: usize,
     /// The first candidate for the next id that the hub chooses.
     pub(crate) next_id: i64,
     pub(crate) queue: VecDeque<Item>,
