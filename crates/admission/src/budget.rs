@@ -1,0 +1,279 @@
+//! The budget of a member, its clients, and their permits.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use serde::Deserialize;
+
+use crate::pool::{Demand, Grant, Pool, Usage, Waiting};
+
+/// The bytes that a connection may hold without a reservation in a pool, and the most for one permit.
+const ALLOWANCE: usize = 128 << 10;
+const SMALL: usize = 48 << 10;
+
+/// `--overload`: what happens to work that exceeds the budget.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// It waits, or is refused.
+    #[default]
+    Enforce,
+    /// It starts at once, and the metrics count it as if it had waited.
+    Report,
+    /// It starts at once, and nothing is counted.
+    Off,
+}
+
+/// What requests compete for. The documentation of the crate describes each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Resource {
+    Requests,
+    Responses,
+    Queue,
+    Reads,
+    Writes,
+}
+
+impl Resource {
+    /// All resources.
+    pub const ALL: [Resource; 5] =
+        [Resource::Requests, Resource::Responses, Resource::Queue, Resource::Reads, Resource::Writes];
+
+    /// The name in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Resource::Requests => "request_bytes",
+            Resource::Responses => "response_bytes",
+            Resource::Queue => "queue_bytes",
+            Resource::Reads => "long_reads",
+            Resource::Writes => "long_writes",
+        }
+    }
+
+    fn has_allowance(self) -> bool {
+        matches!(self, Resource::Requests | Resource::Responses)
+    }
+}
+
+/// The order in which waiting requests are served.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Class {
+    /// Locks, elections, and keys under `--priority-prefix`.
+    Priority,
+    /// All other requests.
+    #[default]
+    Normal,
+}
+
+/// A client connection. Clones are the same connection.
+#[derive(Clone, Debug)]
+pub struct Connection(Arc<Account>);
+
+#[derive(Debug)]
+struct Account {
+    id: u64,
+    /// The address of the client, for operators.
+    address: String,
+    allowance_used: AtomicUsize,
+}
+
+impl Connection {
+    /// A new connection from `address`.
+    pub fn new(address: String) -> Connection {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let id = NEXT.fetch_add(1, Ordering::Relaxed);
+        Connection(Arc::new(Account { id, address, allowance_used: AtomicUsize::new(0) }))
+    }
+
+    pub(crate) fn id(&self) -> u64 {
+        self.0.id
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.0.address
+    }
+
+    fn try_allowance(&self, bytes: usize) -> Option<Permit> {
+        let add = |used: usize| Some(used + bytes).filter(|&sum| sum <= ALLOWANCE);
+        let is_taken = bytes <= SMALL
+            && self.0.allowance_used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
+        is_taken.then(|| Permit(Held::Allowance(self.clone(), bytes)))
+    }
+}
+
+/// The sender of a request.
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// Its connection.
+    pub connection: Connection,
+    /// Its user; empty if there is none or it is not known yet.
+    pub user: String,
+    /// The class of the request.
+    pub class: Class,
+}
+
+/// The queue has no room for another request of this connection. The request has not started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Overloaded;
+
+impl fmt::Display for Overloaded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("too many requests wait for the memory budget")
+    }
+}
+
+impl std::error::Error for Overloaded {}
+
+/// A reservation, which ends when this is dropped.
+#[derive(Default)]
+#[must_use = "the reservation ends when the permit is dropped"]
+pub struct Permit(Held);
+
+#[derive(Default)]
+enum Held {
+    #[default]
+    Nothing,
+    Allowance(Connection, usize),
+    Pool(Grant),
+}
+
+impl Permit {
+    /// Corrects the reservation to what is in use. This never waits: more than was reserved delays later requests.
+    pub fn resize(&mut self, amount: usize) {
+        match &mut self.0 {
+            Held::Nothing => {}
+            Held::Allowance(connection, held) => {
+                connection.0.allowance_used.fetch_add(amount, Ordering::Relaxed);
+                connection.0.allowance_used.fetch_sub(std::mem::replace(held, amount), Ordering::Relaxed);
+            }
+            Held::Pool(grant) => grant.resize(amount),
+        }
+    }
+
+    /// Reserves `more` in addition, if no request waits and there is room.
+    pub fn try_grow(&mut self, more: usize) -> bool {
+        match &mut self.0 {
+            Held::Nothing => true,
+            Held::Allowance(..) => false,
+            Held::Pool(grant) => grant.try_grow(more),
+        }
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if let Held::Allowance(connection, held) = &self.0 {
+            connection.0.allowance_used.fetch_sub(*held, Ordering::Relaxed);
+        }
+    }
+}
+
+/// All resources of a member. Clones share them.
+#[derive(Clone)]
+pub struct Budget {
+    mode: Mode,
+    pools: Arc<[Arc<Pool>; 5]>,
+}
+
+impl Budget {
+    /// A budget of `bytes` for the work in flight, with so many threads for long reads.
+    pub fn new(mode: Mode, bytes: usize, readers: usize) -> Budget {
+        let budget =
+            Budget { mode, pools: Arc::new(Resource::ALL.map(|_| Pool::new(mode == Mode::Enforce))) };
+        budget.set_bytes(bytes);
+        budget.pool(Resource::Reads).set_capacity(readers.max(1));
+        budget.pool(Resource::Writes).set_capacity(1);
+        budget
+    }
+
+    /// Changes the bytes for the work in flight. Permits that exist stay.
+    pub fn set_bytes(&self, bytes: usize) {
+        for (resource, share) in [(Resource::Requests, 4), (Resource::Responses, 2), (Resource::Queue, 4)] {
+            self.pool(resource).set_capacity(bytes / share);
+        }
+    }
+
+    /// How much of a resource is in use.
+    pub fn usage(&self, resource: Resource) -> Usage {
+        self.pool(resource).usage()
+    }
+
+    /// The connections that wait for a resource.
+    pub fn waiting(&self, resource: Resource) -> Vec<Waiting> {
+        self.pool(resource).waiting()
+    }
+
+    /// Reserves bytes if that needs no waiting.
+    pub fn try_reserve(
+        &self,
+        resource: Resource,
+        connection: &Connection,
+        class: Class,
+        bytes: usize,
+    ) -> Option<Permit> {
+        if self.mode == Mode::Off {
+            return Some(Permit::default());
+        }
+        let allowance = resource.has_allowance().then(|| connection.try_allowance(bytes)).flatten();
+        allowance
+            .or_else(|| Some(Permit(Held::Pool(self.pool(resource).try_grant(connection, class, bytes)?))))
+    }
+
+    /// Reserves bytes. While the request waits, it occupies `queued` bytes of [`Resource::Queue`].
+    ///
+    /// # Errors
+    /// The queue has no room for them. Never if `queued` is 0, which is for calls that have started.
+    pub async fn reserve(
+        &self,
+        resource: Resource,
+        client: &Client,
+        bytes: usize,
+        queued: usize,
+    ) -> Result<Permit, Overloaded> {
+        self.acquire(resource, client, Demand { amount: bytes, cost: bytes }, queued).await
+    }
+
+    /// Waits for a turn at [`Resource::Reads`] or [`Resource::Writes`]. The higher its `cost`, the later is the next one.
+    ///
+    /// # Errors
+    /// As for [`Budget::reserve`].
+    pub async fn turn(
+        &self,
+        resource: Resource,
+        client: &Client,
+        cost: usize,
+        queued: usize,
+    ) -> Result<Permit, Overloaded> {
+        self.acquire(resource, client, Demand { amount: 1, cost }, queued).await
+    }
+
+    async fn acquire(
+        &self,
+        resource: Resource,
+        client: &Client,
+        demand: Demand,
+        queued: usize,
+    ) -> Result<Permit, Overloaded> {
+        if let Some(permit) = self.try_reserve(resource, &client.connection, client.class, demand.amount) {
+            return Ok(permit);
+        }
+        let pool = self.pool(resource);
+        let _place = match queued {
+            0 => None,
+            bytes => match self.try_reserve(Resource::Queue, &client.connection, client.class, bytes) {
+                None => {
+                    pool.count_refusal();
+                    return Err(Overloaded);
+                }
+                place => place,
+            },
+        };
+        Ok(Permit(Held::Pool(pool.grant(client, demand).await)))
+    }
+
+    fn pool(&self, resource: Resource) -> &Arc<Pool> {
+        &self.pools[resource as usize]
+    }
+}

@@ -1,0 +1,42 @@
+//! Admission control: one memory budget for the work in flight, and fair turns for long work.
+//!
+//! # The problem
+//! A request of fifty bytes can ask for the whole store, and a client can send a thousand of them and read none. A member
+//! that starts every request at once runs out of memory, and all other clients wait behind that one.
+//!
+//! # The idea
+//! A request reserves what it needs before it allocates, and holds a [`Permit`] until the memory is freed. What does not
+//! fit waits. A [`Budget`] has one pool for each [`Resource`]:
+//!
+//! | resource | unit | reserved for |
+//! |---|---|---|
+//! | `Requests` | bytes | a long request, from its first bytes until it is applied |
+//! | `Responses` | bytes | a long response or a step through history, until it is written to the socket |
+//! | `Queue` | bytes | a request that waits for any other resource. If this one is full, the request is refused |
+//! | `Reads` | threads | a long walk through the index, or one part of a long list |
+//! | `Writes` | entries | a write that visits many keys, for which all other entries have to wait |
+//!
+//! A request takes resources in the order `Requests`, `Responses`, then `Reads` or `Writes`, and waits for each at most once
+//! while it holds an earlier one. So requests cannot wait for each other in a circle.
+//!
+//! Four rules keep one client from affecting the others:
+//!
+//! - **A modest client never waits.** Each connection has a small allowance of its own, which it uses without a lock.
+//! - **A connection holds no more than it leaves free.** One connection gets half of a pool, two get a third each, and so
+//!   on. So there is room for a new client even if the others have stopped reading, and the heaviest is refused first.
+//! - **Waiting requests take turns**, by user and then by connection, weighted by their cost (start-time fair queueing).
+//! - **[`Class::Priority`] goes first**, for three of four turns, and has an eighth of each pool that the others cannot use.
+//!
+//! # Left out
+//! Nothing here reads a clock or knows a request. The caller estimates costs, drops a wait whose deadline has passed, and
+//! ends the call of a client that does not read. Raft, lease renewals and health checks never come here.
+
+mod budget;
+mod limit;
+mod pool;
+#[cfg(test)]
+mod tests;
+
+pub use budget::{Budget, Class, Client, Connection, Mode, Overloaded, Permit, Resource};
+pub use limit::{MemoryLimit, Shares, system_limit};
+pub use pool::{Usage, Waiting};

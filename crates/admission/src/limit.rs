@@ -1,0 +1,182 @@
+//! `--memory-limit`: the memory of the process, and its division.
+
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+const MIB: usize = 1 << 20;
+
+/// The smallest limit under which a member can work.
+const SMALLEST: usize = 64 * MIB;
+
+/// The value of `--memory-limit`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub enum MemoryLimit {
+    /// Nine tenths of the [`system_limit`].
+    #[default]
+    Auto,
+    /// So many bytes.
+    Bytes(usize),
+    /// No limit: work in flight never waits for memory.
+    Off,
+}
+
+impl TryFrom<String> for MemoryLimit {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        match (text.trim(), size(text.trim())) {
+            ("auto", _) => Ok(MemoryLimit::Auto),
+            ("off", _) => Ok(MemoryLimit::Off),
+            (_, Some(bytes)) if bytes >= SMALLEST => Ok(MemoryLimit::Bytes(bytes)),
+            (_, Some(_)) => Err(format!("--memory-limit must be at least 64MiB (set to {text:?})")),
+            (_, None) => Err(format!(
+                "--memory-limit must be auto, off, or a size such as 512MiB or 2GiB (set to {text:?})"
+            )),
+        }
+    }
+}
+
+/// Parses a size as Go programs, Kubernetes and systemd write it.
+fn size(text: &str) -> Option<usize> {
+    let (number, unit) =
+        text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+    let unit = unit.trim_start().to_ascii_lowercase();
+    let unit = unit.strip_suffix('b').unwrap_or(&unit);
+    let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_f64), |prefix| (prefix, 1024_f64));
+    let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == prefix)?;
+    Some((number.parse::<f64>().ok()? * base.powi(power as i32)) as usize)
+}
+
+impl MemoryLimit {
+    /// The limit in bytes. `read` returns the contents of a file of the system.
+    pub fn bytes(self, read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
+        match self {
+            // The rest is for the kernel: sockets, page tables, and pages that wait for the disk.
+            MemoryLimit::Auto => {
+                Some(system_limit(read).map_or(2048 * MIB, |limit| limit / 10 * 9).max(SMALLEST))
+            }
+            MemoryLimit::Bytes(bytes) => Some(bytes),
+            MemoryLimit::Off => None,
+        }
+    }
+}
+
+/// The lowest memory limit of the cgroups (v1 or v2) that this process is in, or else the memory of the machine.
+pub fn system_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
+    let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB"));
+    let machine = total.and_then(|kib| kib.parse::<usize>().ok()?.checked_mul(1024));
+    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    // "max" is no number, and a limit that is not set in v1 is above the memory of any machine.
+    let limits = groups.lines().flat_map(limit_files).filter_map(|file| read(&file)?.trim().parse().ok());
+    limits.chain(machine).min()
+}
+
+/// The files with limits for a line of `/proc/self/cgroup`: of the group and of all above it. A container may see its own
+/// group as the root.
+fn limit_files(line: &str) -> Vec<PathBuf> {
+    let (root, names, group): (_, &[&str], _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+        [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"], group),
+        [_, controllers, group] if controllers.split(',').any(|name| name == "memory") => {
+            ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"], group)
+        }
+        _ => return Vec::new(),
+    };
+    let groups = Path::new(group.trim_start_matches('/')).ancestors();
+    groups.flat_map(|group| names.iter().map(move |name| Path::new(root).join(group).join(name))).collect()
+}
+
+/// The division of a memory limit, in bytes. The rest is for the index, leases, watchers and connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shares {
+    /// The [`Budget`](crate::Budget) for requests and responses.
+    pub in_flight: usize,
+    /// Applied changes that are not flushed.
+    pub write_buffer: usize,
+    /// redb's page cache. Puts fill it with the pages that they write, so it is part of the memory of every busy member. Other
+    /// pages are read from the system's file cache: with half of the maximum, lists of 500 small keys need a fifth more CPU time,
+    /// and with twice as much no less.
+    pub cache: usize,
+    /// Events that wait for watchers.
+    pub events: usize,
+}
+
+impl Shares {
+    /// The shares of a limit. Each has a maximum, because more would make nothing faster.
+    pub fn of(limit: Option<usize>) -> Shares {
+        let share = |part: usize, most: usize| limit.map_or(most, |limit| most.min(limit / part));
+        Shares {
+            in_flight: share(4, if limit.is_some() { 512 * MIB } else { usize::MAX / 4 }),
+            write_buffer: share(8, 128 * MIB),
+            cache: share(16, 32 * MIB),
+            events: share(16, 256 * MIB),
+        }
+    }
+
+    /// The smallest limit that leaves `state` bytes beside the shares.
+    pub fn limit_for(state: usize) -> usize {
+        let most = Shares::of(Some(usize::MAX));
+        state + state.min(most.in_flight + most.write_buffer + most.cache + most.events)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_read_as_other_programs_write_them() {
+        let read = |text: &str| MemoryLimit::try_from(text.to_owned());
+        for (text, bytes) in [
+            ("256MiB", 256 * MIB),
+            ("256Mi", 256 * MIB),
+            ("1.5 GiB", 1536 * MIB),
+            ("2g", 2_000_000_000),
+            ("100000000", 100_000_000),
+        ] {
+            assert_eq!(read(text), Ok(MemoryLimit::Bytes(bytes)), "{text}");
+        }
+        assert_eq!((read("auto"), read("off")), (Ok(MemoryLimit::Auto), Ok(MemoryLimit::Off)));
+        for text in ["", "512", "0", "-1GiB", "1,5GiB", "GiB", "2 gigs", "80%"] {
+            assert!(read(text).is_err_and(|error| error.starts_with("--memory-limit must be")), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_groups_and_the_machine_applies() {
+        let limit = |files: &[(&str, &str)]| {
+            system_limit(|path| match path.to_str()? {
+                "/proc/meminfo" => Some("MemFree: 1 kB\nMemTotal:    8000 kB\n".to_owned()),
+                _ => files
+                    .iter()
+                    .find(|(name, _)| Path::new(name) == path)
+                    .map(|(_, text)| format!("{text}\n")),
+            })
+        };
+        assert_eq!(limit(&[]), Some(8_192_000));
+        let v2 = [
+            ("/proc/self/cgroup", "0::/pods/one"),
+            ("/sys/fs/cgroup/pods/one/memory.max", "max"),
+            ("/sys/fs/cgroup/pods/memory.max", "5000"),
+            ("/sys/fs/cgroup/pods/other/memory.max", "1"),
+        ];
+        assert_eq!(limit(&v2), Some(5_000));
+        let v1 = ("/proc/self/cgroup", "5:cpu:/a\n4:memory,hugetlb:/docker/abc");
+        assert_eq!(limit(&[v1, ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "7000")]), Some(7_000));
+        assert_eq!(
+            limit(&[v1, ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712")]),
+            Some(8_192_000)
+        );
+    }
+
+    #[test]
+    fn the_limit_that_is_advised_leaves_room_for_the_state() {
+        for state in [32 * MIB, 100 * MIB, 900 * MIB, 5_000 * MIB] {
+            let limit = Shares::limit_for(state);
+            let Shares { in_flight, write_buffer, cache, events } = Shares::of(Some(limit));
+            assert!(state + in_flight + write_buffer + cache + events <= limit, "{state}");
+        }
+    }
+}

@@ -1,0 +1,317 @@
+//! One resource: who holds how much of it, and whose turn is next.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::budget::{Class, Client, Connection};
+
+/// The part of a pool that only [`Class::Priority`] can use.
+const PRIORITY_SHARE: usize = 8;
+
+/// The turns in a row that [`Class::Priority`] gets while other requests wait.
+const PRIORITY_TURNS: usize = 3;
+
+/// The state of a resource.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// How much there is.
+    pub capacity: usize,
+    /// How much is reserved.
+    pub used: usize,
+    /// The requests that wait now.
+    pub waiting: usize,
+    /// The requests that had to wait since the start.
+    pub delayed: u64,
+    /// The requests that were refused since the start.
+    pub refused: u64,
+}
+
+/// A connection whose requests wait.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Waiting {
+    /// The address of the client.
+    pub address: String,
+    /// The user of its first request; empty if there is none.
+    pub user: String,
+    /// The number of requests.
+    pub requests: usize,
+}
+
+/// What a request needs.
+#[derive(Clone, Copy)]
+pub(crate) struct Demand {
+    /// What it holds.
+    pub(crate) amount: usize,
+    /// Its weight in the order of turns.
+    pub(crate) cost: usize,
+}
+
+pub(crate) struct Pool {
+    state: Mutex<State>,
+    /// False if every request is granted at once.
+    enforces: bool,
+}
+
+/// The requests of one class on one connection.
+type FlowId = (u64, Class);
+
+/// The place of a flow among those that wait: its class, the virtual time of its turn, and its arrival.
+type Turn = (Class, u128, u64);
+
+/// Invariants: `usage.used` is the sum of `held`; `turns` has exactly the flows with waiters; `users` counts them by user.
+#[derive(Default)]
+struct State {
+    usage: Usage,
+    used_by_priority: usize,
+    flows: BTreeMap<FlowId, Flow>,
+    turns: BTreeMap<Turn, FlowId>,
+    users: BTreeMap<String, usize>,
+    /// The virtual time of the last turn.
+    now: u128,
+    arrivals: u64,
+    /// The turns of [`Class::Priority`] since the last other one.
+    priority_turns: usize,
+    /// The number of flows after idle ones were last removed.
+    pruned: usize,
+}
+
+#[derive(Default)]
+struct Flow {
+    held: usize,
+    /// The virtual time from which its next turn counts.
+    finish: u128,
+    /// By arrival.
+    waiters: BTreeMap<u64, Waiter>,
+    /// Its entry in `turns`, and the user that it is counted for.
+    turn: Option<(Turn, String)>,
+}
+
+struct Waiter {
+    client: Client,
+    demand: Demand,
+    granted: oneshot::Sender<Grant>,
+}
+
+/// A part of a pool, which returns when this is dropped.
+pub(crate) struct Grant {
+    pool: Arc<Pool>,
+    flow: FlowId,
+    amount: usize,
+}
+
+impl Pool {
+    pub(crate) fn new(enforces: bool) -> Arc<Pool> {
+        Arc::new(Pool { state: Mutex::default(), enforces })
+    }
+
+    pub(crate) fn set_capacity(self: &Arc<Self>, capacity: usize) {
+        self.change(|state| state.usage.capacity = capacity);
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        self.state.lock().usage
+    }
+
+    pub(crate) fn count_refusal(&self) {
+        self.state.lock().usage.refused += 1;
+    }
+
+    pub(crate) fn waiting(&self) -> Vec<Waiting> {
+        let state = self.state.lock();
+        let waiting = state.turns.values().filter_map(|id| {
+            let waiters = &state.flows[id].waiters;
+            let Client { connection, user, .. } = &waiters.values().next()?.client;
+            Some(Waiting {
+                address: connection.address().to_owned(),
+                user: user.clone(),
+                requests: waiters.len(),
+            })
+        });
+        waiting.collect()
+    }
+
+    /// Grants `amount` if there is room and no request waits.
+    pub(crate) fn try_grant(
+        self: &Arc<Self>,
+        connection: &Connection,
+        class: Class,
+        amount: usize,
+    ) -> Option<Grant> {
+        let (mut state, flow) = (self.state.lock(), (connection.id(), class));
+        if !state.turns.is_empty() || !state.fits(flow, amount) {
+            if self.enforces {
+                return None;
+            }
+            state.usage.delayed += 1;
+        }
+        state.add(flow, amount);
+        Some(Grant { pool: Arc::clone(self), flow, amount })
+    }
+
+    /// Waits for a grant. Dropping the future leaves the queue.
+    pub(crate) async fn grant(self: &Arc<Self>, client: &Client, demand: Demand) -> Grant {
+        let (granted, grant) = oneshot::channel();
+        let flow = (client.connection.id(), client.class);
+        let arrival =
+            self.change(|state| state.enqueue(flow, Waiter { client: client.clone(), demand, granted }));
+        let _place = Place { pool: self, flow, arrival };
+        grant.await.expect("a waiter leaves the queue only with a grant, or with this future")
+    }
+
+    /// Changes the state, and grants what fits afterwards.
+    fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        let served: Vec<(FlowId, Waiter)> = std::iter::from_fn(|| state.serve_next()).collect();
+        // A grant that its waiter no longer wants is dropped here, which takes the lock.
+        drop(state);
+        for (flow, Waiter { demand, granted, .. }) in served {
+            let _ = granted.send(Grant { pool: Arc::clone(self), flow, amount: demand.amount });
+        }
+        result
+    }
+}
+
+impl State {
+    /// Whether a flow may hold `amount` more: afterwards it holds no more than was free before. An amount above half of
+    /// the pool counts as half, so that every request fits at some time.
+    fn fits(&self, flow: FlowId, amount: usize) -> bool {
+        let Usage { capacity, used, .. } = self.usage;
+        let reserved = (capacity / PRIORITY_SHARE).saturating_sub(self.used_by_priority);
+        let amount = amount.min(capacity.div_ceil(2));
+        let held = self.flows.get(&flow).map_or(0, |flow| flow.held);
+        flow.1 == Class::Priority && amount <= reserved
+            || held + amount <= capacity.saturating_sub(used + reserved)
+    }
+
+    fn add(&mut self, flow: FlowId, amount: usize) {
+        self.flows.entry(flow).or_default().held += amount;
+        self.usage.used += amount;
+        self.used_by_priority += if flow.1 == Class::Priority { amount } else { 0 };
+    }
+
+    fn remove(&mut self, id: FlowId, amount: usize) {
+        if let Some(flow) = self.flows.get_mut(&id) {
+            assert!(flow.held >= amount, "{amount} returned of {}", flow.held);
+            flow.held -= amount;
+        }
+        self.usage.used -= amount;
+        self.used_by_priority -= if id.1 == Class::Priority { amount } else { 0 };
+        self.forget_idle();
+    }
+
+    /// Removes flows that hold nothing and have no turn to make up for, whenever their number has doubled.
+    fn forget_idle(&mut self) {
+        if self.flows.len() > 2 * self.pruned + 64 {
+            let (now, is_contended) = (self.now, !self.turns.is_empty());
+            self.flows
+                .retain(|_, flow| flow.held > 0 || flow.turn.is_some() || is_contended && flow.finish > now);
+            self.pruned = self.flows.len();
+        }
+    }
+
+    fn enqueue(&mut self, id: FlowId, waiter: Waiter) -> u64 {
+        self.arrivals += 1;
+        let arrival = self.arrivals;
+        self.usage.waiting += 1;
+        self.usage.delayed += 1;
+        let flow = self.flows.entry(id).or_default();
+        flow.waiters.insert(arrival, waiter);
+        if flow.turn.is_none() {
+            self.schedule(id);
+        }
+        arrival
+    }
+
+    /// Removes a waiter, unless it was served.
+    fn cancel(&mut self, id: FlowId, arrival: u64) {
+        let Some(flow) = self.flows.get_mut(&id) else { return };
+        if flow.waiters.remove(&arrival).is_some() {
+            self.usage.waiting -= 1;
+            if flow.waiters.is_empty() {
+                self.schedule(id);
+            }
+        }
+    }
+
+    /// Takes the first waiter in the order of turns that fits.
+    fn serve_next(&mut self) -> Option<(FlowId, Waiter)> {
+        let fits = |id: FlowId| {
+            self.flows[&id].waiters.values().next().is_some_and(|first| self.fits(id, first.demand.amount))
+        };
+        let first = if self.priority_turns < PRIORITY_TURNS { Class::Priority } else { Class::Normal };
+        let mut turns = self.turns.range((first, 0, 0)..).chain(self.turns.range(..(first, 0, 0)));
+        let (&(class, start, _), &id) = turns.find(|(_, id)| fits(**id))?;
+        self.priority_turns = if class == Class::Priority { self.priority_turns + 1 } else { 0 };
+        let flow = self.flows.get_mut(&id)?;
+        let (_, waiter) = flow.waiters.pop_first()?;
+        // The connections of a user share the turns that one connection of another user gets.
+        let sharing = flow.turn.as_ref().map_or(1, |(_, user)| self.users[user]);
+        flow.finish = start + waiter.demand.cost.max(1) as u128 * sharing as u128;
+        self.now = self.now.max(start);
+        self.usage.waiting -= 1;
+        self.add(id, waiter.demand.amount);
+        self.schedule(id);
+        Some((id, waiter))
+    }
+
+    /// Replaces the turn of a flow by one for its first waiter, if it has any.
+    fn schedule(&mut self, id: FlowId) {
+        let Some(flow) = self.flows.get_mut(&id) else { return };
+        if let Some((turn, user)) = flow.turn.take() {
+            self.turns.remove(&turn);
+            match self.users.get_mut(&user) {
+                Some(flows) if *flows > 1 => *flows -= 1,
+                _ => _ = self.users.remove(&user),
+            }
+        }
+        if let Some((&arrival, first)) = flow.waiters.first_key_value() {
+            let turn = (id.1, flow.finish.max(self.now), arrival);
+            self.turns.insert(turn, id);
+            *self.users.entry(first.client.user.clone()).or_default() += 1;
+            flow.turn = Some((turn, first.client.user.clone()));
+        }
+    }
+}
+
+/// The place of a waiter in the queue.
+struct Place<'a> {
+    pool: &'a Arc<Pool>,
+    flow: FlowId,
+    arrival: u64,
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.pool.change(|state| state.cancel(self.flow, self.arrival));
+    }
+}
+
+impl Grant {
+    pub(crate) fn resize(&mut self, amount: usize) {
+        let before = std::mem::replace(&mut self.amount, amount);
+        self.pool.change(|state| {
+            state.add(self.flow, amount);
+            state.remove(self.flow, before);
+        });
+    }
+
+    pub(crate) fn try_grow(&mut self, more: usize) -> bool {
+        let mut state = self.pool.state.lock();
+        let fits = state.turns.is_empty() && more <= state.usage.capacity / 2 && state.fits(self.flow, more);
+        if fits {
+            state.add(self.flow, more);
+            self.amount += more;
+        }
+        fits
+    }
+}
+
+impl Drop for Grant {
+    fn drop(&mut self) {
+        self.pool.change(|state| state.remove(self.flow, self.amount));
+    }
+}

@@ -1,0 +1,149 @@
+//! The rules of a budget, by example and under random demand.
+#![allow(clippy::unwrap_used)]
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+
+use crate::{Budget, Class, Client, Connection, Mode, Overloaded, Permit, Resource};
+
+const MIB: usize = 1 << 20;
+
+type Wait = BoxFuture<'static, Result<Permit, Overloaded>>;
+
+fn client(user: &str) -> Client {
+    Client { connection: Connection::new(String::new()), user: user.to_owned(), class: Class::Normal }
+}
+
+/// A budget with 64 MiB for responses, of which 56 are for all classes, and one thread for reads.
+fn budget(mode: Mode) -> Budget {
+    Budget::new(mode, 128 * MIB, 1)
+}
+
+fn reserve(budget: &Budget, client: &Client, bytes: usize, queued: usize) -> Wait {
+    let (budget, client) = (budget.clone(), client.clone());
+    Box::pin(async move { budget.reserve(Resource::Responses, &client, bytes, queued).await })
+}
+
+/// Reserves 1 MiB again and again, until that would wait.
+fn fill(budget: &Budget, client: &Client) -> Vec<Permit> {
+    std::iter::from_fn(|| reserve(budget, client, MIB, 0).now_or_never()?.ok()).take(1_000).collect()
+}
+
+#[test]
+fn a_connection_leaves_as_much_free_as_it_holds() {
+    let budget = budget(Mode::Enforce);
+    let held: Vec<Vec<Permit>> = (0..4).map(|_| fill(&budget, &client(""))).collect();
+    assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [28, 14, 7, 4]);
+    drop(held);
+    assert_eq!(budget.usage(Resource::Responses).used, 0);
+}
+
+#[test]
+fn modest_and_priority_requests_pass_a_full_pool() {
+    let budget = budget(Mode::Enforce);
+    let _held: Vec<Vec<Permit>> = (0..20).map(|_| fill(&budget, &client(""))).collect();
+    let mut waits = reserve(&budget, &client(""), MIB, 0);
+    assert!((&mut waits).now_or_never().is_none());
+    assert!(reserve(&budget, &client(""), 30_000, 0).now_or_never().is_some());
+    assert_eq!(fill(&budget, &Client { class: Class::Priority, ..client("") }).len(), 8);
+}
+
+#[test]
+fn a_request_above_the_capacity_runs_when_half_is_free() {
+    let budget = budget(Mode::Enforce);
+    let held = fill(&budget, &client(""));
+    let mut huge = reserve(&budget, &client(""), 500 * MIB, 0);
+    assert!((&mut huge).now_or_never().is_none());
+    drop(held);
+    assert!(huge.now_or_never().is_some());
+}
+
+#[test]
+fn the_connection_with_the_longest_queue_is_refused() {
+    let (budget, heavy) = (budget(Mode::Enforce), client(""));
+    let _held: Vec<Vec<Permit>> = (0..20).map(|_| fill(&budget, &client(""))).collect();
+    let mut waits: Vec<Wait> = (0..20).map(|_| reserve(&budget, &heavy, MIB, MIB)).collect();
+    let refused = waits.iter_mut().filter_map(|wait| wait.now_or_never()).filter(Result::is_err).count();
+    assert_eq!((refused, budget.usage(Resource::Responses).refused), (6, 6));
+    assert_eq!(budget.waiting(Resource::Responses)[0].requests, 14);
+    assert!(reserve(&budget, &client(""), MIB, MIB).now_or_never().is_none(), "another one may wait");
+}
+
+/// Keeps three requests of each client waiting, and returns the cost that each was served.
+fn served(clients: &[(Client, usize)]) -> Vec<usize> {
+    let budget = budget(Mode::Enforce);
+    let ask = |at: usize| {
+        let (budget, (client, cost)) = (budget.clone(), clients[at].clone());
+        let mut wait: Wait = Box::pin(async move { budget.turn(Resource::Reads, &client, cost, 0).await });
+        assert!((&mut wait).now_or_never().is_none());
+        (at, wait)
+    };
+    let mut running = budget.turn(Resource::Reads, &client(""), 1, 0).now_or_never().unwrap().unwrap();
+    let mut waits: Vec<_> = (0..3 * clients.len()).map(|at| ask(at % clients.len())).collect();
+    let mut served = vec![0; clients.len()];
+    for _ in 0..3_000 {
+        drop(running);
+        let mut polled = waits.iter_mut().enumerate();
+        let (place, next) =
+            polled.find_map(|(place, (_, wait))| Some((place, wait.now_or_never()?))).unwrap();
+        running = next.unwrap();
+        let at = waits[place].0;
+        served[at] += clients[at].1;
+        waits[place] = ask(at);
+    }
+    served
+}
+
+#[test]
+fn turns_are_shared_by_user_then_by_connection_and_weighted_by_cost() {
+    let is_near = |a: usize, b: usize| a.abs_diff(b) * 20 < b;
+    let by_cost = served(&[(client("a"), 1), (client("b"), 10)]);
+    assert!(is_near(by_cost[0], by_cost[1]), "{by_cost:?}");
+    let by_user = served(&[(client("a"), 1), (client("b"), 1), (client("b"), 1), (client("b"), 1)]);
+    assert!(by_user[1..].iter().all(|&share| is_near(3 * share, by_user[0])), "{by_user:?}");
+    let by_class = served(&[(client("a"), 1), (Client { class: Class::Priority, ..client("b") }, 1)]);
+    assert!(is_near(3 * by_class[0], by_class[1]), "{by_class:?}");
+}
+
+#[test]
+fn report_counts_what_would_wait_and_off_counts_nothing() {
+    let (report, off) = (budget(Mode::Report), budget(Mode::Off));
+    let _held = [fill(&report, &client("")), fill(&off, &client(""))];
+    let usage = report.usage(Resource::Responses);
+    assert_eq!((usage.used, usage.delayed), (1_000 * MIB, 1_000 - 28));
+    assert_eq!(off.usage(Resource::Responses).used, 0);
+}
+
+#[test]
+fn under_random_demand_the_capacity_holds_and_every_request_is_served() {
+    for seed in 0..50 {
+        let (mut random, budget) = (testkit::Random::new(seed), budget(Mode::Enforce));
+        let class = |at: usize| if at == 0 { Class::Priority } else { Class::Normal };
+        let clients: Vec<Client> =
+            (0..6).map(|at| Client { class: class(at), ..client(["a", "b"][at % 2]) }).collect();
+        let mut waits: Vec<(usize, Wait)> = Vec::new();
+        let mut held: Vec<(usize, Permit)> = Vec::new();
+        for step in 0.. {
+            let mut pick = |count: usize| random.below(count as u64) as usize;
+            match if step < 500 { pick(5) } else { 4 } {
+                0..3 => {
+                    let bytes = (1 + pick(20)) * MIB;
+                    waits.push((bytes, reserve(&budget, &clients[pick(6)], bytes, 0)));
+                }
+                3 if !waits.is_empty() => drop(waits.swap_remove(pick(waits.len()))),
+                _ if !held.is_empty() => drop(held.swap_remove(pick(held.len()))),
+                _ => assert!(waits.is_empty(), "seed {seed}: requests wait for an empty pool"),
+            }
+            waits.retain_mut(|(bytes, wait)| {
+                wait.now_or_never().map(|permit| held.push((*bytes, permit.unwrap()))).is_none()
+            });
+            let usage = budget.usage(Resource::Responses);
+            let used: usize = held.iter().map(|(bytes, _)| bytes).sum();
+            assert_eq!((usage.used, usage.waiting), (used, waits.len()), "seed {seed}");
+            assert!(used <= usage.capacity, "seed {seed}: {usage:?}");
+            if step >= 500 && held.is_empty() && waits.is_empty() {
+                break;
+            }
+        }
+    }
+}
