@@ -20,6 +20,7 @@ mod kill;
 mod limits;
 mod mass_expiry;
 mod other_client;
+mod overload;
 mod peer_port;
 mod quota;
 mod requests;

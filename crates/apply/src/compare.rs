@@ -34,8 +34,15 @@ fn holds(reader: &impl Reader, compare: &Compare) -> Result<bool, ReadFailure> {
         range => range,
     };
     let mut is_first = true;
+    if !stored {
+        let all = reader.all_keys(&left, |kv| {
+            is_first = false;
+            one(compare, kv)
+        })?;
+        return Ok(if is_first { none() } else { all });
+    }
     loop {
-        let query = RangeQuery { keys_only: !stored, limit: KEYS, ..RangeQuery::new(left.clone()) };
+        let query = RangeQuery { limit: KEYS, ..RangeQuery::new(left.clone()) };
         let found = reader.range(&query)?;
         if !found.records.iter().all(|record| one(compare, &record.decode())) {
             return Ok(false);

@@ -60,6 +60,7 @@ mod command;
 mod compare;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+mod lists;
 mod machine;
 mod member;
 pub mod permission;
@@ -82,6 +83,7 @@ mod v2_store;
 
 pub use alarms::Alarms;
 pub use cluster::Cluster;
+pub use lists::LongBody;
 pub use machine::{Machine, Options, admit};
 pub use member::{ChangeContext, Downgrade, Member, from_json, to_json};
 pub use quota::Quota;

@@ -3,11 +3,14 @@
 use std::cell::Cell;
 
 use api::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use api::limits::TXN_ANSWER_BYTES;
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
-use mvcc::{KeyRange, RangeQuery, RangeResult, ReadError, Record, SortOrder, SortTarget, Store, WriteTxn};
+use mvcc::{
+    KeyInfo, KeyRange, RangeQuery, RangeResult, ReadError, Record, Selected, SortOrder, SortTarget, Store,
+    WriteTxn,
+};
 
+use crate::lists::Lists;
 use crate::rejection::{Failure, ReadFailure, Rejection};
 
 /// Reads at one revision.
@@ -15,12 +18,14 @@ pub(crate) trait Reader {
     /// The revision.
     fn revision(&self) -> i64;
 
-    /// Reads a range, unless its records have more than `most` bytes.
-    fn range_within(&self, query: &RangeQuery, most: usize) -> Result<Option<RangeResult>, ReadFailure>;
+    /// Finds the records of a range, and reads none of them.
+    fn select(&self, query: &RangeQuery) -> Result<Selected, ReadFailure>;
 
-    fn range(&self, query: &RangeQuery) -> Result<RangeResult, ReadFailure> {
-        Ok(self.range_within(query, usize::MAX)?.expect("no records have more bytes than there are"))
-    }
+    /// Reads a range.
+    fn range(&self, query: &RangeQuery) -> Result<RangeResult, ReadFailure>;
+
+    /// Whether `holds` is true for every key in a range, without its key and value.
+    fn all_keys(&self, range: &KeyRange, holds: impl FnMut(&KeyValue) -> bool) -> Result<bool, ReadFailure>;
 
     /// One key, if it exists. If `stored` is false, only the index is read, and key and value may be missing.
     fn one(&self, key: &Bytes, stored: bool) -> Result<Option<KeyValue>, ReadFailure>;
@@ -31,21 +36,38 @@ impl Reader for WriteTxn<'_> {
         WriteTxn::revision(self)
     }
 
-    fn range_within(&self, query: &RangeQuery, most: usize) -> Result<Option<RangeResult>, ReadFailure> {
-        Ok(WriteTxn::range_within(self, query, most)?)
+    fn select(&self, query: &RangeQuery) -> Result<Selected, ReadFailure> {
+        Ok(WriteTxn::select(self, query)?)
+    }
+
+    fn range(&self, query: &RangeQuery) -> Result<RangeResult, ReadFailure> {
+        Ok(WriteTxn::range(self, query)?)
+    }
+
+    fn all_keys(
+        &self,
+        range: &KeyRange,
+        mut holds: impl FnMut(&KeyValue) -> bool,
+    ) -> Result<bool, ReadFailure> {
+        Ok(WriteTxn::all_keys(self, range, |info| holds(&metadata(info))))
     }
 
     fn one(&self, key: &Bytes, stored: bool) -> Result<Option<KeyValue>, ReadFailure> {
         if stored {
             return Ok(self.value(key)?.map(|record| record.decode()));
         }
-        Ok(self.lookup(key).map(|info| KeyValue {
-            create_revision: info.create_revision,
-            mod_revision: info.mod_revision.main,
-            version: info.version,
-            lease: info.lease,
-            ..KeyValue::default()
-        }))
+        Ok(self.lookup(key).map(metadata))
+    }
+}
+
+/// A pair without its key and value.
+fn metadata(info: KeyInfo) -> KeyValue {
+    KeyValue {
+        create_revision: info.create_revision,
+        mod_revision: info.mod_revision.main,
+        version: info.version,
+        lease: info.lease,
+        ..KeyValue::default()
     }
 }
 
@@ -71,6 +93,23 @@ impl<'a> Pinned<'a> {
     pub(crate) fn was_overtaken(&self) -> bool {
         self.overtaken.get()
     }
+
+    /// Calls `read` with the revision that a request for `requested` reads at.
+    fn at<T>(
+        &self,
+        requested: i64,
+        read: impl FnOnce(i64) -> Result<T, ReadError>,
+    ) -> Result<T, ReadFailure> {
+        if requested > self.revision {
+            return Err(Rejection::FutureRevision.into());
+        }
+        let now = requested <= 0;
+        let result = read(if now { self.revision } else { requested });
+        if now && matches!(result, Err(ReadError::Compacted { .. })) {
+            self.overtaken.set(true);
+        }
+        Ok(result?)
+    }
 }
 
 impl Reader for Pinned<'_> {
@@ -78,18 +117,20 @@ impl Reader for Pinned<'_> {
         self.revision
     }
 
-    fn range_within(&self, query: &RangeQuery, most: usize) -> Result<Option<RangeResult>, ReadFailure> {
-        if query.revision > self.revision {
-            return Err(Rejection::FutureRevision.into());
-        }
-        let now = query.revision <= 0;
-        let query =
-            RangeQuery { revision: if now { self.revision } else { query.revision }, ..query.clone() };
-        let result = self.store.range_within(&query, most);
-        if now && matches!(result, Err(ReadError::Compacted { .. })) {
-            self.overtaken.set(true);
-        }
-        Ok(result?)
+    fn select(&self, query: &RangeQuery) -> Result<Selected, ReadFailure> {
+        self.at(query.revision, |revision| self.store.select(&RangeQuery { revision, ..query.clone() }))
+    }
+
+    fn range(&self, query: &RangeQuery) -> Result<RangeResult, ReadFailure> {
+        self.at(query.revision, |revision| self.store.range(&RangeQuery { revision, ..query.clone() }))
+    }
+
+    fn all_keys(
+        &self,
+        range: &KeyRange,
+        mut holds: impl FnMut(&KeyValue) -> bool,
+    ) -> Result<bool, ReadFailure> {
+        self.at(0, |revision| self.store.all_keys(range, revision, |info| holds(&metadata(info))))
     }
 
     fn one(&self, key: &Bytes, _stored: bool) -> Result<Option<KeyValue>, ReadFailure> {
@@ -116,68 +157,20 @@ pub fn query(request: &RangeRequest) -> RangeQuery {
     }
 }
 
-/// The memory that is left for the reads of one answer; `None` once they have needed more. Then nothing else is read for it.
-pub(crate) struct Room(Option<usize>);
-
-impl Room {
-    /// For requests that read nothing twice, and so no more than the store has.
-    pub(crate) fn unlimited() -> Room {
-        Room(Some(usize::MAX))
-    }
-
-    pub(crate) fn of_txn() -> Room {
-        Room(Some(TXN_ANSWER_BYTES))
-    }
-
-    pub(crate) fn is_exceeded(&self) -> bool {
-        self.0.is_none()
-    }
-
-    /// Reads a range, if there is room for it.
-    fn read(&mut self, reader: &impl Reader, query: &RangeQuery) -> Result<Option<RangeResult>, ReadFailure> {
-        let Some(left) = self.0 else { return Ok(None) };
-        let result = reader.range_within(query, left)?;
-        let bytes = |records: &[Record]| {
-            records.iter().map(|record| record.0.len() + size_of::<KeyValue>()).sum::<usize>()
-        };
-        self.0 = result.as_ref().and_then(|result| left.checked_sub(bytes(&result.records)));
-        Ok(result.filter(|_| self.0.is_some()))
-    }
-}
-
-/// Answers a range. The header only has the revision.
+/// Executes a range. The header of the response only has the revision, and its records go to `lists`.
 pub(crate) fn range(
     reader: &impl Reader,
     request: &RangeRequest,
-    room: &mut Room,
+    lists: &mut Lists,
 ) -> Result<RangeResponse, ReadFailure> {
-    let Some(result) = room.read(reader, &query(request))? else { return Ok(RangeResponse::default()) };
-    let kvs = decode(&result.records);
-    Ok(RangeResponse { header: header(reader.revision()), kvs, more: result.more, count: result.count })
+    let (count, more) = lists.select(reader, &query(request))?;
+    Ok(RangeResponse { header: header(reader.revision()), kvs: Vec::new(), more, count })
 }
 
 /// The header of an answer inside a transaction's answer.
 #[allow(clippy::unnecessary_wraps)]
 pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
-}
-
-/// All pairs in a range at the current revision.
-pub(crate) fn all_of(
-    reader: &WriteTxn<'_>,
-    range: &KeyRange,
-    room: &mut Room,
-) -> Result<Vec<KeyValue>, Failure> {
-    match room.read(reader, &RangeQuery::new(range.clone())) {
-        Ok(result) => Ok(result.map(|result| decode(&result.records)).unwrap_or_default()),
-        Err(ReadFailure::Failed(failure)) => Err(failure),
-        Err(ReadFailure::Rejected(rejection)) => panic!("reading the present is rejected: {rejection}"),
-    }
-}
-
-/// Decodes records. The messages share their bytes.
-pub(crate) fn decode(records: &[Record]) -> Vec<KeyValue> {
-    records.iter().map(|record| record.decode()).collect()
 }
 
 impl From<ReadError> for ReadFailure {

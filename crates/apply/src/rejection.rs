@@ -61,6 +61,8 @@ pub enum Rejection {
     Auth(auth::Error),
     /// The answer to a transaction takes too much memory. What the transaction writes has taken effect.
     AnswerTooLarge,
+    /// The same for a transaction that only reads.
+    ReadTooLarge,
     /// A command of etcd's that does not affect the state kept here and is not supported; its name.
     Unsupported(&'static str),
 }
@@ -117,6 +119,11 @@ impl Rejection {
             Rejection::AnswerTooLarge => {
                 return ClientError::ResourceExhausted(
                     "the transaction has taken effect, but what it reads is more than an answer may have: 512 MiB",
+                );
+            }
+            Rejection::ReadTooLarge => {
+                return ClientError::ResourceExhausted(
+                    "the transaction reads more than a response may have: 512 MiB",
                 );
             }
             Rejection::Unsupported(_) => return ClientError::Unimplemented("not supported by this version"),

@@ -10,6 +10,7 @@ use api::etcdserverpb::{
 use api::raft_request::Op;
 use prost::Message as _;
 
+use crate::lists::LongBody;
 use crate::member::Member;
 use crate::rejection::Rejection;
 
@@ -27,13 +28,22 @@ pub struct Reply {
 }
 
 impl Body {
-    /// The encoded size of the answer, in bytes.
+    /// The response, without its records if it is a long one.
+    pub fn outline(&self) -> &Body {
+        match self {
+            Body::Long(long) => &long.outline,
+            body => body,
+        }
+    }
+
+    /// The encoded size of the response in bytes; approximate for a long one.
     pub fn size(&self) -> usize {
         match self {
             Body::Range(answer) => answer.encoded_len(),
             Body::Put(answer) => answer.encoded_len(),
             Body::DeleteRange(answer) => answer.encoded_len(),
             Body::Txn(answer) => answer.encoded_len(),
+            Body::Long(long) => long.outline.size() + long.bytes(),
             Body::Compaction(answer) => answer.encoded_len(),
             Body::LeaseGrant(answer) => answer.encoded_len(),
             Body::LeaseRevoke(answer) => answer.encoded_len(),
@@ -53,6 +63,8 @@ pub enum Body {
     Put(PutResponse),
     DeleteRange(DeleteRangeResponse),
     Txn(TxnResponse),
+    /// One of the four above, whose records are too long to be read while the entry is applied.
+    Long(Box<LongBody>),
     Compaction(CompactionResponse),
     LeaseGrant(LeaseGrantResponse),
     LeaseRevoke(LeaseRevokeResponse),

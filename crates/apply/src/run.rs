@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
     LeaseCheckpointRequest, LeaseCheckpointResponse, LeaseGrantRequest, LeaseGrantResponse,
-    LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, RangeRequest, RangeResponse, TxnRequest,
+    LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, RangeRequest, TxnRequest,
 };
 use backend::{Table, TableOp};
 use bytes::Bytes;
@@ -17,7 +17,6 @@ use crate::check;
 use crate::command::Command;
 use crate::machine::Machine;
 use crate::quota::{LEASE_COST, counts, put_cost, txn_cost};
-use crate::read::{self, Room};
 use crate::rejection::{ReadFailure, Rejection};
 use crate::reply::Body;
 use crate::txn::Writing;
@@ -85,30 +84,30 @@ impl Machine {
         !self.options.quota.admits(cost, self.backend.size_in_use())
     }
 
-    /// Cairn proposes no ranges, but a log written by etcd may hold one.
     fn range(&mut self, request: &RangeRequest) -> Attempt {
         check::range(request)?;
-        let response = read::range(&self.writer.begin(), request, &mut Room::unlimited())?;
-        Ok((Body::Range(RangeResponse { header: None, ..response }), None))
+        let mut writing = Writing::new(self.writer.begin());
+        let response = writing.range_alone(request)?;
+        writing.commit(&self.lessor, Body::Range(response))
     }
 
     fn put(&mut self, request: &PutRequest) -> Attempt {
         let mut writing = Writing::new(self.writer.begin());
         let response = writing.put_alone(&self.lessor, request)?;
-        Ok((Body::Put(response), writing.commit(&self.lessor)))
+        writing.commit(&self.lessor, Body::Put(response))
     }
 
     fn delete_range(&mut self, request: &DeleteRangeRequest) -> Attempt {
         let mut writing = Writing::new(self.writer.begin());
         let response = writing.delete_alone(request)?;
-        Ok((Body::DeleteRange(response), writing.commit(&self.lessor)))
+        writing.commit(&self.lessor, Body::DeleteRange(response))
     }
 
     fn txn(&mut self, request: &TxnRequest) -> Attempt {
         let compacted = self.store.compact_revision();
         let mut writing = Writing::new(self.writer.begin());
         let response = writing.txn(&self.lessor, compacted, request)?;
-        Ok((response.map_or(Body::TooLarge, Body::Txn), writing.commit(&self.lessor)))
+        writing.commit(&self.lessor, Body::Txn(response))
     }
 
     /// Compacts at once for readers; the rows are removed in the background.

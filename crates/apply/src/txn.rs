@@ -13,18 +13,20 @@
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RequestOp,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
     ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use bytes::Bytes;
 use lease::{LeaseId, Lessor};
-use mvcc::{Committed, KeyRange, Store, WriteTxn};
+use mvcc::{Committed, KeyRange, RangeQuery, Store, WriteTxn};
 use parking_lot::Mutex;
 
 use crate::check;
 use crate::compare;
-use crate::read::{self, Pinned, Reader, Room, header};
+use crate::lists::Lists;
+use crate::read::{self, Pinned, Reader, header};
 use crate::rejection::{Failure, ReadFailure, Rejection};
+use crate::reply::{Body, Reply};
 
 /// Whether both branches of a transaction only read, so that it need not go through the log. As in etcd,
 /// nested transactions count as writes.
@@ -56,7 +58,7 @@ fn ranges(request: &TxnRequest) -> impl Iterator<Item = Option<&RangeRequest>> {
 ///
 /// # Panics
 /// If the transaction is not read-only: see [`is_read_only`].
-pub fn read_only(store: &Store, request: &TxnRequest) -> Result<TxnResponse, ReadFailure> {
+pub fn read_only(store: &Store, request: &TxnRequest) -> Result<Reply, ReadFailure> {
     assert!(is_read_only(request), "a transaction that may write goes through the log");
     loop {
         let reader = Pinned::new(store);
@@ -69,7 +71,7 @@ pub fn read_only(store: &Store, request: &TxnRequest) -> Result<TxnResponse, Rea
     }
 }
 
-fn read_only_at(reader: &Pinned<'_>, request: &TxnRequest) -> Result<TxnResponse, ReadFailure> {
+fn read_only_at(reader: &Pinned<'_>, request: &TxnRequest) -> Result<Reply, ReadFailure> {
     let succeeded = compare::all(reader, &request.compare)?;
     let ops = branch(request, succeeded);
     let compacted = reader.compact_revision();
@@ -79,20 +81,20 @@ fn read_only_at(reader: &Pinned<'_>, request: &TxnRequest) -> Result<TxnResponse
         }
     }
     let mut responses = Vec::with_capacity(ops.len());
-    let mut room = Room::of_txn();
+    let mut lists = Lists::of_txn();
     for op in ops {
         let response = match &op.request {
             Some(Request::RequestRange(range)) => {
-                Some(Response::ResponseRange(read::range(reader, range, &mut room)?))
+                Some(Response::ResponseRange(read::range(reader, range, &mut lists)?))
             }
             _ => None,
         };
-        if room.is_exceeded() {
-            return Err(Rejection::AnswerTooLarge.into());
-        }
         responses.push(ResponseOp { response });
     }
-    Ok(TxnResponse { header: header(reader.revision()), succeeded, responses })
+    match lists.complete(Body::Txn(TxnResponse { header: None, succeeded, responses }))? {
+        Body::TooLarge => Err(Rejection::ReadTooLarge.into()),
+        body => Ok(Reply { revision: reader.revision(), body }),
+    }
 }
 
 /// Keys that move from one lease to another, either of which may be none.
@@ -102,12 +104,12 @@ type Moves = Vec<(Bytes, LeaseId, LeaseId)>;
 pub(crate) struct Writing<'a> {
     txn: WriteTxn<'a>,
     moves: Moves,
-    room: Room,
+    lists: Lists,
 }
 
 impl<'a> Writing<'a> {
     pub(crate) fn new(txn: WriteTxn<'a>) -> Self {
-        Writing { txn, moves: Vec::new(), room: Room::unlimited() }
+        Writing { txn, moves: Vec::new(), lists: Lists::unlimited() }
     }
 
     /// A put outside a transaction.
@@ -128,15 +130,9 @@ impl<'a> Writing<'a> {
 
     /// A put that has passed its checks.
     fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Failure> {
-        let previous = if request.ignore_value || request.prev_kv {
-            self.txn.value(&request.key)?.map(|record| record.decode())
-        } else {
-            None
-        };
-        let value = match &previous {
-            Some(previous) if request.ignore_value => previous.value.clone(),
-            _ => request.value.clone(),
-        };
+        self.list_previous(request.prev_kv.then(|| KeyRange::Key(request.key.clone())))?;
+        let kept = if request.ignore_value { self.txn.value(&request.key)? } else { None };
+        let value = kept.map_or_else(|| request.value.clone(), |record| record.decode().value);
         let lease = if request.ignore_lease {
             self.txn.lookup(&request.key).map_or(0, |info| info.lease)
         } else {
@@ -147,20 +143,34 @@ impl<'a> Writing<'a> {
         if from != to {
             self.moves.push((request.key.clone(), from, to));
         }
-        let prev_kv = previous.filter(|_| request.prev_kv);
-        Ok(PutResponse { header: header(self.txn.revision()), prev_kv })
+        Ok(PutResponse { header: header(self.txn.revision()), prev_kv: None })
+    }
+
+    /// Lists the pairs in `range`, if the response to a write is to have the previous ones.
+    fn list_previous(&mut self, range: Option<KeyRange>) -> Result<(), Failure> {
+        match range {
+            Some(range) => checked(self.lists.select(&self.txn, &RangeQuery::new(range))).map(drop),
+            None => {
+                self.lists.skip();
+                Ok(())
+            }
+        }
+    }
+
+    /// A range outside a transaction. Cairn proposes none, but a log written by etcd may hold one.
+    pub(crate) fn range_alone(&mut self, request: &RangeRequest) -> Result<RangeResponse, ReadFailure> {
+        Ok(RangeResponse { header: None, ..read::range(&self.txn, request, &mut self.lists)? })
     }
 
     /// A deletion, alone or in a transaction.
     fn delete_range(&mut self, request: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Failure> {
         let range = KeyRange::from_request(&request.key, &request.range_end);
-        let prev_kvs =
-            if request.prev_kv { read::all_of(&self.txn, &range, &mut self.room)? } else { Vec::new() };
+        self.list_previous(request.prev_kv.then(|| range.clone()))?;
         let gone = self.txn.delete_range(&range);
         let deleted = gone.len() as i64;
         let leased = gone.into_iter().filter(|(_, info)| info.lease != 0);
         self.moves.extend(leased.map(|(key, info)| (key, LeaseId(info.lease), LeaseId::NONE)));
-        Ok(DeleteRangeResponse { header: header(self.txn.revision()), deleted, prev_kvs })
+        Ok(DeleteRangeResponse { header: header(self.txn.revision()), deleted, prev_kvs: Vec::new() })
     }
 
     /// A deletion outside a transaction.
@@ -171,8 +181,12 @@ impl<'a> Writing<'a> {
         Ok(DeleteRangeResponse { header: None, ..self.delete_range(request)? })
     }
 
-    /// Publishes the writes and moves their keys between leases.
-    pub(crate) fn commit(self, lessor: &Mutex<Lessor>) -> Option<Committed> {
+    /// Publishes the writes, moves their keys between leases, and adds the listed records to the response.
+    pub(crate) fn commit(
+        self,
+        lessor: &Mutex<Lessor>,
+        body: Body,
+    ) -> Result<(Body, Option<Committed>), ReadFailure> {
         let committed = self.txn.commit();
         if !self.moves.is_empty() {
             let mut lessor = lessor.lock();
@@ -182,24 +196,23 @@ impl<'a> Writing<'a> {
                     .expect("a put's lease was checked, and only entries end leases");
             }
         }
-        committed
+        Ok((self.lists.complete(body)?, committed))
     }
 
-    /// Executes a transaction. Its answer is none if it takes too much memory.
+    /// Executes a transaction.
     pub(crate) fn txn(
         &mut self,
         lessor: &Mutex<Lessor>,
         compacted: i64,
         request: &TxnRequest,
-    ) -> Result<Option<TxnResponse>, ReadFailure> {
+    ) -> Result<TxnResponse, ReadFailure> {
         let mut path = Vec::with_capacity(1);
         decide(&self.txn, request, &mut path)?;
         let mut checker =
             Checker { reader: &self.txn, compacted, lessor, path: path.iter(), writes: Vec::new() };
         checker.check(request)?;
-        self.room = Room::of_txn();
-        let response = self.execute(request, &mut path.iter())?;
-        Ok((!self.room.is_exceeded()).then_some(response))
+        self.lists = Lists::of_txn();
+        Ok(self.execute(request, &mut path.iter())?)
     }
 
     fn execute(
@@ -213,14 +226,7 @@ impl<'a> Writing<'a> {
         for op in ops {
             let response = match &op.request {
                 Some(Request::RequestRange(range)) => {
-                    let response = match read::range(&self.txn, range, &mut self.room) {
-                        Ok(response) => response,
-                        Err(ReadFailure::Failed(failure)) => return Err(failure),
-                        Err(ReadFailure::Rejected(rejection)) => {
-                            panic!("a checked range is rejected in a transaction: {rejection}")
-                        }
-                    };
-                    Some(Response::ResponseRange(response))
+                    Some(Response::ResponseRange(checked(read::range(&self.txn, range, &mut self.lists))?))
                 }
                 Some(Request::RequestPut(put)) => Some(Response::ResponsePut(self.put(put)?)),
                 Some(Request::RequestDeleteRange(delete)) => {
@@ -238,6 +244,14 @@ impl<'a> Writing<'a> {
         }
         Ok(TxnResponse { header: None, succeeded, responses })
     }
+}
+
+/// The result of a read that has passed its checks, so that only the disk can fail.
+fn checked<T>(result: Result<T, ReadFailure>) -> Result<T, Failure> {
+    result.map_err(|failure| match failure {
+        ReadFailure::Failed(failure) => failure,
+        ReadFailure::Rejected(rejection) => panic!("a checked range is rejected: {rejection}"),
+    })
 }
 
 /// The first pass: evaluates the comparisons of all transactions on the path, in the order in which the

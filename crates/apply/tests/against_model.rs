@@ -89,14 +89,9 @@ impl Pair {
     fn read_only(&mut self, request: &TxnRequest) {
         let read = apply::txn::read_only(&self.test_member().shared.store, request);
         match (read, self.model.txn(request)) {
-            (Ok(mut response), Ok((expected, changes))) => {
-                assert_eq!(
-                    response.header.take().unwrap().revision,
-                    self.model.revision(),
-                    "{}",
-                    self.context
-                );
-                assert_eq!(response, expected, "{}", self.context);
+            (Ok(reply), Ok((expected, changes))) => {
+                assert_eq!(reply.revision, self.model.revision(), "{}", self.context);
+                assert_eq!(reply.body, Body::Txn(expected), "{}", self.context);
                 assert!(changes.is_empty());
             }
             (Err(ReadFailure::Rejected(rejection)), Err(expected)) => {

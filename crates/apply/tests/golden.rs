@@ -166,9 +166,10 @@ impl Script {
                     return "not read-only\n".into();
                 }
                 return match apply::txn::read_only(&test_member.shared.store, &request) {
-                    Ok(response) => {
-                        format!("@{} {}", response.header.unwrap().revision, show::txn(&response, 1))
+                    Ok(apply::Reply { revision, body: apply::Body::Txn(response) }) => {
+                        format!("@{revision} {}", show::txn(&response, 1))
                     }
+                    Ok(other) => panic!("{other:?}"),
                     Err(ReadFailure::Rejected(rejection)) => format!("error: {rejection}\n"),
                     Err(ReadFailure::Failed(failure)) => panic!("{failure}"),
                 };

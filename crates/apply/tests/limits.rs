@@ -139,11 +139,54 @@ fn an_answer_that_takes_too_much_memory_is_not_built() {
     assert!(test_member.request(entry(txn(reads(most)))).outcome.is_ok());
     let mut too_much = reads(most + 2);
     let refused = apply::txn::read_only(&test_member.shared.store, &txn(too_much.clone()));
-    assert!(matches!(refused, Err(ReadFailure::Rejected(Rejection::AnswerTooLarge))), "{refused:?}");
+    assert!(matches!(refused, Err(ReadFailure::Rejected(Rejection::ReadTooLarge))), "{refused:?}");
     too_much.push(op(Request::RequestPut(put("b", 1))));
     let applied = test_member.request(entry(txn(too_much)));
     assert_eq!(applied.outcome, Err(Rejection::AnswerTooLarge));
     assert_eq!(applied.events.unwrap().1.len(), 1, "what it writes has taken effect");
+}
+
+/// Every member applies a transaction, also when it replays its WAL, so applying must not read what the transaction lists.
+#[test]
+fn a_long_response_is_read_on_demand_at_the_revision_of_its_operation() {
+    const VALUE: usize = 100_000;
+    let mut test_member = TestMember::new(Options::default());
+    for key in ["a", "b"] {
+        assert!(test_member.request(write(put(key, VALUE))).outcome.is_ok());
+    }
+    let op = |request| RequestOp { request: Some(request) };
+    let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
+    let success = vec![
+        op(Request::RequestRange(all.clone())),
+        op(Request::RequestPut(put("c", 1))),
+        op(Request::RequestPut(api::etcdserverpb::PutRequest { prev_kv: true, ..put("a", 2) })),
+        op(Request::RequestRange(all)),
+    ];
+    let txn = Some(TxnRequest { success, ..TxnRequest::default() });
+    let reply = test_member.request(InternalRaftRequest { txn, ..Default::default() }).outcome.unwrap();
+    let apply::Body::Long(long) = reply.body else { panic!("the records were read") };
+    assert!(long.outline.size() + long.memory() < 1_000, "{long:?}");
+
+    // A compaction removes the rows before the response is read.
+    assert!(test_member.request(write(put("b", 3))).outcome.is_ok());
+    let revision = test_member.shared.store.current_revision();
+    let compaction = Some(api::etcdserverpb::CompactionRequest { revision, physical: false });
+    assert!(test_member.request(InternalRaftRequest { compaction, ..Default::default() }).outcome.is_ok());
+    test_member.machine.seal();
+    while test_member.shared.store.compact_step(100).unwrap().state != mvcc::ProgressState::Done {
+        test_member.backend.flush().unwrap();
+    }
+    test_member.backend.flush().unwrap();
+
+    let apply::Body::Txn(response) = long.read().unwrap() else { panic!("no transaction") };
+    use api::etcdserverpb::response_op::Response;
+    let lengths = response.responses.into_iter().map(|op| match op.response.unwrap() {
+        Response::ResponseRange(range) => range.kvs.iter().map(|kv| kv.value.len()).collect(),
+        Response::ResponsePut(put) => put.prev_kv.iter().map(|kv| kv.value.len()).collect(),
+        other => panic!("{other:?}"),
+    });
+    let expected = [vec![VALUE, VALUE], vec![], vec![VALUE], vec![2, VALUE, 1]];
+    assert_eq!(lengths.collect::<Vec<Vec<usize>>>(), expected);
 }
 
 #[test]
@@ -159,7 +202,8 @@ fn a_comparison_reads_a_long_range_in_parts() {
             ..Compare::default()
         };
         let txn = TxnRequest { compare: vec![compare], ..TxnRequest::default() };
-        apply::txn::read_only(&test_member.shared.store, &txn).unwrap().succeeded
+        let reply = apply::txn::read_only(&test_member.shared.store, &txn).unwrap();
+        matches!(reply.body, apply::Body::Txn(response) if response.succeeded)
     };
     assert!(!all_are_x(&test_member, "l"), "no key has a value");
     for number in 0..KEYS {

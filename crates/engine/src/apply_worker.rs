@@ -130,8 +130,13 @@ impl ApplyWorker {
             self.events.extend(committed.1);
         }
         self.conf_changes.extend(applied.conf_change.map(ConfChangeV2::from));
-        let (id, answer) =
-            (RequestId(applied.id), Answer::Applied(applied.outcome, Some(Applying { began, took })));
+        let id = RequestId(applied.id);
+        // A replay must not collect long responses: their clients went with the earlier process.
+        let is_long = matches!(&applied.outcome, Ok(reply) if matches!(reply.body, Body::Long(_)));
+        if is_long && !engine.mailboxes.get(id.shard()).is_some_and(|mailbox| mailbox.expects(id)) {
+            return Ok(());
+        }
+        let answer = Answer::Applied(applied.outcome, Some(Applying { began, took }));
         if applied.raise_no_space {
             self.over_quota.push((id, answer));
         } else {

@@ -4,6 +4,7 @@
 //! hundreds of answers.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -21,6 +22,9 @@ pub struct Mailbox {
     inner: Mutex<Inner>,
     /// The bytes of events that may wait. A shard that is further behind reads them from history, so no event is lost.
     max_bytes: usize,
+    /// The ids of the shard's first and last request in this process; 0 before the first.
+    first_request: AtomicU64,
+    last_request: AtomicU64,
 }
 
 #[derive(Default)]
@@ -69,7 +73,27 @@ impl Mail {
 
 impl Mailbox {
     pub(crate) fn new(max_bytes: usize) -> Mailbox {
-        Mailbox { inner: Mutex::default(), max_bytes }
+        Mailbox {
+            inner: Mutex::default(),
+            max_bytes,
+            first_request: AtomicU64::new(0),
+            last_request: AtomicU64::new(0),
+        }
+    }
+
+    /// Records a request of the shard, before it is proposed.
+    pub(crate) fn expect(&self, id: RequestId) {
+        if self.first_request.load(Ordering::Relaxed) == 0 {
+            self.first_request.store(id.0, Ordering::Release);
+        }
+        self.last_request.store(id.0, Ordering::Release);
+    }
+
+    /// Whether the shard made this request, and not an earlier process whose entries are replayed.
+    pub(crate) fn expects(&self, id: RequestId) -> bool {
+        let [first, last] =
+            [&self.first_request, &self.last_request].map(|id| RequestId(id.load(Ordering::Acquire)));
+        first.0 != 0 && id.since(first) <= last.since(first)
     }
 
     fn post(&self, put: impl FnOnce(&mut Mail)) {

@@ -42,6 +42,11 @@ impl RequestId {
         count & !COUNT | (count + 1) & COUNT
     }
 
+    /// How many requests a shard makes from `earlier` up to this one.
+    pub(crate) fn since(self, earlier: RequestId) -> u64 {
+        (self.0 >> 8).wrapping_sub(earlier.0 >> 8) & COUNT
+    }
+
     /// The shard that proposed it.
     pub fn shard(self) -> usize {
         (self.0 & 0xff) as usize

@@ -257,6 +257,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         let id = RequestId::new(local.next_request, self.number);
         local.next_request = RequestId::next(local.next_request);
         let proposal = encode(id)?;
+        host.engine().mailboxes[self.number].expect(id);
         local.outbox.push(proposal.clone());
         let now = host.now();
         local.waiters.insert(id, Pending { since: now, sent: Some(now), proposal, answer });

@@ -140,12 +140,15 @@ impl Caller {
             loop {
                 let caller = access::caller(member, &self.extensions)?;
                 match member.propose_until_known(&caller, txn.clone()).await.map_err(status::server)? {
-                    Ok(Reply { body: Body::Txn(response), revision }) => {
+                    Ok(Reply { body, revision }) => {
+                        let response = match crate::kv::read_whole(body)? {
+                            Body::Txn(response) => response,
+                            other => return Err(crate::unexpected(&other)),
+                        };
                         let answer = TxnResponse { header: Some(member.header(revision)), ..response };
                         self.wrote(&txn, &answer);
                         return Ok(answer);
                     }
-                    Ok(other) => return Err(crate::unexpected(&other.body)),
                     // Other users have changed while it was on its way.
                     Err(Rejection::Auth(auth::Error::OldRevision)) => {}
                     Err(rejection) => return Err(status::rejection(rejection)),

@@ -1,8 +1,7 @@
 //! Answers that write their own encoding.
 //!
 //! Some answers are written from parts in wire form, without building a message: a record is stored as it is sent, as an
-//! encoded `mvccpb.KeyValue`, and an event is encoded once for all its watchers. Both are written by hand, tag by tag; prost
-//! writes everything else.
+//! encoded `mvccpb.KeyValue`. Such answers are written by hand, tag by tag; prost writes everything else.
 
 use std::marker::PhantomData;
 

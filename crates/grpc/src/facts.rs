@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admission::Connection;
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{
@@ -66,6 +67,7 @@ struct Call {
     observers: Arc<Observers>,
     /// The method's place in [`METHODS`].
     number: usize,
+    connection: Connection,
     remote: Option<SocketAddr>,
     user_agent: Option<HeaderValue>,
     forwarded_for: Option<HeaderValue>,
@@ -118,12 +120,23 @@ impl Facts {
         Self(Arc::new(Call {
             observers: Arc::clone(observers),
             number,
+            connection: extensions.get().cloned().unwrap_or_else(|| Connection::new(String::new())),
             remote: extensions.get::<ClientAddress>().map(|client| client.0),
             user_agent: headers.get(USER_AGENT).cloned(),
             forwarded_for: headers.get(FORWARDED_FOR).filter(|_| is_logged).cloned(),
             common_name: extensions.get().map(|client: &ClientCertificate| client.common_name.clone()),
             learned: Mutex::default(),
         }))
+    }
+
+    /// The connection of the call.
+    pub(crate) fn connection(&self) -> &Connection {
+        &self.0.connection
+    }
+
+    /// The user, as far as it is known by now.
+    pub(crate) fn user(&self) -> String {
+        self.0.who(&self.0.learned.lock().user).user.to_owned()
     }
 
     /// Hears how the call ends.

@@ -1,27 +1,26 @@
 //! The KV service except `Range`, which [`crate::range`] serves.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
 
+use admission::Permit;
 use api::etcdserverpb::kv_server::Kv;
 use api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use apply::{Body, permission};
+use apply::{Body, LongBody, Reply, permission};
 use ports::calls::Stats;
-use prost::Message as _;
 use server::Member;
-use tokio_stream::Stream;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::access::{LongCall, Reader, Right};
 use crate::facts::{self, TxnOperations};
-use crate::slow;
-use crate::stats;
+use crate::flow::{self, Flow, LONG_READ_KEYS};
+use crate::long_response::LongResponse;
+use crate::segments::Segments;
 use crate::trace::Trace;
-use crate::{Answer, propose, propose_counted, range, status, stream_range};
+use crate::{Answer, cost, outgoing, propose, propose_counted, range, slow, stats, status, stream_range};
 
 /// Reads and writes of keys.
 pub(crate) struct KvService {
@@ -34,11 +33,13 @@ impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> Answer<RangeResponse> {
         let (_, extensions, request) = request.into_parts();
         let found = range::answer(&self.member, &extensions, &request).await?;
-        let header = Some(self.member.header(found.result.revision));
-        Ok(Response::new(RangeResponse { header, ..found.into_response().await? }))
+        let header = self.member.header(found.selected.revision);
+        let body = Body::Long(Box::new(range::long_body(found.selected, None)));
+        self.respond(&extensions, Executed { header, body, stats: None, permit: found.permit }).await
     }
 
-    type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<RangeStreamResponse, Status>> + Send>>;
+    /// The chunks replace this stream in the response.
+    type RangeStreamStream = tokio_stream::Empty<Result<RangeStreamResponse, Status>>;
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Answer<Self::RangeStreamStream> {
         let (_, extensions, request) = request.into_parts();
@@ -50,7 +51,8 @@ impl Kv for KvService {
         let right = Right::Read(request.key.clone(), request.range_end.clone());
         let caller = LongCall::of(&self.member, &extensions, right)?;
         let facts = facts::of(&extensions).cloned();
-        Ok(Response::new(Box::pin(stream_range::chunks(Arc::clone(&self.member), caller, facts, request))))
+        let chunks = stream_range::chunks(Arc::clone(&self.member), caller, facts, request);
+        Ok(outgoing::replace(tokio_stream::empty(), chunks))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Answer<PutResponse> {
@@ -58,35 +60,33 @@ impl Kv for KvService {
         facts::note(&extensions, |learned| learned.operation(facts::put(&request.key)));
         apply::check::put(&request).map_err(status::rejection)?;
         crate::quota::check(&self.member, apply::quota::put_cost(&request)).await?;
-        match propose_counted(&self.member, &extensions, request).await? {
-            (header, Body::Put(mut response), stats) => {
-                response.header = Some(header);
-                Ok(answered(response, stats))
-            }
-            (_, other, _) => Err(crate::unexpected(&other)),
-        }
+        let (header, body, stats) = propose_counted(&self.member, &extensions, request).await?;
+        self.respond(&extensions, Executed { header, body, stats, permit: None }).await
     }
 
     async fn delete_range(&self, request: Request<DeleteRangeRequest>) -> Answer<DeleteRangeResponse> {
         let (_, extensions, request) = request.into_parts();
         facts::note(&extensions, |learned| learned.operation(facts::delete(&request)));
         apply::check::delete_range(&request).map_err(status::rejection)?;
-        match propose_counted(&self.member, &extensions, request).await? {
-            (header, Body::DeleteRange(mut response), stats) => {
-                facts::note(&extensions, |learned| {
-                    learned.operations.iter_mut().for_each(|delete| delete.deleted = response.deleted);
-                });
-                response.header = Some(header);
-                Ok(answered(response, stats))
-            }
-            (_, other, _) => Err(crate::unexpected(&other)),
+        let cost = cost::delete(self.member.store(), &request);
+        let permits = flow::admit_write(&self.member, &extensions, &request.key, cost).await?;
+        let (header, body, stats) = propose_counted(&self.member, &extensions, request).await?;
+        let permit = permits.applied();
+        if let Body::DeleteRange(response) = body.outline() {
+            facts::note(&extensions, |learned| {
+                learned.operations.iter_mut().for_each(|delete| delete.deleted = response.deleted);
+            });
         }
+        self.respond(&extensions, Executed { header, body, stats, permit }).await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Answer<TxnResponse> {
         let (_, extensions, request) = request.into_parts();
         let operations = facts::of(&extensions).map(|_| TxnOperations::of(&request));
-        let outcome = self.answer_txn(&extensions, request).await;
+        let outcome = match self.execute_txn(&extensions, request).await {
+            Ok(executed) => self.respond(&extensions, executed).await,
+            Err(status) => Err(status),
+        };
         if let Some(operations) = operations {
             let answer = outcome.as_ref().ok().map(Response::get_ref);
             facts::note(&extensions, |learned| operations.executed(answer, &mut learned.operations));
@@ -112,11 +112,13 @@ impl Kv for KvService {
 }
 
 impl KvService {
-    async fn answer_txn(&self, extensions: &Extensions, request: TxnRequest) -> Answer<TxnResponse> {
+    async fn execute_txn(&self, extensions: &Extensions, request: TxnRequest) -> Result<Executed, Status> {
         apply::check::txn(&request, self.member.config().max_txn_ops).map_err(status::rejection)?;
         if apply::txn::is_read_only(&request) {
             return self.read_txn(extensions, &request).await;
         }
+        let work = cost::txn(self.member.store(), &request);
+        let permits = flow::admit_write(&self.member, extensions, cost::first_key(&request), work).await?;
         let cost = apply::quota::txn_cost(&request);
         let outcome = if apply::quota::counts(&request) && self.member.makes_exception(cost) {
             self.member.despite_quota(propose_counted(&self.member, extensions, request)).await
@@ -124,28 +126,24 @@ impl KvService {
             crate::quota::check(&self.member, cost).await?;
             propose_counted(&self.member, extensions, request).await
         };
-        match outcome? {
-            (header, Body::Txn(mut response), stats) => {
-                response.header = Some(header);
-                Ok(answered(response, stats))
-            }
-            (_, other, _) => Err(crate::unexpected(&other)),
-        }
+        let (header, body, stats) = outcome?;
+        Ok(Executed { header, body, stats, permit: permits.applied() })
     }
 
-    async fn read_txn(&self, extensions: &Extensions, request: &TxnRequest) -> Answer<TxnResponse> {
+    async fn read_txn(&self, extensions: &Extensions, request: &TxnRequest) -> Result<Executed, Status> {
         let began = Instant::now();
         let mut agreed = began;
         if !apply::txn::is_serializable(request) {
             agreed = self.member.linearize_since(began).await.map_err(status::server)?;
         }
         let mut permitted = agreed;
-        let outcome = self.read_txn_here(extensions, request, &mut permitted).await;
+        let mut outcome = self.read_txn_here(extensions, request, &mut permitted).await;
+        let body = outcome.as_ref().map(|executed| &executed.body);
         // As in etcd, the metric and the warning leave out the read round.
         let took = agreed.elapsed();
         self.member.metrics().answered_read_only(outcome.is_ok(), took);
         if took > self.member.config().warning_apply {
-            slow::read_txn(&self.member, request, &outcome, took);
+            slow::read_txn(&self.member, request, body, took);
         }
         if agreed - began + took > server::TRACED {
             slow::trace_txn([began, agreed, permitted]);
@@ -154,12 +152,13 @@ impl KvService {
             let error = outcome.as_ref().err().map(Status::message);
             trace.txn(request, [began, agreed, permitted], error);
         }
-        facts::note(extensions, |learned| {
-            learned.bytes += outcome.as_ref().map_or(0, prost::Message::encoded_len);
-        });
-        let mut outcome = outcome.map(Response::new);
+        facts::note(extensions, |learned| learned.bytes += body.map_or(0, Body::size));
         if stats::are_needed(began, self.member.config().warning_request) {
-            stats::of_txn(request, outcome.as_ref().ok().map(Response::get_ref)).attach(&mut outcome);
+            let stats = stats::of_txn(request, body.ok());
+            match &mut outcome {
+                Ok(executed) => executed.stats = Some(stats),
+                Err(status) => _ = status.set_source(Arc::new(stats)),
+            }
         }
         outcome
     }
@@ -169,27 +168,89 @@ impl KvService {
         extensions: &Extensions,
         request: &TxnRequest,
         permitted: &mut Instant,
-    ) -> Result<TxnResponse, Status> {
+    ) -> Result<Executed, Status> {
         let reader = Reader::of(&self.member, extensions, &permission::txn(request))?;
         *permitted = Instant::now();
-        let mut response = range::read_txn(&self.member, request).await?;
+        let cost = cost::txn(self.member.store(), request);
+        let (reply, permit) = if cost.keys <= LONG_READ_KEYS {
+            (apply::txn::read_only(self.member.store(), request), None)
+        } else {
+            let flow = Flow::of(&self.member, extensions, cost::first_key(request));
+            let (store, request) = (self.member.store().clone(), request.clone());
+            Box::pin(flow.select(cost, move || apply::txn::read_only(&store, &request))).await?
+        };
+        let Reply { revision, body } = reply.map_err(status::read)?;
+        if let Body::Txn(response) = body.outline() {
+            self.member.metrics().count_read_only(response);
+        }
         reader.check_again(&self.member)?;
-        let revision = response.header.take().map_or(0, |header| header.revision);
-        response.header = Some(self.member.header(revision));
+        Ok(Executed { header: self.member.header(revision), body, stats: None, permit })
+    }
+
+    /// The response to a request that was executed. A long one has no records, and its body is replaced by one that has.
+    async fn respond<M: KvResponse>(&self, extensions: &Extensions, executed: Executed) -> Answer<M> {
+        let Executed { header, body, stats, permit } = executed;
+        let mut response = match body {
+            // Locks and elections have no facts, and need the message itself.
+            Body::Long(long) if facts::of(extensions).is_some() => {
+                let message = M::of(long.outline, header)?;
+                let segments =
+                    Segments::of(&LongBody { outline: message.clone().into_body(), lists: long.lists });
+                // A write has taken effect, so its response is not refused.
+                let flow = Flow::of(&self.member, extensions, b"").started();
+                let long = Box::pin(LongResponse::admit(segments, flow, permit)).await?;
+                outgoing::replace(message, long.into_body(&self.member)?)
+            }
+            body => Response::new(M::of(read_whole(body)?, header)?),
+        };
+        if let Some(stats) = stats {
+            response.extensions_mut().insert(Arc::new(stats));
+        }
         Ok(response)
     }
 }
 
-/// An answer, with its statistics for the log if it was slow.
-fn answered<T>(message: T, stats: Option<Stats>) -> Response<T> {
-    let mut response = Response::new(message);
-    if let Some(stats) = stats {
-        response.extensions_mut().insert(Arc::new(stats));
+/// Reads the records of a long response into it.
+pub(crate) fn read_whole(body: Body) -> Result<Body, Status> {
+    match body {
+        Body::Long(long) => long.read().map_err(status::store),
+        body => Ok(body),
     }
-    response
 }
 
-/// The encoded size of an answer.
-pub(crate) fn size(response: &RangeResponse) -> usize {
-    response.encoded_len()
+/// A request that was executed.
+struct Executed {
+    header: ResponseHeader,
+    body: Body,
+    /// For the log, if it was slow.
+    stats: Option<Stats>,
+    /// The memory for its response, if that was reserved before.
+    permit: Option<Permit>,
 }
+
+/// A response that may have records.
+trait KvResponse: Clone + Send {
+    /// The response in a body, with its header.
+    fn of(body: Body, header: ResponseHeader) -> Result<Self, Status>;
+
+    fn into_body(self) -> Body;
+}
+
+macro_rules! kv_responses {
+    ($($variant:ident($response:ident)),*) => {$(
+        impl KvResponse for $response {
+            fn of(body: Body, header: ResponseHeader) -> Result<Self, Status> {
+                match body {
+                    Body::$variant(response) => Ok($response { header: Some(header), ..response }),
+                    other => Err(crate::unexpected(&other)),
+                }
+            }
+
+            fn into_body(self) -> Body {
+                Body::$variant(self)
+            }
+        }
+    )*};
+}
+
+kv_responses!(Range(RangeResponse), Put(PutResponse), DeleteRange(DeleteRangeResponse), Txn(TxnResponse));

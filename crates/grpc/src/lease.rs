@@ -21,7 +21,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::Reader;
-use crate::{Answer, facts, keep_alive, propose, range_reader, status};
+use crate::{Answer, facts, flow, keep_alive, propose, status};
 use ports::calls::Messages;
 
 /// Keys that are read at a time while the lock of the leases is held.
@@ -122,7 +122,7 @@ impl Lease for LeaseService {
             Ok::<_, Status>(leases.into_iter().map(|id| LeaseStatus { id: id.0 }).collect())
         };
         // There may be a million, and this thread serves other clients too.
-        let leases = tokio::task::spawn_blocking(list).await.map_err(|_| range_reader::interrupted())??;
+        let leases = tokio::task::spawn_blocking(list).await.map_err(|_| flow::interrupted())??;
         Ok(Response::new(LeaseLeasesResponse { header: Some(self.member.header(0)), leases }))
     }
 }

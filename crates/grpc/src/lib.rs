@@ -2,12 +2,12 @@
 //!
 //! [`Services`] takes every gRPC request of a connection. Most methods implement a trait of `api`, in the module with the
 //! name of their service. `Range` and `Watch` do not go through the generated services, because their answers are written
-//! from parts that exist in wire form already; nor does `Txn`, whose answer may be long.
+//! from parts that exist in wire form already.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `kv`, `range`, `stream_range` | KV: range, range stream, put, delete, txn, compact |
-//! | `watch` | Watch |
+//! | `watch`, `watch_body` | Watch |
 //! | `lease` | Lease: grant, revoke, keep-alive, time-to-live, list |
 //! | `cluster` | Cluster: members added, removed, updated, promoted, listed |
 //! | `maintenance` | Maintenance |
@@ -19,13 +19,12 @@
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `quota` | the check for space before a write is proposed |
 //! | `status` | gRPC codes and texts of all errors |
-//! | `codec`, `range_reader`, `range_body` | answers in wire form; long lists, read and sent piece by piece |
+//! | `codec`, `segments`, `long_response` | responses in wire form; long ones, read and sent piece by piece |
+//! | `cost`, `flow`, `incoming`, `outgoing` | the memory budget: what a request costs, its turn, its bytes on the way in and out |
 //! | `facts` | what becomes known of a call, for the access log and for `load` |
 //! | `load` | who keeps the member busy, and the last hour in numbers |
 //! | `stats`, `slow` | what is logged; `ports::calls` counts |
 //! | `trace`, `otlp` | traces, and their way to a collector |
-//!
-//! Requests wait in the member, not here.
 //!
 //! # Who answers
 //!
@@ -53,9 +52,12 @@ mod auth;
 mod caller;
 mod cluster;
 mod codec;
+mod cost;
 mod election;
 mod facts;
+mod flow;
 mod health;
+mod incoming;
 mod inspect;
 mod keep_alive;
 mod kv;
@@ -64,13 +66,14 @@ mod lease;
 mod load;
 mod lock;
 mod lock_queue;
+mod long_response;
 mod maintenance;
 mod otlp;
+mod outgoing;
 mod quota;
 mod range;
-mod range_body;
-mod range_reader;
 mod reflection;
+mod segments;
 mod service;
 mod slow;
 mod stats;
@@ -78,6 +81,7 @@ mod status;
 mod stream_range;
 mod trace;
 mod watch;
+mod watch_body;
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,31 +1,86 @@
-//! Range: reads a list of keys, and writes the answer from stored records.
+//! Range: finds the keys of a range in the index, and writes the response from stored records.
 
 use std::sync::Arc;
 use std::time::Instant;
 
+use admission::Permit;
 use api::error::Error as Etcd;
-use api::etcdserverpb::request_op::Request;
-use api::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest, TxnResponse};
+use api::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use api::raft_request::Op;
-use apply::permission;
-use mvcc::{KeyRange, RangeQuery, ReadError, Selected};
+use apply::{Body, LongBody, permission};
+use bytes::BufMut;
+use mvcc::{Records, Selected};
+use prost::Message as _;
 use server::Member;
-use tonic::{Extensions, Status};
+use tonic::{Extensions, Response, Status};
 
 use crate::access::Reader;
-use crate::codec::Wire as _;
-use crate::range_body::RangeReply;
-use crate::range_reader::{self, Found, interrupted};
+use crate::codec::{Wire, delimited_length, varint_length, write_delimited};
+use crate::flow::{Flow, LONG_READ_KEYS};
+use crate::long_response::LongResponse;
+use crate::segments::{KVS, Segments};
 use crate::slow::Clock;
-use crate::stats;
 use crate::trace::Trace;
-use crate::{Answer, facts, range_body, slow, status};
+use crate::{Answer, facts, outgoing, slow, stats, status};
 
-/// Lists of more keys are read on another thread, since other clients of this one would wait meanwhile.
-const MANY_KEYS: usize = 1_001;
+/// Records of at most so many bytes are sent without a reservation: the call itself occupies as much.
+const SHORT: usize = 4 << 10;
 
-/// The same for answers of more bytes.
-const MANY_BYTES: usize = 1 << 20;
+/// The result of a range, before its records are read.
+pub(crate) struct Found {
+    pub(crate) selected: Selected,
+    /// The memory for the response, if it was reserved before the keys were selected.
+    pub(crate) permit: Option<Permit>,
+}
+
+impl Found {
+    /// The number of records, and their bytes in a response.
+    pub(crate) fn extent(&self) -> (usize, usize) {
+        let records = &self.selected.records;
+        (records.len(), records.lengths().map(delimited_length).sum())
+    }
+}
+
+/// The response to a range, with its records unread.
+pub(crate) fn long_body(selected: Selected, header: Option<ResponseHeader>) -> LongBody {
+    let Selected { records, count, more, .. } = selected;
+    let outline = Body::Range(RangeResponse { header, kvs: Vec::new(), more, count });
+    LongBody { outline, lists: vec![(0, Arc::new(records))] }
+}
+
+/// A `RangeResponse` of stored records.
+#[derive(Default)]
+pub(crate) struct RangeReply {
+    header: ResponseHeader,
+    records: Records,
+    more: bool,
+    count: i64,
+}
+
+impl Wire for RangeReply {
+    fn length(&self) -> usize {
+        let records: usize = self.records.iter().map(|record| delimited_length(record.0.len())).sum();
+        let more = if self.more { 2 } else { 0 };
+        let count = if self.count == 0 { 0 } else { 1 + varint_length(self.count as u64) };
+        delimited_length(self.header.encoded_len()) + records + more + count
+    }
+
+    fn write(&self, to: &mut impl BufMut) {
+        write_delimited(1, self.header.encoded_len(), to);
+        self.header.encode_raw(to);
+        for record in &self.records {
+            write_delimited(KVS, record.0.len(), to);
+            to.put_slice(&record.0);
+        }
+        if self.more {
+            to.put_slice(&[3 << 3, 1]);
+        }
+        if self.count != 0 {
+            to.put_u8(4 << 3);
+            prost::encoding::encode_varint(self.count as u64, to);
+        }
+    }
+}
 
 /// Serves one range.
 pub(crate) async fn serve(member: Arc<Member>, request: tonic::Request<RangeRequest>) -> Answer<RangeReply> {
@@ -33,12 +88,21 @@ pub(crate) async fn serve(member: Arc<Member>, request: tonic::Request<RangeRequ
     let began = Instant::now();
     let mut answered = None;
     let operation = facts::range(&request);
-    let mut outcome = answer(&member, &extensions, &request).await.and_then(|found| {
-        let reply = RangeReply { header: member.header(found.result.revision), found };
-        let length = reply.length();
-        answered = Some((reply.found.result.count, length));
-        range_body::answer(reply, length)
-    });
+    let mut outcome = match answer(&member, &extensions, &request).await {
+        Ok(found) => {
+            let Selected { revision, count, more, .. } = found.selected;
+            let reply = RangeReply { header: member.header(revision), records: Records::new(), more, count };
+            let (_, bytes) = found.extent();
+            answered = Some((count, reply.length() + bytes));
+            if bytes <= SHORT {
+                let records = found.selected.records.into_records().map_err(status::store);
+                records.map(|records| Response::new(RangeReply { records, ..reply }))
+            } else {
+                Box::pin(respond_long(&member, &extensions, &request, found, reply.header)).await
+            }
+        }
+        Err(status) => Err(status),
+    };
     facts::note(&extensions, |learned| {
         learned.operation(operation);
         learned.bytes = answered.map_or(0, |(_, length)| length);
@@ -49,7 +113,28 @@ pub(crate) async fn serve(member: Arc<Member>, request: tonic::Request<RangeRequ
     outcome
 }
 
-/// Checks and reads a range, and logs and counts it.
+/// A response that reads its records while it is sent. If that takes long, it is logged as a slow read.
+async fn respond_long(
+    member: &Arc<Member>,
+    extensions: &Extensions,
+    request: &RangeRequest,
+    found: Found,
+    header: ResponseHeader,
+) -> Answer<RangeReply> {
+    let extent = found.extent();
+    let message = Segments::of(&long_body(found.selected, Some(header)));
+    let mut response =
+        LongResponse::admit(message, Flow::of(member, extensions, &request.key), found.permit).await?;
+    let (reader, request) = (Arc::clone(member), request.clone());
+    response.on_read = Some(Box::new(move |took| {
+        if took > reader.config().warning_apply {
+            slow::range(&reader, &request, Ok(extent), took);
+        }
+    }));
+    Ok(outgoing::replace(RangeReply::default(), response.into_body(member)?))
+}
+
+/// Checks a range and selects its records, and logs and counts it.
 pub(crate) async fn answer(
     member: &Arc<Member>,
     extensions: &Extensions,
@@ -92,105 +177,30 @@ async fn timed(
     let reader = Reader::of(member, extensions, &[permission::range(request)])?;
     clock.permitted = Instant::now();
     clock.read = clock.permitted;
-    let found = read(member, request, &mut clock.read).await?;
+    let flow = || Flow::of(member, extensions, &request.key);
+    let found = select(member, request, flow, &mut clock.read).await?;
     reader.check_again(member)?;
     Ok(found)
 }
 
-/// Reads on this thread, or on another if it may take long. `clock` is the time at which reading begins, and is set to
-/// that of its end.
-pub(crate) async fn read(
+/// Selects the records on this thread, or in its turn on another if that may take long. `clock` is the time at which this
+/// begins, and is set to that of its end.
+pub(crate) async fn select(
     member: &Arc<Member>,
     request: &RangeRequest,
+    flow: impl FnOnce() -> Flow,
     clock: &mut Instant,
 ) -> Result<Found, Status> {
     member.metrics().ranges.inc();
     let query = apply::read::query(request);
-    let result = if is_long(member, &query) {
-        let store = member.store().clone();
-        read_long(member, request, move || store.select(query)).await?
+    let cost = member.store().cost(&query);
+    let (result, permit) = if cost.keys <= LONG_READ_KEYS {
+        (member.store().select(&query), None)
     } else {
-        match member.store().select(query) {
-            Ok(selected) if selected.lengths().sum::<usize>() > MANY_BYTES => {
-                read_long(member, request, move || Ok(selected)).await?
-            }
-            selected => selected.and_then(Selected::read).map(|result| Found { result, unread: None }),
-        }
+        let (store, flow) = (member.store().clone(), flow());
+        Box::pin(flow.select(cost, move || store.select(&query))).await?
     };
     let began = std::mem::replace(clock, Instant::now());
     member.metrics().ranged(result.is_ok(), *clock - began);
-    result.map_err(status::store)
-}
-
-/// Reads on another thread, which may go on while the answer is being sent. If that takes long, it is logged as a slow read.
-async fn read_long(
-    member: &Arc<Member>,
-    request: &RangeRequest,
-    select: impl FnOnce() -> Result<Selected, ReadError> + Send + 'static,
-) -> Result<Result<Found, ReadError>, Status> {
-    let (reader, request) = (Arc::clone(member), request.clone());
-    let finished = move |extent, took| {
-        if took > reader.config().warning_apply {
-            slow::range(&reader, &request, Ok(extent), took);
-        }
-    };
-    range_reader::read(select, finished).await
-}
-
-/// Reads for a read-only transaction: as [`read`], on another thread if it may take long.
-pub(crate) async fn read_txn(member: &Arc<Member>, request: &TxnRequest) -> Result<TxnResponse, Status> {
-    let result = if is_long_txn(member, request) {
-        let (store, request) = (member.store().clone(), request.clone());
-        tokio::task::spawn_blocking(move || apply::txn::read_only(&store, &request))
-            .await
-            .map_err(|_| interrupted())?
-    } else {
-        apply::txn::read_only(member.store(), request)
-    };
-    let response = result.map_err(status::read)?;
-    member.metrics().count_read_only(&response);
-    Ok(response)
-}
-
-/// Whether reading for a transaction may take long, in either of its branches.
-fn is_long_txn(member: &Member, request: &TxnRequest) -> bool {
-    let compared =
-        |compare: &Compare| RangeQuery::new(KeyRange::from_request(&compare.key, &compare.range_end));
-    let read = |op: &RequestOp| match &op.request {
-        Some(Request::RequestRange(range)) => Some(apply::read::query(range)),
-        _ => None,
-    };
-    let ops = request.success.iter().chain(&request.failure);
-    let mut queries = request.compare.iter().map(compared).chain(ops.filter_map(read));
-    let (mut records, mut bytes) = (0, 0);
-    queries.any(|query| {
-        if is_long(member, &query) {
-            return true;
-        }
-        // The read itself reports an error.
-        if let Ok(selected) = member.store().select(query) {
-            records += selected.lengths().len();
-            bytes += selected.lengths().sum::<usize>();
-        }
-        records > MANY_KEYS || bytes > MANY_BYTES
-    })
-}
-
-/// Whether finding the answer in the index may take long.
-fn is_long(member: &Member, query: &RangeQuery) -> bool {
-    if query.count_only || matches!(query.range, KeyRange::Key(_)) {
-        return false;
-    }
-    let most = query.keys_to_visit();
-    if most <= MANY_KEYS {
-        return false;
-    }
-    if query.revision > 0 {
-        // The count at an old revision takes a walk through the index.
-        return true;
-    }
-    let mut count = RangeQuery::new(query.range.clone());
-    count.count_only = true;
-    // The read itself reports an error.
-    member.store().range(&count).is_ok_and(|counted| counted.count > MANY_KEYS as i64)
+    Ok(Found { selected: result.map_err(status::store)?, permit })
 }

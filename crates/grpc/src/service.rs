@@ -4,21 +4,22 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use admission::Resource;
 use api::cairnpb::inspect_server::InspectServer;
 use api::codec::MessageCodec;
 use api::error::Error as Etcd;
 use api::etcdserverpb::auth_server::AuthServer;
 use api::etcdserverpb::cluster_server::ClusterServer;
-use api::etcdserverpb::kv_server::{Kv as _, KvServer};
+use api::etcdserverpb::kv_server::KvServer;
 use api::etcdserverpb::lease_server::LeaseServer;
 use api::etcdserverpb::maintenance_server::MaintenanceServer;
-use api::etcdserverpb::{RangeRequest, TxnRequest, TxnResponse, WatchRequest};
+use api::etcdserverpb::{RangeRequest, WatchRequest, WatchResponse};
 use api::v3electionpb::election_server::ElectionServer;
 use api::v3lockpb::lock_server::LockServer;
 use http::uri::PathAndQuery;
-use http_body_util::Either;
+use http_body_util::{BodyExt as _, Either};
 use hyper::body::Incoming;
 use ports::calls::{self, Messages, RpcMetrics, code_in, deadline, refused, unknown};
 use server::{Credentials, Member, REQUEST_OVERHEAD};
@@ -35,7 +36,9 @@ use crate::cluster::ClusterService;
 use crate::codec::WireCodec;
 use crate::election::ElectionService;
 use crate::facts::{self, Facts, Observers};
+use crate::flow::Flow;
 use crate::health::{self, Health};
+use crate::incoming::{self, RequestBody};
 use crate::inspect::InspectService;
 use crate::kv::KvService;
 use crate::leader::{self, LeaderWatch};
@@ -44,19 +47,19 @@ use crate::load::{self, Load};
 use crate::lock::LockService;
 use crate::lock_queue::Places;
 use crate::maintenance::MaintenanceService;
-use crate::range;
-use crate::range_body::{self, RangeReply};
+use crate::outgoing;
+use crate::range::{self, RangeReply};
 use crate::reflection::{self, Reflection};
 use crate::status;
 use crate::trace::Tracer;
-use crate::watch::{self, WatchFrames, WatchReply};
+use crate::{watch, watch_body};
 
 /// The compression of requests that Go's gRPC library supports, and so etcd. Answers are not compressed: clients announce
 /// that they can read compressed ones whether or not they want them.
 const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 
-/// One type for all requests: the code of some fifty methods is compiled for each type.
-type RequestBody = Either<Incoming, Body>;
+/// The memory of a `Diff` while it is sent: a response as it is read, decoded and encoded, and the one before it.
+const DIFF_WINDOW: usize = 4 << 20;
 
 /// gRPC's standard health service.
 const HEALTH: &str = "grpc.health.v1.Health";
@@ -98,7 +101,6 @@ pub struct Services {
     tracer: Option<Tracer>,
     observers: Arc<Observers>,
     leader: LeaderWatch,
-    kv_service: Arc<KvService>,
     kv: KvServer<KvService>,
     lease: LeaseServer<LeaseService>,
     cluster: ClusterServer<ClusterService>,
@@ -141,7 +143,6 @@ impl Services {
             tracer: Tracer::new(&member),
             observers,
             leader: LeaderWatch::new(),
-            kv_service: Arc::clone(&kv),
             kv: KvServer::from_arc(kv).max_decoding_message_size(limit).accept_compressed(GZIP),
             lease: LeaseServer::from_arc(lease).max_decoding_message_size(limit).accept_compressed(GZIP),
             cluster: ClusterServer::new(cluster).max_decoding_message_size(limit).accept_compressed(GZIP),
@@ -164,7 +165,7 @@ impl Services {
 
     /// Serves one call of this process, such as the JSON gateway's.
     pub async fn call(&self, request: http::Request<Body>) -> http::Response<Body> {
-        self.serve(None, Box::new(request.map(Either::Right))).await
+        self.serve(None, Box::new(request.map(|body| RequestBody::new(Either::Right(body))))).await
     }
 
     /// Serves one call of a connection.
@@ -173,7 +174,7 @@ impl Services {
         remote: Option<SocketAddr>,
         request: http::Request<Incoming>,
     ) -> impl Future<Output = http::Response<Body>> + Send {
-        self.serve(remote, Box::new(request.map(Either::Left)))
+        self.serve(remote, Box::new(request.map(|body| RequestBody::new(Either::Left(body)))))
     }
 
     /// The request is boxed, since each of the functions that pass it on would else have room for it twice.
@@ -253,6 +254,14 @@ impl Services {
         if credentials != Credentials::default() {
             request.extensions_mut().insert(credentials);
         }
+        let takes_stream = matches!(method, "Watch" | "LeaseKeepAlive");
+        let _memory = match known && !takes_stream {
+            true => match incoming::admit(&self.member, &mut request, self.request_limit()).await {
+                Ok(permit) => Some(permit),
+                Err(refusal) => return refusal.into_http(),
+            },
+            false => None,
+        };
         if !requires_leader {
             return self.route((service, method), request, known).await;
         }
@@ -287,12 +296,10 @@ impl Services {
     ) -> http::Response<Body> {
         match (service, method) {
             ("etcdserverpb.KV", "Range") => Box::pin(self.range(*request)).await,
-            ("etcdserverpb.KV", "Txn") => {
-                let txn = TxnCall(Arc::clone(&self.kv_service));
-                range_body::attach(Box::pin(self.plain().unary(txn, *request)).await)
-            }
             ("etcdserverpb.Watch", "Watch") => Box::pin(self.watch(*request)).await,
-            ("etcdserverpb.KV", _) if known => answered(self.kv.clone().call(*request).await),
+            ("etcdserverpb.KV", _) if known => {
+                outgoing::attach(answered(self.kv.clone().call(*request).await))
+            }
             ("etcdserverpb.Lease", _) if known => answered(self.lease.clone().call(*request).await),
             ("etcdserverpb.Cluster", _) if known => answered(self.cluster.clone().call(*request).await),
             ("etcdserverpb.Maintenance", _) if known => {
@@ -301,6 +308,7 @@ impl Services {
             ("etcdserverpb.Auth", _) if known => answered(self.auth.clone().call(*request).await),
             ("v3lockpb.Lock", _) if known => answered(self.lock.clone().call(*request).await),
             ("v3electionpb.Election", _) if known => answered(self.election.clone().call(*request).await),
+            ("cairnpb.Inspect", "Diff") => Box::pin(self.diff(*request)).await,
             ("cairnpb.Inspect", _) if known => answered(self.inspect.clone().call(*request).await),
             (HEALTH, "Check") => {
                 Box::pin(self.plain().unary(health::Check(self.health.clone()), *request)).await
@@ -319,28 +327,37 @@ impl Services {
         }
     }
 
-    fn request_limit(&self) -> Option<usize> {
-        Some(self.member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD))
+    fn request_limit(&self) -> usize {
+        self.member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD)
+    }
+
+    /// Serves a stream of long messages that tonic encodes, within one window of the budget.
+    async fn diff(&self, request: http::Request<RequestBody>) -> http::Response<Body> {
+        let flow = Flow::of(&self.member, request.extensions(), b"");
+        let permit = match flow.reserve(Resource::Responses, DIFF_WINDOW, 0).await {
+            Ok(permit) => permit,
+            Err(refusal) => return refusal.into_http(),
+        };
+        answered(self.inspect.clone().call(request).await).map(|body| {
+            outgoing::watched(&self.member, |windows| {
+                let window = windows.open(permit, Duration::MAX);
+                Body::new(body.map_frame(move |frame| frame.map_data(|data| window.charge(data))))
+            })
+        })
     }
 
     async fn range(&self, request: http::Request<RequestBody>) -> http::Response<Body> {
         let response = Grpc::new(WireCodec::<RangeReply, RangeRequest>::default())
-            .apply_max_message_size_config(self.request_limit(), None)
+            .apply_max_message_size_config(Some(self.request_limit()), None)
             .accept_compressed(GZIP)
             .unary(RangeCall(Arc::clone(&self.member)), request)
             .await;
-        range_body::attach(response)
+        outgoing::attach(response)
     }
 
     async fn watch(&self, request: http::Request<RequestBody>) -> http::Response<Body> {
-        Grpc::new(WireCodec::<WatchReply, WatchRequest>::default())
-            .apply_max_message_size_config(self.request_limit(), None)
-            .accept_compressed(GZIP)
-            .streaming(
-                WatchCall(Arc::clone(&self.member), self.metrics.messages("/etcdserverpb.Watch/Watch")),
-                request,
-            )
-            .await
+        let watch = WatchCall(Arc::clone(&self.member), self.metrics.messages("/etcdserverpb.Watch/Watch"));
+        outgoing::attach(self.plain().streaming(watch, request).await)
     }
 
     /// Serves a method without its generated service, with messages that prost encodes.
@@ -350,7 +367,7 @@ impl Services {
         Q: prost::Message + Default + 'static,
     {
         Grpc::new(MessageCodec::default())
-            .apply_max_message_size_config(self.request_limit(), None)
+            .apply_max_message_size_config(Some(self.request_limit()), None)
             .accept_compressed(GZIP)
     }
 }
@@ -373,33 +390,19 @@ impl tonic::server::UnaryService<RangeRequest> for RangeCall {
     }
 }
 
-struct TxnCall(Arc<KvService>);
-
-impl tonic::server::UnaryService<TxnRequest> for TxnCall {
-    type Response = TxnResponse;
-    type Future = tonic::codegen::BoxFuture<Response<TxnResponse>, Status>;
-
-    fn call(&mut self, request: Request<TxnRequest>) -> Self::Future {
-        let kv = Arc::clone(&self.0);
-        Box::pin(async move { range_body::message(kv.txn(request).await?).await })
-    }
-}
-
 struct WatchCall(Arc<Member>, Messages);
 
 impl tonic::server::StreamingService<WatchRequest> for WatchCall {
-    type Response = WatchReply;
-    type ResponseStream = WatchFrames;
-    type Future = std::future::Ready<Result<Response<WatchFrames>, Status>>;
+    type Response = WatchResponse;
+    /// The frames replace this stream in the response.
+    type ResponseStream = tokio_stream::Empty<Result<WatchResponse, Status>>;
+    type Future = std::future::Ready<Result<Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, request: Request<tonic::Streaming<WatchRequest>>) -> Self::Future {
         let credentials = request.extensions().get::<Credentials>().cloned().unwrap_or_default();
-        std::future::ready(Ok(Response::new(watch::frames(
-            Arc::clone(&self.0),
-            credentials,
-            facts::of(request.extensions()).cloned(),
-            request.into_inner(),
-            self.1.clone(),
-        ))))
+        let facts = facts::of(request.extensions()).cloned();
+        let frames =
+            watch::frames(Arc::clone(&self.0), credentials, facts, request.into_inner(), self.1.clone());
+        std::future::ready(Ok(outgoing::replace(tokio_stream::empty(), watch_body::body(&self.0, frames))))
     }
 }

@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use api::etcdserverpb::response_op::Response;
-use api::etcdserverpb::{RangeRequest, TxnRequest, TxnResponse};
+use api::etcdserverpb::{RangeRequest, TxnRequest};
 use api::loggable;
-use prost::Message as _;
+use apply::Body;
 use server::Member;
 use tonic::Status;
 
-use crate::range_reader::Found;
+use crate::range::Found;
 
 /// The steps of a read. The first two have etcd's names; etcd splits the third.
 pub(crate) const AGREED: &str = "agreement among raft nodes before linearized reading";
@@ -49,8 +49,8 @@ pub(crate) fn trace_range(request: &RangeRequest, outcome: &Result<Found, Status
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut detail = vec![("range_begin", text(&request.key)), ("range_end", text(&request.range_end))];
     if let Ok(found) = outcome {
-        detail.push(("response_count", found.extent().0.to_string()));
-        detail.push(("response_revision", found.result.revision.to_string()));
+        detail.push(("response_count", found.selected.records.len().to_string()));
+        detail.push(("response_revision", found.selected.revision.to_string()));
     }
     let steps = [
         (AGREED, clock.agreed - clock.began),
@@ -64,27 +64,32 @@ pub(crate) fn trace_range(request: &RangeRequest, outcome: &Result<Found, Status
 pub(crate) fn read_txn(
     member: &Member,
     request: &TxnRequest,
-    outcome: &Result<TxnResponse, Status>,
+    outcome: Result<&Body, &Status>,
     took: Duration,
 ) {
-    let response = outcome.as_ref().map_or_else(
+    let response = outcome.map_or_else(
         |_| String::new(),
-        |answer| {
-            let counts: Vec<String> = answer
-                .responses
-                .iter()
-                .filter_map(|op| match &op.response {
-                    Some(Response::ResponseRange(range)) => {
-                        Some(format!("range_response_count:{}", range.kvs.len()))
-                    }
-                    _ => None,
-                })
-                .collect();
-            format!("responses:<{}> size:{}", counts.join(" "), answer.encoded_len())
+        |body| {
+            let counts = record_counts(body).into_iter().map(|count| format!("range_response_count:{count}"));
+            format!("responses:<{}> size:{}", counts.collect::<Vec<_>>().join(" "), body.size())
         },
     );
-    let error = outcome.as_ref().err().map(|status| status.message().to_owned());
+    let error = outcome.err().map(|status| status.message().to_owned());
     server::took_too_long(member, "read-only txn ", loggable::txn(request), response, error, took);
+}
+
+/// The number of records of each range in a read-only transaction.
+fn record_counts(body: &Body) -> Vec<usize> {
+    let Body::Txn(txn) = body.outline() else { return Vec::new() };
+    let ranges = txn.responses.iter().filter_map(|op| match &op.response {
+        Some(Response::ResponseRange(range)) => Some(range.kvs.len()),
+        _ => None,
+    });
+    let mut counts: Vec<usize> = ranges.collect();
+    if let Body::Long(long) = body {
+        long.lists.iter().for_each(|(slot, list)| counts[*slot] = list.len());
+    }
+    counts
 }
 
 /// Logs how long each step of a read-only transaction took. The moments are its beginning and the ends of the read round

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use api::etcdserverpb::{InternalRaftRequest, RangeRequest, TxnRequest, TxnResponse};
+use api::etcdserverpb::{InternalRaftRequest, RangeRequest, TxnRequest};
 use api::loggable;
 use apply::Body;
 use ports::calls::{Stats, length};
@@ -21,16 +21,12 @@ pub(crate) fn of_entry(data: &[u8], answer: Option<&Body>) -> Option<Stats> {
     let (request_count, request_size, response_count, content) = if let Some(put) = &request.put {
         (1, put.encoded_len(), 0, loggable::put(put))
     } else if let Some(delete) = &request.delete_range {
-        let deleted = match answer {
+        let deleted = match answer.map(Body::outline) {
             Some(Body::DeleteRange(answer)) => answer.deleted,
             _ => 0,
         };
         (0, delete.encoded_len(), deleted, loggable::delete_range(delete))
     } else if let Some(txn) = &request.txn {
-        let answer = match answer {
-            Some(Body::Txn(answer)) => Some(answer),
-            _ => None,
-        };
         return Some(of_txn(txn, answer));
     } else {
         return None;
@@ -52,16 +48,16 @@ pub(crate) fn of_range(request: &RangeRequest, answer: Option<(i64, usize)>) -> 
 }
 
 /// Those of a transaction.
-pub(crate) fn of_txn(request: &TxnRequest, answer: Option<&TxnResponse>) -> Stats {
-    let branch = match answer {
-        Some(answer) if answer.succeeded => &request.success,
+pub(crate) fn of_txn(request: &TxnRequest, answer: Option<&Body>) -> Stats {
+    let branch = match answer.map(Body::outline) {
+        Some(Body::Txn(answer)) if answer.succeeded => &request.success,
         _ => &request.failure,
     };
     Stats {
         request_count: length(branch.len()),
         request_size: length(branch.iter().map(prost::Message::encoded_len).sum()),
         response_count: 0,
-        response_size: answer.map_or(0, |answer| length(answer.encoded_len())),
+        response_size: answer.map_or(0, |answer| length(answer.size())),
         content: loggable::txn(request),
     }
 }

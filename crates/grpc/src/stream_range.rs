@@ -3,16 +3,24 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use api::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
+use api::etcdserverpb::RangeRequest;
 use bytes::{BufMut as _, Bytes, BytesMut};
-use prost::Message;
+use futures_util::TryStreamExt as _;
+use mvcc::Selected;
 use server::Member;
-use tokio_stream::Stream;
 use tonic::Status;
+use tonic::body::Body;
 
 use crate::access::LongCall;
 use crate::facts::Facts;
-use crate::range;
+use crate::flow::Flow;
+use crate::long_response::LongResponse;
+use crate::range::{self, Found};
+use crate::segments::Segments;
+use crate::{outgoing, status};
+
+/// The number of the field `range_response` of a `RangeStreamResponse`.
+const RANGE_RESPONSE: u8 = 1;
 
 /// Keys in the first chunk (etcd's number): few, so that it arrives soon.
 const FIRST_CHUNK: i64 = 10;
@@ -22,6 +30,7 @@ struct Progress {
     member: Arc<Member>,
     caller: LongCall,
     facts: Option<Facts>,
+    flow: Flow,
     request: RangeRequest,
     limit: i64,
     sent: i64,
@@ -35,79 +44,82 @@ pub(crate) fn chunks(
     caller: LongCall,
     facts: Option<Facts>,
     mut request: RangeRequest,
-) -> impl Stream<Item = Result<RangeStreamResponse, Status>> + Send {
+) -> Body {
     let limit = if request.limit == 0 { i64::MAX } else { request.limit };
     request.limit = FIRST_CHUNK.min(limit);
-    let progress = Progress { member, caller, facts, request, limit, sent: 0, revision: 0, done: false };
-    futures_util::stream::unfold(progress, |mut progress| async move {
-        if progress.done {
-            return None;
-        }
-        let chunk = progress.next().await;
-        progress.done |= chunk.is_err();
-        Some((chunk.map(|range| RangeStreamResponse { range_response: Some(range) }), progress))
+    let flow = Flow::of_facts(&member, facts.as_ref(), &request.key);
+    let progress = Progress {
+        member: Arc::clone(&member),
+        caller,
+        facts,
+        flow,
+        request,
+        limit,
+        sent: 0,
+        revision: 0,
+        done: false,
+    };
+    let chunks = futures_util::stream::try_unfold(progress, |mut progress| async move {
+        Ok::<_, Status>(if progress.done { None } else { Some((progress.next().await?, progress)) })
+    });
+    outgoing::watched(&member, |windows| {
+        outgoing::body(chunks.map_ok(move |chunk| chunk.into_pieces(&windows)).try_flatten())
     })
 }
 
 impl Progress {
-    async fn next(&mut self) -> Result<RangeResponse, Status> {
-        let found = range::read(&self.member, &self.request, &mut Instant::now()).await?;
+    async fn next(&mut self) -> Result<LongResponse, Status> {
+        let found =
+            range::select(&self.member, &self.request, || self.flow.clone(), &mut Instant::now()).await?;
+        let Found { selected: mut chunk, permit } = found;
         if self.revision == 0 {
             // Later chunks have the revision of the first.
-            self.revision = found.result.revision;
+            self.revision = chunk.revision;
             if self.request.revision <= 0 {
                 self.request.revision = self.revision;
             }
         }
-        let mut chunk = found.into_response().await?;
         self.caller.check_again(&self.member)?;
         let target = self.member.config().max_request_bytes;
         if shorten(&mut chunk, target) {
-            self.request.limit = chunk.kvs.len() as i64;
+            self.request.limit = chunk.records.len() as i64;
         }
-        if self.request.count_only {
-            self.done = true;
-            chunk.header = Some(self.member.header(self.revision));
-            return Ok(chunk);
-        }
-        let size = crate::kv::size(&chunk);
-        if let Some(facts) = &self.facts {
-            facts.note(|learned| learned.bytes += size);
-        }
-        let next = chunk.kvs.last().filter(|_| chunk.more).map(|last| after(&last.key));
-        let before = self.sent;
-        self.sent += chunk.kvs.len() as i64;
+        let (keys, before) = (chunk.records.len(), self.sent);
+        self.sent += keys as i64;
         self.done = !chunk.more || self.sent >= self.limit;
         if self.done {
-            chunk.header = Some(self.member.header(self.revision));
             // This read counted its own keys and all after them, but not those of earlier chunks.
             chunk.count += before;
         } else {
             (chunk.more, chunk.count) = (false, 0);
+            if let Some(last) =
+                chunk.records.read(keys.saturating_sub(1)..keys).map_err(status::store)?.last()
+            {
+                self.request.key = after(&last.key());
+            }
         }
-        if let Some(next) = next {
-            self.request.key = next;
+        let header = self.done.then(|| self.member.header(self.revision));
+        let message = Segments::of(&range::long_body(chunk, header));
+        let size = message.length();
+        if let Some(facts) = &self.facts {
+            facts.note(|learned| learned.bytes += size);
         }
         self.request.limit = adjusted(self.request.limit, size, target).min(self.limit - self.sent).max(1);
-        Ok(chunk)
+        let flow = self.flow.clone();
+        self.flow = flow.clone().started();
+        LongResponse::admit(message.nested(RANGE_RESPONSE), flow, permit).await
     }
 }
 
-/// Drops the last keys of a chunk that is more than twice as large as it should be, since encoding it keeps the thread.
-/// They are read again for the next chunk. False if there was nothing to drop.
-fn shorten(chunk: &mut RangeResponse, target: usize) -> bool {
-    let mut bytes: usize = chunk.kvs.iter().map(Message::encoded_len).sum();
-    if bytes <= target.saturating_mul(2) {
+/// Drops the last keys of a chunk that is more than twice as large as it should be. They are selected again for the next
+/// chunk. False if there was nothing to drop.
+fn shorten(chunk: &mut Selected, target: usize) -> bool {
+    if chunk.records.bytes() <= target.saturating_mul(2) {
         return false;
     }
-    bytes = 0;
-    let fits = chunk.kvs.iter().take_while(|pair| {
-        bytes += pair.encoded_len();
-        bytes <= target
-    });
-    let fits = fits.count().max(1);
-    let is_shorter = fits < chunk.kvs.len();
-    chunk.kvs.truncate(fits);
+    let fits = chunk.records.part(0, target).len();
+    let is_shorter = fits < chunk.records.len();
+    chunk.records.truncate(fits);
     chunk.more |= is_shorter;
     is_shorter
 }
@@ -133,18 +145,15 @@ fn adjusted(limit: i64, size: usize, target: usize) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use api::mvccpb::KeyValue;
-
     use super::*;
 
     #[test]
     fn a_chunk_of_large_values_is_shortened() {
         let chunk = |sizes: &[usize]| {
-            let kvs =
-                sizes.iter().map(|size| KeyValue { value: vec![0; *size].into(), ..KeyValue::default() });
-            let mut chunk = RangeResponse { kvs: kvs.collect(), ..RangeResponse::default() };
+            let records: Vec<_> = sizes.iter().map(|size| mvcc::Record(vec![0; *size].into())).collect();
+            let mut chunk = Selected { revision: 1, records: records.into(), count: 0, more: false };
             assert_eq!(shorten(&mut chunk, 1_000), chunk.more);
-            (chunk.kvs.len(), chunk.more)
+            (chunk.records.len(), chunk.more)
         };
         assert_eq!(chunk(&[400; 4]), (4, false));
         assert_eq!(chunk(&[400; 10]), (2, true));

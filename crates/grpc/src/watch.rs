@@ -10,29 +10,18 @@ use api::error::Error as Etcd;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use auth::Identity;
-use bytes::BufMut;
 use server::{Credentials, Member, WatchStream};
 use tokio_stream::Stream;
 use tonic::{Status, Streaming};
 
-use crate::codec::Wire;
 use crate::facts::Facts;
+use crate::flow::Flow;
 use crate::load::{self, Counts};
 use crate::status;
 use ports::calls::{self, Messages};
 
-/// A `WatchResponse`, in pieces.
-pub(crate) struct WatchReply(Frame);
-
-impl Wire for WatchReply {
-    fn length(&self) -> usize {
-        self.0.encoded_len()
-    }
-
-    fn write(&self, to: &mut impl BufMut) {
-        self.0.write_to(to);
-    }
-}
+/// The requests and responses of a stream that are handled before the other tasks of its thread run.
+const MESSAGES_PER_TURN: usize = 256;
 
 /// Both directions of a stream. When the connection has room for an answer, the client's requests are read first, and then
 /// the next frame is sent. So no requests are read from a client that does not read its answers.
@@ -49,6 +38,8 @@ pub(crate) struct WatchFrames {
     messages: Messages,
     /// The last response, and when it was returned. It counts as sent when the next one is polled for.
     leaving: Option<(Instant, Kind)>,
+    /// The requests and responses since the other tasks last ran.
+    handled: usize,
 }
 
 /// The kind of a response, for metrics.
@@ -91,18 +82,39 @@ pub(crate) fn frames(
         requests: Some(requests),
         messages,
         leaving: None,
+        handled: 0,
     }
 }
 
+/// What a stream has for its client.
+pub(crate) enum Next {
+    Frame(Frame),
+    /// The next frame needs a step through history, which was not permitted.
+    NeedsHistory,
+    /// The other tasks of the thread should run first.
+    Yield,
+}
+
 impl WatchFrames {
+    /// The stream in the memory budget.
+    pub(crate) fn flow(&self) -> Flow {
+        Flow::of_facts(&self.member, self.facts.as_ref(), b"").started()
+    }
+
+    /// True if frames are queued, or watchers have history left to read.
+    pub(crate) fn has_more(&self) -> bool {
+        self.watchers.has_more()
+    }
+
     fn take_requests(&mut self, context: &mut Context<'_>) -> Result<(), Status> {
         while let Some(requests) = &mut self.requests {
-            if self.watchers.is_backed_up() {
+            if self.handled >= MESSAGES_PER_TURN || self.watchers.is_backed_up() {
                 return Ok(());
             }
             match Pin::new(requests).poll_next(context) {
                 Poll::Ready(Some(Ok(request))) => {
                     self.messages.received.inc();
+                    self.handled += 1;
                     self.handle(request);
                 }
                 Poll::Ready(Some(Err(error))) => {
@@ -221,12 +233,20 @@ fn code_name(code: tonic::Code) -> &'static str {
     }
 }
 
-impl Stream for WatchFrames {
-    type Item = Result<WatchReply, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if let Err(error) = self.take_requests(context) {
-            return Poll::Ready(Some(Err(error)));
+impl WatchFrames {
+    /// Handles the requests that have arrived, and returns the next frame. An error ends the stream.
+    pub(crate) fn poll_next(
+        &mut self,
+        context: &mut Context<'_>,
+        may_read_history: bool,
+    ) -> Poll<Result<Next, Status>> {
+        self.take_requests(context)?;
+        if self.handled >= MESSAGES_PER_TURN {
+            self.handled = 0;
+            return Poll::Ready(Ok(Next::Yield));
+        }
+        if !may_read_history && self.watchers.is_catch_up_due() {
+            return Poll::Ready(Ok(Next::NeedsHistory));
         }
         let next = self.watchers.poll_next(context);
         let frame = match &next {
@@ -243,11 +263,13 @@ impl Stream for WatchFrames {
                     self.uncounted.events += frame.events() as u64;
                     self.uncounted.bytes += frame.encoded_len() as u64;
                 }
-                Poll::Ready(Some(Ok(WatchReply(frame))))
+                self.handled += 1;
+                Poll::Ready(Ok(Next::Frame(frame)))
             }
-            Poll::Ready(None) => Poll::Ready(Some(Err(status::etcd(Etcd::Stopped)))),
+            Poll::Ready(None) => Poll::Ready(Err(status::etcd(Etcd::Stopped))),
             Poll::Pending => {
                 self.count();
+                self.handled = 0;
                 Poll::Pending
             }
         }

@@ -133,6 +133,7 @@ impl Writer {
         if revision > state.current {
             return Err(CompactError::Future { current_revision: state.current });
         }
+        state.retired.retire(&self.shared.backend);
         state.compact = revision;
         Ok(marker(SCHEDULED, revision))
     }

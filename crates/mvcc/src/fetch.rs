@@ -4,8 +4,9 @@ use std::ops::ControlFlow;
 
 use api::etcdserverpb::range_request::SortOrder;
 use backend::View;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
+use crate::best::Best;
 use crate::chunks::Chunks;
 use crate::error::{ReadError, missing_row};
 use crate::overlay::Overlay;
@@ -25,13 +26,41 @@ impl<'a> Fetch<'a> {
         Fetch { view, overlay }
     }
 
-    /// The picked records, and whether the limit removed some of them here.
-    pub(crate) fn pick(&self, query: &RangeQuery, pick: Pick) -> Result<(Records, bool), ReadError> {
-        match pick {
-            Pick::Records(records) => Ok((records, false)),
-            Pick::Stored(stored) => Ok((self.fetch(&stored)?, false)),
-            Pick::ByValue(stored) => Ok(apply_limit(query, sort_by_value(query, self.fetch(&stored)?))),
+    /// Sorts records by their values and applies the limit. Returns whether that left any out. With a limit, only about
+    /// twice as many records are in memory at a time.
+    pub(crate) fn sort_by_value(
+        &self,
+        query: &RangeQuery,
+        stored: &[Stored],
+    ) -> Result<(Pick, bool), ReadError> {
+        fn value(record: &[u8]) -> &[u8] {
+            record::value_of(record).expect("a record of the store is an encoded KeyValue")
         }
+        let descend = query.order() == SortOrder::Descend;
+        // Records are visited in any order, so their position decides between equal values.
+        let mut best = Best::new(query.most(), |a: &(Box<[u8]>, usize), b: &(Box<[u8]>, usize)| {
+            let order = value(&a.0).cmp(value(&b.0));
+            if descend { order.reverse() } else { order }.then(a.1.cmp(&b.1))
+        });
+        let mut committed = Vec::with_capacity(stored.len());
+        for (place, revision) in stored.iter().map(Stored::revision).enumerate() {
+            match self.own(revision) {
+                Some(bytes) => best.push((bytes[..].into(), place)),
+                None => committed.push((revision, place)),
+            }
+        }
+        self.visit(committed, |place, bytes| best.push((bytes.into(), place)))?;
+        let (sorted, more) = best.finish();
+        if !query.keys_only {
+            return Ok((Pick::Stored(sorted.iter().map(|(_, place)| stored[*place]).collect()), more));
+        }
+        let mut chunks = Chunks::default();
+        let headers = sorted.iter().map(|(record, _)| {
+            Record(
+                chunks.encode(&Header::parse(record).expect("a record of the store is an encoded KeyValue")),
+            )
+        });
+        Ok((Pick::Records(headers.collect()), more))
     }
 
     pub(crate) fn fetch(&self, picked: &[Stored]) -> Result<Records, ReadError> {
@@ -58,7 +87,7 @@ impl<'a> Fetch<'a> {
     }
 
     /// Visits the records at these revisions, in any order, each with the position given beside its revision.
-    fn visit(
+    pub(crate) fn visit(
         &self,
         mut stored: Vec<(Revision, usize)>,
         mut take: impl FnMut(usize, &[u8]),
@@ -110,120 +139,11 @@ impl<'a> Fetch<'a> {
 const WORTH_OTHERS: usize = 4;
 
 /// A scan is never better than lookups for so few rows.
-const FEW: usize = 8;
+pub(crate) const FEW: usize = 8;
 
 /// Whether one scan over these main revisions is faster than a lookup for each. This is common for keys that
 /// were written one after the other.
-fn is_dense(mains: impl ExactSizeIterator<Item = i64> + Clone) -> bool {
+pub(crate) fn is_dense(mains: impl ExactSizeIterator<Item = i64> + Clone) -> bool {
     let (Some(first), Some(last)) = (mains.clone().min(), mains.clone().max()) else { return false };
     mains.len() > FEW && (last - first) as u64 <= (mains.len() * WORTH_OTHERS) as u64
-}
-
-/// Records of an answer that were not read yet. They are read from the snapshot in which they were selected,
-/// which pins pages of the store as a [`View`] does: read or drop them soon.
-pub struct Unread {
-    fetch: Fetch<'static>,
-    left: std::vec::IntoIter<Stored>,
-}
-
-impl Unread {
-    pub(crate) fn new(view: View, stored: Vec<Stored>) -> Unread {
-        Unread { fetch: Fetch::new(view, None), left: stored.into_iter() }
-    }
-
-    /// The length of each record, in bytes.
-    pub fn lengths(&self) -> impl ExactSizeIterator<Item = usize> {
-        self.left.as_slice().iter().map(|stored| stored.length as usize)
-    }
-
-    /// Whether reading all records at once is cheaper than in parts of `bytes` bytes: all of them can be read
-    /// with one scan, while those of a part lie far apart.
-    pub(crate) fn is_cheaper_at_once(&self, bytes: usize) -> bool {
-        let is_near = |stored: &[Stored]| is_dense(stored.iter().map(|stored| stored.revision().main));
-        let left = self.left.as_slice();
-        let next = self.next(bytes);
-        next > FEW && is_near(left) && !is_near(&left[..next])
-    }
-
-    /// The number of records in the next part.
-    fn next(&self, bytes: usize) -> usize {
-        let mut sum = 0;
-        let fits = self.lengths().take_while(|length| {
-            sum += length;
-            sum <= bytes
-        });
-        fits.count().max(1).min(self.left.len())
-    }
-
-    /// Reads the next records, at most `bytes` bytes but at least one record. Empty if none are left.
-    pub(crate) fn read(&mut self, bytes: usize) -> Result<Records, ReadError> {
-        let next = self.take(bytes);
-        self.fetch.fetch(&next)
-    }
-
-    /// Reads the next records, at most `bytes` bytes but at least one record, into one buffer. `frame` writes
-    /// a prefix for the length of each. Empty if none are left.
-    ///
-    /// # Errors
-    /// When the backend fails.
-    pub fn write(
-        &mut self,
-        bytes: usize,
-        mut frame: impl FnMut(usize, &mut BytesMut),
-    ) -> Result<BytesMut, ReadError> {
-        let next = self.take(bytes);
-        let mut written =
-            BytesMut::with_capacity(next.iter().map(|stored| FRAME + stored.length as usize).sum());
-        let mut begins = Vec::with_capacity(next.len());
-        for stored in &next {
-            frame(stored.length as usize, &mut written);
-            begins.push(written.len());
-            written.resize(written.len() + stored.length as usize, 0);
-        }
-        let mut changed = None;
-        let places = next.iter().map(Stored::revision).zip(0..).collect();
-        self.fetch.visit(places, |place, bytes| {
-            let (begin, length) = (begins[place], next[place].length as usize);
-            match bytes.len() == length {
-                true => written[begin..begin + length].copy_from_slice(bytes),
-                false => changed = Some(next[place].revision()),
-            }
-        })?;
-        changed.map_or(Ok(written), |revision| Err(missing_row(revision)))
-    }
-
-    fn take(&mut self, bytes: usize) -> Vec<Stored> {
-        let count = self.next(bytes);
-        self.left.by_ref().take(count).collect()
-    }
-}
-
-/// Expected length of a prefix, in bytes.
-const FRAME: usize = 8;
-
-fn sort_by_value(query: &RangeQuery, mut records: Records) -> Records {
-    fn value(record: &Record) -> &[u8] {
-        record::value_of(&record.0).expect("a record of the store is an encoded KeyValue")
-    }
-    if query.order() == SortOrder::Descend {
-        records.sort_by(|a, b| value(b).cmp(value(a)));
-    } else {
-        records.sort_by(|a, b| value(a).cmp(value(b)));
-    }
-    records
-}
-
-/// Applies the query's limit, and removes the values if only keys were requested.
-fn apply_limit(query: &RangeQuery, mut records: Records) -> (Records, bool) {
-    let limit = usize::try_from(query.limit).ok().filter(|&limit| limit > 0).unwrap_or(usize::MAX);
-    let more = records.len() > limit;
-    records.truncate(limit);
-    if query.keys_only {
-        let mut chunks = Chunks::default();
-        for record in &mut records {
-            let header = Header::parse(&record.0).expect("a record of the store is an encoded KeyValue");
-            record.0 = chunks.encode(&header);
-        }
-    }
-    (records, more)
 }

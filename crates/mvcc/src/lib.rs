@@ -25,7 +25,8 @@
 //!   present walks no keys.
 //! - `write`: a transaction keeps its changes apart (`overlay`) and installs them together with the revision
 //!   under one lock. `read`, `select` and `fetch` answer a `query`: they first choose versions by the index
-//!   alone, then read their records into few large buffers (`chunks`).
+//!   alone, then read their records into few large buffers (`chunks`). A `list` reads them on demand, so that a long
+//!   response is never in memory as a whole, and `cost` estimates a query before it runs.
 //! - `replay` reads history in order of revisions, for watchers that are behind; `changes` visits it without copying.
 //! - `usage`, `search`, `versions` and `differences` answer people: what takes the space, what a key was, and what has changed. They rest
 //!   on the index, which keeps sums (`sizes`) beside its counts.
@@ -46,9 +47,11 @@
 //! Not here: permissions and the validation of requests (`apply`), leases except for their ids (`lease`), and
 //! sending events (`watch`). Nothing here reads a clock.
 
+mod best;
 mod changes;
 mod chunks;
 mod compaction;
+mod cost;
 mod differences;
 mod error;
 mod event;
@@ -56,8 +59,10 @@ mod fetch;
 mod hash;
 mod history;
 mod index;
+mod list;
 mod open;
 mod overlay;
+mod previous;
 mod query;
 mod read;
 mod record;
@@ -76,13 +81,15 @@ pub use api::etcdserverpb::range_request::{SortOrder, SortTarget};
 pub use api::key_range::KeyRange;
 pub use changes::Change;
 pub use compaction::{CompactError, Progress, ProgressState, compact_revision, compacted_to};
+pub use cost::Cost;
 pub use differences::{Difference, Differences, DifferencesQuery};
 pub use error::ReadError;
 pub use event::Event;
-pub use fetch::Unread;
 pub use hash::HashKv;
 pub use history::KeyInfo;
+pub use list::RecordList;
 pub use open::Opened;
+pub use previous::PreviousRecords;
 pub use query::{RangeQuery, RangeResult, Records};
 pub use read::Selected;
 pub use record::Record;

@@ -69,7 +69,11 @@ pub(crate) fn rebuild(
     let rows = pieces.iter().map(|piece| piece.rows).sum();
     let (index, leases) = build(pieces.into_iter().flat_map(|piece| piece.runs).collect());
     let opened = Opened { leases, keys: index.live() as usize, rows };
-    Ok((State { index, current, compact, bump }, Sweep::resumed(finished, scheduled), opened))
+    Ok((
+        State { index, current, compact, bump, retired: Default::default() },
+        Sweep::resumed(finished, scheduled),
+        opened,
+    ))
 }
 
 /// The rows of a range of revisions.

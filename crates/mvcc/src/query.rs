@@ -64,6 +64,11 @@ impl RangeQuery {
         self.sort.map_or(SortOrder::None, |(_, order)| order)
     }
 
+    /// The limit as a number of records.
+    pub(crate) fn most(&self) -> usize {
+        usize::try_from(self.limit).ok().filter(|&limit| limit > 0).unwrap_or(usize::MAX)
+    }
+
     pub(crate) fn has_filters(&self) -> bool {
         self.min_mod_revision != 0
             || self.max_mod_revision != 0

@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 
 use api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use api::key_range::KeyRange;
-use bytes::BytesMut;
 
+use crate::best::Best;
 use crate::chunks::Chunks;
 use crate::event::Event;
 use crate::history::Version;
@@ -31,6 +31,8 @@ pub(crate) struct Selection {
     pub(crate) count: i64,
     /// Whether the limit left records out. Sorting by value decides this later.
     pub(crate) more: bool,
+    /// Whether the picked records are still to be sorted by value, and then limited.
+    pub(crate) by_value: bool,
     pub(crate) pick: Pick,
 }
 
@@ -39,8 +41,6 @@ pub(crate) enum Pick {
     Records(Records),
     /// Records to be read from the backend, in this order.
     Stored(Vec<Stored>),
-    /// Records to be read from the backend, sorted by value and then limited.
-    ByValue(Vec<Stored>),
 }
 
 /// The revision and the length of a stored record.
@@ -49,18 +49,6 @@ pub(crate) struct Stored {
     main: i64,
     sub: u32,
     pub(crate) length: u32,
-}
-
-impl Selection {
-    /// The bytes of the picked records.
-    pub(crate) fn bytes(&self) -> usize {
-        match &self.pick {
-            Pick::Records(records) => records.iter().map(|record| record.0.len()).sum(),
-            Pick::Stored(stored) | Pick::ByValue(stored) => {
-                stored.iter().map(|stored| stored.length as usize).sum()
-            }
-        }
-    }
 }
 
 impl Stored {
@@ -116,7 +104,7 @@ impl<'a> Source<'a> {
         };
         let mut looked_at = 0;
         let mut broken = false;
-        self.index.walk(range, |key, history| {
+        self.index.walk_existing(range, self.at, |key, history| {
             looked_at += 1;
             if looked_at > budget {
                 return ControlFlow::Break(());
@@ -159,29 +147,22 @@ impl<'a> Source<'a> {
         }
         let count = self.count(&query.range, budget)?;
         if query.count_only || count == 0 {
-            return Some(Selection { count, more: false, pick: Pick::Records(Vec::new()) });
+            return Some(Selection { count, more: false, by_value: false, pick: Pick::Records(Vec::new()) });
         }
         let enough = query.keys_to_visit();
         if (count as u64).min(enough as u64) > budget as u64 {
             return None;
         }
-        let limit = usize::try_from(query.limit).ok().filter(|&limit| limit > 0).unwrap_or(usize::MAX);
         let by_value = query.target() == SortTarget::Value;
-        let (pick, more) = if query.is_key_order() {
-            self.in_key_order(query, limit, enough, budget)?
+        let (pick, more) = if by_value {
+            self.in_key_order(query, KeyOrder { limit: usize::MAX, ..KeyOrder::default() }, budget)?
+        } else if query.is_key_order() {
+            let picker = KeyOrder { keys_only: query.keys_only, limit: query.most(), ..KeyOrder::default() };
+            self.in_key_order(query, picker, budget)?
         } else {
-            let mut found = self.gather(query, enough, budget)?;
-            found.sort(query);
-            let more = !by_value && found.items.len() > limit;
-            if by_value {
-                (Pick::ByValue(found.stored(usize::MAX)), more)
-            } else if query.keys_only {
-                (Pick::Records(found.records(limit)), more)
-            } else {
-                (Pick::Stored(found.stored(limit)), more)
-            }
+            self.sorted(query, budget)?
         };
-        Some(Selection { count, more, pick })
+        Some(Selection { count, more, by_value, pick })
     }
 
     /// Selects a single key.
@@ -191,49 +172,53 @@ impl<'a> Source<'a> {
             None => self.index.get(key).and_then(|history| history.visible(self.at)).copied(),
         };
         let pick = match found {
-            Some(version) if !query.count_only && passes(query, &version) => match query.target() {
-                SortTarget::Value if query.keys_only => Pick::ByValue(vec![Stored::of(&version)]),
-                _ if query.keys_only => {
-                    Pick::Records(vec![key_record(&mut Chunks::default(), key, &version)])
-                }
-                _ => Pick::Stored(vec![Stored::of(&version)]),
+            Some(version) if !query.count_only && passes(query, &version) => match query.keys_only {
+                true => Pick::Records(vec![key_record(&mut Chunks::default(), key, &version)]),
+                false => Pick::Stored(vec![Stored::of(&version)]),
             },
             _ => Pick::Records(Vec::new()),
         };
-        Selection { count: i64::from(found.is_some()), more: false, pick }
+        Selection { count: i64::from(found.is_some()), more: false, by_value: false, pick }
     }
 
     /// Selects records in the order of the index.
-    fn in_key_order(
-        &self,
-        query: &RangeQuery,
-        limit: usize,
-        enough: usize,
-        budget: usize,
-    ) -> Option<(Pick, bool)> {
-        let mut picker = KeyOrder { keys_only: query.keys_only, limit, ..KeyOrder::default() };
-        let mut visited = 0;
-        let done = self.visit_bounded(&query.range, budget, &mut |key, version| {
-            visited += 1;
-            if passes(query, version) && picker.take(key, version).is_break() {
-                return ControlFlow::Break(());
-            }
-            if visited < enough { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        });
+    fn in_key_order(&self, query: &RangeQuery, mut picker: KeyOrder, budget: usize) -> Option<(Pick, bool)> {
+        let done =
+            self.visit_bounded(&query.range, budget, &mut |key, version| match passes(query, version) {
+                true => picker.take(key, version),
+                false => ControlFlow::Continue(()),
+            });
         done.then(|| picker.finish())
     }
 
-    fn gather(&self, query: &RangeQuery, enough: usize, budget: usize) -> Option<Gathered> {
-        let mut found = Gathered::default();
-        let mut visited = 0;
+    /// Selects records in the order of a number in the index, or in descending order of keys.
+    fn sorted(&self, query: &RangeQuery, budget: usize) -> Option<(Pick, bool)> {
+        let sign = if query.order() == SortOrder::Descend { -1 } else { 1 };
+        let mut best = Best::new(query.most(), |a: &Ranked, b: &Ranked| a.rank.cmp(&b.rank));
+        let mut position = 0;
         let done = self.visit_bounded(&query.range, budget, &mut |key, version| {
-            visited += 1;
+            position += 1;
             if passes(query, version) {
-                found.add(version, if query.keys_only { key } else { &[] });
+                let number = match query.target() {
+                    SortTarget::Key | SortTarget::Value => position,
+                    SortTarget::Version => version.version,
+                    SortTarget::Create => version.create,
+                    SortTarget::Mod => version.main,
+                };
+                let key = if query.keys_only { key.into() } else { Box::default() };
+                best.push(Ranked { rank: sign * number, version: *version, key });
             }
-            if visited < enough { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            ControlFlow::Continue(())
         });
-        done.then_some(found)
+        let (items, more) = done.then(|| best.finish())?;
+        let mut chunks = Chunks::default();
+        let pick = match query.keys_only {
+            true => Pick::Records(
+                items.iter().map(|item| key_record(&mut chunks, &item.key, &item.version)).collect(),
+            ),
+            false => Pick::Stored(items.iter().map(|item| Stored::of(&item.version)).collect()),
+        };
+        Some((pick, more))
     }
 }
 
@@ -274,54 +259,11 @@ impl KeyOrder {
     }
 }
 
-/// Versions to be sorted, with their keys if the answer has no values.
-#[derive(Default)]
-struct Gathered {
-    items: Vec<Item>,
-    keys: BytesMut,
-}
-
-struct Item {
+/// A version to be sorted, with its key if the response has no values.
+struct Ranked {
+    rank: i64,
     version: Version,
-    /// The end of the key in `keys`, and its length.
-    key_end: usize,
-    key_len: usize,
-}
-
-impl Gathered {
-    fn add(&mut self, version: &Version, key: &[u8]) {
-        self.keys.extend_from_slice(key);
-        self.items.push(Item { version: *version, key_end: self.keys.len(), key_len: key.len() });
-    }
-
-    /// Sorts the items, which are in key order. Equal items stay in it.
-    fn sort(&mut self, query: &RangeQuery) {
-        let by = |of: fn(&Version) -> i64| move |item: &Item| of(&item.version);
-        let descend = query.order() == SortOrder::Descend;
-        let sort = |items: &mut Vec<Item>, number: &dyn Fn(&Item) -> i64| {
-            items.sort_by(|a, b| {
-                let order = number(a).cmp(&number(b));
-                if descend { order.reverse() } else { order }
-            });
-        };
-        match query.target() {
-            SortTarget::Key if descend => self.items.reverse(),
-            SortTarget::Key | SortTarget::Value => {}
-            SortTarget::Version => sort(&mut self.items, &by(|version| version.version)),
-            SortTarget::Create => sort(&mut self.items, &by(|version| version.create)),
-            SortTarget::Mod => sort(&mut self.items, &by(|version| version.main)),
-        }
-    }
-
-    fn stored(&self, limit: usize) -> Vec<Stored> {
-        self.items.iter().take(limit).map(|item| Stored::of(&item.version)).collect()
-    }
-
-    fn records(&self, limit: usize) -> Records {
-        let mut chunks = Chunks::default();
-        let key = |item: &Item| &self.keys[item.key_end - item.key_len..item.key_end];
-        self.items.iter().take(limit).map(|item| key_record(&mut chunks, key(item), &item.version)).collect()
-    }
+    key: Box<[u8]>,
 }
 
 /// A record without its value.

@@ -10,6 +10,7 @@ use crate::compaction::Sweep;
 use crate::error::ReadError;
 use crate::hash::HashKv;
 use crate::index::Index;
+use crate::list::Retired;
 use crate::open::{self, Opened};
 use crate::revision::Revision;
 use crate::sizes::Sizes;
@@ -46,6 +47,8 @@ pub(crate) struct State {
     pub(crate) compact: i64,
     /// The last row without a key.
     pub(crate) bump: Option<Revision>,
+    /// Shared with the lists that were selected since the last compaction.
+    pub(crate) retired: Retired,
 }
 
 impl Store {
@@ -127,6 +130,7 @@ impl Writer {
         self.current = state.current;
         let old = {
             let mut shown = self.shared.state.write();
+            shown.retired.retire(&self.shared.backend);
             installed.publish();
             std::mem::replace(&mut *shown, state)
         };

@@ -8,6 +8,7 @@ use crate::event::Event;
 use crate::history::KeyInfo;
 use crate::overlay::Overlay;
 use crate::query::{RangeQuery, RangeResult};
+use crate::read::Selected;
 use crate::record::{Header, Record};
 use crate::revision::Revision;
 use crate::select::Source;
@@ -63,12 +64,18 @@ impl WriteTxn<'_> {
         self.writer.shared.range(query, Some(&self.overlay))
     }
 
-    /// As [`range`](Self::range), but reads nothing if the records have more than `most` bytes, and returns `None` then.
+    /// As [`range`](Self::range), but reads no records. They can be read after the [`commit`](Self::commit).
     ///
     /// # Errors
     /// As for [`range`](Self::range).
-    pub fn range_within(&self, query: &RangeQuery, most: usize) -> Result<Option<RangeResult>, ReadError> {
-        self.writer.shared.range_within(query, Some(&self.overlay), most)
+    pub fn select(&self, query: &RangeQuery) -> Result<Selected, ReadError> {
+        self.writer.shared.select(query, Some(&self.overlay))
+    }
+
+    /// Whether `holds` is true for the metadata of every key in a range. Only the index is read.
+    pub fn all_keys(&self, range: &KeyRange, holds: impl FnMut(KeyInfo) -> bool) -> bool {
+        let all = self.writer.shared.all_keys(range, 0, Some(&self.overlay), holds);
+        all.expect("the current revision can be read")
     }
 
     /// The metadata of a key; `None` if it does not exist.

@@ -256,25 +256,25 @@ fn flat(event: &Event) -> (At, bool, KeyValue) {
 }
 
 fn in_parts(store: &Store, query: &RangeQuery, bytes: usize) -> Result<RangeResult, ReadError> {
-    let (mut result, mut unread) = store.select(query.clone())?.begin(bytes)?;
-    while unread.lengths().len() > 0 {
-        let expected: Vec<usize> = unread.lengths().collect();
-        let mut lengths = Vec::new();
-        let mut part = unread
-            .write(bytes, |length, before| {
-                lengths.push(length);
-                before.put_u8(b'#');
-            })?
-            .freeze();
+    let mvcc::Selected { revision, records: list, count, more } = store.select(query)?;
+    let mut result = RangeResult { revision, records: Vec::new(), count, more };
+    while result.records.len() < list.len() {
+        let next = list.part(result.records.len(), bytes);
+        let (mut lengths, mut part) = (Vec::new(), bytes::BytesMut::new());
+        list.write(next.clone(), &mut part, |length, before| {
+            lengths.push(length);
+            before.put_u8(b'#');
+        })?;
+        let mut part = part.freeze();
         assert!(lengths.len() == 1 || lengths.iter().sum::<usize>() <= bytes, "{lengths:?} in {bytes}");
-        assert_eq!(lengths, expected[..lengths.len()], "known beforehand");
+        assert_eq!(lengths, next.map(|at| list.length(at)).collect::<Vec<_>>(), "known beforehand");
         for length in lengths {
             assert_eq!(part.get_u8(), b'#');
             result.records.push(Record(part.split_to(length)));
         }
         assert!(part.is_empty());
     }
-    assert!(unread.write(bytes, |_, _| unreachable!())?.is_empty());
+    assert!(list.part(list.len(), bytes).is_empty());
     Ok(result)
 }
 

@@ -52,6 +52,8 @@ pub struct Client {
     pub is_secure: bool,
     /// The common name in its certificate, empty if it has none. None without a certificate.
     pub common_name: Option<String>,
+    /// Its account in a memory budget.
+    pub connection: admission::Connection,
 }
 
 /// The requests that a port serves.
@@ -177,6 +179,9 @@ impl Connections {
             remote: stream.remote(),
             is_secure: stream.is_secure(),
             common_name: stream.common_name(),
+            connection: admission::Connection::new(
+                stream.remote().map(|remote| remote.to_string()).unwrap_or_default(),
+            ),
         });
         let is_secure = client.is_secure;
         let (in_flight, remote, revoked) = (InFlight::default(), client.remote, stream.revoked());

@@ -53,10 +53,13 @@ const ERROR_RESETS: usize = 100_000;
 /// Metadata hold tokens, traces and what proxies add.
 const METADATA: u32 = 16 << 20;
 
-/// The bytes that a client may send on one stream, and on all, before they are read. h2 closes a connection if small frames that
-/// wait make up half of its window, so it has room for 17,000 that come one by one while nothing is read.
-const STREAM_WINDOW: u32 = 256 << 10;
-const CONNECTION_WINDOW: u32 = 8 << 20;
+/// The bytes that a client may send on one stream before they are read.
+pub const STREAM_WINDOW: u32 = 256 << 10;
+
+/// The same for all streams of a connection. Requests that wait for the memory budget hold at most 56 MiB of it, so they never
+/// block lease renewals. h2 closes a connection if small frames that wait make up half of this window, so it has room for
+/// 130,000 that come one by one while nothing is read.
+const CONNECTION_WINDOW: u32 = 64 << 20;
 
 /// The bytes of a stream that are encoded before the client has room for them.
 const SEND_BUFFER: usize = 400 << 10;

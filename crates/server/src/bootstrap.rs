@@ -51,11 +51,6 @@ use crate::membership::{shared_secret, versions};
 use crate::repair::rejoin::check_forced_start;
 use crate::snapshots;
 
-/// The size of redb's page cache. Puts fill it with the pages that they write, so it is part of the memory of every busy member.
-/// Other pages are read from the system's file cache: with half of this, lists of 500 small keys take a fifth more CPU time, and
-/// with twice as much no less.
-const CACHE_BYTES: usize = 32 << 20;
-
 /// The applied part of raft's log that stays in memory, for followers that are a little behind. Others are sent what the
 /// log on disk has.
 const CATCH_UP_BYTES: usize = 16 << 20;
@@ -185,7 +180,7 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
 
     let mut closing = Closing(None);
     let storage = Storage::File(config.backend_path());
-    let opened = catch_unwind(AssertUnwindSafe(|| Backend::open(storage, backend_options())));
+    let opened = catch_unwind(AssertUnwindSafe(|| Backend::open(storage, backend_options(config))));
     let opened =
         opened.unwrap_or_else(|_| Err(backend::Error::Corrupt("redb cannot make sense of it".into())));
     let backend = opened.map_err(StartError::Backend)?;
@@ -326,8 +321,15 @@ fn open_machine(config: &Config, backend: &Backend) -> Result<(Machine, Shared),
     opened.map_err(StartError::Machine)
 }
 
-fn backend_options() -> Options {
-    Options { cache_bytes: CACHE_BYTES, flush_bytes: crate::flush_thread::FLUSH_BYTES, ..Options::default() }
+fn backend_options(config: &Config) -> Options {
+    let shares = crate::memory::shares(config);
+    let flush_bytes = crate::flush_thread::FLUSH_BYTES.min(shares.write_buffer / 4);
+    Options {
+        cache_bytes: shares.cache,
+        buffer_bytes: shares.write_buffer,
+        flush_bytes,
+        ..Options::default()
+    }
 }
 
 /// Refuses a directory of etcd's, or a file in its place, and leaves it unchanged.

@@ -130,6 +130,13 @@ pub struct Config {
     /// `--max-request-bytes`.
     #[default(1_572_864)]
     pub max_request_bytes: usize,
+    /// `--memory-limit`.
+    pub memory_limit: admission::MemoryLimit,
+    /// `--overload`.
+    pub overload: admission::Mode,
+    /// `--priority-prefix`: long requests for keys with this prefix are served first.
+    #[default = "/registry/leases/"]
+    pub priority_prefix: String,
     /// `--compaction-batch-limit`: rows per step of a compaction.
     #[serde(rename = "compaction-batch-limit")]
     #[default(1_000)]

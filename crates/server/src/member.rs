@@ -23,6 +23,7 @@ use crate::compaction::Compaction;
 use crate::config::Config;
 use crate::leadership::Leadership;
 use crate::leadership::leases::{Clearings, LeaseIds};
+use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::moments::MomentsFile;
 use crate::phases::Phases;
@@ -59,6 +60,7 @@ pub struct Member {
     /// Removed members whose connections are still open, and the times of their removal.
     leaving: Mutex<Vec<(u64, Instant)>>,
     compaction: Compaction,
+    memory: Memory,
     metrics: Metrics,
     /// Produces this member's reports for the consoles of its peers.
     pub reports: crate::Reports,
@@ -92,6 +94,7 @@ impl Member {
             compaction: Compaction::new(),
             reports: crate::Reports::default(),
             stall: Stall::default(),
+            memory: Memory::new(&config),
             metrics: Metrics::new(),
             passwords: Passwords::new(config.bcrypt_cost),
             defragmenting: watch::Sender::new(0),
@@ -110,6 +113,11 @@ impl Member {
     /// The member's settings.
     pub fn config(&self) -> &Config {
         &self.config
+    }
+
+    /// The memory limit, and the budget for requests and responses.
+    pub fn memory(&self) -> &Memory {
+        &self.memory
     }
 
     /// The certificates for connections to other members.

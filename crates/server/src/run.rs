@@ -112,6 +112,7 @@ impl Server {
         if !forced {
             peer_events::connect(&member, &member.cluster(), &parts.remotes);
         }
+        member.memory().check_at_start();
         let stop_flushing = Arc::new(AtomicBool::new(false));
         let stop_compacting = Arc::new(AtomicBool::new(false));
         let stop_clock = Arc::new(AtomicBool::new(false));
@@ -326,6 +327,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
         () = working => {}
         () = lost_entries::monitor(member, failures) => {}
         () = repair::monitor(member, failures) => {}
+        () = member.memory().monitor() => {}
         () = member.stopping() => {}
     }
 }

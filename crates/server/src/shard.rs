@@ -161,6 +161,7 @@ fn hub_options(member: &Member, seed: u64) -> watch::Options {
     watch::Options {
         fragment_bytes: member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD),
         progress_interval: member.config().progress_interval,
+        hub_bytes: crate::memory::shares(member.config()).events / member.config().shards,
         seed,
         ..watch::Options::default()
     }

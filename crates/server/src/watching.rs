@@ -38,6 +38,16 @@ impl WatchStream {
         Shard::with(|shard| shard.hub(|hub| hub.is_backed_up(self.id)))
     }
 
+    /// True if the next frame needs a step through history.
+    pub fn is_catch_up_due(&self) -> bool {
+        Shard::with(|shard| shard.hub(|hub| hub.is_catch_up_due(self.id)))
+    }
+
+    /// True if frames are queued, or watchers have history left to read.
+    pub fn has_more(&self) -> bool {
+        Shard::with(|shard| shard.hub(|hub| hub.has_more(self.id)))
+    }
+
     /// The next frame to send; `None` once the member stops.
     pub fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Frame>> {
         Shard::with(|shard| shard.poll_stream(self.id, context))

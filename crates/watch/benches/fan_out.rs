@@ -54,8 +54,8 @@ impl History for Past {
         Ok(Chunk { events, next: to + 1 })
     }
 
-    fn value_at(&self, _: &Bytes, _: i64) -> Result<Option<Bytes>, HistoryError> {
-        Ok(None)
+    fn previous(&self, events: &[Event]) -> Result<Box<dyn watch::Previous>, HistoryError> {
+        Ok(Box::new(vec![None; events.len()]))
     }
 
     fn compact_revision(&self) -> i64 {
@@ -93,7 +93,7 @@ fn drain(hub: &mut Hub, past: &Past, woken: &mut Vec<StreamId>, out: &mut BytesM
             if let Some(frame) = hub.next(stream, past).unwrap() {
                 frames += 1;
                 bytes += frame.encoded_len() as u64;
-                frame.write_to(out);
+                frame.write_to(out).unwrap();
             }
         }
         out.clear();
@@ -203,7 +203,7 @@ fn catch_up(kind: &str, past: &dyn History, watchers: usize, revisions: i64, pre
         steps += 1;
         if let Some(frame) = frame {
             frames += 1;
-            frame.write_to(&mut out);
+            frame.write_to(&mut out).unwrap();
             out.clear();
         }
     }

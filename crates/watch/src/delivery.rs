@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use crate::Event;
-use crate::frame::{Body, BodyWriter, element_len};
-use crate::history::{History, HistoryError};
+use crate::frame::{Body, element_len};
+use crate::history::{History, HistoryError, Previous};
 
 /// The events of some complete revisions for one group of watchers.
 #[derive(Debug)]
@@ -18,8 +18,8 @@ pub(crate) struct Delivery {
     /// The revision in the header of a response that ends with these events: that of the last event for new
     /// events, the hub's revision for events from history.
     pub(crate) header: i64,
-    /// The events, in order.
-    pub(crate) events: Box<[Event]>,
+    /// The events, in order. Long responses share them, and not the delivery: its references count its queues.
+    pub(crate) events: Arc<[Event]>,
     /// Memory use, in bytes.
     pub(crate) weight: usize,
     plain: OnceLock<Body>,
@@ -28,9 +28,21 @@ pub(crate) struct Delivery {
 
 /// The variant for watchers with `prev_kv`.
 #[derive(Debug)]
-struct WithPrevious {
-    pairs: Box<[Option<Bytes>]>,
-    body: Body,
+enum WithPrevious {
+    Read {
+        pairs: Vec<Option<Bytes>>,
+        body: Body,
+    },
+    /// The pairs are too long for one response. Each watcher reads them while it sends them.
+    Long(Arc<dyn Previous>),
+}
+
+/// The events of a delivery for one watcher.
+pub(crate) enum Encoded<'a> {
+    /// The encoded events, and their previous pairs if the watcher wants them.
+    Body(&'a Body, Option<&'a [Option<Bytes>]>),
+    /// The previous pairs are long, and were not read.
+    Long(&'a Arc<dyn Previous>),
 }
 
 impl Delivery {
@@ -79,7 +91,7 @@ impl Delivery {
             if revision.last().is_some_and(|last| last.revision.main != event.revision.main || split) {
                 close(&mut revision, &mut revision_bytes);
             }
-            revision_bytes += element_len(event.tombstone, &event.record, None);
+            revision_bytes += element_len(event, None);
             revision.push(event.clone());
         }
         close(&mut revision, &mut revision_bytes);
@@ -96,54 +108,38 @@ impl Delivery {
         Delivery::new(kept, header)
     }
 
-    /// The encoded events.
+    /// Encodes the events, unless they have more than `max_bytes` with their previous pairs.
     ///
     /// # Errors
     /// When previous pairs are needed and cannot be read.
-    pub(crate) fn body(&self, prev_kv: bool, history: &dyn History) -> Result<&Body, HistoryError> {
-        if prev_kv {
-            return Ok(&self.with_previous(history)?.body);
-        }
-        Ok(self.plain.get_or_init(|| {
-            let bytes = self.events.iter().map(|e| e.record.len() + 32).sum();
-            let mut writer = BodyWriter::with_capacity(bytes);
-            self.events.iter().for_each(|event| writer.event(event.tombstone, &event.record, None));
-            writer.finish()
-        }))
-    }
-
-    /// Every event with its previous pair, if `prev_kv` is set and the pair exists.
-    ///
-    /// # Errors
-    /// As [`Delivery::body`].
-    pub(crate) fn elements(
+    pub(crate) fn encoded(
         &self,
         prev_kv: bool,
+        max_bytes: usize,
         history: &dyn History,
-    ) -> Result<impl Iterator<Item = (&Event, Option<&Bytes>)>, HistoryError> {
-        let pairs = if prev_kv { Some(&self.with_previous(history)?.pairs) } else { None };
-        let previous = move |at: usize| pairs.and_then(|pairs| pairs[at].as_ref());
-        Ok(self.events.iter().enumerate().map(move |(at, event)| (event, previous(at))))
+    ) -> Result<Encoded<'_>, HistoryError> {
+        if !prev_kv {
+            return Ok(Encoded::Body(self.plain.get_or_init(|| Body::of_events(&self.events, None)), None));
+        }
+        Ok(match self.with_previous(max_bytes, history)? {
+            WithPrevious::Read { pairs, body } => Encoded::Body(body, Some(pairs)),
+            WithPrevious::Long(previous) => Encoded::Long(previous),
+        })
     }
 
-    fn with_previous(&self, history: &dyn History) -> Result<&WithPrevious, HistoryError> {
+    fn with_previous(&self, max_bytes: usize, history: &dyn History) -> Result<&WithPrevious, HistoryError> {
         if let Some(known) = self.with_previous.get() {
             return Ok(known);
         }
-        let previous = |event: &Event| {
-            // Only the event that created a key has no previous pair.
-            if !event.tombstone && event.create_revision == event.revision.main {
-                return Ok(None);
-            }
-            history.value_at(&event.key, event.revision.main - 1)
+        let previous = history.previous(&self.events)?;
+        let lengths =
+            self.events.iter().enumerate().map(|(at, event)| element_len(event, previous.length(at)));
+        let found = if lengths.sum::<usize>() > max_bytes {
+            WithPrevious::Long(previous.into())
+        } else {
+            let pairs = previous.read(0..self.events.len())?;
+            WithPrevious::Read { body: Body::of_events(&self.events, Some(&pairs)), pairs }
         };
-        let pairs = self.events.iter().map(previous).collect::<Result<Box<[_]>, _>>()?;
-        let bytes = self.events.iter().map(|e| e.record.len() + 40).sum::<usize>()
-            + pairs.iter().flatten().map(Bytes::len).sum::<usize>();
-        let mut writer = BodyWriter::with_capacity(bytes);
-        for (event, pair) in self.events.iter().zip(&pairs) {
-            writer.event(event.tombstone, &event.record, pair.as_ref());
-        }
-        Ok(self.with_previous.get_or_init(|| WithPrevious { pairs, body: writer.finish() }))
+        Ok(self.with_previous.get_or_init(|| found))
     }
 }

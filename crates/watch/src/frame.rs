@@ -6,6 +6,10 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 
 use api::etcdserverpb::WatchResponse;
 
+use crate::Event;
+use crate::history::HistoryError;
+use crate::long::LongEvents;
+
 /// The values in the header of every response beside the revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
@@ -27,36 +31,61 @@ pub struct Identity {
 pub struct Frame {
     prefix: Prefix,
     body: Body,
+    /// Events behind the body that are encoded while the frame is sent.
+    long: Option<Box<LongEvents>>,
     watch_id: i64,
     events: usize,
 }
 
 impl Frame {
     pub(crate) fn new(prefix: Prefix, watch_id: i64, events: usize, body: Body) -> Frame {
-        Frame { prefix, body, watch_id, events }
+        Frame { prefix, body, long: None, watch_id, events }
+    }
+
+    pub(crate) fn long(prefix: Prefix, watch_id: i64, long: LongEvents) -> Frame {
+        Frame { prefix, body: Body::Empty, watch_id, events: long.events(), long: Some(Box::new(long)) }
     }
 
     /// The size of the encoded message in bytes.
     pub fn encoded_len(&self) -> usize {
-        self.prefix.as_ref().len() + self.body.len()
+        self.prefix.as_ref().len() + self.body.len() + self.long.as_ref().map_or(0, |long| long.encoded_len())
     }
 
     /// Appends the encoded message to `out`.
-    pub fn write_to(&self, out: &mut impl BufMut) {
+    ///
+    /// # Errors
+    /// When previous pairs cannot be read.
+    pub fn write_to(&self, out: &mut impl BufMut) -> Result<(), HistoryError> {
         out.put_slice(self.prefix.as_ref());
         for piece in self.body.pieces() {
             out.put_slice(piece);
         }
+        if let Some(long) = &self.long {
+            for piece in LongEvents::clone(long) {
+                out.put_slice(&piece?);
+            }
+        }
+        Ok(())
+    }
+
+    /// The encoded message in pieces, for one that is too long to be copied as a whole.
+    pub fn into_pieces(self) -> Pieces {
+        let mut encoded = vec![Bytes::copy_from_slice(self.prefix.as_ref())];
+        encoded.extend_from_slice(self.body.pieces());
+        Pieces { encoded: encoded.into_iter(), long: self.long }
     }
 
     /// The encoded message in one piece.
+    ///
+    /// # Panics
+    /// When previous pairs cannot be read.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.encoded_len());
-        self.write_to(&mut out);
+        self.write_to(&mut out).expect("previous pairs can be read");
         out.freeze()
     }
 
-    /// The decoded message, for the JSON gateway and tests.
+    /// The decoded message, for locks, which want no previous pairs, and for tests.
     pub fn to_message(&self) -> WatchResponse {
         WatchResponse::decode(self.to_bytes()).expect("a frame is the encoding of a response")
     }
@@ -71,9 +100,29 @@ impl Frame {
         self.prefix.control
     }
 
+    /// Whether the response continues in the next frame.
+    pub(crate) fn is_fragment(&self) -> bool {
+        self.prefix.fragment
+    }
+
     /// The number of events in the response.
     pub fn events(&self) -> usize {
         self.events
+    }
+}
+
+/// The pieces of an encoded response, in order. Long previous pairs are read piece by piece.
+#[derive(Debug)]
+pub struct Pieces {
+    encoded: std::vec::IntoIter<Bytes>,
+    long: Option<Box<LongEvents>>,
+}
+
+impl Iterator for Pieces {
+    type Item = Result<Bytes, HistoryError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.encoded.next().map(Ok).or_else(|| self.long.as_mut()?.next())
     }
 }
 
@@ -100,6 +149,8 @@ pub(crate) struct Prefix {
     len: u8,
     /// Whether it reports that a watcher was created or canceled.
     control: bool,
+    /// Whether the response continues in the next frame.
+    fragment: bool,
 }
 
 impl Prefix {
@@ -107,7 +158,7 @@ impl Prefix {
     const MAX: usize = 2 + 5 * 11 + 11 + 11 + 2 * 2 + 2;
 
     pub(crate) fn new(identity: Identity, revision: i64, watch_id: i64) -> Prefix {
-        let mut prefix = Prefix { bytes: [0; Prefix::MAX], len: 2, control: false };
+        let mut prefix = Prefix { bytes: [0; Prefix::MAX], len: 2, control: false, fragment: false };
         prefix.number(tag::CLUSTER_ID, identity.cluster_id);
         prefix.number(tag::MEMBER_ID, identity.member_id);
         prefix.number(tag::REVISION, revision as u64);
@@ -138,6 +189,7 @@ impl Prefix {
 
     pub(crate) fn fragment(mut self) -> Prefix {
         self.number(tag::FRAGMENT, 1);
+        self.fragment = true;
         self
     }
 
@@ -171,6 +223,18 @@ pub(crate) enum Body {
 }
 
 impl Body {
+    /// The encoded events, each with its pair in `previous`.
+    pub(crate) fn of_events(events: &[Event], previous: Option<&[Option<Bytes>]>) -> Body {
+        let pair = |at: usize| previous.and_then(|pairs| pairs[at].as_ref());
+        let records =
+            events.iter().enumerate().flat_map(|(at, event)| [Some(&event.record), pair(at)]).flatten();
+        let copied =
+            records.map(|record| 16 + if record.len() < BodyWriter::OWN_PIECE { record.len() } else { 0 });
+        let mut writer = BodyWriter::with_capacity(copied.sum());
+        events.iter().enumerate().for_each(|(at, event)| writer.event(event, pair(at)));
+        writer.finish()
+    }
+
     pub(crate) fn cancel_reason(reason: &str) -> Body {
         let mut out = Vec::with_capacity(reason.len() + 6);
         out.push(tag::CANCEL_REASON);
@@ -226,13 +290,13 @@ impl BodyWriter {
     }
 
     /// Appends one element of the `events` field.
-    pub(crate) fn event(&mut self, tombstone: bool, record: &Bytes, prev: Option<&Bytes>) {
+    pub(crate) fn event(&mut self, event: &Event, prev: Option<&Bytes>) {
         self.open.put_u8(Self::EVENTS);
-        encode_varint(event_len(tombstone, record, prev) as u64, &mut self.open);
-        if tombstone {
+        encode_varint(event_len(event, prev.map(Bytes::len)) as u64, &mut self.open);
+        if event.tombstone {
             self.open.put_slice(&Self::TYPE_DELETE);
         }
-        self.record(Self::KV, record);
+        self.record(Self::KV, &event.record);
         if let Some(prev) = prev {
             self.record(Self::PREV_KV, prev);
         }
@@ -266,13 +330,13 @@ fn field_len(len: usize) -> usize {
     1 + encoded_len_varint(len as u64) + len
 }
 
-/// The size of an encoded `mvccpb.Event`.
-fn event_len(tombstone: bool, record: &Bytes, prev: Option<&Bytes>) -> usize {
-    let kind = if tombstone { BodyWriter::TYPE_DELETE.len() } else { 0 };
-    kind + field_len(record.len()) + prev.map_or(0, |prev| field_len(prev.len()))
+/// The size of an encoded `mvccpb.Event` whose previous pair has `prev` bytes.
+fn event_len(event: &Event, prev: Option<usize>) -> usize {
+    let kind = if event.tombstone { BodyWriter::TYPE_DELETE.len() } else { 0 };
+    kind + field_len(event.record.len()) + prev.map_or(0, field_len)
 }
 
 /// The size of an event as an element of a response's `events` field.
-pub(crate) fn element_len(tombstone: bool, record: &Bytes, prev: Option<&Bytes>) -> usize {
-    field_len(event_len(tombstone, record, prev))
+pub(crate) fn element_len(event: &Event, prev: Option<usize>) -> usize {
+    field_len(event_len(event, prev))
 }

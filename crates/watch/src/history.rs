@@ -1,6 +1,7 @@
 //! Read access to past events.
 
 use std::fmt;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -24,15 +25,37 @@ pub trait History {
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<Chunk, HistoryError>;
 
-    /// The encoded `mvccpb.KeyValue` of `key` at `revision`; `None` if it did not exist or the revision was
-    /// compacted.
+    /// Finds the pair that each of `events` has replaced.
     ///
     /// # Errors
     /// [`HistoryError::Failed`] when the storage cannot be read.
-    fn value_at(&self, key: &Bytes, revision: i64) -> Result<Option<Bytes>, HistoryError>;
+    fn previous(&self, events: &[Event]) -> Result<Box<dyn Previous>, HistoryError>;
 
     /// Events below this revision were compacted.
     fn compact_revision(&self) -> i64;
+}
+
+/// The previous pairs of some events, as encoded `mvccpb.KeyValue`s, by the position of the event. An event has none if it
+/// created its key, or if the revision before it was compacted when this was made.
+pub trait Previous: fmt::Debug + Send + Sync {
+    /// The length of a pair, in bytes.
+    fn length(&self, event: usize) -> Option<usize>;
+
+    /// Reads the pairs of these events.
+    ///
+    /// # Errors
+    /// [`HistoryError::Failed`] when the storage cannot be read.
+    fn read(&self, events: Range<usize>) -> Result<Vec<Option<Bytes>>, HistoryError>;
+}
+
+impl Previous for Vec<Option<Bytes>> {
+    fn length(&self, event: usize) -> Option<usize> {
+        self[event].as_ref().map(Bytes::len)
+    }
+
+    fn read(&self, events: Range<usize>) -> Result<Vec<Option<Bytes>>, HistoryError> {
+        Ok(self[events].to_vec())
+    }
 }
 
 /// The events of some consecutive revisions.

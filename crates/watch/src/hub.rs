@@ -178,6 +178,7 @@ impl Hub {
     pub fn cancel(&mut self, stream: StreamId, watch_id: i64, current_revision: i64) {
         let Some(open) = self.streams.get_mut(stream.0) else { return };
         let Some(watcher) = open.watchers.remove(&watch_id) else { return };
+        open.drop_fragments(watch_id);
         if let Some(watcher) = watcher {
             self.remove_watcher(watcher);
         }

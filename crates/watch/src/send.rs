@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 
 use crate::arena::Key;
-use crate::frame::{Body, BodyWriter, Frame, Prefix, element_len};
+use crate::frame::{Body, Frame, Prefix};
 use crate::history::{History, HistoryError};
 use crate::hub::{Hub, NO_WATCHER, StreamId};
+use crate::respond::Responder;
 use crate::stream::Item;
 
 /// An empty queue with a larger capacity is freed.
@@ -53,6 +54,7 @@ impl Hub {
             None => self.pop(key, history)?,
         };
         let open = &mut self.streams[key];
+        open.is_within_response = frame.as_ref().is_some_and(Frame::is_fragment);
         open.since_step += usize::from(frame.is_some());
         open.is_woken = open.has_more();
         Ok(frame)
@@ -123,41 +125,19 @@ impl Hub {
         let Some(watcher) = self.watchers.get_mut(key) else { return Ok(None) };
         let open = &mut self.streams[stream];
         let request = &watcher.request;
-        let (mut body, mut bytes, mut events, mut header, mut taken) = (Body::Empty, 0, 0, 0, 0);
         let barriers = watcher.queue.front().map(|queued| queued.barriers);
-        for queued in watcher.queue.iter().take_while(|queued| Some(queued.barriers) == barriers) {
-            let delivery = &queued.delivery;
-            let more = match delivery.body(request.prev_kv, history) {
-                Ok(more) => more,
-                Err(_) if taken > 0 => break,
+        let queued = watcher.queue.iter().take_while(|queued| Some(queued.barriers) == barriers);
+        let responder =
+            Responder { identity: self.identity, watch_id: watcher.id, request, options: &self.options };
+        let (frame, taken) =
+            match responder.respond(queued.map(|queued| &queued.delivery), history, &mut open.fragments) {
+                Ok(response) => response,
                 Err(failure) => {
                     open.queue.push_front(Item::Events(key));
                     return Err(failure);
                 }
             };
-            let full = bytes + more.len() > self.options.response_bytes
-                || events + delivery.events.len() > self.options.response_events;
-            if full && taken > 0 {
-                break;
-            }
-            body.append(more);
-            bytes += more.len();
-            events += delivery.events.len();
-            header = delivery.header;
-            taken += 1;
-        }
-        let prefix = Prefix::new(self.identity, header, watcher.id);
-        let mut frame = Frame::new(prefix, watcher.id, events, body);
-        if request.fragment && events > 1 && frame.encoded_len() >= self.options.fragment_bytes {
-            let mut split = Split::new(prefix, watcher.id, self.options.fragment_bytes);
-            for queued in watcher.queue.range(..taken) {
-                for (event, previous) in queued.delivery.elements(request.prev_kv, history)? {
-                    split.add(event, previous);
-                }
-            }
-            open.fragments = split.finish();
-            frame = open.fragments.pop_front().unwrap_or(frame);
-        }
+        let events: usize = watcher.queue.range(..taken).map(|queued| queued.delivery.events.len()).sum();
         for queued in watcher.queue.drain(..taken) {
             self.counts.pending_bytes -= open.memory.release(queued);
         }
@@ -170,56 +150,5 @@ impl Hub {
         self.counts.pending_events -= events;
         self.counts.sent_events += events as u64;
         Ok(Some(frame))
-    }
-}
-
-/// Splits a response as etcd does: each part has as many events as fit below the limit, but at least one, and
-/// all parts but the last are marked as fragments.
-struct Split {
-    prefix: Prefix,
-    watch_id: i64,
-    limit: usize,
-    size: usize,
-    events: usize,
-    writer: BodyWriter,
-    parts: VecDeque<Frame>,
-}
-
-impl Split {
-    fn new(prefix: Prefix, watch_id: i64, limit: usize) -> Split {
-        let size = prefix.fragment().as_ref().len();
-        Split {
-            prefix,
-            watch_id,
-            limit,
-            size,
-            events: 0,
-            writer: BodyWriter::default(),
-            parts: VecDeque::new(),
-        }
-    }
-
-    fn add(&mut self, event: &crate::Event, previous: Option<&bytes::Bytes>) {
-        let len = element_len(event.tombstone, &event.record, previous);
-        if self.events > 0 && self.size + len >= self.limit {
-            let prefix = self.prefix.fragment();
-            self.close(prefix);
-        }
-        self.writer.event(event.tombstone, &event.record, previous);
-        self.size += len;
-        self.events += 1;
-    }
-
-    fn close(&mut self, prefix: Prefix) {
-        let body = std::mem::take(&mut self.writer).finish();
-        self.parts.push_back(Frame::new(prefix, self.watch_id, self.events, body));
-        self.events = 0;
-        self.size = self.prefix.fragment().as_ref().len();
-    }
-
-    fn finish(mut self) -> VecDeque<Frame> {
-        let prefix = self.prefix;
-        self.close(prefix);
-        self.parts
     }
 }

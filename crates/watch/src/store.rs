@@ -1,10 +1,11 @@
 //! Reads history from the store.
 
+use std::ops::Range;
+
 use bytes::Bytes;
+use mvcc::{Event, PreviousRecords, ReadError, Store};
 
-use mvcc::{KeyRange, RangeQuery, ReadError, Store};
-
-use crate::history::{Chunk, History, HistoryError};
+use crate::history::{Chunk, History, HistoryError, Previous};
 
 impl History for Store {
     fn events(
@@ -18,21 +19,23 @@ impl History for Store {
         Ok(Chunk { events: piece.events, next: piece.next })
     }
 
-    fn value_at(&self, key: &Bytes, revision: i64) -> Result<Option<Bytes>, HistoryError> {
-        // For the store revision 0 means the current one.
-        if revision < 1 {
-            return Ok(None);
-        }
-        let query = RangeQuery { revision, ..RangeQuery::new(KeyRange::Key(key.clone())) };
-        match self.range(&query) {
-            Ok(result) => Ok(result.records.into_iter().next().map(|record| record.0)),
-            Err(ReadError::Compacted { .. }) => Ok(None),
-            Err(failure) => Err(failure.into()),
-        }
+    fn previous(&self, events: &[Event]) -> Result<Box<dyn Previous>, HistoryError> {
+        Ok(Box::new(Store::previous(self, events)))
     }
 
     fn compact_revision(&self) -> i64 {
         Store::compact_revision(self)
+    }
+}
+
+impl Previous for PreviousRecords {
+    fn length(&self, event: usize) -> Option<usize> {
+        PreviousRecords::length(self, event)
+    }
+
+    fn read(&self, events: Range<usize>) -> Result<Vec<Option<Bytes>>, HistoryError> {
+        let records = PreviousRecords::read(self, events)?;
+        Ok(records.into_iter().map(|record| record.map(|record| record.0)).collect())
     }
 }
 

@@ -30,8 +30,10 @@ pub(crate) struct Stream {
     /// The highest revision in a control response. It may be ahead of the hub; no progress below it is
     /// reported.
     pub(crate) control_revision: i64,
-    /// The rest of a split response, which is sent first.
+    /// The frames that are left of a split delivery, all of one watcher. They are sent first.
     pub(crate) fragments: VecDeque<Frame>,
+    /// Whether the last frame was a fragment, whose response has to be completed.
+    pub(crate) is_within_response: bool,
     pub(crate) memory: QueueMemory,
     pub(crate) unsynced: Unsynced,
     pub(crate) progress_requests: ProgressRequests,
@@ -165,6 +167,14 @@ impl Stream {
         self.queue.push_back(item);
         // Planted: new events are sent with events that were queued before a progress response.
         self.barriers += u64::from(!planted::is("events-join-ahead-of-progress"));
+    }
+
+    /// Drops the frames of a canceled watcher, except those that complete a response that has begun.
+    pub(crate) fn drop_fragments(&mut self, watch_id: i64) {
+        if self.fragments.front().is_some_and(|frame| frame.watch_id() == watch_id) {
+            let last = self.fragments.iter().position(|frame| !frame.is_fragment());
+            self.fragments.truncate(last.filter(|_| self.is_within_response).map_or(0, |last| last + 1));
+        }
     }
 
     /// Whether [`Hub::next`](crate::Hub::next) has more to do.

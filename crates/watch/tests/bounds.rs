@@ -79,8 +79,8 @@ impl History for Endless {
         Ok(Chunk { events, next: to + 1 })
     }
 
-    fn value_at(&self, _: &Bytes, _: i64) -> Result<Option<Bytes>, HistoryError> {
-        Ok(None)
+    fn previous(&self, events: &[Event]) -> Result<Box<dyn watch::Previous>, HistoryError> {
+        Ok(Box::new(vec![None; events.len()]))
     }
 
     fn compact_revision(&self) -> i64 {
@@ -283,4 +283,25 @@ fn thousands_of_watchers_are_created_and_canceled_under_writes() {
         assert!(hub.next(stream, &store).unwrap().unwrap().to_message().canceled);
     }
     assert_eq!(hub.counts().watchers, 0);
+}
+
+/// Each cancel once scanned all ended watchers, which takes minutes for so many.
+#[test]
+fn compacted_watchers_are_canceled_without_a_scan_and_get_no_progress() {
+    const WATCHERS: i64 = 200_000;
+    let mut store = Memory::default();
+    for _ in 0..5 {
+        store.commit(&[Change::Put("a".into(), "v".into())]);
+    }
+    store.compact(store.revision);
+    let mut hub = Hub::new(store.revision);
+    let stream = hub.open_stream();
+    let request =
+        WatchRequest { start_revision: 2, ..WatchRequest::new(KeyRange::Key(Bytes::from_static(b"a"))) };
+    (0..WATCHERS).for_each(|_| hub.create(stream, request.clone(), store.revision));
+    let responses = |hub: &mut Hub| std::iter::from_fn(|| hub.next(stream, &store).unwrap()).count() as i64;
+    assert_eq!(responses(&mut hub), 2 * WATCHERS, "created, and canceled by the compaction");
+    hub.request_progress(stream, store.revision);
+    (0..WATCHERS).for_each(|id| hub.cancel(stream, id, store.revision));
+    assert_eq!(responses(&mut hub), WATCHERS);
 }

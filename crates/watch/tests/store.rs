@@ -12,7 +12,7 @@ use backend::{Backend, Seal, Storage, Target};
 use bytes::Bytes;
 use mvcc::{Prepared, ProgressState, Store, Writer};
 use testkit::Random;
-use watch::{Batch, Filters, Frame, History, Hub, Options, StreamId, WatchRequest};
+use watch::{Batch, Filters, Frame, Hub, Options, StreamId, WatchRequest};
 
 /// A store and its model.
 struct State {
@@ -289,13 +289,40 @@ fn take(
     frame.events()
 }
 
+/// gRPC clients accept 4 MiB by default, and fail at each attempt on a longer response that need not be so long.
 #[test]
-fn there_is_no_previous_value_before_the_first_revision() {
+fn previous_values_count_for_the_size_of_a_response_and_survive_a_compaction() {
+    const VALUE: usize = 200_000;
     let folder = tempfile::tempdir().unwrap();
     let mut pair = State::new(folder.path().join("db"));
-    pair.commit(&[Change::Put("a".into(), "1".into())]);
-    let key = Bytes::from_static(b"a");
-    assert_eq!(pair.store.value_at(&key, 0), Ok(None), "0 is not the current revision here");
-    assert_eq!(pair.store.value_at(&key, 1), Ok(None));
-    assert_eq!(pair.store.value_at(&key, 2).unwrap(), pair.model.record_at(&key, 2));
+    let keys: Vec<String> = (0..20).map(|number| format!("k{number:02}")).collect();
+    for key in &keys {
+        pair.commit(&[Change::Put(key.clone(), "v".repeat(VALUE))]);
+    }
+    let start_revision = pair.store.current_revision() + 1;
+    for key in &keys {
+        pair.commit(&[Change::Delete(key.clone())]);
+    }
+    let mut hub = Hub::new(pair.store.current_revision());
+    let stream = hub.open_stream();
+    let create = api::etcdserverpb::WatchCreateRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        start_revision,
+        prev_kv: true,
+        ..Default::default()
+    };
+    hub.create(stream, WatchRequest::from_message(&create), 0);
+    let frames: Vec<_> = std::iter::from_fn(|| hub.next(stream, &pair.store).unwrap()).collect();
+    pair.compact(pair.store.current_revision());
+    let mut deleted = Vec::new();
+    for frame in frames {
+        assert!(frame.encoded_len() <= (1 << 20) + 100, "a response of {} bytes", frame.encoded_len());
+        let pieces: Vec<Bytes> = frame.clone().into_pieces().map(Result::unwrap).collect();
+        assert!(pieces.iter().all(|piece| piece.len() < 2 * VALUE));
+        assert_eq!((pieces.concat().len(), pieces.concat().into()), (frame.encoded_len(), frame.to_bytes()));
+        let previous = frame.to_message().events.into_iter().map(|event| event.prev_kv.unwrap());
+        deleted.extend(previous.map(|kv| (kv.key, kv.value.len())));
+    }
+    assert_eq!(deleted, keys.into_iter().map(|key| (Bytes::from(key), VALUE)).collect::<Vec<_>>());
 }

@@ -187,6 +187,7 @@ impl Answer for MemberAnswer {
 
 /// Tells the services who sends a request, and from where. Outside the console, the certificate of a JSON request is only logged.
 fn note_client<B>(request: &mut Request<B>, client: &Client) {
+    request.extensions_mut().insert(client.connection.clone());
     if let Some(remote) = client.remote {
         request.extensions_mut().insert(ClientAddress(remote));
     }

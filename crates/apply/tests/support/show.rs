@@ -68,6 +68,7 @@ fn outcome(reply: &Reply) -> String {
             format!("@{rev} members:\n{}", lines.collect::<String>())
         }
         Body::Internal => format!("@{rev} done\n"),
+        Body::Long(_) => format!("@{rev} a long response\n"),
         Body::Nothing | Body::TooLarge => format!("@{rev} nothing\n"),
     }
 }

@@ -102,6 +102,26 @@ impl Index {
         &self,
         range: &KeyRange,
         since: i64,
+        visit: impl FnMut(&[u8], &History) -> ControlFlow<()>,
+    ) {
+        self.walk_unless(range, &|child| child.newest <= since, visit);
+    }
+
+    /// As [`walk`](Self::walk), but skips nodes whose keys were all deleted up to the revision `at`. So the first key of a
+    /// queue is found at once, however many have gone through it.
+    pub(crate) fn walk_existing(
+        &self,
+        range: &KeyRange,
+        at: i64,
+        visit: impl FnMut(&[u8], &History) -> ControlFlow<()>,
+    ) {
+        self.walk_unless(range, &|child| child.sizes.keys == 0 && child.newest <= at, visit);
+    }
+
+    fn walk_unless(
+        &self,
+        range: &KeyRange,
+        is_skipped: &impl Fn(&Child) -> bool,
         mut visit: impl FnMut(&[u8], &History) -> ControlFlow<()>,
     ) {
         _ = match range {
@@ -110,7 +130,7 @@ impl Index {
                 Some(history) => visit(key, history),
                 None => ControlFlow::Continue(()),
             },
-            _ => walk(&self.root, Some(range.start()), range.end(), since, &mut visit),
+            _ => walk(&self.root, Some(range.start()), range.end(), is_skipped, &mut visit),
         };
     }
 
@@ -158,10 +178,10 @@ fn walk(
     child: &Child,
     start: Option<&[u8]>,
     end: Bound<&[u8]>,
-    since: i64,
+    is_skipped: &impl Fn(&Child) -> bool,
     visit: &mut impl FnMut(&[u8], &History) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
-    if child.newest <= since {
+    if is_skipped(child) {
         return ControlFlow::Continue(());
     }
     match &*child.node {
@@ -173,7 +193,7 @@ fn walk(
         }
         Node::Inner(inner) => {
             for (child, start, end) in covered(inner, start, end) {
-                walk(child, start, end, since, visit)?;
+                walk(child, start, end, is_skipped, visit)?;
             }
         }
     }

@@ -233,8 +233,8 @@ mod tests {
         ) -> Result<watch::Chunk, watch::HistoryError> {
             unreachable!("all are synced")
         }
-        fn value_at(&self, _: &bytes::Bytes, _: i64) -> Result<Option<bytes::Bytes>, watch::HistoryError> {
-            Ok(None)
+        fn previous(&self, _: &[watch::Event]) -> Result<Box<dyn watch::Previous>, watch::HistoryError> {
+            unreachable!("no watcher wants previous pairs")
         }
         fn compact_revision(&self) -> i64 {
             -1

@@ -51,7 +51,7 @@ pub(crate) fn read_only(metrics: &Metrics, response: &TxnResponse) {
 pub(crate) fn applied(metrics: &Metrics, applied: &Applied) {
     let Ok(reply) = &applied.outcome else { return };
     let mut counts = Counts::default();
-    match &reply.body {
+    match reply.body.outline() {
         Body::Put(_) => counts.puts = 1,
         Body::DeleteRange(_) => counts.deletes = 1,
         Body::Txn(response) => counts.add(response),

@@ -2,12 +2,14 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use admission::{Resource, Usage};
 use api::ETCD_VERSION;
 use api::etcdserverpb::AlarmType;
 use prometheus::{Counter, Encoder, Gauge, GaugeVec, IntCounterVec, Opts, Registry, TextEncoder};
 
 use crate::compaction::quota;
 use crate::member::Member;
+use crate::memory::Memory;
 use crate::metrics::peers;
 
 /// All metrics of the member in Prometheus' text format.
@@ -15,6 +17,7 @@ pub fn scrape(member: &Member) -> Vec<u8> {
     let _scrape = member.metrics().scrapes().begin();
     let mut families = member.metrics().registry().gather();
     families.extend(read_elsewhere(member).gather());
+    families.extend(memory(member.memory()).gather());
     families.sort_by(|a, b| a.name().cmp(b.name()));
     let mut text = Vec::new();
     // This fails only for a family without samples, which a registry never returns.
@@ -43,6 +46,49 @@ impl Readings {
         gauge.with_label_values(&[value]).set(1.0);
         self.0.register(Box::new(gauge)).expect("a metric name used once");
     }
+}
+
+/// The memory limit, and each resource of the budget.
+fn memory(memory: &Memory) -> Registry {
+    let to = Readings(Registry::new());
+    to.gauge(
+        "cairn_memory_limit_bytes",
+        "The memory limit; 0 if there is none.",
+        memory.limit().unwrap_or(0) as f64,
+    );
+    let stalled = memory.stalled_readers() as f64;
+    to.counter(
+        "cairn_budget_stalled_readers_total",
+        "Calls that were canceled because the client did not read.",
+        stalled,
+    );
+    let usages = Resource::ALL.map(|resource| (resource.name(), memory.budget().usage(resource)));
+    let gauge = |name: &str, help: &str, value: fn(&Usage) -> usize| {
+        let gauge = GaugeVec::new(Opts::new(name, help), &["resource"]).expect("a valid metric name");
+        usages
+            .iter()
+            .for_each(|(resource, usage)| gauge.with_label_values(&[resource]).set(value(usage) as f64));
+        to.0.register(Box::new(gauge)).expect("a metric name used once");
+    };
+    gauge("cairn_budget_capacity", "The size of a resource of the budget.", |usage| usage.capacity);
+    gauge("cairn_budget_used", "The part of a resource that is reserved.", |usage| usage.used);
+    gauge("cairn_budget_waiting_requests", "Requests that wait for a resource.", |usage| usage.waiting);
+    let counter = |name: &str, help: &str, value: fn(&Usage) -> u64| {
+        let counter = IntCounterVec::new(Opts::new(name, help), &["resource"]).expect("a valid metric name");
+        usages
+            .iter()
+            .for_each(|(resource, usage)| counter.with_label_values(&[resource]).inc_by(value(usage)));
+        to.0.register(Box::new(counter)).expect("a metric name used once");
+    };
+    counter("cairn_budget_delayed_total", "Reservations that had to wait for a resource.", |usage| {
+        usage.delayed
+    });
+    counter(
+        "cairn_budget_refused_total",
+        "Requests that were refused because the queue was full.",
+        |usage| usage.refused,
+    );
+    to.0
 }
 
 fn flag(is: bool) -> f64 {

@@ -141,14 +141,16 @@ impl History for Memory {
         Ok(Chunk { events, next })
     }
 
-    fn value_at(&self, key: &Bytes, revision: i64) -> Result<Option<Bytes>, HistoryError> {
+    fn previous(&self, events: &[Event]) -> Result<Box<dyn watch::Previous>, HistoryError> {
         if self.broken.get() {
             return Err(HistoryError::Failed("the disk is on fire".into()));
         }
-        if revision < self.compact {
-            return Ok(None);
-        }
-        Ok(self.record_at(key, revision))
+        let pair = |event: &Event| {
+            let before = event.revision.main - 1;
+            let is_creation = !event.tombstone && event.create_revision == event.revision.main;
+            if is_creation || before < self.compact { None } else { self.record_at(&event.key, before) }
+        };
+        Ok(Box::new(events.iter().map(pair).collect::<Vec<_>>()))
     }
 
     fn compact_revision(&self) -> i64 {

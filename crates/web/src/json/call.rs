@@ -4,17 +4,20 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, BytesMut};
 use grpc::{ClientAddress, ClientCertificate, Services};
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, TE, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version};
 use http_body::Body as _;
+use prost_reflect::MessageDescriptor;
 use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
 
+use crate::json::long::{Converter, LONG};
 use crate::json::requests::FRAME;
 use crate::json::routes::Route;
+use crate::json::translate;
 
 /// The prefix of HTTP headers that are gRPC metadata.
 const METADATA: &str = "grpc-metadata-";
@@ -29,7 +32,7 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// So many bytes of an answer are gathered before the other connections of the thread get a turn.
-const PART: usize = 256 << 10;
+const PART: usize = 64 << 10;
 
 /// Begins a call.
 pub(super) async fn begin(services: &Services, route: &Route, asked: &Request<()>, body: Body) -> Answers {
@@ -37,7 +40,7 @@ pub(super) async fn begin(services: &Services, route: &Route, asked: &Request<()
     let deadline = match headers.get(TIMEOUT).map_or(Ok(None), timeout) {
         // A time beyond the clock's range is no deadline.
         Ok(timeout) => timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
-        Err(status) => return Answers::refused(status),
+        Err(status) => return Answers::refused(route, status),
     };
     let mut request = Request::new(body);
     *request.method_mut() = Method::POST;
@@ -53,19 +56,22 @@ pub(super) async fn begin(services: &Services, route: &Route, asked: &Request<()
     if asked.extensions().get::<super::CertificateIsUser>().is_some() {
         request.headers_mut().remove(GATEWAY);
     }
+    if let Some(connection) = asked.extensions().get::<admission::Connection>() {
+        request.extensions_mut().insert(connection.clone());
+    }
     let call = services.call(request);
     let response = match deadline {
         None => call.await,
         Some(deadline) => match timeout_at(deadline, call).await {
             Ok(response) => response,
-            Err(_) => return Answers::refused(too_late()),
+            Err(_) => return Answers::refused(route, too_late()),
         },
     };
     // The status of a call that is refused at once is in the headers.
     let refused =
         Status::from_header_map(response.headers()).filter(|status| status.code() != tonic::Code::Ok);
     let deadline = deadline.map(|deadline| Box::pin(sleep_until(deadline)));
-    Answers { refused, body: Some(response.into_body()), deadline, ..Answers::default() }
+    Answers { refused, body: Some(response.into_body()), deadline, ..Answers::empty(route) }
 }
 
 /// The status of a call that missed its deadline.
@@ -118,9 +124,18 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     metadata
 }
 
-/// The answers of a call. Dropping this cancels the call.
-#[derive(Default)]
+/// The JSON of a response, or a part of that of a long one.
+pub(super) struct Piece {
+    pub(super) text: Vec<u8>,
+    /// Whether the response ends with it.
+    pub(super) is_last: bool,
+}
+
+/// The answers of a call as JSON. Dropping this cancels the call.
 pub(super) struct Answers {
+    kind: MessageDescriptor,
+    /// For a long response that has begun.
+    converter: Option<Converter>,
     refused: Option<Status>,
     /// None once it has ended.
     body: Option<Body>,
@@ -132,30 +147,38 @@ pub(super) struct Answers {
 }
 
 impl Answers {
-    /// The answers of a call that was refused.
-    fn refused(status: Status) -> Self {
-        Self { refused: Some(status), ..Self::default() }
+    fn empty(route: &Route) -> Self {
+        let (kind, buffer) = (route.output.clone(), BytesMut::new());
+        Self { kind, converter: None, refused: None, body: None, buffer, gathered: 0, deadline: None }
     }
 
-    /// The next message; an error is the last.
-    pub(super) async fn next(&mut self) -> Option<Result<Bytes, Status>> {
+    /// The answers of a call that was refused.
+    fn refused(route: &Route, status: Status) -> Self {
+        Self { refused: Some(status), ..Self::empty(route) }
+    }
+
+    /// The next piece; an error is the last.
+    pub(super) async fn next(&mut self) -> Option<Result<Piece, Status>> {
         std::future::poll_fn(|context| self.poll_next(context)).await
     }
 
-    pub(super) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    pub(super) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Piece, Status>>> {
         if let Some(status) = self.refused.take() {
             self.body = None;
             return Poll::Ready(Some(Err(status)));
         }
         loop {
-            if let Some(message) = self.message() {
-                return Poll::Ready(Some(Ok(message)));
+            if let Some(piece) = self.convert().transpose() {
+                return Poll::Ready(Some(piece));
             }
             if self.gathered >= PART {
                 self.gathered = 0;
                 ready!(pin!(tokio::task::yield_now()).poll(context));
             }
-            let Some(body) = &mut self.body else { return Poll::Ready(None) };
+            let Some(body) = &mut self.body else {
+                let is_cut = self.converter.take().is_some();
+                return Poll::Ready(is_cut.then(|| Err(Status::internal("a response is incomplete"))));
+            };
             if let Some(deadline) = &mut self.deadline
                 && deadline.as_mut().poll(context).is_ready()
             {
@@ -171,8 +194,9 @@ impl Answers {
                     Err(frame) => {
                         self.body = None;
                         let status = frame.trailers_ref().and_then(Status::from_header_map);
-                        let failure = status.filter(|status| status.code() != tonic::Code::Ok);
-                        return Poll::Ready(failure.map(Err));
+                        if let Some(failure) = status.filter(|status| status.code() != tonic::Code::Ok) {
+                            return Poll::Ready(Some(Err(failure)));
+                        }
                     }
                 },
                 Some(Err(status)) => {
@@ -184,20 +208,32 @@ impl Answers {
         }
     }
 
-    /// The first message of the buffer, if it is complete. Messages are not compressed, since the call did not accept it.
-    fn message(&mut self) -> Option<Bytes> {
-        let length = self.buffer.get(1..FRAME)?;
-        let length = u32::from_be_bytes(length.try_into().ok()?) as usize;
-        if self.buffer.len() < FRAME + length {
-            return None;
+    /// Converts the start of the buffer: a short message if it is complete, or what there is of a long one. Messages are not
+    /// compressed, since the call did not accept it.
+    fn convert(&mut self) -> Result<Option<Piece>, Status> {
+        let mut text = Vec::new();
+        if self.converter.is_none() {
+            let Some(&[_, length @ ..]) = self.buffer.first_chunk::<FRAME>() else { return Ok(None) };
+            let length = u32::from_be_bytes(length) as usize;
+            if length <= LONG && self.buffer.len() < FRAME + length {
+                return Ok(None);
+            }
+            self.buffer.advance(FRAME);
+            match length <= LONG {
+                true => text = translate::to_json(&self.kind, self.buffer.split_to(length).freeze())?,
+                false => self.converter = Some(Converter::begin(self.kind.clone(), length, &mut text)),
+            }
         }
-        self.buffer.advance(FRAME);
-        let message = self.buffer.split_to(length).freeze();
+        if let Some(converter) = &mut self.converter
+            && converter.convert(&mut self.buffer, &mut text)?
+        {
+            self.converter = None;
+        }
         if self.buffer.is_empty() {
             // It would keep the memory of the message.
             self.buffer = BytesMut::new();
         }
-        Some(message)
+        Ok((!text.is_empty()).then_some(Piece { text, is_last: self.converter.is_none() }))
     }
 }
 

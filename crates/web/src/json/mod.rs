@@ -20,13 +20,13 @@
 
 mod call;
 mod lenient;
+mod long;
 mod refusal;
 mod requests;
 mod results;
 mod routes;
 pub(crate) mod socket;
 mod split;
-mod text;
 mod translate;
 
 use grpc::Services;
@@ -34,25 +34,21 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Bytes;
-use prost_reflect::MessageDescriptor;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::json::call::Answers;
+use crate::json::call::{Answers, Piece};
 use crate::json::requests::Requests;
 use crate::json::results::Results;
+#[cfg(any(test, feature = "fuzzing"))]
 use crate::json::routes::Route;
 pub(crate) use crate::json::routes::Routes;
-use crate::json::text::Text;
 
 /// The prefix of the methods' paths.
 pub(crate) const PREFIX: &str = "/v3/";
 
 /// The path where a user gets a token.
 pub(crate) const AUTHENTICATE: &str = "/v3/auth/authenticate";
-
-/// Messages of more bytes are converted on another thread, since that takes a millisecond or more.
-const LONG: usize = 64 * 1024;
 
 /// A header that etcd's gateway adds to answers.
 const GRPC_CONTENT_TYPE: (http::HeaderName, HeaderValue) = (
@@ -134,8 +130,7 @@ impl Json {
                 Err(status) => return refusal::whole(&status),
             }
         };
-        let mut response =
-            if route.gives_stream { stream(route, answers).await } else { one(route, answers).await };
+        let mut response = if route.gives_stream { stream(answers).await } else { one(answers).await };
         let (name, value) = GRPC_CONTENT_TYPE;
         response.headers_mut().insert(name, value);
         response
@@ -143,37 +138,25 @@ impl Json {
 }
 
 /// The answer of a method that has one.
-async fn one(route: &Route, mut answers: Answers) -> Response<Body> {
-    let answer = match answers.next().await {
-        Some(Ok(message)) => to_json(&route.output, message).await,
-        Some(Err(status)) => Err(status),
-        None => Err(Status::internal("a call ended without an answer")),
-    };
-    match answer {
-        Ok(text) => json(StatusCode::OK, Body::new(Text::new(text))),
-        Err(status) => refusal::whole(&status),
+async fn one(mut answers: Answers) -> Response<Body> {
+    match answers.next().await {
+        Some(Ok(Piece { text, is_last: true })) => {
+            json(StatusCode::OK, Body::new(Full::new(Bytes::from(text))))
+        }
+        Some(Ok(first)) => json(StatusCode::OK, Body::new(Results::new(Some(first), answers, false))),
+        Some(Err(status)) => refusal::whole(&status),
+        None => refusal::whole(&Status::internal("a call ended without an answer")),
     }
-}
-
-/// A message as JSON. A long one is converted on another thread, so that other requests are served meanwhile.
-async fn to_json(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-    if message.len() <= LONG {
-        return translate::to_json(kind, message);
-    }
-    let kind = kind.clone();
-    tokio::task::spawn_blocking(move || translate::to_json(&kind, message))
-        .await
-        .unwrap_or_else(|_| Err(Status::internal("the answer was interrupted")))
 }
 
 /// The answers of a method that returns a stream. The headers wait for the first answer: if that is an error, it decides
 /// the HTTP status.
-async fn stream(route: &Route, mut answers: Answers) -> Response<Body> {
+async fn stream(mut answers: Answers) -> Response<Body> {
     match answers.next().await {
         Some(Err(status)) => refusal::of_stream(&status),
         first => {
             let first = first.and_then(Result::ok);
-            json(StatusCode::OK, Body::new(Results::new(first, answers, route.output.clone())))
+            json(StatusCode::OK, Body::new(Results::new(first, answers, true)))
         }
     }
 }

@@ -1,39 +1,51 @@
-//! The answers of a stream as lines of JSON.
+//! The responses of a call as a body of JSON.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use http_body::{Body, Frame};
 use hyper::body::Bytes;
-use prost_reflect::MessageDescriptor;
 use tonic::Status;
 
-use crate::json::call::Answers;
-use crate::json::{refusal, translate};
+use crate::json::call::{Answers, Piece};
+use crate::json::refusal;
 
-/// A body with `{"result": …}` for each answer, and `{"error": …}` at the end if there was one.
+/// For a stream, a line `{"result": …}` for each response, and `{"error": …}` at the end if there was one. Else the one
+/// response. An error in the middle of a response aborts the body, so that no client takes a part for the whole.
 pub(super) struct Results {
-    first: Option<Bytes>,
-    /// None after an error.
+    first: Option<Piece>,
+    /// None after the end.
     answers: Option<Answers>,
-    kind: MessageDescriptor,
+    is_stream: bool,
+    is_within_response: bool,
 }
 
 impl Results {
-    /// `first` and the other answers, all messages of this kind.
-    pub(super) fn new(first: Option<Bytes>, answers: Answers, kind: MessageDescriptor) -> Self {
-        Self { first, answers: Some(answers), kind }
+    /// `first` and the other pieces of `answers`.
+    pub(super) fn new(first: Option<Piece>, answers: Answers, is_stream: bool) -> Self {
+        Self { first, answers: Some(answers), is_stream, is_within_response: false }
     }
 
-    fn line(&mut self, answer: Result<Bytes, Status>) -> Bytes {
-        let text = answer.and_then(|message| translate::to_json(&self.kind, message));
-        match text {
-            Ok(text) => [b"{\"result\":", text.as_slice(), b"}\n"].concat().into(),
+    fn text(&mut self, piece: Result<Piece, Status>) -> Result<Bytes, Status> {
+        let Piece { text, is_last } = match piece {
+            Ok(piece) => piece,
             Err(status) => {
                 self.answers = None;
-                refusal::in_stream(&status).into()
+                return if self.is_within_response {
+                    Err(status)
+                } else {
+                    Ok(refusal::in_stream(&status).into())
+                };
             }
+        };
+        let is_first = !std::mem::replace(&mut self.is_within_response, !is_last);
+        if !self.is_stream {
+            self.answers.take_if(|_| is_last);
+            return Ok(text.into());
         }
+        let before: &[u8] = if is_first { b"{\"result\":" } else { b"" };
+        let after: &[u8] = if is_last { b"}\n" } else { b"" };
+        Ok([before, &text, after].concat().into())
     }
 }
 
@@ -45,13 +57,13 @@ impl Body for Results {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let answer = match self.first.take() {
+        let piece = match self.first.take() {
             Some(first) => Some(Ok(first)),
             None => match &mut self.answers {
                 Some(answers) => std::task::ready!(answers.poll_next(context)),
                 None => None,
             },
         };
-        Poll::Ready(answer.map(|answer| Ok(Frame::data(self.line(answer)))))
+        Poll::Ready(piece.map(|piece| self.text(piece).map(Frame::data)))
     }
 }

@@ -132,12 +132,15 @@ async fn read(mut messages: SplitStream<Stream>, sender: Sender<Bytes, Infallibl
 /// Sends each line of a body as a message, and closes the socket.
 async fn write(mut body: Body, mut answers: SplitSink<Stream, Message>) {
     let mut buffer = BytesMut::new();
-    while let Some(Ok(frame)) = body.frame().await {
+    while let Some(frame) = body.frame().await {
+        // An error cuts a line short, which must not be sent.
+        let Ok(frame) = frame else { return };
         let Ok(piece) = frame.into_data() else { continue };
-        buffer.extend_from_slice(&piece);
-        while let Some(length) = buffer.iter().position(|byte| *byte == b'\n') {
-            let line = buffer.split_to(length + 1);
-            if !send(&line[..length], &mut answers).await {
+        for part in piece.split_inclusive(|byte| *byte == b'\n') {
+            buffer.extend_from_slice(part);
+            if part.ends_with(b"\n")
+                && !send(std::mem::take(&mut buffer).trim_ascii_end(), &mut answers).await
+            {
                 return;
             }
         }

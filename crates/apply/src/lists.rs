@@ -1,0 +1,156 @@
+//! The records in the response to a command: listed while it is executed, and read afterwards.
+//!
+//! A short command can ask for the whole store many times, and every member executes it, also when it replays its WAL. So
+//! executing only finds the records in the index. If they are short, they are read right after the commit. Otherwise the
+//! response is a [`LongBody`], and only the member that has the client reads them, while it sends them.
+//!
+//! Every range, put and deletion has one slot for records, numbered in the order of execution.
+
+use std::sync::Arc;
+
+use api::etcdserverpb::TxnResponse;
+use api::etcdserverpb::response_op::Response;
+use api::limits::TXN_ANSWER_BYTES;
+use api::mvccpb::KeyValue;
+use mvcc::{RangeQuery, ReadError, Record, RecordList};
+
+use crate::read::Reader;
+use crate::rejection::{Failure, ReadFailure};
+use crate::reply::Body;
+
+/// The most bytes of records that are read while an entry is applied.
+const SHORT_BYTES: usize = 4 << 10;
+
+/// Collects the lists of one response.
+pub(crate) struct Lists {
+    /// The lists that are not empty, with their slots.
+    lists: Vec<(usize, RecordList)>,
+    slots: usize,
+    /// The size of the response if all records were read and decoded, and its limit.
+    size: usize,
+    limit: usize,
+    bytes: usize,
+}
+
+impl Lists {
+    /// For requests that read nothing twice, and so no more than the store has.
+    pub(crate) fn unlimited() -> Lists {
+        Lists { lists: Vec::new(), slots: 0, size: 0, limit: usize::MAX, bytes: 0 }
+    }
+
+    pub(crate) fn of_txn() -> Lists {
+        Lists { limit: TXN_ANSWER_BYTES, ..Lists::unlimited() }
+    }
+
+    /// Leaves the next slot empty.
+    pub(crate) fn skip(&mut self) {
+        self.slots += 1;
+    }
+
+    /// Fills the next slot, and returns `count` and `more` of the query. Does nothing once the limit is exceeded.
+    pub(crate) fn select(
+        &mut self,
+        reader: &impl Reader,
+        query: &RangeQuery,
+    ) -> Result<(i64, bool), ReadFailure> {
+        if self.size > self.limit {
+            return Ok((0, false));
+        }
+        let selected = reader.select(query)?;
+        if !selected.records.is_empty() {
+            let bytes = selected.records.bytes();
+            self.bytes += bytes;
+            self.size += bytes + selected.records.len() * size_of::<KeyValue>();
+            self.lists.push((self.slots, selected.records));
+        }
+        self.skip();
+        Ok((selected.count, selected.more))
+    }
+
+    /// Adds the records to their response. Call it after the commit, when the command's own writes are in the store.
+    pub(crate) fn complete(self, mut body: Body) -> Result<Body, Failure> {
+        if self.size > self.limit {
+            return Ok(Body::TooLarge);
+        }
+        if self.bytes > SHORT_BYTES {
+            let lists = self.lists.into_iter().map(|(slot, list)| (slot, Arc::new(list))).collect();
+            return Ok(Body::Long(Box::new(LongBody { outline: body, lists })));
+        }
+        if !self.lists.is_empty() {
+            fill(&mut body, self.lists.iter().map(|(slot, list)| (*slot, list)))?;
+        }
+        Ok(body)
+    }
+}
+
+/// A response whose records were not read yet.
+#[derive(Clone, Debug)]
+pub struct LongBody {
+    /// The response to a range, a put, a deletion or a transaction, without any records.
+    pub outline: Body,
+    /// The records of the slots that have any, in order.
+    pub lists: Vec<(usize, Arc<RecordList>)>,
+}
+
+impl PartialEq for LongBody {
+    /// Compares the lengths of records, and not their contents.
+    fn eq(&self, other: &Self) -> bool {
+        let mut pairs = self.lists.iter().zip(&other.lists);
+        (&self.outline, self.lists.len()) == (&other.outline, other.lists.len())
+            && pairs.all(|(own, other)| own.0 == other.0 && own.1.lengths().eq(other.1.lengths()))
+    }
+}
+
+impl LongBody {
+    /// The length of all records, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.lists.iter().map(|(_, list)| list.bytes()).sum()
+    }
+
+    /// The memory that the lists occupy, in bytes.
+    pub fn memory(&self) -> usize {
+        self.lists.iter().map(|(_, list)| list.memory()).sum()
+    }
+
+    /// Reads all records into the response.
+    ///
+    /// # Errors
+    /// When the backend fails.
+    pub fn read(mut self) -> Result<Body, ReadError> {
+        fill(&mut self.outline, self.lists.iter().map(|(slot, list)| (*slot, &**list)))?;
+        Ok(self.outline)
+    }
+}
+
+/// Reads each list into its slot.
+fn fill<'a>(body: &mut Body, lists: impl Iterator<Item = (usize, &'a RecordList)>) -> Result<(), ReadError> {
+    let (mut lists, mut slots) = (lists.peekable(), 0..);
+    let mut next = || {
+        let slot = slots.next();
+        let Some((_, list)) = lists.next_if(|(at, _)| Some(*at) == slot) else { return Ok(Vec::new()) };
+        Ok(list.read(0..list.len())?.iter().map(Record::decode).collect())
+    };
+    match body {
+        Body::Range(range) => range.kvs = next()?,
+        Body::Put(put) => put.prev_kv = next()?.pop(),
+        Body::DeleteRange(delete) => delete.prev_kvs = next()?,
+        Body::Txn(txn) => fill_txn(txn, &mut next)?,
+        other => unreachable!("{other:?} has no records"),
+    }
+    Ok(())
+}
+
+fn fill_txn(
+    txn: &mut TxnResponse,
+    next: &mut dyn FnMut() -> Result<Vec<KeyValue>, ReadError>,
+) -> Result<(), ReadError> {
+    for response in txn.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
+        match response {
+            Response::ResponseRange(range) => range.kvs = next()?,
+            Response::ResponsePut(put) => put.prev_kv = next()?.pop(),
+            Response::ResponseDeleteRange(delete) => delete.prev_kvs = next()?,
+            Response::ResponseTxn(nested) => fill_txn(nested, next)?,
+        }
+    }
+    Ok(())
+}

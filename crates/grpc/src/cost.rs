@@ -1,0 +1,56 @@
+//! Estimates writes and transactions before they run. A request that names only single keys costs nothing to estimate.
+
+use api::etcdserverpb::compare::CompareTarget;
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{Compare, DeleteRangeRequest, TxnRequest};
+use mvcc::{Cost, KeyRange, RangeQuery, Store};
+
+/// Deleting a key or reading its value takes about as long as visiting so many in the index.
+const STORED_KEY: usize = 10;
+
+fn all_of(store: &Store, key: &bytes::Bytes, range_end: &bytes::Bytes) -> Cost {
+    match range_end.is_empty() {
+        true => Cost::default(),
+        false => store.cost(&RangeQuery::new(KeyRange::from_request(key, range_end))),
+    }
+}
+
+pub(crate) fn delete(store: &Store, request: &DeleteRangeRequest) -> Cost {
+    let all = all_of(store, &request.key, &request.range_end);
+    Cost { keys: all.keys * STORED_KEY, ..if request.prev_kv { all } else { Cost::default() } }
+}
+
+fn compare(store: &Store, compare: &Compare) -> Cost {
+    let all = all_of(store, &compare.key, &compare.range_end);
+    let reads_values = compare.target() == CompareTarget::Value;
+    Cost {
+        keys: if reads_values { all.keys * STORED_KEY + all.bytes / 100 } else { all.keys },
+        ..Cost::default()
+    }
+}
+
+/// The cost of both branches, since it is not known which one runs.
+pub(crate) fn txn(store: &Store, request: &TxnRequest) -> Cost {
+    let operations = request.success.iter().chain(&request.failure).map(|op| match &op.request {
+        Some(Request::RequestRange(range)) if !range.range_end.is_empty() => {
+            store.cost(&apply::read::query(range))
+        }
+        Some(Request::RequestDeleteRange(request)) => delete(store, request),
+        Some(Request::RequestTxn(nested)) => txn(store, nested),
+        Some(Request::RequestRange(_) | Request::RequestPut(_)) | None => Cost::default(),
+    });
+    request.compare.iter().map(|one| compare(store, one)).chain(operations).sum()
+}
+
+/// The first key that a transaction names, which decides its class.
+pub(crate) fn first_key(request: &TxnRequest) -> &[u8] {
+    let operation = request.success.first().or(request.failure.first()).and_then(|op| op.request.as_ref());
+    match (request.compare.first(), operation) {
+        (Some(compare), _) => &compare.key,
+        (None, Some(Request::RequestRange(range))) => &range.key,
+        (None, Some(Request::RequestPut(put))) => &put.key,
+        (None, Some(Request::RequestDeleteRange(delete))) => &delete.key,
+        (None, Some(Request::RequestTxn(nested))) => first_key(nested),
+        (None, None) => b"",
+    }
+}

@@ -1,0 +1,158 @@
+//! Reads the records of a long response while it is sent, so that a list of 200 MB occupies no more than one of 2 MB.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use admission::{Permit, Resource};
+use bytes::Bytes;
+use futures_util::{Stream, stream};
+use mvcc::RecordList;
+use server::Member;
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::flow::Flow;
+use crate::outgoing::{self, LIST_TIMEOUT, PIECE, Window, Windows};
+use crate::segments::Segments;
+use crate::status;
+
+/// The bytes that are read at a time.
+const PART: usize = 256 << 10;
+
+/// The bytes of parts that are being read or wait in HTTP/2's buffer, if no record is long.
+const WINDOW: usize = 4 * PART;
+
+/// A response with more records or more bytes is read on other threads.
+const MANY_RECORDS: usize = 1_001;
+const MANY_BYTES: usize = 1 << 20;
+
+/// The longest response that is read in one go, if that is faster and the budget has room.
+const MAX_AT_ONCE: usize = 64 << 20;
+
+/// Reading so many bytes takes about as long as visiting one key.
+const BYTES_PER_KEY: usize = 100;
+
+/// The memory that sending `bytes` occupies at a time, if the longest record has `record` bytes.
+pub(crate) fn window(bytes: usize, record: usize) -> usize {
+    bytes.min(WINDOW + 2 * record)
+}
+
+/// Gets the time that reading a response on other threads took, without the time that it waited.
+pub(crate) type OnRead = Box<dyn FnOnce(Duration) + Send>;
+
+/// A message that has its memory, and is ready to be sent.
+pub(crate) struct LongResponse {
+    segments: Segments,
+    flow: Flow,
+    permit: Permit,
+    /// The bytes that are read at a time.
+    part: usize,
+    is_read_here: bool,
+    pub(crate) on_read: Option<OnRead>,
+}
+
+impl LongResponse {
+    /// Waits for the memory to send a message, unless `permit` was reserved for it before it was selected.
+    pub(crate) async fn admit(
+        message: Segments,
+        flow: Flow,
+        permit: Option<Permit>,
+    ) -> Result<LongResponse, Status> {
+        let segments = message.framed()?;
+        let length = segments.length();
+        let lists: usize = segments.lists().map(RecordList::memory).sum();
+        let bytes = lists + window(length, segments.lists().flat_map(RecordList::lengths).max().unwrap_or(0));
+        let mut permit = match permit {
+            Some(mut permit) => {
+                permit.resize(bytes);
+                permit
+            }
+            None => flow.reserve(Resource::Responses, bytes, lists).await?,
+        };
+        let is_read_here =
+            length <= MANY_BYTES && segments.lists().map(RecordList::len).sum::<usize>() <= MANY_RECORDS;
+        let is_at_once = (MANY_BYTES..=MAX_AT_ONCE).contains(&length)
+            && segments.lists().any(|list| list.is_faster_at_once(PART))
+            && permit.try_grow(length);
+        let part = if is_at_once { length } else { PART };
+        Ok(LongResponse { segments, flow: flow.started(), permit, part, is_read_here, on_read: None })
+    }
+
+    /// The body of a call that has this one message.
+    pub(crate) fn into_body(mut self, member: &Arc<Member>) -> Result<Body, Status> {
+        if self.is_read_here && self.segments.length() <= PART {
+            let whole = self.segments.read(PART).map_err(status::store)?;
+            return Ok(outgoing::body(stream::iter([Ok(outgoing::charged(whole, self.permit))])));
+        }
+        Ok(outgoing::watched(member, |windows| outgoing::body(self.into_pieces(&windows))))
+    }
+
+    /// The pieces of the message, for a body with several.
+    pub(crate) fn into_pieces(
+        self,
+        windows: &Windows,
+    ) -> impl Stream<Item = Result<Bytes, Status>> + Send + use<> {
+        let LongResponse { segments, flow, permit, part, is_read_here, on_read } = self;
+        let window = windows.open(permit, LIST_TIMEOUT);
+        let sender = Sender {
+            segments,
+            flow,
+            window,
+            part,
+            is_read_here,
+            on_read,
+            took: Duration::ZERO,
+            read: Bytes::new(),
+        };
+        stream::try_unfold(sender, |mut sender| async {
+            Ok(sender.next().await?.map(|piece| (piece, sender)))
+        })
+    }
+}
+
+struct Sender {
+    segments: Segments,
+    flow: Flow,
+    window: Window,
+    part: usize,
+    is_read_here: bool,
+    on_read: Option<OnRead>,
+    took: Duration,
+    /// What is left of the last part.
+    read: Bytes,
+}
+
+impl Sender {
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        if self.read.is_empty() {
+            // An empty slice still owns its part.
+            self.read = Bytes::new();
+            if self.segments.length() == 0 {
+                return Ok(None);
+            }
+            let part = self.read_part().await?;
+            self.read = self.window.charge(part);
+        }
+        Ok(Some(self.read.split_to(PIECE.min(self.read.len()))))
+    }
+
+    async fn read_part(&mut self) -> Result<Bytes, Status> {
+        if self.is_read_here {
+            tokio::task::yield_now().await;
+            return self.segments.read(self.part).map_err(status::store);
+        }
+        let (mut segments, bytes) = (std::mem::take(&mut self.segments), self.part);
+        let read = move || {
+            let began = Instant::now();
+            let part = segments.read(bytes);
+            (segments, part, began.elapsed())
+        };
+        let (segments, part, took) = self.flow.read(bytes / BYTES_PER_KEY, read).await?;
+        self.segments = segments;
+        self.took += took;
+        if let Some(on_read) = self.on_read.take_if(|_| self.segments.length() == 0) {
+            on_read(self.took);
+        }
+        part.map_err(status::store)
+    }
+}

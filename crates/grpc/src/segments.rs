@@ -1,0 +1,250 @@
+//! The encoding of a response whose records are not read yet.
+//!
+//! A record is stored as it is sent, and the index has its length. So all tags and lengths of a response are known in
+//! advance, also in nested transactions, and the records are read part by part.
+
+use std::collections::VecDeque;
+use std::iter::Peekable;
+use std::sync::Arc;
+
+use api::etcdserverpb::response_op::Response;
+use api::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse};
+use apply::{Body, LongBody};
+use bytes::{Bytes, BytesMut};
+use mvcc::{ReadError, RecordList};
+use prost::Message as _;
+use tonic::Status;
+
+use crate::codec::{delimited_length, write_delimited};
+
+/// The bytes before a gRPC message: a flag for compression, and the length.
+pub(crate) const PREFIX: usize = 5;
+
+/// The bytes of the longest message (etcd's number).
+const MAX_MESSAGE: usize = i32::MAX as usize;
+
+/// Field numbers: the records of a range and of a put, those of a deletion, and the operations of a transaction.
+pub(crate) const KVS: u8 = 2;
+const PREV_KVS: u8 = 3;
+const RESPONSES: u8 = 3;
+
+/// The bytes before a message of this length.
+///
+/// # Errors
+/// That of Go's gRPC library, in its words, for a message that is longer than any may be.
+pub(crate) fn prefix(length: usize) -> Result<[u8; PREFIX], Status> {
+    if length > MAX_MESSAGE {
+        let text = format!("grpc: trying to send message larger than max ({length} vs. {MAX_MESSAGE})");
+        return Err(Status::resource_exhausted(text));
+    }
+    let [a, b, c, d] = (length as u32).to_be_bytes();
+    Ok([0, a, b, c, d])
+}
+
+enum Segment {
+    Encoded(Vec<u8>),
+    /// The records from position `next` on, each as a field with this number.
+    Records {
+        field: u8,
+        list: Arc<RecordList>,
+        next: usize,
+    },
+}
+
+/// An encoded message, or what is left of it.
+#[derive(Default)]
+pub(crate) struct Segments {
+    segments: VecDeque<Segment>,
+    length: usize,
+}
+
+impl Segments {
+    /// The encoding of a response, with its fields in the order of their numbers.
+    pub(crate) fn of(long: &LongBody) -> Segments {
+        let mut slots = Slots { lists: long.lists.iter().peekable(), next: 0 };
+        match &long.outline {
+            Body::Range(range) => slots.range(range),
+            Body::Put(put) => slots.put(put),
+            Body::DeleteRange(delete) => slots.delete(delete),
+            Body::Txn(txn) => slots.txn(txn),
+            other => unreachable!("{other:?} has no records"),
+        }
+    }
+
+    /// The bytes that are left.
+    pub(crate) fn length(&self) -> usize {
+        self.length
+    }
+
+    /// The lists of records that are left, or partly so.
+    pub(crate) fn lists(&self) -> impl Iterator<Item = &RecordList> {
+        self.segments.iter().filter_map(|segment| match segment {
+            Segment::Records { list, .. } => Some(&**list),
+            Segment::Encoded(_) => None,
+        })
+    }
+
+    /// This message as a field of another one.
+    pub(crate) fn nested(self, field: u8) -> Segments {
+        let mut prefix = Vec::new();
+        write_delimited(field, self.length, &mut prefix);
+        Segments::encoded(prefix).then(self)
+    }
+
+    /// This message as gRPC sends it.
+    ///
+    /// # Errors
+    /// As for [`prefix`].
+    pub(crate) fn framed(self) -> Result<Segments, Status> {
+        Ok(Segments::encoded(prefix(self.length)?.to_vec()).then(self))
+    }
+
+    /// Reads and removes about the next `bytes` bytes; more if one record is longer.
+    pub(crate) fn read(&mut self, bytes: usize) -> Result<Bytes, ReadError> {
+        let mut out = BytesMut::with_capacity(self.length.min(bytes.saturating_add(bytes / 8)));
+        while out.len() < bytes
+            && let Some(segment) = self.segments.front_mut()
+        {
+            match segment {
+                Segment::Encoded(encoded) => out.extend_from_slice(encoded),
+                Segment::Records { field, list, next } => {
+                    let part = list.part(*next, bytes - out.len());
+                    *next = part.end;
+                    list.write(part, &mut out, |length, out| write_delimited(*field, length, out))?;
+                    if *next < list.len() {
+                        break;
+                    }
+                }
+            }
+            self.segments.pop_front();
+        }
+        self.length -= out.len();
+        Ok(out.freeze())
+    }
+
+    fn encoded(bytes: Vec<u8>) -> Segments {
+        Segments { length: bytes.len(), segments: VecDeque::from([Segment::Encoded(bytes)]) }
+    }
+
+    fn then(mut self, mut other: Segments) -> Segments {
+        self.segments.append(&mut other.segments);
+        self.length += other.length;
+        self
+    }
+}
+
+/// Hands the lists of a response to its operations, in order.
+struct Slots<'a> {
+    lists: Peekable<std::slice::Iter<'a, (usize, Arc<RecordList>)>>,
+    next: usize,
+}
+
+impl Slots<'_> {
+    fn records(&mut self, field: u8) -> Segments {
+        let slot = self.next;
+        self.next += 1;
+        let Some((_, list)) = self.lists.next_if(|(at, _)| *at == slot) else { return Segments::default() };
+        let length = list.lengths().map(delimited_length).sum();
+        Segments {
+            segments: VecDeque::from([Segment::Records { field, list: Arc::clone(list), next: 0 }]),
+            length,
+        }
+    }
+
+    fn range(&mut self, range: &RangeResponse) -> Segments {
+        let before = RangeResponse { header: range.header, ..RangeResponse::default() };
+        let after = RangeResponse { header: None, ..range.clone() };
+        Segments::encoded(before.encode_to_vec())
+            .then(self.records(KVS))
+            .then(Segments::encoded(after.encode_to_vec()))
+    }
+
+    fn put(&mut self, put: &PutResponse) -> Segments {
+        Segments::encoded(put.encode_to_vec()).then(self.records(KVS))
+    }
+
+    fn delete(&mut self, delete: &DeleteRangeResponse) -> Segments {
+        Segments::encoded(delete.encode_to_vec()).then(self.records(PREV_KVS))
+    }
+
+    fn txn(&mut self, txn: &TxnResponse) -> Segments {
+        let before = TxnResponse { header: txn.header, succeeded: txn.succeeded, responses: Vec::new() };
+        txn.responses.iter().fold(Segments::encoded(before.encode_to_vec()), |all, op| {
+            let op = match &op.response {
+                Some(Response::ResponseRange(range)) => self.range(range).nested(1),
+                Some(Response::ResponsePut(put)) => self.put(put).nested(2),
+                Some(Response::ResponseDeleteRange(delete)) => self.delete(delete).nested(3),
+                Some(Response::ResponseTxn(nested)) => self.txn(nested).nested(4),
+                None => Segments::default(),
+            };
+            all.then(op.nested(RESPONSES))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use api::etcdserverpb::{ResponseHeader, ResponseOp};
+    use api::mvccpb::KeyValue;
+    use mvcc::Record;
+
+    use super::*;
+
+    fn list(values: &[usize]) -> Arc<RecordList> {
+        let pair = |length: &usize| KeyValue {
+            key: "key".into(),
+            value: vec![7; *length].into(),
+            ..Default::default()
+        };
+        Arc::new(
+            values
+                .iter()
+                .map(|length| Record(pair(length).encode_to_vec().into()))
+                .collect::<Vec<_>>()
+                .into(),
+        )
+    }
+
+    #[test]
+    fn parts_of_any_size_are_what_prost_encodes() {
+        let header = Some(ResponseHeader { revision: 7, ..Default::default() });
+        let range =
+            Response::ResponseRange(RangeResponse { header, kvs: Vec::new(), more: true, count: 900 });
+        let put = Response::ResponsePut(PutResponse { header, prev_kv: None });
+        let delete =
+            Response::ResponseDeleteRange(DeleteRangeResponse { header, deleted: 2, prev_kvs: Vec::new() });
+        let txn = |ops: Vec<Option<Response>>| {
+            let responses = ops.into_iter().map(|response| ResponseOp { response }).collect();
+            TxnResponse { header, succeeded: true, responses }
+        };
+        let nested =
+            Response::ResponseTxn(txn(vec![Some(put.clone()), None, Some(delete), Some(range.clone())]));
+        let long = LongBody {
+            outline: Body::Txn(txn(vec![Some(range), Some(nested), Some(put)])),
+            lists: vec![(0, list(&[10, 70_000, 0, 200])), (2, list(&[300, 5])), (4, list(&[20_000]))],
+        };
+        let Body::Txn(expected) = long.clone().read().unwrap() else { panic!("no transaction") };
+        for bytes in [1, 100, 4_096, usize::MAX] {
+            let mut segments = Segments::of(&long);
+            assert_eq!(segments.length(), expected.encoded_len());
+            let mut encoded = Vec::new();
+            while segments.length() > 0 {
+                let part = segments.read(bytes).unwrap();
+                assert!(part.len() <= bytes.saturating_add(70_100));
+                encoded.extend_from_slice(&part);
+            }
+            assert!(encoded == expected.encode_to_vec(), "in parts of {bytes} bytes");
+        }
+    }
+
+    #[test]
+    fn a_message_that_is_too_long_is_refused() {
+        let refused = Segments { segments: VecDeque::new(), length: MAX_MESSAGE + 1 }.framed().err().unwrap();
+        assert_eq!(
+            refused.message(),
+            "grpc: trying to send message larger than max (2147483648 vs. 2147483647)"
+        );
+    }
+}

@@ -1,0 +1,73 @@
+//! Estimates the cost of a query from the sums in the index, before it runs.
+
+use api::etcdserverpb::range_request::SortTarget;
+use api::key_range::KeyRange;
+
+use crate::query::RangeQuery;
+use crate::select::Stored;
+use crate::store::Store;
+
+/// The keys that a walk may visit for each one that exists: a leaf of deleted keys is skipped unless one of them exists.
+const LEAF: usize = 64;
+
+/// The bytes that a key occupies while it is sorted, or in a list without values. The length of keys is not known.
+const KEY_BYTES: usize = 160;
+
+/// What a query needs at most, if the range does not change before it runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cost {
+    /// The keys that are visited in the index.
+    pub keys: usize,
+    /// The bytes of memory for finding the records and listing them.
+    pub memory: usize,
+    /// The length of the records together, in bytes, if they are of average length.
+    pub bytes: usize,
+    /// The average length of a record, in bytes.
+    pub record: usize,
+}
+
+impl std::iter::Sum for Cost {
+    fn sum<I: Iterator<Item = Cost>>(costs: I) -> Cost {
+        costs.fold(Cost::default(), |sum, cost| Cost {
+            keys: sum.keys.saturating_add(cost.keys),
+            memory: sum.memory.saturating_add(cost.memory),
+            bytes: sum.bytes.saturating_add(cost.bytes),
+            record: sum.record.max(cost.record),
+        })
+    }
+}
+
+impl Store {
+    /// Estimates a query. This visits the nodes of the index at both ends of the range; a single key costs nothing.
+    pub fn cost(&self, query: &RangeQuery) -> Cost {
+        if matches!(query.range, KeyRange::Key(_) | KeyRange::Empty) {
+            return Cost::default();
+        }
+        let (sizes, is_past) = {
+            let state = self.shared.state.read();
+            (state.index.sizes(&query.range), (1..state.current).contains(&query.revision))
+        };
+        let (live, versions) = (sizes.keys as usize, sizes.versions as usize);
+        let record = (sizes.version_bytes / sizes.versions.max(1)) as usize;
+        // A count in the past visits every node that has changed since, which may be all.
+        let counted = if is_past { versions } else { 0 };
+        if query.count_only {
+            return Cost { keys: counted, ..Cost::default() };
+        }
+        let existing = if is_past { versions } else { live };
+        let wanted = query.keys_to_visit().min(existing);
+        let walked = wanted.saturating_mul(LEAF).min(wanted + versions - live);
+        let listed = query.most().min(existing);
+        let sorted = listed.saturating_mul(2).min(existing);
+        let (read, memory) = if query.target() == SortTarget::Value {
+            // Reading a KiB takes about as long as visiting ten keys.
+            (existing * (1 + record / 100), existing * KEY_BYTES + sorted * record)
+        } else if query.keys_only || !query.is_key_order() {
+            (0, sorted * KEY_BYTES)
+        } else {
+            (0, listed * size_of::<Stored>())
+        };
+        let bytes = listed * if query.keys_only { KEY_BYTES } else { record };
+        Cost { keys: counted.max(walked) + read, memory, bytes, record }
+    }
+}

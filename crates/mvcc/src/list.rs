@@ -1,0 +1,208 @@
+//! Lists of records that are read on demand.
+//!
+//! The index has the length of every record, so the size of a response is known before any of it is read. A
+//! [`RecordList`] keeps 16 bytes for each record, and the caller reads the records in parts while it sends them.
+//!
+//! A list holds no [`View`] between two reads, because a view keeps buffered rows and freed pages alive. Only a
+//! compaction or a snapshot can remove its rows, and both first leave a view for the lists that exist ([`Retired`]).
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use backend::{Backend, View};
+use bytes::BytesMut;
+
+use crate::error::{ReadError, missing_row};
+use crate::fetch::{FEW, Fetch, is_dense};
+use crate::overlay::Overlay;
+use crate::query::Records;
+use crate::select::Stored;
+use crate::store::Shared;
+
+/// The rows as they were before the next compaction or snapshot. Empty until that happens.
+#[derive(Clone, Default)]
+pub(crate) struct Retired(Arc<OnceLock<View>>);
+
+impl Retired {
+    /// Keeps today's rows readable for the lists that exist. Call it under the write lock of the state, before rows
+    /// become removable.
+    pub(crate) fn retire(&mut self, backend: &Backend) {
+        // A backend that gives no view has failed, and so does every later read.
+        if Arc::strong_count(&self.0) > 1
+            && let Ok(view) = backend.view()
+        {
+            std::mem::take(self).0.get_or_init(|| view);
+        }
+    }
+}
+
+/// Where the rows of a list are.
+pub(crate) struct Rows {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) retired: Retired,
+}
+
+impl Rows {
+    pub(crate) fn fetch<'a>(&self, overlay: Option<&'a Overlay>) -> Result<Fetch<'a>, ReadError> {
+        // The lock keeps a compaction from starting between the check and the view.
+        let _state = self.shared.state.read();
+        let view = match self.retired.0.get() {
+            Some(view) => view.clone(),
+            None => self.shared.backend.view()?,
+        };
+        Ok(Fetch::new(view, overlay))
+    }
+}
+
+/// The records of a response, in order. They stay readable whatever is compacted meanwhile.
+pub struct RecordList(List);
+
+enum List {
+    InMemory(Records),
+    Stored(Vec<Stored>, Rows),
+}
+
+impl From<Records> for RecordList {
+    fn from(records: Records) -> Self {
+        RecordList(List::InMemory(records))
+    }
+}
+
+impl fmt::Debug for RecordList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} records of {} bytes", self.len(), self.bytes())
+    }
+}
+
+impl RecordList {
+    pub(crate) fn stored(stored: Vec<Stored>, rows: Rows) -> RecordList {
+        RecordList(List::Stored(stored, rows))
+    }
+
+    /// The number of records.
+    pub fn len(&self) -> usize {
+        match &self.0 {
+            List::InMemory(records) => records.len(),
+            List::Stored(stored, _) => stored.len(),
+        }
+    }
+
+    /// Whether there are no records.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The length of the record at a position, in bytes.
+    pub fn length(&self, at: usize) -> usize {
+        match &self.0 {
+            List::InMemory(records) => records[at].0.len(),
+            List::Stored(stored, _) => stored[at].length as usize,
+        }
+    }
+
+    /// The length of each record, in bytes.
+    pub fn lengths(&self) -> impl Iterator<Item = usize> {
+        (0..self.len()).map(|at| self.length(at))
+    }
+
+    /// The length of all records, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.lengths().sum()
+    }
+
+    /// The memory that the list itself occupies, in bytes.
+    pub fn memory(&self) -> usize {
+        match &self.0 {
+            List::InMemory(records) => size_of_val(&records[..]) + self.bytes(),
+            List::Stored(stored, _) => size_of_val(&stored[..]),
+        }
+    }
+
+    /// Keeps only the first `len` records.
+    pub fn truncate(&mut self, len: usize) {
+        match &mut self.0 {
+            List::InMemory(records) => records.truncate(len),
+            List::Stored(stored, _) => stored.truncate(len),
+        }
+    }
+
+    /// The positions from `from` on whose records have at most `bytes` bytes together, but at least one if any is left.
+    pub fn part(&self, from: usize, bytes: usize) -> Range<usize> {
+        let mut sum = 0;
+        let fits = (from..self.len()).take_while(|&at| {
+            sum += self.length(at);
+            sum <= bytes
+        });
+        from..(from + fits.count().max(1)).min(self.len())
+    }
+
+    /// Whether one read of all records is much faster than reads in parts of `bytes` bytes: one scan finds all rows, while
+    /// the rows of a part lie far apart.
+    pub fn is_faster_at_once(&self, bytes: usize) -> bool {
+        let List::Stored(stored, _) = &self.0 else { return false };
+        let is_near = |stored: &[Stored]| is_dense(stored.iter().map(|stored| stored.revision().main));
+        let part = self.part(0, bytes);
+        part.len() > FEW && is_near(stored) && !is_near(&stored[part])
+    }
+
+    /// Reads the records at these positions.
+    ///
+    /// # Errors
+    /// When the backend fails.
+    pub fn read(&self, part: Range<usize>) -> Result<Records, ReadError> {
+        match &self.0 {
+            List::InMemory(records) => Ok(records[part].to_vec()),
+            List::Stored(stored, rows) => rows.fetch(None)?.fetch(&stored[part]),
+        }
+    }
+
+    /// Reads all records.
+    ///
+    /// # Errors
+    /// When the backend fails.
+    pub fn into_records(self) -> Result<Records, ReadError> {
+        match self.0 {
+            List::InMemory(records) => Ok(records),
+            List::Stored(stored, rows) => rows.fetch(None)?.fetch(&stored),
+        }
+    }
+
+    /// Appends the records at these positions to `out`. `prefix` writes what precedes a record of the given length.
+    ///
+    /// # Errors
+    /// When the backend fails.
+    pub fn write(
+        &self,
+        part: Range<usize>,
+        out: &mut BytesMut,
+        mut prefix: impl FnMut(usize, &mut BytesMut),
+    ) -> Result<(), ReadError> {
+        let (stored, rows) = match &self.0 {
+            List::Stored(stored, rows) => (&stored[part], rows),
+            List::InMemory(records) => {
+                for record in &records[part] {
+                    prefix(record.0.len(), out);
+                    out.extend_from_slice(&record.0);
+                }
+                return Ok(());
+            }
+        };
+        let mut begins = Vec::with_capacity(stored.len());
+        for one in stored {
+            prefix(one.length as usize, out);
+            begins.push(out.len());
+            out.resize(out.len() + one.length as usize, 0);
+        }
+        let mut changed = None;
+        let places = stored.iter().map(Stored::revision).zip(0..).collect();
+        rows.fetch(None)?.visit(places, |place, bytes| {
+            let (begin, length) = (begins[place], stored[place].length as usize);
+            match bytes.len() == length {
+                true => out[begin..begin + length].copy_from_slice(bytes),
+                false => changed = Some(stored[place].revision()),
+            }
+        })?;
+        changed.map_or(Ok(()), |revision| Err(missing_row(revision)))
+    }
+}

@@ -1,0 +1,122 @@
+//! The memory limit of a member, and its budget for the work in flight (crate `admission`).
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use admission::{Budget, MemoryLimit, Resource, Shares};
+
+use crate::config::Config;
+use crate::waiting::next_look;
+
+/// The interval at which the limit of the cgroup, and the budget's refusals, are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The most threads for long reads. One connection gets half of them.
+const MAX_READERS: usize = 16;
+
+/// The memory limit and the budget.
+pub struct Memory {
+    setting: MemoryLimit,
+    /// In bytes; 0 without a limit.
+    limit: AtomicUsize,
+    budget: Budget,
+    stalled_readers: AtomicU64,
+}
+
+fn read(path: &Path) -> Option<String> {
+    std::fs::read_to_string(path).ok()
+}
+
+/// The division of the limit as it is now.
+pub(crate) fn shares(config: &Config) -> Shares {
+    Shares::of(config.memory_limit.bytes(read))
+}
+
+/// The memory of this process that no file backs, in bytes.
+fn anonymous_bytes() -> Option<usize> {
+    let status = read(Path::new("/proc/self/status"))?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB"))?;
+    Some(kib.parse::<usize>().ok()? << 10)
+}
+
+impl Memory {
+    pub(crate) fn new(config: &Config) -> Memory {
+        let limit = config.memory_limit.bytes(read);
+        Memory {
+            setting: config.memory_limit,
+            limit: AtomicUsize::new(limit.unwrap_or(0)),
+            budget: Budget::new(
+                config.overload,
+                Shares::of(limit).in_flight,
+                config.shards.clamp(2, MAX_READERS),
+            ),
+            stalled_readers: AtomicU64::new(0),
+        }
+    }
+
+    /// The budget for requests and responses.
+    pub fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    /// The limit in bytes, if there is one.
+    pub fn limit(&self) -> Option<usize> {
+        Some(self.limit.load(Ordering::Relaxed)).filter(|&limit| limit > 0)
+    }
+
+    /// Counts a call that was canceled because its client did not read.
+    pub fn count_stalled_reader(&self) {
+        self.stalled_readers.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The number of such calls since the start.
+    pub fn stalled_readers(&self) -> u64 {
+        self.stalled_readers.load(Ordering::Relaxed)
+    }
+
+    /// Logs an error if the limit is too small for the data. Call it once the index is built, before clients are served.
+    pub(crate) fn check_at_start(&self) {
+        let (Some(limit), Some(used)) = (self.limit(), anonymous_bytes()) else { return };
+        let needed = Shares::limit_for(used);
+        if needed > limit {
+            tracing::error!(
+                "memory-limit" = limit,
+                "used-bytes" = used,
+                "needed-limit" = format!("{}MiB", needed.div_ceil(1 << 20)),
+                "the memory limit is too small for the index of this database"
+            );
+        }
+    }
+
+    fn refused(&self) -> u64 {
+        Resource::ALL.iter().map(|&resource| self.budget.usage(resource).refused).sum()
+    }
+
+    /// Follows changes of the cgroup's limit, and logs one line for the refusals of each interval.
+    pub(crate) async fn monitor(&self) {
+        let mut logged = (0, 0);
+        loop {
+            next_look(CHECK_INTERVAL).await;
+            let limit = self.setting.bytes(read);
+            if limit != self.limit() {
+                self.limit.store(limit.unwrap_or(0), Ordering::Relaxed);
+                self.budget.set_bytes(Shares::of(limit).in_flight);
+                tracing::info!("memory-limit" = limit, "the memory limit has changed");
+            }
+            let now = (self.refused(), self.stalled_readers());
+            if now != logged {
+                let waiting = Resource::ALL.iter().flat_map(|&resource| self.budget.waiting(resource));
+                let heaviest = waiting.max_by_key(|waiting| waiting.requests);
+                tracing::warn!(
+                    "refused-requests" = now.0 - logged.0,
+                    "stalled-readers" = now.1 - logged.1,
+                    "heaviest-client" = heaviest.as_ref().map(|waiting| waiting.address.as_str()),
+                    "heaviest-user" = heaviest.as_ref().map(|waiting| waiting.user.as_str()),
+                    "requests exceeded the memory budget"
+                );
+                logged = now;
+            }
+        }
+    }
+}
