@@ -52,11 +52,17 @@ pub(crate) struct Latency {
 impl Latency {
     /// Counts a tick at which the member has the log up to `durable`, and the leader's log ends at `last`.
     /// `is_idle`: the leader's whole log is committed and on its own disk.
-    pub(crate) fn tick(&mut self, durable: Index, last: Index, is_idle: bool) {
+    ///
+    /// The estimate falls by at most one per tick. A single sample may be far too low, because timing can begin when the
+    /// entry is almost durable.
+    pub(crate) fn tick(&mut self, durable: Index, last: Index, is_idle: bool, election_ticks: u64) {
         match self.timed.take() {
             Some((index, age)) if durable < index => self.timed = Some((index, age + 1)),
-            Some((_, age)) => self.measured = age + 1,
-            // The measurement fades while the cluster is idle: it may date from a time when the member was down.
+            Some((_, age)) => {
+                let sample = age + 1;
+                self.measured =
+                    sample.max(self.measured.saturating_sub(sample)).min(MAX_DISK_DELAY * election_ticks);
+            }
             None => self.measured = self.measured.saturating_sub(u64::from(is_idle)),
         }
         if self.timed.is_none() && durable < last {
@@ -64,7 +70,7 @@ impl Latency {
         }
     }
 
-    /// The last measurement, or the age of the timed entry if that is greater.
+    /// The estimate, or the age of the timed entry if that is greater.
     pub(crate) fn ticks(&self) -> u64 {
         self.measured.max(self.timed.map_or(0, |(_, age)| age))
     }

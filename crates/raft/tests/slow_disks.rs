@@ -169,6 +169,17 @@ fn a_preferred_member_leads_only_while_its_disk_is_responsive() {
 }
 
 #[test]
+fn a_preferred_member_leads_soon_after_a_long_absence() {
+    let mut timed = Timed::led(&[0, 0, 0]);
+    timed.cluster.isolate(3);
+    (1..=3).for_each(|id| timed.cluster.with(id, |raft| raft.prefer_leaders(&[NodeId(3)])));
+    timed.run_busy(500);
+    timed.cluster.heal();
+    timed.run(25);
+    assert_eq!(timed.leader(), Some(3));
+}
+
+#[test]
 fn members_that_prefer_each_other_back_off() {
     let mut timed = Timed::led(&[0, 0, 0]);
     timed.cluster.with(1, |raft| raft.prefer_leaders(&[NodeId(2)]));

@@ -84,10 +84,14 @@ impl Raft {
         leader.since_heartbeat += 1;
         leader.since_check += 1;
         let is_idle = self.log.stable().min(self.log.commit()) == self.log.last();
-        leader.latency.tick(self.log.stable(), self.log.last(), is_idle);
+        leader.latency.tick(self.log.stable(), self.log.last(), is_idle, self.config.election_ticks);
         for progress in leader.progress.values_mut() {
             progress.silent = progress.silent.saturating_add(1);
-            progress.latency.tick(progress.matched, self.log.last(), is_idle);
+            if progress.silent > self.config.election_ticks {
+                // The time for which a member is down says nothing about its disk.
+                progress.latency = Latency::default();
+            }
+            progress.latency.tick(progress.matched, self.log.last(), is_idle, self.config.election_ticks);
         }
         if let Some(retiring) = &mut leader.retiring {
             retiring.ticks += 1;
