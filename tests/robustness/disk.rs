@@ -5,8 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use api::etcdserverpb::watch_client::WatchClient;
+use api::etcdserverpb::watch_request::RequestUnion;
+use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use etcd_client::{CompactionOptions, DeleteOptions, GetOptions};
 use tests::{Cluster, Plan, Server, System, wait_for};
+use tokio_stream::StreamExt as _;
 
 use crate::support::get;
 
@@ -305,6 +309,41 @@ async fn a_leader_with_a_stalled_disk_transfers_its_leadership() -> Result<()> {
     disk.run(&["fsfreeze", "--unfreeze"])?;
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
     assert!(cluster.log(0).contains("the disk of the write-ahead log answers again"));
+    Ok(())
+}
+
+/// The member still hears its leader, so only its own disk can tell it that the watch gets no events.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_with_a_stalled_disk_ends_watches_that_require_a_leader() -> Result<()> {
+    let mut cluster = Cluster::prepare(Plan::of(3))?;
+    // Thawed first, also if the test fails.
+    let Some(disk) = Disk::usual()? else { return Ok(()) };
+    std::fs::create_dir(disk.path().join("data"))?;
+    std::os::unix::fs::symlink(disk.path().join("data"), cluster.data_directory(0))?;
+    for index in cluster.indexes() {
+        cluster.start_member(index)?;
+    }
+    cluster.ready().await?;
+    let channel = tonic::transport::Channel::from_shared(cluster.endpoint(0))?.connect().await?;
+    let watch = async || {
+        let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let mut request = tonic::Request::new(tokio_stream::once(create).chain(tokio_stream::pending()));
+        request.metadata_mut().insert("hasleader", tonic::metadata::MetadataValue::from_static("true"));
+        WatchClient::new(channel.clone()).watch(request).await.map(tonic::Response::into_inner)
+    };
+    let mut responses = watch().await?;
+    assert!(responses.message().await?.context("a response")?.created);
+
+    disk.run(&["fsfreeze", "--freeze"])?;
+    let client = cluster.client(&cluster.others(0)).await?;
+    wait_for("a put succeeds", async || client.clone().put("k", "v", None).await.ok()).await?;
+    let ended = tokio::time::timeout(std::time::Duration::from_secs(120), responses.message()).await?;
+    assert_eq!(ended.err().context("the watch ends")?.message(), "etcdserver: no leader");
+    assert_eq!(watch().await.err().context("a new watch is refused")?.message(), "etcdserver: no leader");
+
+    disk.run(&["fsfreeze", "--unfreeze"])?;
+    wait_for("watches are accepted again", async || watch().await.ok()).await?;
     Ok(())
 }
 
