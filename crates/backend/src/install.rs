@@ -50,7 +50,6 @@ pub enum Target<'a> {
     },
 }
 
-#[cfg(any(test, feature = "fuzzing"))]
 impl Target<'_> {
     /// Memory, which a restart loses.
     pub fn memory() -> Target<'static> {

@@ -112,7 +112,6 @@ pub enum Storage {
     Custom(Box<dyn StorageBackend>),
 }
 
-#[cfg(any(test, feature = "fuzzing"))]
 impl Storage {
     /// A new store in memory.
     pub fn memory() -> Storage {
