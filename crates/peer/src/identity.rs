@@ -16,6 +16,8 @@ pub(crate) const DATABASE_CRC: HeaderName = HeaderName::from_static("x-cairn-dat
 pub(crate) const CAIRN: HeaderName = HeaderName::from_static("x-cairn-version");
 /// Ours: [`Settings::process`], in requests and in the responses that open streams.
 pub(crate) const PROCESS: HeaderName = HeaderName::from_static("x-cairn-process");
+/// Ours: the digest of the state that the sender was restored from.
+const RESTORED_STATE: HeaderName = HeaderName::from_static("x-cairn-restored-state");
 
 /// The text of a 409 for a copy of a member.
 pub(crate) const COPY: &str = "another process with this member ID is running at the member's peer URL; this one was \
@@ -24,6 +26,8 @@ pub(crate) const COPY: &str = "another process with this member ID is running at
 pub(crate) const INCOMPATIBLE: &str = "incompatible version";
 /// The text of a 412 for a member of another cluster.
 pub(crate) const OTHER_CLUSTER: &str = "cluster ID mismatch";
+/// The text of a 412 for a member that has the same ids, but began with other data.
+pub(crate) const OTHER_STATE: &str = "the members were restored from different states; restore them again with the flags that the first restore prints";
 
 /// An id as it is written everywhere: hexadecimal without leading zeros.
 pub(crate) fn id_text(id: u64) -> String {
@@ -54,6 +58,9 @@ pub(crate) fn introduction(settings: &Settings) -> HeaderMap {
     headers.insert(CLUSTER_ID, hex_value(settings.cluster_id));
     headers.insert(CAIRN, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
     headers.insert(PROCESS, hex_value(settings.process));
+    if let Some(Ok(state)) = settings.restored_state.as_deref().map(HeaderValue::from_str) {
+        headers.insert(RESTORED_STATE, state);
+    }
     if let Ok(urls) = HeaderValue::from_str(&settings.urls.join(",")) {
         headers.insert(PEER_URLS, urls);
     }
@@ -86,6 +93,11 @@ pub(crate) fn check(settings: &Settings, headers: &HeaderMap) -> Result<(), &'st
     }
     if text(headers, &CLUSTER_ID) != id_text(settings.cluster_id) {
         return Err(OTHER_CLUSTER);
+    }
+    // A member that was added later has none, and gets its state from the leader.
+    let theirs = text(headers, &RESTORED_STATE);
+    if settings.restored_state.as_ref().is_some_and(|ours| !theirs.is_empty() && theirs != ours) {
+        return Err(OTHER_STATE);
     }
     Ok(())
 }
@@ -121,6 +133,16 @@ mod tests {
         assert_eq!(peer_urls(&headers), ["http://a:1", "http://b:2"]);
         let other = Settings { cluster_id: 1, ..settings() };
         assert_eq!(check(&other, &headers), Err(OTHER_CLUSTER));
+    }
+
+    #[test]
+    fn members_restored_from_different_states_refuse_each_other() {
+        let from = |state: Option<&str>| Settings { restored_state: state.map(str::to_owned), ..settings() };
+        let verdict = |ours, theirs| check(&from(ours), &introduction(&from(theirs)));
+        assert_eq!(verdict(Some("a"), Some("b")), Err(OTHER_STATE));
+        for (ours, theirs) in [(Some("a"), Some("a")), (Some("a"), None), (None, Some("a"))] {
+            assert_eq!(verdict(ours, theirs), Ok(()));
+        }
     }
 
     #[test]

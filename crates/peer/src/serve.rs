@@ -280,6 +280,8 @@ fn log_rejection(headers: &HeaderMap, why: &str) {
         "{}",
         if why == OTHER_CLUSTER {
             "request cluster ID mismatch"
+        } else if why == identity::OTHER_STATE {
+            "refused a member that was restored from another state"
         } else {
             "failed version compatibility check"
         }

@@ -16,6 +16,8 @@ pub struct Settings {
     pub process: u64,
     /// The cluster's id. Requests with another one are refused.
     pub cluster_id: u64,
+    /// The digest of the state that this member was restored from. Requests with another one are refused.
+    pub restored_state: Option<String>,
     /// The peer URLs that this member advertises, `http://host:port` or the like.
     pub urls: Vec<String>,
     /// The etcd version spoken, `major.minor.patch`.
@@ -54,6 +56,7 @@ impl Settings {
             id,
             process: RandomState::new().hash_one(id),
             cluster_id,
+            restored_state: None,
             urls,
             version: "3.7.5",
             min_cluster_version: "3.0.0",
