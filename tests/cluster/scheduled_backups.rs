@@ -78,3 +78,89 @@ async fn what_was_deleted_comes_back_although_the_leader_died_meanwhile() -> Res
     ensure!(found.header().context("a header")?.revision() > revision + 1_000_000, "revisions rise");
     Ok(())
 }
+
+fn lone() -> Plan {
+    Plan { systems: vec![System::Cairn], ..Plan::of(0) }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_now_reaches_the_leader_through_any_member() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let url = format!("file://{}/backups", store.path().display());
+    let plan = Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) };
+    let mut cluster =
+        Cluster::start(plan.flags(&["--backup-url", &url, "--backup-compression=zstd"])).await?;
+    let leader = cluster.leader().await?;
+    let follower = cluster.others(leader)[0];
+    let value = b"k8s\0\xff\xfe\n\x80";
+    let put = cluster.client(&[follower]).await?.put("secret", &value[..], None).await?;
+    let endpoints = format!("--endpoints={}", cluster.endpoint(follower));
+    let written =
+        wait_for("a backup", async || json(&["backup", "now", &endpoints, "-w", "json"]).ok()).await?;
+    assert_eq!(written["revision"], put.header().context("a header")?.revision());
+    // It needs no scratch space, and prints bytes.
+    let mut get = Command::new(tests::binary());
+    get.args(["backup", "get", "secret", "--url", &url, "--print-value-only"]).env("TMPDIR", "/nonexistent");
+    assert_eq!(get.output()?.stdout, [&value[..], b"\n"].concat());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_write_before_sigterm_is_restored_and_a_second_restore_repeats_no_revision() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let url = format!("file://{}/backups", store.path().display());
+    let mut cluster = Cluster::start(lone().flags(&["--backup-url", &url])).await?;
+    wait_for("the first full backup", async || newest(&url).ok().filter(|found| *found > 0)).await?;
+    let put = cluster.client(&[0]).await?.put("state", "last", None).await?;
+    let revision = put.header().context("a header")?.revision();
+    cluster.terminate(0).await?;
+    let mut seen = revision;
+    for _ in 0..2 {
+        std::fs::remove_dir_all(cluster.data_directory(0))?;
+        cluster.restore_by(
+            0,
+            Command::new(tests::binary()).args([
+                "restore",
+                "--url",
+                &url,
+                "--revision",
+                &revision.to_string(),
+            ]),
+        )?;
+        cluster.restart(0).await?;
+        let client = &mut cluster.client(&[0]).await?;
+        let found = client.get("state", None).await?;
+        assert_eq!(found.kvs()[0].value(), b"last");
+        ensure!(found.header().context("a header")?.revision() > seen, "revisions rise");
+        seen = client.put("state", "later", None).await?.header().context("a header")?.revision();
+        cairn(&["backup", "now", "--endpoints", &cluster.endpoint(0)])?;
+        cluster.terminate(0).await?;
+    }
+    let lives = &json(&["backup", "list", "--url", &url, "-w", "json"])?[0]["lives"];
+    assert_eq!((&lives[2]["parent"]["life"], &lives[2]["latest"]), (&lives[0]["id"], &Value::Bool(true)));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_restored_from_another_state_is_refused() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let url = format!("file://{}/backups", store.path().display());
+    let old = Cluster::start(lone().flags(&["--backup-url", &url])).await?;
+    cairn(&["backup", "now", "--endpoints", &old.endpoint(0)])?;
+    for value in ["one", "two"] {
+        old.client(&[0]).await?.put("state", value, None).await?;
+    }
+    cairn(&["backup", "now", "--endpoints", &old.endpoint(0)])?;
+    let mut new = Cluster::prepare(Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) })?;
+    for (member, revision) in [(0, "3"), (1, "3"), (2, "2")] {
+        new.restore_by(
+            member,
+            Command::new(tests::binary()).args(["restore", &url, "--revision", revision]),
+        )?;
+        new.start_member(member)?;
+    }
+    new.leader_of(&[0, 1]).await?;
+    let is_refused = |log: String| log.contains("restored from different states");
+    wait_for("a refusal", async || is_refused(new.log(2)).then_some(())).await?;
+    new.wait_for_same_data(&[0, 1]).await.map(drop)
+}

@@ -193,9 +193,10 @@ async fn times_are_known_after_a_crash_and_a_silent_member_is_a_line() -> Result
         wait_for("its time is noted", async || time(&cluster).ok().filter(|time| *time > 0)).await?;
     for index in cluster.indexes() {
         wait_for("it is on disk", async || {
-            std::fs::metadata(cluster.data_directory(index).join("member/moments"))
-                .ok()
-                .filter(|file| file.len() > 24)
+            // After a head of 24 bytes, each note ends with its revision and a checksum.
+            let file = std::fs::read(cluster.data_directory(index).join("member/moments")).ok()?;
+            let last = file.get(24..)?.last_chunk::<12>()?;
+            last.starts_with(&2_i64.to_le_bytes()).then_some(())
         })
         .await?;
     }

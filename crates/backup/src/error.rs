@@ -23,6 +23,10 @@ pub enum Error {
         /// What is wrong.
         why: String,
     },
+    /// An object is encrypted, and none of the given keys decrypts it.
+    Key(String),
+    /// Several lives of the cluster match the request. The message lists them.
+    Ambiguous(String),
     /// There is no backup of the wanted moment.
     NotCovered(String),
     /// The cluster or this machine failed.
@@ -62,6 +66,7 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::Settings(why) | Error::NotCovered(why) | Error::Local(why) => f.write_str(why),
+            Error::Key(why) | Error::Ambiguous(why) => f.write_str(why),
             Error::Store { what, name, cause } => write!(f, "cannot {what} {name}: {cause}"),
             Error::Damaged { name, why } => write!(f, "{name} is damaged: {why}"),
         }

@@ -33,6 +33,15 @@ impl FailingStore {
         FailingStore { inner: InMemory::new(), is_lost: Box::new(move || Box::pin(is_lost())) }
     }
 
+    /// Another client of the same objects, with its own troubles.
+    #[must_use]
+    pub fn client<Waits>(&self, is_lost: impl Fn() -> Waits + Send + Sync + 'static) -> FailingStore
+    where
+        Waits: Future<Output = bool> + Send + 'static,
+    {
+        FailingStore { inner: self.inner.clone(), ..FailingStore::new(is_lost) }
+    }
+
     fn pass(&self) -> impl Future<Output = Result<()>> + Send + 'static {
         let is_lost = (self.is_lost)();
         async move {

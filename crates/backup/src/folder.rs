@@ -33,7 +33,7 @@ pub(crate) fn create(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Writes a file of `size` bytes, which appears once all of them are on the disk.
+/// Writes a file, which appears once all of it is on the disk. It is complete after `size` bytes, or at an empty piece.
 pub(crate) fn write(
     path: &Path,
     size: u64,
@@ -72,9 +72,11 @@ fn fill(
     pieces: impl IntoIterator<Item = Result<Bytes, String>>,
     words: impl Fn(io::Error) -> String,
 ) -> Result<(), String> {
-    let (mut written, mut unsynced) = (0, 0);
+    let (mut written, mut unsynced, mut has_ended) = (0, 0, false);
     for piece in pieces {
-        for step in piece?.chunks(STEP) {
+        let piece = piece?;
+        has_ended = piece.is_empty();
+        for step in piece.chunks(STEP) {
             file.write_all(step).map_err(&words)?;
             written += step.len() as u64;
             unsynced += step.len();
@@ -86,8 +88,8 @@ fn fill(
             }
         }
     }
-    if written != size {
-        // Whoever made the pieces has stopped.
+    if written != size && !has_ended {
+        // The producer of the pieces has stopped.
         return Err(words(io::Error::other(format!("it ended after {written} of {size} bytes"))));
     }
     file.sync_all().map_err(words)

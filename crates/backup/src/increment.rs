@@ -5,7 +5,7 @@
 use prost::Message;
 use raft::{Entry, Index, Term};
 
-use crate::moment::Moment;
+use crate::moment::{Moment, Span};
 
 /// The version of the message.
 const FORMAT: u32 = 1;
@@ -25,6 +25,9 @@ struct Encoded {
     /// In order.
     #[prost(message, repeated, tag = "5")]
     moments: Vec<Moment>,
+    /// Absent in increments of the first release.
+    #[prost(message, repeated, tag = "6")]
+    spans: Vec<Span>,
 }
 
 /// Consecutive committed entries of a cluster's log.
@@ -36,8 +39,10 @@ pub(crate) struct Increment {
     pub term_before: Term,
     /// At least one, without gaps.
     pub entries: Vec<Entry>,
-    /// What was current when, within these entries.
+    /// When states within these entries were first seen. Only the first release takes its times from here.
     pub moments: Vec<Moment>,
+    /// When the states after these entries, and the state before them, were current.
+    pub spans: Vec<Span>,
 }
 
 impl Increment {
@@ -54,6 +59,7 @@ impl Increment {
             term_before: self.term_before.0,
             entries: self.entries.iter().map(Entry::encode).collect(),
             moments: self.moments.clone(),
+            spans: self.spans.clone(),
         };
         encoded.encode_to_vec()
     }
@@ -76,7 +82,8 @@ impl Increment {
             return Err("its entries do not follow each other".to_owned());
         }
         let term_before = Term(encoded.term_before);
-        Ok(Increment { cluster_id: encoded.cluster_id, term_before, entries, moments: encoded.moments })
+        let Encoded { cluster_id, moments, spans, .. } = encoded;
+        Ok(Increment { cluster_id, term_before, entries, moments, spans })
     }
 }
 
@@ -95,8 +102,13 @@ mod tests {
     #[test]
     fn what_was_written_is_read_and_nothing_else() {
         let moments = vec![Moment { time: 5, index: 4, revision: 2 }];
-        let made =
-            |entries| Increment { cluster_id: 9, term_before: Term(1), entries, moments: moments.clone() };
+        let made = |entries| Increment {
+            cluster_id: 9,
+            term_before: Term(1),
+            entries,
+            moments: moments.clone(),
+            spans: Vec::new(),
+        };
         let good = made(vec![entry(3, 1), entry(4, 2)]);
         assert_eq!(Increment::decode(&good.encode()).unwrap(), good);
         assert_eq!(good.range(), (Index(3), Index(4)));

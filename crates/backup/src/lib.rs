@@ -1,78 +1,98 @@
-//! Backups to a folder or to an object store, and the way back to any moment.
+//! Backups to a folder or a bucket, and point-in-time restore.
 //!
 //! # Problem
 //!
-//! A snapshot of an hour ago lacks an hour. What happened since is in the log, but a member drops its log, and all members may
-//! be lost at once. Tools beside the server follow it by watches: these have no leases, no users and no alarms, and a change of
-//! leader in the middle has cost more than one of them a write.
+//! A snapshot from an hour ago lacks an hour. The log has that hour, but members drop their logs, and all members may be lost at
+//! once. Tools that follow a cluster with watches miss leases, users and alarms.
 //!
 //! # Idea
 //!
-//! The leader writes a **full backup** now and then: an etcd snapshot, which every tool for etcd restores. In between it writes
-//! **increments**: the committed entries of the log themselves. [`reconstruct`] applies them to the full backup by the code that
-//! members apply them with, up to the wanted moment, and the result is an etcd snapshot again. So one machine executes, and one
-//! format restores.
+//! The leader writes a **full backup** from time to time, which is an etcd snapshot. In between it writes **increments**: the
+//! committed log entries themselves. A restore applies them to the full backup with the code that members use, up to the wanted
+//! moment. A **manifest** lists a full backup and the increments after it.
 //!
 //! ```text
-//!   full ──increment──increment──increment──increment──▶     chain 1
-//!                        full ──increment──increment──▶      chain 2 shares them from its beginning on
-//!                          ▲ 14:00            ▲ 14:05
+//!   full ──increment──increment──increment──▶                    manifest 1 ┐ one life
+//!                        full ──increment──increment──▶          manifest 2 ┘
+//!                                        └─ restore ─▶ full ──increment──▶    the next life
 //! ```
 //!
-//! Objects are written once, and a **manifest** says which belong together. A store's list is only used to find manifests, so it
-//! may be late: a backup that is missing there is younger than the list.
+//! A cluster that is founded again, restored or forced often keeps its id, but has other entries at the same indexes. Each such
+//! **life** has a random identity, and entries of two lives are never combined.
 //!
-//! A cluster that is restored under its old id begins another **history**. Its log has other entries at the same indexes, so
-//! nothing of one history is ever applied to another one.
+//! # Properties
 //!
-//! The log has no times. Every member notes which revision was current at which second ([`Moments`]), and increments carry these
-//! notes.
+//! 1. **Exact or refused.** A request returns the state that it names, or an error with the cause and the moments that exist.
+//! 2. **Reported means restorable.** The status and the listed ranges include only what has all its objects, and the leader
+//!    restores its own backups on a schedule.
+//! 3. **Nothing deletes what a kept moment needs**, whatever runs at the same time.
 //!
-//! # What is left out
-//!
-//! Who leads is not decided here. [`run`] works for a leader that was replaced without knowing: it can only write entries that
-//! are committed, and those are the same everywhere.
+//! None of them needs conditional writes, locks or correct clocks. `tests/model.rs` checks all three under concurrent faults.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `writer` | what a leader writes, and when |
-//! | `archive` | the backups of one cluster |
-//! | `manifest`, `increment`, `moment` | the formats |
-//! | `select`, `replay` | the way back |
-//! | `schedule`, `retention` | when, and for how long |
-//! | `seal` | encryption |
-//! | `objects`, `folder`, `http` | folders and stores |
+//! | `writer`, `session`, `drill` | when a leader writes, which life it writes, and how it proves its backups |
+//! | `source`, `control` | what the writer needs from its member, and what it offers |
+//! | `catalog`, `life` | what a folder contains, and in which order |
+//! | `search`, `times` | from a request to a route of objects |
+//! | `replay`, `extract`, `verify` | from a route to a snapshot, to keys, or to a verdict |
+//! | `prune`, `retention`, `schedule` | what is deleted, and when backups are due |
+//! | `moment` | the map from time to revision |
+//! | `origin` | what a restored member knows about its state |
+//! | `archive`, `manifest`, `increment`, `codec`, `seal` | the objects and their formats |
+//! | `objects`, `folder`, `http` | folders and buckets |
 
 mod archive;
+mod catalog;
+mod codec;
+mod control;
+mod drill;
 mod error;
+mod extract;
 #[cfg(any(test, feature = "simulated"))]
 mod failing_store;
 mod folder;
 mod http;
 mod increment;
+mod life;
 mod manifest;
 mod moment;
 mod objects;
+mod origin;
+mod planted;
+mod prune;
 mod replay;
 mod retention;
 mod schedule;
 mod seal;
-mod select;
+mod search;
+mod session;
+mod source;
+mod times;
+mod verify;
 mod writer;
 
 pub use archive::{Archive, Taken};
+pub use catalog::Catalog;
+pub use control::{Control, Status};
 pub use error::Error;
+pub use extract::get;
 #[cfg(any(test, feature = "simulated"))]
 pub use failing_store::FailingStore;
-pub use manifest::{Full, Manifest, Part};
-pub use moment::{KEPT, Moment, Moments, Note, unix_time};
+pub use life::{Life, Route, Target};
+pub use manifest::{Full, Id, Manifest, Parent, Part, Stored};
+pub use moment::{KEPT, Moment, Moments, Note, time_text, unix_time};
 pub use objects::{Objects, Pieces};
-pub use replay::{Progress, reached, reconstruct};
+pub use origin::{Origin, default_bump, state_digest};
+pub use prune::{Removed, Surplus, retire};
+pub use replay::{Progress, rehearse, save};
 pub use retention::Retention;
 pub use schedule::{Schedule, seconds};
-pub use seal::Key;
-pub use select::{Chain, Until, find, spans, time_text};
-pub use writer::{Plan, Source, Status, run};
+pub use seal::Keys;
+pub use search::{Found, Until, Wanted, find};
+pub use source::{Beginning, Source};
+pub use verify::{Verified, verify};
+pub use writer::{Plan, run};
 
 #[cfg(test)]
 mod tests;

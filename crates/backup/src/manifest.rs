@@ -1,37 +1,107 @@
-//! Manifests: what belongs to a full backup. Each increment brings a new manifest, since objects never change.
-//! The whole list is written again each time: with a full backup an hour and an increment every 20 seconds that makes 6 MB an hour,
-//! and lists that manifests share would cost every reader a second step.
-//!
-//! Names sort by what they cover, because stores list names in their order, and only a part at a time:
+//! Manifests list a full backup and the increments that follow it. Objects never change, so each update is a new manifest.
 //!
 //! ```text
-//! b71f75320dc06a6c/full/00000000000000004711-0000000003-20261220T140500Z.db
-//! b71f75320dc06a6c/log/00000000000000004690-00000000000000004805-0000000003-5f2c1e9a0b7d4c31.log
-//! b71f75320dc06a6c/manifest/0000-00000000000000004711-00000000000000004805-0000000003-9d0e….json
+//! CLUSTER/full/INDEX-TERM-TIME-UNIQUE.db
+//! CLUSTER/log/FIRST-LAST-TERM-UNIQUE.log
+//! CLUSTER/manifest/HISTORY-FULL-LAST-TERM-LIFE-WRITER-SEQUENCE-DIGEST.json
+//! CLUSTER/published/(the same name)
 //! ```
 //!
-//! The first number of a manifest's name is its **history**. A cluster that was restored, or founded anew, often has the id that
-//! it had before, and its log begins again with the first entry. Then another history begins, since entries of the two must
-//! never be joined.
+//! The empty marker in `published` is written after the manifest and deleted before it. Without it, the loss of the newest
+//! manifest would look like an older state.
+//!
+//! The first release wrote no life, writer and sequence number. It numbered *histories* instead, and it still reads manifests
+//! with these additions, so that a cluster can be upgraded member by member. Only compression needs format 2.
 
-use raft::Entry;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::error::Error;
-use crate::moment::Moment;
+use crate::moment::{Moment, Span};
 
-/// The version of the JSON.
-const FORMAT: u32 = 1;
+/// The folders below a cluster's.
+pub(crate) const MANIFESTS: &str = "manifest";
+pub(crate) const PUBLISHED: &str = "published";
+pub(crate) const FULLS: &str = "full";
+pub(crate) const LOGS: &str = "log";
+pub(crate) const MEMBERS: &str = "member";
+
+/// The random identity of a life or of a writer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Id(u64);
+
+impl Id {
+    /// An id that differs from those of the first release's histories, which are small numbers.
+    pub(crate) fn of(random: u64) -> Id {
+        Id(random | 1 << 60)
+    }
+}
+
+impl fmt::Display for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for Id {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Id, String> {
+        u64::from_str_radix(text, 16).map(Id).map_err(|_| format!("{text:?} is not the id of a life"))
+    }
+}
+
+impl TryFrom<String> for Id {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Id, String> {
+        text.parse()
+    }
+}
+
+impl From<Id> for String {
+    fn from(id: Id) -> String {
+        id.to_string()
+    }
+}
+
+/// The point at which a life has branched from another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parent {
+    /// The other life.
+    pub life: Id,
+    /// Its last entry that both have.
+    pub index: u64,
+    /// The revision after that entry.
+    pub revision: i64,
+}
+
+/// How an object is stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stored {
+    /// Its bytes in the bucket.
+    pub size: u64,
+    /// The id of the key that encrypts it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// Whether it is compressed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub zstd: bool,
+}
 
 /// A full backup: an etcd snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Full {
     /// The name of the object, below the cluster's folder.
     pub name: String,
-    /// Its bytes.
+    /// The bytes of the snapshot.
     pub size: u64,
-    /// Its SHA-256, in hexadecimal digits.
+    /// Their SHA-256, in hexadecimal digits.
     pub sha256: String,
     /// The last entry that is in it.
     pub index: u64,
@@ -44,19 +114,29 @@ pub struct Full {
     pub revision: i64,
     /// Seconds since 1970.
     pub time: i64,
-    /// The [`entry_digest`] of the last entry; empty if it was not in the log any more.
+    /// The fingerprint of the log up to the last entry; empty if the log did not have it.
     #[serde(default)]
     pub entry: String,
+    /// Absent in manifests of the first release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored: Option<Stored>,
 }
 
-/// An increment, as the manifest has it.
+impl Full {
+    /// Its state.
+    pub fn moment(&self) -> Moment {
+        Moment { time: self.time, index: self.index, revision: self.revision }
+    }
+}
+
+/// An increment, as the manifest lists it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
     /// The name of the object, below the cluster's folder.
     pub name: String,
-    /// Its bytes.
+    /// The bytes of the increment.
     pub size: u64,
-    /// Its SHA-256, in hexadecimal digits.
+    /// Their SHA-256, in hexadecimal digits.
     pub sha256: String,
     /// The first entry in it.
     pub first: u64,
@@ -68,9 +148,21 @@ pub struct Part {
     pub revision: i64,
     /// When that was current: seconds since 1970.
     pub time: i64,
-    /// The [`entry_digest`] of the last entry.
+    /// The fingerprint of the log up to the last entry.
     #[serde(default)]
     pub entry: String,
+    /// Absent in manifests of the first release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored: Option<Stored>,
+    /// The first and the last second of its spans, if it has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub times: Option<(i64, i64)>,
+}
+
+impl Part {
+    pub(crate) fn end(&self) -> Moment {
+        Moment { time: self.time, index: self.last, revision: self.revision }
+    }
 }
 
 /// A full backup and the increments that follow it.
@@ -79,151 +171,169 @@ pub struct Manifest {
     pub(crate) format: u32,
     /// The cluster's id, in hexadecimal digits.
     pub cluster: String,
-    /// Which of the cluster's histories it belongs to, the first being 0.
+    /// Orders lives for the first release.
     #[serde(default)]
     pub history: u32,
     /// The id of the member that wrote it.
     pub member: String,
     /// The version of Cairn that wrote it.
     pub version: String,
-    /// True if the objects are encrypted.
+    /// Whether the full backup is encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
     /// The full backup.
     pub full: Full,
     /// The increments, in order and without gaps. The first may begin before the end of the full backup.
     pub log: Vec<Part>,
+    /// When the last state was current. The next increment takes these over.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) spans: Vec<Span>,
+    /// Where its life has branched from another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<Parent>,
+    /// The manifests that precede this one: those of each of these writers, up to that sequence number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) after: BTreeMap<Id, u64>,
+    /// When a restore drill last succeeded in this life.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drilled: Option<i64>,
 }
 
+/// An object that a manifest lists: its name, and how it is stored.
+pub(crate) type Listed<'a> = (&'a str, Option<&'a Stored>);
+
 impl Manifest {
-    pub(crate) fn new(
-        (cluster, history): (u64, u32),
-        member: u64,
-        encrypted: bool,
-        full: Full,
-        log: Vec<Part>,
-    ) -> Manifest {
+    /// A manifest without increments. The writer fills in the rest when it publishes it.
+    pub(crate) fn new(cluster: u64, full: Full) -> Manifest {
         Manifest {
-            format: FORMAT,
+            format: 1,
             cluster: cluster_folder(cluster),
-            history,
-            member: format!("{member:x}"),
+            history: 0,
+            member: String::new(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            encrypted,
+            encrypted: full.stored.as_ref().is_some_and(|stored| stored.key.is_some()),
             full,
-            log,
+            log: Vec::new(),
+            spans: Vec::new(),
+            parent: None,
+            after: BTreeMap::new(),
+            drilled: None,
         }
     }
 
-    /// The last moment that can be restored from it.
+    fn last_part(&self) -> Option<&Part> {
+        self.log.last().filter(|last| last.last > self.full.index)
+    }
+
+    /// The last state that it has, and the last time at which that was known to be current.
     pub fn end(&self) -> Moment {
-        let Full { time, index, revision, .. } = self.full;
-        let full = Moment { time, index, revision };
-        let last =
-            self.log.last().map(|part| Moment { time: part.time, index: part.last, revision: part.revision });
-        last.filter(|last| last.index > index).unwrap_or(full)
+        let end = self.last_part().map_or(self.full.moment(), Part::end);
+        Moment { time: self.spans.last().map_or(end.time, |span| span.until.max(end.time)), ..end }
     }
 
-    /// The term and the digest of the last entry.
+    /// The term of the last entry, and the fingerprint of the log up to it.
     pub(crate) fn end_entry(&self) -> (u64, &str) {
-        let last = self.log.last().filter(|last| last.last > self.full.index);
-        last.map_or((self.full.term, &self.full.entry), |last| (last.term, &last.entry))
+        self.last_part().map_or((self.full.term, &self.full.entry), |last| (last.term, &last.entry))
     }
 
-    /// Where it stands among the manifests of its cluster.
-    pub(crate) fn place(&self) -> Place {
-        (self.history, self.full.index)
+    pub(crate) fn objects(&self) -> impl Iterator<Item = Listed<'_>> {
+        let parts = self.log.iter().map(|part| (part.name.as_str(), part.stored.as_ref()));
+        std::iter::once((self.full.name.as_str(), self.full.stored.as_ref())).chain(parts)
     }
 
-    /// Its name below the cluster's folder, and its bytes.
-    pub(crate) fn encode(&self) -> Result<(String, Vec<u8>), Error> {
-        let bytes = serde_json::to_vec_pretty(self).map_err(Error::local)?;
-        let ((history, full), last, (term, _)) = (self.place(), self.end().index, self.end_entry());
-        let digest = &digest(&bytes)[..16];
-        Ok((format!("{MANIFESTS}/{history:04}-{full:020}-{last:020}-{term:010}-{digest}.json"), bytes))
+    /// Returns its file name and its bytes.
+    pub(crate) fn encode(&mut self, life: Id, writer: Id, sequence: u64) -> Result<(String, Vec<u8>), Error> {
+        let is_compressed = self.objects().any(|(_, stored)| stored.is_some_and(|stored| stored.zstd));
+        self.format = if is_compressed { 2 } else { 1 };
+        let bytes = serde_json::to_vec(self).map_err(Error::local)?;
+        let (history, full, last, (term, _)) =
+            (self.history, self.full.index, self.end().index, self.end_entry());
+        let position = format!("{history:04}-{full:020}-{last:020}-{term:010}");
+        Ok((format!("{position}-{life}-{writer}-{sequence:010}-{}.json", &digest(&bytes)[..16]), bytes))
     }
 
     pub(crate) fn decode(name: &str, bytes: &[u8]) -> Result<Manifest, Error> {
-        // Another format may have other fields, so this is the only one to look at first.
+        // A later format may have other fields.
         #[derive(Deserialize)]
         struct Head {
             format: u32,
         }
-        let head: Head = serde_json::from_slice(bytes).map_err(|error| Error::damaged(name, error))?;
-        if head.format != FORMAT {
-            let why = format!("{name} has format {}, which a later version of Cairn reads", head.format);
-            return Err(Error::Settings(why));
-        }
         if !name.ends_with(&format!("-{}.json", &digest(bytes)[..16])) {
-            return Err(Error::damaged(name, "its contents do not fit its name"));
+            return Err(Error::damaged(name, "its contents do not match the checksum in its name"));
+        }
+        let head: Head = serde_json::from_slice(bytes).map_err(|error| Error::damaged(name, error))?;
+        if head.format > 2 {
+            return Err(Error::Settings(format!(
+                "{name} has format {}, which needs a later Cairn",
+                head.format
+            )));
         }
         serde_json::from_slice(bytes).map_err(|error| Error::damaged(name, error))
     }
 }
 
-/// The folders below a cluster's.
-pub(crate) const MANIFESTS: &str = "manifest";
-pub(crate) const FULLS: &str = "full";
-pub(crate) const LOGS: &str = "log";
+/// What the file name of a manifest says. It is known even if the manifest is damaged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Name {
+    /// The name without a folder.
+    pub(crate) file: String,
+    pub(crate) history: u32,
+    /// The index of the full backup.
+    pub(crate) full: u64,
+    /// The last index.
+    pub(crate) last: u64,
+    pub(crate) life: Id,
+    /// One leader in one term.
+    pub(crate) writer: Id,
+    /// Orders the manifests of one writer.
+    pub(crate) sequence: u64,
+    /// True for the first release. Its history serves as life and writer, and its last index as sequence number.
+    pub(crate) is_legacy: bool,
+}
+
+impl Name {
+    pub(crate) fn parse(file: &str) -> Option<Name> {
+        let parts: Vec<&str> = file.strip_suffix(".json")?.split('-').collect();
+        let [history, full, last, _term, identity @ .., _digest] = &parts[..] else { return None };
+        let (history, full, last) = (history.parse::<u32>().ok()?, full.parse().ok()?, last.parse().ok()?);
+        let (life, writer, sequence) = match identity {
+            [] => (Id(history.into()), Id(history.into()), last),
+            [life, writer, sequence] => (life.parse().ok()?, writer.parse().ok()?, sequence.parse().ok()?),
+            _ => return None,
+        };
+        let (file, is_legacy) = (file.to_owned(), identity.is_empty());
+        Some(Name { file, history, full, last, life, writer, sequence, is_legacy })
+    }
+
+    pub(crate) fn path(&self) -> String {
+        format!("{MANIFESTS}/{}", self.file)
+    }
+
+    /// Its rank among the manifests of its writer.
+    pub(crate) fn rank(&self) -> (u64, u64) {
+        (self.sequence, self.full)
+    }
+
+    /// Manifests of one group replace each other.
+    pub(crate) fn group(&self) -> (Id, u64) {
+        (self.writer, self.full)
+    }
+}
 
 /// The folder of a cluster.
 pub(crate) fn cluster_folder(id: u64) -> String {
     format!("{id:016x}")
 }
 
-/// The history of a full backup, and its index.
-pub(crate) type Place = (u32, u64);
-
-/// The full backup to which a manifest with this name belongs; `None` for other names.
-pub(crate) fn place_of(name: &str) -> Option<Place> {
-    let name = name.rsplit('/').next()?;
-    let mut parts = name.strip_suffix(".json")?.split('-');
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
-}
-
-/// By this a leader recognises whether its log is the one of a backup. Nearly all entries have a random number.
-pub(crate) fn entry_digest(entry: &Entry) -> String {
-    let mut digest = digest(&entry.encode());
-    digest.truncate(16);
-    digest
+pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
+    Sha256::digest(bytes).into()
 }
 
 /// SHA-256, in hexadecimal digits.
 pub(crate) fn digest(bytes: &[u8]) -> String {
-    hex(&Sha256::digest(bytes))
+    hex(&sha256(bytes))
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-
-    use super::*;
-
-    #[test]
-    fn manifests_are_read_as_written_and_refused_if_changed() {
-        let full = Full {
-            name: "full/x.db".into(),
-            size: 5,
-            sha256: "00".into(),
-            index: 7,
-            term: 2,
-            conf_state: "{}".into(),
-            revision: 3,
-            time: 100,
-            entry: String::new(),
-        };
-        let manifest = Manifest::new((0xab, 1), 1, false, full, Vec::new());
-        let (name, bytes) = manifest.encode().unwrap();
-        let begin = "manifest/0001-00000000000000000007-00000000000000000007-0000000002-";
-        assert!(name.starts_with(begin), "{name}");
-        assert_eq!(place_of(&name), Some((1, 7)));
-        assert_eq!(Manifest::decode(&name, &bytes).unwrap(), manifest);
-        let changed = String::from_utf8(bytes).unwrap().replace("\"revision\": 3", "\"revision\": 4");
-        assert!(matches!(Manifest::decode(&name, changed.as_bytes()), Err(Error::Damaged { .. })));
-        assert!(matches!(Manifest::decode(&name, br#"{"format":2}"#), Err(Error::Settings(_))));
-    }
 }

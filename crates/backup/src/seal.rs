@@ -16,6 +16,7 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::error::Error;
+use crate::manifest::hex;
 
 const MAGIC: &[u8; 9] = b"CAIRNENC\x01";
 const SALT: usize = 32;
@@ -28,11 +29,59 @@ const SHORTEST_KEY: usize = 32;
 
 /// The contents of a key file.
 #[derive(Clone)]
-pub struct Key(Vec<u8>);
+pub(crate) struct Key(Vec<u8>);
 
 impl std::fmt::Debug for Key {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Key(…)")
+    }
+}
+
+/// The keys of a cluster's backups. The first one encrypts, and all of them decrypt.
+#[derive(Clone, Debug, Default)]
+pub struct Keys(pub(crate) Vec<Key>);
+
+impl Keys {
+    /// Reads a comma-separated list of key files. An empty list means no encryption.
+    ///
+    /// # Errors
+    /// A file is missing or too short.
+    pub fn read(files: &str) -> Result<Keys, Error> {
+        // The name of a single file may contain a comma.
+        let files = if Path::new(files).exists() { vec![files] } else { files.split(',').collect() };
+        if files == [""] {
+            return Ok(Keys::default());
+        }
+        files.into_iter().map(|file| Key::read(Path::new(file))).collect::<Result<_, _>>().map(Keys)
+    }
+
+    /// The key that encrypts new objects.
+    pub(crate) fn first(&self) -> Option<&Key> {
+        self.0.first()
+    }
+
+    /// Whether one of the keys has this id.
+    pub(crate) fn has(&self, id: &str) -> bool {
+        self.0.iter().any(|key| key.id() == id)
+    }
+
+    /// Begins to decrypt the object `name`, with the key `id`, or with any that fits if the manifest names none. An object that
+    /// is not encrypted passes unchanged.
+    pub(crate) fn opener(&self, name: &str, id: Option<&str>) -> Result<Opener, Error> {
+        let fits = |key: &&Key| id.is_none_or(|id| key.id() == id);
+        let masters: Vec<Key> = self.0.iter().filter(fits).cloned().collect();
+        if let Some(id) = id.filter(|_| masters.is_empty()) {
+            let given: Vec<String> = self.0.iter().map(Key::id).collect();
+            let given = match given.is_empty() {
+                true => "pass its file with --key-file".to_owned(),
+                false => {
+                    format!("--key-file has {} (spaces in the file are part of the key)", given.join(", "))
+                }
+            };
+            return Err(Error::Key(format!("{name} is encrypted with the key {id}; {given}")));
+        }
+        let (name, waiting) = (name.to_owned(), BytesMut::new());
+        Ok(Opener { masters, is_key_known: id.is_some(), name, stage: Stage::Head, chunk: 0, waiting })
     }
 }
 
@@ -41,7 +90,7 @@ impl Key {
     ///
     /// # Errors
     /// There is no such file, or it is too short. The error never has its contents.
-    pub fn read(file: &Path) -> Result<Key, Error> {
+    fn read(file: &Path) -> Result<Key, Error> {
         let wrong = |why: String| Error::Settings(format!("the key file {}: {why}", file.display()));
         let mut bytes = std::fs::read(file).map_err(|error| wrong(error.to_string()))?;
         while bytes.last().is_some_and(|last| matches!(last, b'\n' | b'\r')) {
@@ -56,6 +105,12 @@ impl Key {
     #[cfg(test)]
     pub(crate) fn of(bytes: &[u8]) -> Key {
         Key(bytes.to_vec())
+    }
+
+    /// Identifies the key in manifests and messages without revealing it.
+    pub(crate) fn id(&self) -> String {
+        let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &self.0);
+        hex(&ring::hmac::sign(&key, b"cairn backup key id").as_ref()[..8])
     }
 
     fn of_object(&self, salt: &[u8]) -> Result<LessSafeKey, Error> {
@@ -78,18 +133,6 @@ impl Key {
         let mut ready = BytesMut::from(&MAGIC[..]);
         ready.extend_from_slice(&salt);
         Ok(Sealer { key: self.of_object(&salt)?, chunk: 0, waiting: BytesMut::new(), ready })
-    }
-
-    /// Encrypts a whole object.
-    pub(crate) fn seal(&self, bytes: &[u8]) -> Result<Vec<u8>, Error> {
-        let mut sealer = self.sealer()?;
-        sealer.add(bytes)?;
-        Ok(sealer.end()?.into())
-    }
-
-    /// Begins to decrypt the object `name`.
-    pub(crate) fn opener(&self, name: &str) -> Opener {
-        Opener { master: self.clone(), name: name.to_owned(), key: None, chunk: 0, waiting: BytesMut::new() }
     }
 }
 
@@ -143,50 +186,88 @@ impl Sealer {
 
 /// Decrypts an object piece by piece.
 pub(crate) struct Opener {
-    master: Key,
+    masters: Vec<Key>,
+    /// Whether the manifest names the key, so that a failure means damage.
+    is_key_known: bool,
     name: String,
-    /// Known once the head is there.
-    key: Option<LessSafeKey>,
+    stage: Stage,
     chunk: u64,
     waiting: BytesMut,
 }
 
+enum Stage {
+    /// The head has not arrived yet.
+    Head,
+    /// The object is not encrypted.
+    Plain,
+    /// The keys that may be the object's. One is left after the first chunk.
+    Sealed(Vec<LessSafeKey>),
+}
+
 impl Opener {
-    /// The bytes that can be decrypted now.
+    /// Adds bytes, and returns those that can be decrypted now.
     pub(crate) fn add(&mut self, bytes: &[u8]) -> Result<Bytes, Error> {
         self.waiting.extend_from_slice(bytes);
-        if self.key.is_none() && self.waiting.len() >= HEAD {
-            if !self.waiting.starts_with(MAGIC) {
-                return Err(Error::damaged(
-                    &self.name,
-                    "it is not encrypted as this version of Cairn does it",
-                ));
-            }
-            self.key = Some(self.master.of_object(&self.waiting[MAGIC.len()..HEAD])?);
-            self.waiting.advance(HEAD);
+        if matches!(self.stage, Stage::Head) && self.waiting.len() >= HEAD {
+            self.stage = self.read_head()?;
         }
         let mut open = BytesMut::new();
-        while self.key.is_some() && self.waiting.len() > CHUNK + TAG {
-            let chunk = self.waiting.split_to(CHUNK + TAG);
-            open.extend_from_slice(&self.decrypt(chunk, false)?);
+        match self.stage {
+            Stage::Head => {}
+            Stage::Plain => open = self.waiting.split(),
+            Stage::Sealed(_) => {
+                while self.waiting.len() > CHUNK + TAG {
+                    let chunk = self.waiting.split_to(CHUNK + TAG);
+                    open.extend_from_slice(&self.decrypt(&chunk, false)?);
+                }
+            }
         }
         Ok(open.freeze())
     }
 
-    /// The rest.
+    /// Returns the rest.
     pub(crate) fn end(mut self) -> Result<Bytes, Error> {
         let last = self.waiting.split();
-        self.decrypt(last, true)
+        match self.stage {
+            Stage::Head | Stage::Plain => Ok(last.freeze()),
+            Stage::Sealed(_) => self.decrypt(&last, true),
+        }
     }
 
-    fn decrypt(&mut self, mut chunk: BytesMut, is_last: bool) -> Result<Bytes, Error> {
-        let wrong = || Error::damaged(&self.name, "it was cut or changed, or the key file is another one");
-        let key = self.key.as_ref().ok_or_else(wrong)?;
-        let open = key.open_in_place(nonce(self.chunk, is_last), Aad::empty(), &mut chunk);
-        let length = open.map_err(|_| wrong())?.len();
-        chunk.truncate(length);
-        self.chunk += 1;
-        Ok(chunk.freeze())
+    fn read_head(&mut self) -> Result<Stage, Error> {
+        if !self.waiting.starts_with(MAGIC) {
+            return Ok(Stage::Plain);
+        }
+        if self.masters.is_empty() {
+            return Err(Error::Key(format!("{} is encrypted; pass the key with --key-file", self.name)));
+        }
+        let keys = self.masters.iter().map(|key| key.of_object(&self.waiting[MAGIC.len()..HEAD]));
+        let keys = keys.collect::<Result<_, _>>()?;
+        self.waiting.advance(HEAD);
+        Ok(Stage::Sealed(keys))
+    }
+
+    fn decrypt(&mut self, chunk: &[u8], is_last: bool) -> Result<Bytes, Error> {
+        if let Stage::Sealed(keys) = &mut self.stage {
+            while let Some(key) = keys.last() {
+                let mut open = chunk.to_vec();
+                if let Ok(plain) = key.open_in_place(nonce(self.chunk, is_last), Aad::empty(), &mut open) {
+                    let length = plain.len();
+                    open.truncate(length);
+                    keys.drain(..keys.len() - 1);
+                    self.chunk += 1;
+                    return Ok(open.into());
+                }
+                keys.pop();
+            }
+        }
+        if self.is_key_known || self.chunk > 0 {
+            return Err(Error::damaged(&self.name, "it was truncated or changed"));
+        }
+        Err(Error::Key(format!(
+            "{} cannot be decrypted: the key is wrong, or the object is damaged",
+            self.name
+        )))
     }
 }
 
@@ -196,8 +277,15 @@ mod tests {
 
     use super::*;
 
+    fn seal(key: &Key, bytes: &[u8]) -> Vec<u8> {
+        let mut sealer = key.sealer().unwrap();
+        sealer.add(bytes).unwrap();
+        sealer.end().unwrap().into()
+    }
+
     fn opened(key: &Key, sealed: &[u8], step: usize) -> Result<Vec<u8>, Error> {
-        let (mut opener, mut open) = (key.opener("x"), Vec::new());
+        let keys = Keys(vec![Key(vec![1; 32]), key.clone(), Key(vec![2; 32])]);
+        let (mut opener, mut open) = (keys.opener("x", None)?, Vec::new());
         for piece in sealed.chunks(step) {
             open.extend_from_slice(&opener.add(piece)?);
         }
@@ -210,7 +298,7 @@ mod tests {
         let (key, other) = (Key(vec![7; 32]), Key(vec![8; 32]));
         for size in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK] {
             let plain: Vec<u8> = (0..size).map(|at| at as u8).collect();
-            let mut sealed = key.seal(&plain).unwrap();
+            let mut sealed = seal(&key, &plain);
             assert_eq!(sealed.len() as u64, Key::sealed_size(size as u64), "{size}");
             assert_eq!(opened(&key, &sealed, 10_007).unwrap(), plain);
             assert!(opened(&other, &sealed, 10_007).is_err());
@@ -219,7 +307,7 @@ mod tests {
             sealed[at] ^= 1;
             assert!(opened(&key, &sealed, 10_007).is_err());
         }
-        let sealed = key.seal(&vec![1; 2 * CHUNK]).unwrap();
+        let sealed = seal(&key, &vec![1; 2 * CHUNK]);
         assert!(opened(&key, &sealed[..HEAD + CHUNK + TAG], 999).is_err(), "cut between two chunks");
     }
 

@@ -1,351 +1,444 @@
-//! Writes backups while a member leads: full ones by the schedule, increments in between.
+//! Decides when a leader writes what. Every member runs this, and it only waits while another member leads.
 //!
-//! Every member runs this, and it does nothing while another one leads. A new leader reads the newest manifest and goes on
-//! behind its last entry, which its own log still has. If that is gone, the next full backup begins a new history, and the
-//! moments in between are lost, which the log and the metrics tell. If the log has another entry there, the cluster was restored
-//! or founded anew, and a new history begins as well.
-//!
-//! Nothing here decides who leads. Two leaders that do not know of each other both write entries that are committed, under
-//! names that follow from them, so either chain can be restored. If one of them began a new history, the one that goes on leading
-//! moves behind it with its next full backup, since the newest moment is looked for in the last history.
+//! The leader works in *rounds*. A round lists the folder, confirms the leadership, uploads the new entries, and publishes a
+//! manifest. It does that even if nothing has changed: the manifest then proves that the last state is still current, and that
+//! the life is still alive. Full backups are uploaded between and beside rounds, so a slow or failing one delays no increment.
 
-use std::sync::Arc;
+use std::pin::pin;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use raft::{Entry, Index, Term};
-
-use crate::archive::{Archive, Taken};
+use crate::archive::Archive;
+use crate::catalog::{Cache, Catalog};
+use crate::control::{Control, State, Status, conflict_text};
+use crate::drill;
 use crate::error::Error;
-use crate::increment::Increment;
-use crate::manifest::{Manifest, Part, entry_digest};
-use crate::moment::Moment;
+use crate::manifest::{Full, Manifest};
+use crate::planted::{Fault, is_planted};
+use crate::prune::{Surplus, delete_manifests};
 use crate::retention::Retention;
 use crate::schedule::Schedule;
-
-/// What backups are made of: one member of the cluster.
-pub trait Source: Send + Sync {
-    /// This member's id.
-    fn id(&self) -> u64;
-
-    /// Whether it leads now, as far as it knows, and has applied all that was committed before its term.
-    fn is_leader(&self) -> bool;
-
-    /// Seconds since 1970.
-    fn time(&self) -> i64;
-
-    /// The last applied entry and the revision after it.
-    fn newest(&self) -> Moment;
-
-    /// What was current when, within these entries.
-    fn moments(&self, after: u64, upto: u64) -> Vec<Moment>;
-
-    /// The bytes that the log has grown by since the member started.
-    fn logged(&self) -> u64;
-
-    /// The term of the entry `after`, and entries behind it up to `upto`: as many as fit into `bytes`, and at least one. None
-    /// if the log begins later.
-    fn read_log(
-        &self,
-        after: Index,
-        upto: Index,
-        bytes: usize,
-    ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, String>> + Send;
-
-    /// Begins a full backup.
-    fn take(&self) -> impl Future<Output = Result<Taken, String>> + Send;
-
-    /// Waits. False if the member stops.
-    fn pause(&self, time: Duration) -> impl Future<Output = bool> + Send;
-}
+use crate::seal::Key;
+use crate::session::Session;
+use crate::source::{Source, fingerprint};
 
 /// When backups are written, and which are kept.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// When full ones are due.
+    /// When full backups are due.
     pub schedule: Schedule,
-    /// The time after which an increment is written if there are new entries.
+    /// The interval of increments.
     pub increments: Duration,
-    /// The bytes of new entries after which it is written earlier.
+    /// The bytes of new entries after which an increment is written earlier.
     pub increment_bytes: usize,
-    /// Which are kept.
+    /// Which backups are kept.
     pub retention: Retention,
+    /// When restore drills are due.
+    pub drills: Option<Schedule>,
 }
 
-/// How backups go, as this member knows.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Status {
-    /// The newest moment that can be restored; none before the first backup of this leader.
-    pub newest: Option<Moment>,
-    /// When the last full backup was made, or was due and would have been the same; seconds since 1970. And its bytes.
-    pub full: Option<(i64, u64)>,
-    /// Attempts that failed since the last good one, and the reason of the last.
-    pub failures: u64,
-    /// The reason of the last failure.
-    pub error: Option<String>,
-    /// How often moments were lost because the log was gone before it was written.
-    pub gaps: u64,
+/// How often the writer checks what is due.
+pub(crate) const TICK: Duration = Duration::from_secs(1);
+
+/// How often it checks that the objects of its manifest still exist.
+pub(crate) const AUDITS: Duration = Duration::from_secs(30);
+
+/// How often a member registers in the folder.
+const REGISTRATIONS: Duration = Duration::from_secs(600);
+
+/// The longest backoff after failures.
+const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
+
+/// Writes backups while the member leads, until [`Control::finish`].
+pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: &Control) {
+    let is_forced = source.beginning().is_forced;
+    let mut writer = Writer { source, archive, plan, control, is_forced, tenure: Tenure::default() };
+    tokio::select! {
+        biased;
+        () = control.finishing() => {}
+        () = register(source, archive) => {}
+        () = writer.work() => {}
+        () = drill::run(source, archive, plan.drills.as_ref(), control) => {}
+    }
+    if let Err(error) = writer.write_last_increment().await {
+        tracing::warn!(%error, "cannot write the last increment of the backups");
+    }
 }
 
-/// How long to wait between two looks.
-const LOOK: Duration = Duration::from_secs(1);
+/// Lets the leader see that this member has the same folder. The leader reports it if this fails.
+async fn register(source: &impl Source, archive: &Archive) {
+    loop {
+        let is_done = archive.register(source.id()).await.is_ok();
+        source.sleep(if is_done { REGISTRATIONS } else { AUDITS }).await;
+    }
+}
 
-/// The pause after a failure: the first, doubled each time up to the last.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+/// The failures of one kind of work since its last success.
+#[derive(Default)]
+struct Backoff {
+    failures: u64,
+    error: Option<String>,
+    retry_at: Duration,
+}
+
+impl Backoff {
+    fn record<T>(&mut self, result: &Result<T, Error>, now: Duration) {
+        match result {
+            Ok(_) if self.failures == 0 => {}
+            Ok(_) => {
+                tracing::info!(failures = self.failures, "backups are written again");
+                *self = Backoff::default();
+            }
+            Err(error) => {
+                // Logged once. The metrics and `/readyz?verbose` report it for as long as it lasts.
+                if self.failures == 0 {
+                    tracing::warn!(%error, "cannot write a backup; retrying with backoff");
+                }
+                self.retry_at = now + (TICK * (1 << self.failures.min(10))).min(LONGEST_BACKOFF);
+                self.failures += 1;
+                self.error = Some(error.to_string());
+            }
+        }
+    }
+}
+
+/// What a member knows while it leads in one term.
+#[derive(Default)]
+struct Tenure {
+    term: Option<u64>,
+    session: Option<Session>,
+    cache: Cache,
+    rounds: Backoff,
+    fulls: Backoff,
+    /// When the next round is due, and the size of the log at the last one.
+    round_due: (Duration, u64),
+    audit_due: Duration,
+    /// When the last full backup was made, or was due while nothing had changed.
+    full_at: i64,
+    /// If a new full backup has not been followed by pruning yet, the time to which the retention refers.
+    prune_due: Option<i64>,
+    /// Whether the bucket has refused a deletion since the last full backup.
+    keeps_objects: bool,
+}
 
 struct Writer<'a, S> {
     source: &'a S,
     archive: &'a Archive,
     plan: &'a Plan,
-    status: &'a Mutex<Status>,
-    /// The history that this leader writes; none if it has yet to look.
-    history: Option<u32>,
-    /// What was written last in it; none if a full backup has to begin it.
-    manifest: Option<Manifest>,
-    /// When the last full backup was made, or was due while nothing had changed.
-    full_at: i64,
-    /// When new entries were first seen, and the size of the log then.
-    since: (i64, u64),
-}
-
-/// Writes backups until the member stops.
-pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, status: &Arc<Mutex<Status>>) {
-    let since = (source.time(), source.logged());
-    let mut writer =
-        Writer { source, archive, plan, status, history: None, manifest: None, full_at: 0, since };
-    let (first, last) = PAUSES;
-    let mut pause = LOOK;
-    while source.pause(pause).await {
-        if !source.is_leader() {
-            (writer.history, writer.manifest, pause) = (None, None, LOOK);
-            let mut status = status.lock();
-            *status = Status { gaps: status.gaps, ..Status::default() };
-            continue;
-        }
-        let failed = writer.step().await.err();
-        let mut status = status.lock();
-        match failed {
-            None => {
-                if status.failures > 0 {
-                    tracing::info!(failures = status.failures, "backups are written again");
-                }
-                (status.failures, status.error, pause) = (0, None, LOOK);
-            }
-            Some(error) => {
-                // Told once; the metrics and `/readyz?verbose` have it for as long as it lasts.
-                if status.failures == 0 {
-                    tracing::warn!(%error, "cannot write a backup; trying again with growing pauses");
-                }
-                pause = if status.failures == 0 { first } else { (pause * 2).min(last) };
-                status.failures += 1;
-                status.error = Some(error.to_string());
-            }
-        }
-    }
+    control: &'a Control,
+    /// Whether the first session of this process has to begin a new life.
+    is_forced: bool,
+    tenure: Tenure,
 }
 
 impl<S: Source> Writer<'_, S> {
-    /// Does what is due.
-    async fn step(&mut self) -> Result<(), Error> {
-        if self.history.is_none() {
-            self.take_over().await?;
+    async fn work(&mut self) {
+        loop {
+            self.wait().await;
+            let term = self.source.leading_term();
+            if term != self.tenure.term || term.is_none() {
+                self.begin_tenure(term);
+            }
+            if term.is_none() {
+                continue;
+            }
+            self.round_if_due().await;
+            if self.is_full_due() {
+                self.full_backup().await;
+            }
+            self.prune_if_due().await;
         }
-        let now = self.source.time();
-        if self.is_full_due(now).await? {
-            self.write_full().await?;
-        } else if self.is_increment_due(now) {
-            self.write_increments(self.source.newest()).await?;
-        }
-        self.tell();
-        Ok(())
     }
 
-    /// Whether a full backup has to be written. As long as nothing changes, the last one does: others like it would push out those
-    /// that differ.
-    async fn is_full_due(&mut self, now: i64) -> Result<bool, Error> {
-        let Some(Manifest { full, .. }) = &self.manifest else { return Ok(true) };
-        if !self.plan.schedule.is_due(self.full_at, now) {
-            return Ok(false);
+    async fn wait(&self) {
+        tokio::select! {
+            biased;
+            () = self.control.wake.notified() => {}
+            () = self.source.sleep(TICK) => {}
         }
-        if self.source.newest().index > full.index || !self.archive.has(full).await? {
-            return Ok(true);
-        }
-        self.full_at = now;
-        Ok(false)
     }
 
-    /// Finds the history to go on with.
-    async fn take_over(&mut self) -> Result<(), Error> {
-        self.archive.prepare().await?;
-        let newest = self.archive.newest_manifest().await?;
-        let Some(newest) = newest else {
-            self.history = Some(0);
-            return Ok(());
+    fn begin_tenure(&mut self, term: Option<u64>) {
+        self.tenure = Tenure { term, ..Tenure::default() };
+        if term.is_none() {
+            self.fail_requests("this member is not the leader");
+        }
+        let mut state = self.control.state.lock();
+        state.status = Status { gaps: state.status.gaps, ..Status::default() };
+        state.published = None;
+    }
+
+    fn fail_requests(&self, why: &str) {
+        let mut state = self.control.state.lock();
+        state.flushes.drain(..).for_each(|reply| drop(reply.send(Err(why.to_owned()))));
+        state.fulls.drain(..).for_each(|reply| drop(reply.send(Err(why.to_owned()))));
+    }
+
+    fn manifest(&self) -> Option<&Manifest> {
+        self.tenure.session.as_ref()?.manifest.as_ref()
+    }
+
+    async fn round_if_due(&mut self) {
+        let (now, (due, logged)) = (self.source.elapsed(), self.tenure.round_due);
+        let is_requested = {
+            let state = self.control.state.lock();
+            // Without a manifest, the round after the next full backup serves them.
+            let can_flush = self.tenure.session.is_none() || self.manifest().is_some();
+            !state.flushes.is_empty() && can_flush || !state.fulls.is_empty() && self.tenure.session.is_none()
         };
-        if self.continues(&newest).await? {
-            self.full_at = newest.full.time;
-            (self.history, self.manifest) = (Some(newest.history), Some(newest));
-        } else {
-            tracing::info!(
-                before = newest.full.name,
-                "this cluster was restored or founded anew since its last backup, so a new history of backups begins"
+        let is_large = self.source.logged().saturating_sub(logged) >= self.plan.increment_bytes as u64;
+        let is_due = now >= due || is_large || self.control.state.lock().damaged.is_some();
+        if is_requested || is_due && now >= self.tenure.rounds.retry_at {
+            let _ = self.round().await;
+        }
+    }
+
+    /// Runs a round, and reports its result.
+    async fn round(&mut self) -> Result<(), Error> {
+        let (began, logged) = (self.source.elapsed(), self.source.logged());
+        let waiting = self.control.state.lock().flushes.len();
+        let result = self.try_round().await;
+        self.tenure.round_due = (if result.is_ok() { began + self.plan.increments } else { began }, logged);
+        if self.source.leading_term() == self.tenure.term {
+            self.tenure.rounds.record(&result, self.source.elapsed());
+        }
+        self.report();
+        match &result {
+            Ok(()) if self.manifest().is_none() => {}
+            Ok(()) => {
+                self.control.state.lock().flushes.drain(..waiting).for_each(|reply| drop(reply.send(Ok(()))))
+            }
+            Err(error) => self.fail_requests(&error.to_string()),
+        }
+        result
+    }
+
+    async fn try_round(&mut self) -> Result<(), Error> {
+        let Writer { source, archive, .. } = *self;
+        let is_audit_due = source.elapsed() >= self.tenure.audit_due;
+        if let Some(own) = self.tenure.session.as_ref().and_then(|session| session.published.as_ref())
+            && is_audit_due
+        {
+            self.tenure.cache.remove(own);
+        }
+        let mut catalog = Catalog::of_manifests(archive, &mut self.tenure.cache).await?;
+        if !source.confirm(self.tenure.term.unwrap_or_default()).await {
+            return Err(Error::local("no quorum has confirmed that this member leads"));
+        }
+        if self.tenure.session.is_none() {
+            archive.prepare().await?;
+            let session = Session::begin(source, &catalog, self.is_forced).await?;
+            self.tenure.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
+            self.control.state.lock().status.drilled = session.manifest.as_ref().and_then(|one| one.drilled);
+            self.tenure.session = Some(session);
+        }
+        let own = self.tenure.session.as_ref().and_then(|session| session.published.as_ref());
+        let is_own_gone = own.is_some_and(|own| catalog.entries.iter().all(|entry| entry.name.file != *own));
+        if is_audit_due || is_own_gone || self.control.state.lock().damaged.is_some() {
+            self.audit(&mut catalog).await?;
+        }
+        let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        let conflicts = session.meet_others(source, &catalog).await?;
+        let known = std::mem::replace(&mut self.control.state.lock().status.conflicts, conflicts.clone());
+        for other in conflicts.into_iter().filter(|other| !known.contains(other)) {
+            tracing::error!(
+                error = conflict_text(other),
+                "another cluster writes backups to the same folder"
             );
-            self.history = Some(newest.history + 1);
+        }
+        self.write_increments().await?;
+        if let Some(session) = self.tenure.session.as_mut().filter(|session| session.uploaded.is_some()) {
+            session.switch(archive.cluster);
+            self.write_increments().await?;
+        }
+        if let Some(session) = self.tenure.session.as_ref().filter(|_| !self.tenure.keeps_objects) {
+            let removed = delete_manifests(archive, &catalog, &session.replaced(&catalog)).await;
+            self.tenure.keeps_objects = removed.refused.is_some();
         }
         Ok(())
     }
 
-    /// Whether this member's log is the one that a manifest ends with. If the log begins later, that is found out when it is
-    /// read.
-    async fn continues(&self, manifest: &Manifest) -> Result<bool, Error> {
-        let (end, now) = (manifest.end(), self.source.newest());
-        // No entry raises the revision by more than one.
-        let most = end.revision.saturating_add_unsigned(now.index.saturating_sub(end.index));
-        if now.index < end.index || !(end.revision..=most).contains(&now.revision) {
-            return Ok(false);
+    /// Uploads the new entries, and publishes the manifest.
+    async fn write_increments(&mut self) -> Result<(), Error> {
+        let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        session.append(self.source, self.archive, self.plan.increment_bytes).await?;
+        let drilled = self.control.status().drilled;
+        if let Some(published) = session.publish(self.source, self.archive, drilled).await? {
+            self.is_forced = false;
+            let is_readable = self.can_read(&published) || is_planted(Fault::KeepsChainAfterKeyChange);
+            self.control.state.lock().published = is_readable.then_some(published);
         }
-        let (_, wanted) = manifest.end_entry();
-        Ok(wanted.is_empty() || self.entry_at(end.index).await?.is_none_or(|found| found == wanted))
+        Ok(())
     }
 
-    /// The digest of an entry, if the log has it.
-    async fn entry_at(&self, index: u64) -> Result<Option<String>, Error> {
-        let before = Index(index.saturating_sub(1));
-        let read = self.source.read_log(before, Index(index), 0).await.map_err(Error::Local)?;
-        Ok(read.and_then(|(_, entries)| entries.last().map(entry_digest)))
+    /// Gives up the manifest if one of its objects is lost, so that a full backup is written at once.
+    async fn audit(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
+        let began = self.source.elapsed();
+        catalog.list_objects(self.archive).await?;
+        let mut unregistered = self.source.peers();
+        if !unregistered.is_empty() {
+            let registered = self.archive.registered().await?;
+            unregistered.retain(|peer| !registered.contains(peer));
+        }
+        self.tenure.audit_due = began + AUDITS;
+        let mut state = self.control.state.lock();
+        if !unregistered.is_empty() && unregistered != state.status.unregistered {
+            let members: Vec<String> = unregistered.iter().map(|member| format!("{member:x}")).collect();
+            tracing::warn!(
+                members = members.join(","),
+                hint = "they have another folder or no --backup-url, or run an earlier version",
+                "some members have not registered in this backup folder"
+            );
+        }
+        state.status.unregistered = unregistered;
+        let damaged = state.damaged.take();
+        let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        let defect = session.manifest.iter().flat_map(Manifest::objects).find_map(|object| {
+            let found = damaged.as_ref().filter(|damaged| *damaged == object.0);
+            found.map(|name| format!("{name} is damaged")).or_else(|| catalog.defect(object))
+        });
+        if let Some(defect) = defect {
+            tracing::error!(
+                error = defect,
+                "the newest backup cannot be restored; writing a new full backup"
+            );
+            (session.manifest, state.published) = (None, None);
+        }
+        Ok(())
     }
 
-    fn is_increment_due(&mut self, now: i64) -> bool {
-        let written = self.manifest.as_ref().map_or(0, |manifest| manifest.end().index);
-        let logged = self.source.logged();
-        if self.source.newest().index <= written {
-            self.since = (now, logged);
+    /// Whether this member's keys are known to decrypt all objects of a manifest.
+    fn can_read(&self, manifest: &Manifest) -> bool {
+        let has_key = |key: &Option<String>| key.as_ref().is_none_or(|id| self.archive.keys.has(id));
+        manifest.objects().all(|(_, stored)| stored.is_some_and(|stored| has_key(&stored.key)))
+    }
+
+    fn is_full_due(&mut self) -> bool {
+        if self.tenure.session.as_ref().is_none_or(|session| session.uploaded.is_some()) {
             return false;
         }
-        let (time, size) = self.since;
-        now - time >= self.plan.increments.as_secs() as i64
-            || logged.saturating_sub(size) >= self.plan.increment_bytes as u64
+        if !self.control.state.lock().fulls.is_empty() {
+            return true;
+        }
+        if self.source.elapsed() < self.tenure.fulls.retry_at {
+            return false;
+        }
+        let Some(manifest) = self.manifest() else { return true };
+        // After a key change, the new key alone must be enough to restore.
+        let key = self.archive.keys.first().map(Key::id);
+        let has_one_key =
+            manifest.objects().all(|(_, stored)| stored.is_some_and(|stored| stored.key == key));
+        if !has_one_key && !is_planted(Fault::KeepsChainAfterKeyChange) {
+            return true;
+        }
+        let now = self.source.time();
+        if !self.plan.schedule.is_due(self.tenure.full_at, now) {
+            return false;
+        }
+        // Copies of an unchanged state would push out backups that differ.
+        let has_changed = self.source.moments().newest(now).index > manifest.full.index;
+        if !has_changed {
+            self.tenure.full_at = now;
+            self.report();
+        }
+        has_changed
     }
 
-    /// Writes the entries behind the last increment, up to `upto`. If the log no longer has them, the next full backup begins a
-    /// new history.
-    async fn write_increments(&mut self, upto: Moment) -> Result<(), Error> {
-        while let Some(manifest) = &self.manifest {
-            let end = manifest.end();
-            if end.index >= upto.index {
-                // Not before: what has failed is still due.
-                self.since = (self.source.time(), self.source.logged());
-                break;
+    async fn full_backup(&mut self) {
+        let waiting = std::mem::take(&mut self.control.state.lock().fulls);
+        let uploaded = self.upload_full().await;
+        self.tenure.fulls.record(&uploaded, self.source.elapsed());
+        let result = match uploaded {
+            Ok(full) => {
+                // The retention refers to the previous full backup, so one backup by a wrong clock expires nothing.
+                let before = self.manifest().map_or(i64::MIN, |manifest| manifest.full.time);
+                (self.tenure.full_at, self.tenure.prune_due) = (full.time, Some(before.min(full.time)));
+                if let Some(session) = &mut self.tenure.session {
+                    session.uploaded = Some(full.clone());
+                }
+                self.round().await.map(|()| full)
             }
-            let (term, _) = manifest.end_entry();
-            let Some(part) = self.write_increment(Index(end.index), term, upto).await? else {
-                let (from, to) = (end.revision, upto.revision);
-                tracing::warn!(
-                    from,
-                    to,
-                    "moments between these revisions are lost: the log was gone before its backup"
-                );
-                self.status.lock().gaps += 1;
-                let next = (manifest.history + 1).max(self.history.unwrap_or_default());
-                (self.history, self.manifest) = (Some(next), None);
-                break;
-            };
-            let mut next = manifest.clone();
-            next.log.push(part);
-            self.archive.write_manifest(&next, Some(manifest)).await?;
-            self.manifest = Some(next);
-        }
-        Ok(())
-    }
-
-    /// Writes the next increment; none if the log begins later, or is another one.
-    async fn write_increment(&self, after: Index, term: u64, upto: Moment) -> Result<Option<Part>, Error> {
-        let read = self.source.read_log(after, Index(upto.index), self.plan.increment_bytes);
-        let Some((term_before, mut entries)) = read.await.map_err(Error::Local)? else { return Ok(None) };
-        if term_before.0 != term {
-            return Ok(None);
-        }
-        let mut moments = self.source.moments(after.0, upto.index);
-        let last = entries.last().map_or(after, |last| last.index);
-        // An increment ends where the revision is known.
-        let end = if last.0 == upto.index {
-            Some(upto)
-        } else {
-            moments.iter().rfind(|at| at.index <= last.0).copied()
-        };
-        let end = match end {
-            Some(end) => end,
-            None => {
-                // More was written in a second than fits: all of it is one increment.
-                let next = moments.first().copied().unwrap_or(upto);
-                let more =
-                    self.source.read_log(last, Index(next.index), usize::MAX).await.map_err(Error::Local)?;
-                let Some((_, more)) = more else { return Ok(None) };
-                entries.extend(more);
-                next
+            Err(error) => {
+                self.report();
+                Err(error)
             }
         };
-        entries.retain(|entry| entry.index.0 <= end.index);
-        if entries.last().is_none_or(|last| last.index.0 < end.index) {
-            // Others have committed entries that this member's disk does not have yet.
-            return Err(Error::Local("the log is still being written".to_owned()));
+        if let Ok(Full { name, size, revision, .. }) = &result {
+            tracing::info!(name, "total-bytes" = size, revision, "wrote a full backup");
         }
-        moments.retain(|moment| moment.index <= end.index);
-        let increment = Increment { cluster_id: self.archive.cluster, term_before, entries, moments };
-        self.archive.write_increment(&increment, end).await.map(Some)
+        let result = result.map_err(|error| error.to_string());
+        waiting.into_iter().for_each(|reply| drop(reply.send(result.clone())));
     }
 
-    /// Begins a history behind the last one, if another leader of this cluster began that meanwhile.
-    async fn pass_other_leaders(&mut self) -> Result<(), Error> {
-        if let Some(newest) = self.archive.newest_manifest().await?
-            && self.history.is_some_and(|own| own < newest.history)
-            && self.continues(&newest).await?
-        {
-            self.history = Some(newest.history + 1);
+    /// Uploads a full backup, with rounds in between.
+    async fn upload_full(&mut self) -> Result<Full, Error> {
+        let Writer { source, archive, .. } = *self;
+        let mut upload = pin!(async move {
+            let taken = source.take().await.map_err(Error::Local)?;
+            let full = archive.write_full(taken, source.random()).await?;
+            // The state may be published before the member has recorded its last entry.
+            while source.moments().newest(0).index < full.index {
+                source.sleep(Duration::from_millis(10)).await;
+            }
+            Ok(Full { entry: fingerprint(source, full.index).await?.unwrap_or_default(), ..full })
+        });
+        loop {
+            tokio::select! {
+                biased;
+                full = &mut upload => return full,
+                () = self.wait() => {}
+            }
+            if source.leading_term() != self.tenure.term {
+                return Err(Error::local("this member is no longer the leader"));
+            }
+            // The upload continues during the round, and the round is completed even if the upload ends first.
+            let mut round = pin!(self.round_if_due());
+            tokio::select! {
+                biased;
+                () = &mut round => {}
+                full = &mut upload => {
+                    round.await;
+                    return full;
+                }
+            }
         }
-        Ok(())
     }
 
-    /// Writes a full backup that continues the history, so that the moments around it can be restored too.
-    async fn write_full(&mut self) -> Result<(), Error> {
-        self.pass_other_leaders().await?;
-        let taken = self.source.take().await.map_err(Error::Local)?;
-        let at = taken.moment;
-        let mut full = self.archive.write_full(taken).await?;
-        full.entry = self.entry_at(at.index).await?.unwrap_or_default();
-        // What was committed while it was written belongs to what was before as well.
-        let newest = self.source.newest();
-        self.write_increments(if newest.index > at.index { newest } else { at }).await?;
-        let log = self.manifest.iter().flat_map(|before| &before.log);
-        let log = log.filter(|part| part.last > at.index).cloned().collect();
-        let (cluster, history) = (self.archive.cluster, self.history.unwrap_or_default());
-        let encrypted = self.archive.is_encrypted();
-        let manifest = Manifest::new((cluster, history), self.source.id(), encrypted, full, log);
-        // If the last full backup was lost, and nothing has changed since, this one takes its place.
-        let lost = self.manifest.as_ref().filter(|before| before.place() == manifest.place());
-        self.archive.write_manifest(&manifest, lost).await?;
-        tracing::info!(
-            name = manifest.full.name,
-            "total-bytes" = manifest.full.size,
-            revision = manifest.full.revision,
-            "wrote a full backup"
-        );
-        (self.full_at, self.manifest) = (manifest.full.time, Some(manifest));
-        let (_, refused) = self.archive.prune(self.plan.retention, self.source.time()).await?;
+    async fn prune_if_due(&mut self) {
+        let Some(session) = self.tenure.session.as_ref().filter(|session| session.uploaded.is_none()) else {
+            return;
+        };
+        let Some(now) = self.tenure.prune_due.take_if(|_| self.tenure.rounds.failures == 0) else { return };
+        let pruned = match Surplus::of(self.archive, Some(session.writer), self.plan.retention, now).await {
+            Ok(surplus) => surplus.delete(self.archive).await,
+            Err(error) => Err(error),
+        };
+        let refused = pruned.map_or_else(Some, |removed| removed.refused);
+        self.tenure.keeps_objects = refused.is_some();
         if let Some(error) = refused {
-            tracing::warn!(%error, "the store keeps backups that are no longer needed");
+            tracing::warn!(%error, "cannot delete backups that are no longer needed");
+        }
+    }
+
+    /// Saves what was applied since the last round. The member serves no clients any more and cannot ask a quorum, so this only
+    /// continues a manifest of the present term.
+    async fn write_last_increment(&mut self) -> Result<(), Error> {
+        let published = self.control.state.lock().published.as_ref().map(|manifest| manifest.end().index);
+        let is_needed = published.is_some_and(|index| index < self.source.moments().newest(0).index);
+        if is_needed && self.source.leading_term() == self.tenure.term {
+            self.write_increments().await?;
         }
         Ok(())
     }
 
-    fn tell(&self) {
-        let Some(manifest) = &self.manifest else { return };
-        let mut status = self.status.lock();
-        status.full = Some((self.full_at, manifest.full.size));
-        // Nothing new to write means that the newest moment is now.
-        let end = manifest.end();
-        let is_current = self.source.newest().index <= end.index;
-        let time = if is_current { self.source.time() } else { end.time };
-        status.newest = Some(Moment { time, ..end });
+    fn report(&mut self) {
+        let Tenure { session, rounds, fulls, full_at, .. } = &mut self.tenure;
+        let mut state = self.control.state.lock();
+        let State { status, published, .. } = &mut *state;
+        status.life = session.as_ref().map(|session| session.life);
+        status.gaps += session.as_mut().map_or(0, |session| std::mem::take(&mut session.gaps));
+        status.newest = published.as_ref().map(|manifest| manifest.end());
+        status.full = published.as_ref().map(|manifest| (*full_at, manifest.full.size));
+        status.failures = rounds.failures + fulls.failures;
+        status.error = rounds.error.clone().or_else(|| fulls.error.clone());
     }
 }

@@ -63,6 +63,12 @@ pub fn main() -> ExitCode {
     {
         return ctl::migrate_cluster(line);
     }
+    if let [_, backup, now, line @ ..] = given
+        && backup == "backup"
+        && now == "now"
+    {
+        return ctl::backup_now(line);
+    }
     if let Some(code) = given.get(1..).and_then(ctl::inspect) {
         return code;
     }

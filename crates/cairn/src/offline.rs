@@ -24,10 +24,10 @@ mod stopped;
 
 pub use defragment::defragment;
 pub use error::Error;
-pub use hash::{hash_kv, read_keys};
+pub use hash::hash_kv;
 pub use migrate::{Phase, Progress};
 pub use mvcc::HashKv;
 pub use restore::{Restore, Restored, restore};
-pub(crate) use staging::is_free;
+pub(crate) use staging::{Staging, is_free};
 pub use status::{Status, status};
 pub use stopped::check_stopped;

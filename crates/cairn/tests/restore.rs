@@ -93,6 +93,7 @@ impl Backup {
             wal_dir: None,
             skip_hash_check: false,
             bump: None,
+            parent: None,
         }
     }
 

@@ -92,6 +92,7 @@ calls! {
     }
     "cairnpb.Inspect" {
         "Overview" Repeatable OverviewRequest -> OverviewResponse;
+        "BackUp" Once BackUpRequest -> BackUpResponse;
         "Usage" Repeatable UsageRequest -> UsageResponse;
         "Largest" Repeatable LargestRequest -> UsageResponse;
         "Search" Repeatable SearchRequest -> UsageResponse;

@@ -7,6 +7,7 @@
 //! | `moment` | revisions and times in flags |
 //! | `sheet`, `shell` | prints tables, keys and sizes; prints commands for pasting |
 //! | `overview` | `status`: all members on one screen |
+//! | `backup_now` | `backup now`: a full backup by the leader |
 //! | `top` | `top`: the busiest keys, clients and methods |
 //! | `usage` | `du` and `find`: keys by size and by name |
 //! | `log` | `log`: who changed what |
@@ -15,6 +16,7 @@
 //! | `undo` | `undo`: puts keys back |
 //! | `trial` | `check cluster`: tests a running cluster |
 
+pub(crate) mod backup_now;
 mod cluster;
 mod differences;
 mod log;

@@ -83,6 +83,12 @@ pub fn migrate_cluster(line: &[OsString]) -> ExitCode {
     exit_code(perform(&migrate::PATH, &line, &line))
 }
 
+/// Runs `cairn backup now` with these arguments.
+pub fn backup_now(line: &[OsString]) -> ExitCode {
+    let line = words(line);
+    exit_code(perform(&inspect::backup_now::PATH, &line, &line))
+}
+
 /// Runs a command of `cairn` that asks a cluster, such as `cairn status`. None if the line does not begin with one.
 pub fn inspect(line: &[OsString]) -> Option<ExitCode> {
     let line = words(line);

@@ -85,6 +85,7 @@ pub(crate) fn gate(service: &str, method: &str) -> Option<Gate> {
         // The key is checked later.
         ("cairnpb.Inspect", "Render") => Gate::User,
         ("cairnpb.Inspect", "Largest" | "Search" | "Members") => Gate::Root,
+        ("cairnpb.Inspect", "BackUp") => Gate::Root,
         // They tell of all keys.
         ("cairnpb.Inspect", "Overview" | "Usage" | "History" | "Moment") => Gate::Root,
         ("cairnpb.Inspect", "Diff" | "Log" | "Locks" | "Top" | "Curves") => Gate::Root,
@@ -275,8 +276,8 @@ mod tests {
             root.join(" "),
             "KV/Compact Cluster/MemberAdd Cluster/MemberRemove Cluster/MemberUpdate Cluster/MemberPromote \
              Maintenance/Defragment Maintenance/Hash Maintenance/HashKV Maintenance/Snapshot \
-             Maintenance/MoveLeader Maintenance/Downgrade Inspect/Overview Inspect/Usage Inspect/Largest \
-             Inspect/Search Inspect/Members Inspect/History \
+             Maintenance/MoveLeader Maintenance/Downgrade Inspect/Overview Inspect/BackUp Inspect/Usage \
+             Inspect/Largest Inspect/Search Inspect/Members Inspect/History \
              Inspect/Moment Inspect/Diff Inspect/Log Inspect/Locks Inspect/Top Inspect/Curves"
         );
     }

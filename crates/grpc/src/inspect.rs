@@ -20,6 +20,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use api::cairnpb::inspect_server::Inspect;
+use api::cairnpb::{BackUpRequest, BackUpResponse, Backup};
 use api::cairnpb::{
     CurvesRequest, CurvesResponse, DiffRequest, DiffResponse, Difference, HistoryRequest, HistoryResponse,
     LocksRequest, LocksResponse, MomentRequest, MomentResponse, OverviewRequest, OverviewResponse,
@@ -69,6 +70,17 @@ fn limit(asked: u32) -> usize {
 impl Inspect for InspectService {
     async fn overview(&self, _: Request<OverviewRequest>) -> Answer<OverviewResponse> {
         Ok(Response::new(overview::of(&self.member)))
+    }
+
+    async fn back_up(&self, _: Request<BackUpRequest>) -> Answer<BackUpResponse> {
+        let full = self.member.back_up_now().await.map_err(Status::failed_precondition)?;
+        let size = i64::try_from(full.size).unwrap_or(i64::MAX);
+        let backup = Backup { time: full.time, revision: full.revision, size, error: String::new() };
+        Ok(Response::new(BackUpResponse {
+            header: Some(self.member.header(0)),
+            name: full.name,
+            backup: Some(backup),
+        }))
     }
 
     async fn usage(&self, request: Request<UsageRequest>) -> Answer<UsageResponse> {

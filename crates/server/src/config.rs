@@ -268,8 +268,10 @@ pub struct Traces {
 pub struct Backups {
     /// `--backup-url`.
     pub to: backup::Objects,
-    /// `--backup-key-file`: they are encrypted with it.
-    pub key: Option<backup::Key>,
+    /// `--backup-key-file`.
+    pub keys: backup::Keys,
+    /// `--backup-compression`.
+    pub zstd: bool,
     /// When they are written, and which are kept.
     pub plan: backup::Plan,
     /// `--backup-log-bytes`: how much of the log waits on disk for a store that does not answer.

@@ -29,6 +29,7 @@ use crate::moments::MomentsFile;
 use crate::phases::Phases;
 use crate::repair::Repairs;
 use crate::snapshots::Snapshots;
+use crate::snapshots::scheduled::ScheduledBackups;
 use crate::stall::Stall;
 
 /// The bytes allowed for gRPC around a request (etcd's `grpcOverheadBytes`).
@@ -49,8 +50,7 @@ pub struct Member {
     moments: Moments,
     /// Where that is kept for the next start.
     pub(crate) moments_file: Mutex<Option<MomentsFile>>,
-    /// How the scheduled backups go.
-    backup_status: Arc<Mutex<backup::Status>>,
+    pub(crate) scheduled_backups: ScheduledBackups,
     /// Set before raft runs.
     peers: OnceLock<Peers>,
     admissions: Admissions,
@@ -85,7 +85,7 @@ impl Member {
             authors: crate::Authors::default(),
             moments: Moments::default(),
             moments_file: Mutex::default(),
-            backup_status: Arc::default(),
+            scheduled_backups: ScheduledBackups::default(),
             peers: OnceLock::new(),
             admissions: Admissions::default(),
             leadership: Leadership::default(),
@@ -241,11 +241,7 @@ impl Member {
 
     /// How the scheduled backups go, as far as this member knows: only the leader writes them.
     pub fn backup_status(&self) -> backup::Status {
-        self.backup_status.lock().clone()
-    }
-
-    pub(crate) fn shared_backup_status(&self) -> &Arc<Mutex<backup::Status>> {
-        &self.backup_status
+        self.scheduled_backups.control.status()
     }
 
     pub(crate) fn leaving(&self) -> &Mutex<Vec<(u64, Instant)>> {

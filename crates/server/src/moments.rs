@@ -1,7 +1,7 @@
 //! Keeps on disk when revisions were written, so that a member knows it after a restart too.
 //!
-//! The file is an aid for people, and nothing rests on it: it is not synced while it grows, and whatever is wrong with it costs
-//! times and no start. Each note has its own checksum, so a torn end is left out. A note of an entry that the log does not have
+//! The file is not synced while it grows. Damage makes times unknown, and never prevents a start.
+//! Each note has its own checksum, so a torn end is left out. A note of an entry that the log does not have
 //! is left out too: a directory may have been put back to an earlier state, or a disk may have lost what was not synced. At each
 //! start the file is written anew, with what is left.
 
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backup::{KEPT, Moment, Note, unix_time};
+use backup::{KEPT, Moment, Note, time_text, unix_time};
 
 use crate::member::Member;
 use crate::waiting::next_look;
@@ -54,19 +54,20 @@ pub(crate) fn resume(member: &Member, last: u64) {
     if let Ok(bytes) = std::fs::read(path(member))
         && let Some(notes) = bytes.strip_prefix(&head(member))
     {
-        moments.restore(read(notes, last, unix_time()));
+        moments.restore(read(notes, last));
     }
     begin(member);
 }
 
-/// The notes up to the first that is damaged, out of order, of an entry behind `last`, or from the future.
-fn read(bytes: &[u8], last: u64, now: i64) -> Vec<Note> {
+/// The notes up to the first that is damaged, out of order, or of an entry after `last`. Notes from the future are kept, since
+/// the clock may be wrong now.
+fn read(bytes: &[u8], last: u64) -> Vec<Note> {
     let mut notes: Vec<Note> = Vec::new();
     for note in bytes.chunks_exact(NOTE).map_while(decode) {
         let Moment { time, index, .. } = note.moment;
         let is_next =
-            notes.last().is_none_or(|before| before.moment.time < time && before.moment.index < index);
-        if !is_next || index > last || time > now {
+            notes.last().is_none_or(|before| before.moment.time <= time && before.moment.index <= index);
+        if !is_next || index > last {
             break;
         }
         notes.push(note);
@@ -104,7 +105,7 @@ fn begin(member: &Member) {
 }
 
 fn write_anew(member: &Member) -> io::Result<MomentsFile> {
-    let (to, notes) = (path(member), member.moments().after(0));
+    let (to, notes) = (path(member), complete(member, 0, unix_time()));
     let beside = to.with_extension("new");
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
     wal::own_as_directory(&file, &beside);
@@ -116,17 +117,29 @@ fn write_anew(member: &Member) -> io::Result<MomentsFile> {
     Ok(MomentsFile { file, notes: notes.len(), last: notes.last().map_or(0, |last| last.moment.time) })
 }
 
-/// Whether there are notes that the file does not have.
-fn has_new(member: &Member) -> bool {
-    let open = member.moments_file.lock();
-    open.as_ref().is_some_and(|open| !member.moments().after(open.last).is_empty())
+/// The notes after the time `after`, without those of the second `running`, which may still change.
+fn complete(member: &Member, after: i64, running: i64) -> Vec<Note> {
+    let mut notes = member.moments().after(after);
+    notes.retain(|note| note.moment.time != running);
+    notes
 }
 
-/// Adds the notes that were made since the last call.
-fn add(member: &Member) {
+/// Whether the file ends with another note than the map.
+fn is_outdated(member: &Member) -> bool {
+    let open = member.moments_file.lock();
+    open.as_ref().is_some_and(|open| member.moments().last().unwrap_or(0) != open.last)
+}
+
+/// Adds the notes that were completed since the last call.
+fn add(member: &Member, running: i64) {
     let mut open = member.moments_file.lock();
     let Some(MomentsFile { file, notes, last }) = &mut *open else { return };
-    let new = member.moments().after(*last);
+    if member.moments().last().unwrap_or(0) < *last {
+        // The map has dropped the notes of a clock that was ahead.
+        drop(open);
+        return begin(member);
+    }
+    let new = complete(member, *last, running);
     let Some(newest) = new.last() else { return };
     let bytes: Vec<u8> = new.iter().flat_map(encode).collect();
     (*notes, *last) = (*notes + new.len(), newest.moment.time);
@@ -142,36 +155,47 @@ fn add(member: &Member) {
 }
 
 impl Member {
-    /// The last revision that is not later than `time`, and when it was written.
+    /// The revision at the beginning of the second `time`, and when it was written.
     ///
     /// # Errors
-    /// What to say if this member does not know it.
+    /// This member does not know it. The message has the nearest times that it knows.
     pub fn revision_at(&self, time: i64) -> Result<Moment, String> {
-        self.moments().at(time).map_err(|since| {
-            let (time, since) = (backup::time_text(time), since.map(backup::time_text));
-            let since = since.map_or("no time yet".to_owned(), |since| format!("times since {since}"));
-            format!("this member does not know which revision was current at {time}; it knows {since}")
+        self.moments().note(unix_time());
+        self.moments().at(time).map_err(|(until, since)| {
+            let known = match (until.map(time_text), since.map(time_text)) {
+                (None, None) => "no time yet".to_owned(),
+                (None, Some(since)) => format!("times since {since}"),
+                (Some(until), None) => format!("times until {until}"),
+                (Some(until), Some(since)) => {
+                    format!("{until} and {since}, and another member may know the time between")
+                }
+            };
+            format!(
+                "this member does not know which revision was current at {}; it knows {known}",
+                time_text(time)
+            )
         })
     }
 }
 
 /// Writes the last notes.
 pub(crate) fn finish(member: &Member) {
-    member.moments().note(unix_time());
-    add(member);
+    member.moments().close(unix_time());
+    add(member, i64::MAX);
 }
 
 /// Writes notes as they are made, and finds out when this member knows everything again, until it stops.
 pub(crate) async fn monitor(member: &Arc<Member>) {
     loop {
         next_look(INTERVAL).await;
+        member.moments().note(unix_time());
         if member.moments().is_behind() && member.linearize().await.is_ok() {
             member.moments().catch_up(unix_time());
         }
-        if has_new(member) {
+        if is_outdated(member) {
             // On another thread, since a busy disk may keep it waiting. If that fails, the process is ending.
             let on = Arc::clone(member);
-            let _ = tokio::task::spawn_blocking(move || add(&on)).await;
+            let _ = tokio::task::spawn_blocking(move || add(&on, unix_time())).await;
         }
     }
 }
@@ -188,20 +212,19 @@ mod tests {
     fn only_whole_notes_of_this_log_are_read() {
         let notes: Vec<Note> = (1..=9).map(|at| note(100 + at, at as u64)).collect();
         let bytes: Vec<u8> = notes.iter().flat_map(encode).collect();
-        assert_eq!(read(&bytes, 9, 200), notes);
+        assert_eq!(read(&bytes, 9), notes);
         for cut in 0..=bytes.len() {
-            assert_eq!(read(&bytes[..cut], 9, 200), notes[..cut / NOTE], "cut at {cut}");
+            assert_eq!(read(&bytes[..cut], 9), notes[..cut / NOTE], "cut at {cut}");
         }
         for (at, flipped) in (0..bytes.len()).step_by(7).map(|at| {
             let mut flipped = bytes.clone();
             flipped[at] ^= 1;
             (at, flipped)
         }) {
-            assert_eq!(read(&flipped, 9, 200), notes[..at / NOTE], "damaged at {at}");
+            assert_eq!(read(&flipped, 9), notes[..at / NOTE], "damaged at {at}");
         }
-        assert_eq!(read(&bytes, 5, 200), notes[..5], "the log was put back");
-        assert_eq!(read(&bytes, 9, 103), notes[..3], "the clock was ahead");
+        assert_eq!(read(&bytes, 5), notes[..5], "the log was put back");
         let twice = [&bytes[..], &bytes[..]].concat();
-        assert_eq!(read(&twice, 9, 200), notes);
+        assert_eq!(read(&twice, 9), notes);
     }
 }

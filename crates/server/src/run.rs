@@ -218,12 +218,14 @@ impl Server {
     /// and flushed, and the files are closed.
     pub fn stop(mut self) {
         let member = Arc::clone(&self.member);
+        scheduled::flush(&member);
         member.hand_over();
         member.begin_to_stop();
-        join(self.backup.take());
         for shard in self.shards.drain(..) {
             join(Some(shard));
         }
+        scheduled::finish(&member);
+        join(self.backup.take());
         member.inbox().stop();
         self.stop_clock.store(true, Ordering::Release);
         if let Some(clock) = &self.clock {
@@ -319,6 +321,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
             quota::monitor(member),
             free_space::monitor(member),
             moments::monitor(member),
+            scheduled::confirm_leadership(member),
             joining::admission::promote_learners(member),
             shared_secret::demand_once_shared(member)
         );

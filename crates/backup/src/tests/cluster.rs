@@ -1,53 +1,93 @@
-//! A cluster without a network: one state machine, whose log and history all members have.
+//! A cluster without a network: one state machine and its log, of which each member has its own view and its own clock.
 
 use std::io::Cursor;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{
-    CompactionRequest, InternalRaftRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestHeader,
+    CompactionRequest, Compare, DeleteRangeRequest, InternalRaftRequest, LeaseGrantRequest,
+    LeaseRevokeRequest, PutRequest, RequestHeader, RequestOp, TxnRequest,
 };
+use api::key_range::KeyRange;
+use api::mvccpb::KeyValue;
 use apply::{Machine, Options, Shared, snapshot};
 use backend::{Backend, Storage};
 use bytes::Bytes;
-use mvcc::HashKv;
+use futures_util::FutureExt as _;
+use mvcc::{HashKv, RangeQuery};
 use parking_lot::Mutex;
 use prost::Message as _;
 use raft::{Entry, EntryKind, Index, Term};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::{Moment, Moments, Source, Taken};
+use crate::{Archive, Beginning, Control, Error, Moment, Moments, Plan, Route, Source, Taken};
 
-/// What must come back.
+/// The time at which tests begin, in seconds since 1970.
+pub(super) const EPOCH: i64 = 1_700_000_000;
+
+/// A seeded generator that tasks share.
+pub(super) struct Dice(AtomicU64);
+
+impl Dice {
+    pub(super) fn new(seed: u64) -> Dice {
+        Dice(seed.wrapping_mul(0x2545_f491_4f6c_dd1d).into())
+    }
+
+    pub(super) fn next(&self) -> u64 {
+        let mut mixed = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Relaxed);
+        mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ mixed >> 31
+    }
+
+    pub(super) fn below(&self, limit: u64) -> u64 {
+        self.next() % limit
+    }
+
+    pub(super) fn pick<'a, T>(&self, among: &'a [T]) -> Option<&'a T> {
+        among.get(self.below(among.len().max(1) as u64) as usize)
+    }
+}
+
+/// What a restore must bring back.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct State {
-    pub(super) index: u64,
     pub(super) revision: i64,
+    pub(super) keys: Vec<KeyValue>,
     hash: HashKv,
     leases: Vec<i64>,
 }
 
 impl State {
-    pub(super) fn of(index: u64, shared: &Shared) -> State {
-        let hash = shared.store.hash_kv(0).unwrap();
+    pub(super) fn of(shared: &Shared) -> State {
         let mut leases: Vec<i64> =
             shared.lessor.lock().page(None, usize::MAX).iter().map(|(_, id)| id.0).collect();
         leases.sort_unstable();
-        State { index, revision: shared.store.current_revision(), hash, leases }
+        let keys = shared.store.range(&RangeQuery::new(KeyRange::all())).unwrap();
+        let keys = keys.records.iter().map(mvcc::Record::decode).collect();
+        State {
+            revision: shared.store.current_revision(),
+            keys,
+            hash: shared.store.hash_kv(0).unwrap(),
+            leases,
+        }
     }
+}
 
-    /// The state in an etcd snapshot of this entry.
-    pub(super) fn of_snapshot(file: &Path, index: u64) -> State {
-        let dir = scratch();
-        let body = std::fs::read(file).unwrap();
-        bolt::digest::verify(&mut Cursor::new(&body)).unwrap();
-        let backend = open(dir.path());
-        let incoming = backend.receive_anew(Cursor::new(body)).unwrap();
-        backend.install(incoming).unwrap().publish();
-        let (_, shared) = Machine::open(backend, Options::default()).unwrap();
-        State::of(index, &shared)
-    }
+/// Opens an etcd snapshot as a restore does.
+pub(super) fn open_snapshot(file: &Path) -> Shared {
+    let mut body = Cursor::new(std::fs::read(file).unwrap());
+    bolt::digest::verify(&mut body).unwrap();
+    body.set_position(0);
+    let backend =
+        Backend::open(Storage::File(file.with_extension("redb")), backend::Options::default()).unwrap();
+    apply::restore(&backend, body, &[apply::Member { id: 1, ..apply::Member::default() }], None).unwrap();
+    Machine::open(backend, Options::default()).unwrap().1
 }
 
 /// A directory in memory where the system has one: these tests sync thousands of files.
@@ -56,112 +96,125 @@ pub(super) fn scratch() -> tempfile::TempDir {
     if memory.is_dir() { tempfile::tempdir_in(memory).unwrap() } else { tempfile::tempdir().unwrap() }
 }
 
-pub(super) fn open(dir: &Path) -> Backend {
-    Backend::open(Storage::File(dir.join("db")), backend::Options::default()).unwrap()
-}
-
 pub(super) struct Cluster {
+    /// The lowest byte of the random numbers of its members, so that a test can tell whose life an id is.
+    pub(super) number: u8,
     inner: Mutex<Inner>,
     began: Instant,
-    /// When that was, in seconds since 1970. Stores note the real time.
-    epoch: i64,
-    moments: Moments,
+    dice: Dice,
     backend: Backend,
-    _dir: tempfile::TempDir,
+    views: [View; 3],
+    fails_fulls: AtomicBool,
+}
+
+/// What one member knows.
+#[derive(Default)]
+struct View {
+    moments: Moments,
+    /// The term in which it believes to lead; 0 if it does not.
+    leads: AtomicU64,
+    is_paused: AtomicBool,
+    clock_offset: AtomicI64,
 }
 
 struct Inner {
     machine: Machine,
     shared: Shared,
     log: Vec<Entry>,
+    /// The state after each entry, and the true time of that.
+    states: Vec<(State, i64)>,
     /// The entries that the log on disk no longer has.
     dropped: u64,
     logged: u64,
-    leaders: Vec<usize>,
-    stopped: bool,
-    states: Vec<State>,
-    /// The time and revision of each change.
-    changes: Vec<(i64, i64)>,
-    random: u64,
+    term: u64,
+    leader: usize,
 }
 
 impl Cluster {
-    pub(super) fn new(seed: u64) -> Cluster {
-        Cluster::founded(seed, chrono::Utc::now().timestamp())
+    /// A new cluster whose member 0 leads. `began` is the instant of [`EPOCH`].
+    pub(super) fn new(seed: u64, number: u8, began: Instant) -> Arc<Cluster> {
+        let cluster = Cluster::empty(seed, number, began);
+        cluster.elect(0);
+        cluster.write();
+        cluster
     }
 
-    /// One that begins with an empty log at a time, in seconds since 1970.
-    pub(super) fn founded(seed: u64, epoch: i64) -> Cluster {
-        let dir = scratch();
-        let backend = open(dir.path());
+    /// A cluster that is started from a copy of this one's disks.
+    pub(super) fn cloned(&self, seed: u64, number: u8) -> Arc<Cluster> {
+        let clone = Cluster::empty(seed, number, self.began);
+        let log = self.inner.lock().log.clone();
+        log.into_iter().for_each(|entry| clone.append(entry));
+        clone.inner.lock().term = self.inner.lock().term;
+        clone.elect(0);
+        clone
+    }
+
+    fn empty(seed: u64, number: u8, began: Instant) -> Arc<Cluster> {
+        let backend = Backend::open(Storage::memory(), backend::Options::default()).unwrap();
         let (machine, shared) = Machine::open(backend.clone(), Options::default()).unwrap();
-        let inner = Inner {
-            machine,
-            shared,
-            log: Vec::new(),
-            dropped: 0,
-            logged: 0,
-            leaders: Vec::new(),
-            stopped: false,
-            states: Vec::new(),
-            changes: Vec::new(),
-            random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
-        };
-        Cluster {
-            inner: Mutex::new(inner),
-            began: Instant::now(),
-            epoch,
-            moments: Moments::default(),
+        let inner =
+            Inner { machine, shared, log: vec![], states: vec![], dropped: 0, logged: 0, term: 0, leader: 0 };
+        let dice = Dice::new(seed << 8 | u64::from(number));
+        let cluster = Arc::new(Cluster {
+            number,
+            inner: inner.into(),
+            began,
+            dice,
             backend,
-            _dir: dir,
-        }
-    }
-
-    pub(super) fn member(self: &Arc<Self>, id: usize) -> Member {
-        Member { id, cluster: Arc::clone(self) }
-    }
-
-    pub(super) fn time(&self) -> i64 {
-        self.epoch + self.began.elapsed().as_secs() as i64
-    }
-
-    fn below(&self, n: u64) -> u64 {
-        let mut inner = self.inner.lock();
-        inner.random ^= inner.random >> 12;
-        inner.random ^= inner.random << 25;
-        inner.random ^= inner.random >> 27;
-        (inner.random.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33) % n
-    }
-
-    /// Writes and changes leaders for so long.
-    pub(super) async fn live(&self, time: Duration) {
-        let end = Instant::now() + time;
-        while Instant::now() < end {
-            if self.below(20) == 0 {
-                let next = self.below(3) as usize;
-                let mut inner = self.inner.lock();
-                let former = inner.leaders.last().copied().filter(|former| *former != next);
-                // The former leader often hears of it late.
-                inner.leaders = former.into_iter().chain([next]).collect();
+            views: Default::default(),
+            fails_fulls: false.into(),
+        });
+        let ticking = Arc::downgrade(&cluster);
+        tokio::spawn(async move {
+            while ticking.upgrade().map(|cluster| cluster.tick()).is_some() {
+                sleep(Duration::from_millis(500)).await;
             }
-            self.write_for(Duration::from_secs(self.below(30))).await;
+        });
+        cluster
+    }
+
+    /// The true time.
+    pub(super) fn time(&self) -> i64 {
+        EPOCH + self.began.elapsed().as_secs() as i64
+    }
+
+    fn tick(&self) {
+        let inner = self.inner.lock();
+        for view in self.views.iter().filter(|view| !view.is_paused.load(Relaxed)) {
+            let time = self.time() + view.clock_offset.load(Relaxed);
+            view.moments.note(time);
+            view.moments.applied(inner.log.len() as u64, inner.shared.store.current_revision());
+            view.moments.catch_up(time);
+            if view.leads.load(Relaxed) != inner.term {
+                view.leads.store(0, Relaxed);
+            }
         }
     }
 
-    /// Leaves the last leader alone, and writes no more.
-    pub(super) async fn settle(&self, time: Duration) {
-        let last = self.inner.lock().leaders.last().copied().unwrap_or(0);
-        self.lead(last);
-        sleep(time).await;
-        self.stop();
+    pub(super) fn leader(&self) -> usize {
+        self.inner.lock().leader
     }
 
-    pub(super) fn lead(&self, id: usize) {
-        self.inner.lock().leaders = vec![id];
+    /// Begins a term. A paused leader goes on believing that it leads.
+    pub(super) fn elect(&self, leader: usize) {
+        self.views[leader].is_paused.store(false, Relaxed);
+        let mut inner = self.inner.lock();
+        (inner.term, inner.leader) = (inner.term + 1, leader);
+        self.views[leader].leads.store(inner.term, Relaxed);
+        drop(inner);
+        self.propose(Vec::new());
     }
 
-    pub(super) fn stop(&self) {
-        self.inner.lock().stopped = true;
+    pub(super) fn pause(&self, member: usize, is_paused: bool) {
+        self.views[member].is_paused.store(is_paused, Relaxed);
+    }
+
+    pub(super) fn set_clock(&self, member: usize, offset: i64) {
+        self.views[member].clock_offset.store(offset, Relaxed);
+    }
+
+    pub(super) fn fail_full_backups(&self) {
+        self.fails_fulls.store(true, Relaxed);
     }
 
     /// The log on disk loses all that was applied.
@@ -170,75 +223,114 @@ impl Cluster {
         inner.dropped = inner.log.len() as u64;
     }
 
-    pub(super) async fn write_for(&self, time: Duration) {
-        let end = Instant::now() + time;
+    pub(super) async fn write_for(&self, seconds: u64) {
+        let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
-            for _ in 0..self.below(6) {
-                self.write();
-            }
-            self.moments.note(self.time());
-            sleep(Duration::from_millis(500 + self.below(1_000))).await;
+            (0..self.dice.below(4)).for_each(|_| self.write());
+            sleep(Duration::from_millis(500 + self.dice.below(4_000))).await;
         }
-        self.moments.note(self.time());
     }
 
+    /// Commits a random request. Values are not text, and transactions depend on the values of other keys.
     pub(super) fn write(&self) {
-        let (what, key, lease) = (self.below(40), self.below(50), self.below(20) as i64 + 1);
-        let size = if self.below(30) == 0 { 9_000 } else { 10 };
-        let inner = self.inner.lock();
-        let mut request = InternalRaftRequest::default();
-        match what {
+        let dice = &self.dice;
+        let key = || Bytes::from(format!("key{}", dice.below(12)));
+        let value =
+            || Bytes::from(vec![0xfd + dice.below(3) as u8; if dice.below(40) == 0 { 5_000 } else { 8 }]);
+        let put = |lease| PutRequest { key: key(), value: value(), lease, ..PutRequest::default() };
+        let delete = || DeleteRangeRequest { key: key(), ..DeleteRangeRequest::default() };
+        let (lease, mut request) = (dice.below(4) as i64 + 1, InternalRaftRequest::default());
+        match dice.below(30) {
             0 => {
-                let revision = inner.shared.store.current_revision() - 20;
-                request.compaction = Some(CompactionRequest { revision, physical: false });
+                request.compaction =
+                    Some(CompactionRequest { revision: self.last().revision - 5, physical: false })
             }
-            1..4 => request.lease_grant = Some(LeaseGrantRequest { ttl: 60, id: lease }),
-            4 => request.lease_revoke = Some(LeaseRevokeRequest { id: lease }),
-            what => {
-                let is_there = what < 10 && inner.shared.lessor.lock().contains(lease::LeaseId(lease));
-                let lease = if is_there { lease } else { 0 };
-                let (key, value) = (Bytes::from(format!("key{key}")), Bytes::from(vec![what as u8; size]));
-                request.put = Some(PutRequest { key, value, lease, ..PutRequest::default() });
+            1..3 => request.lease_grant = Some(LeaseGrantRequest { ttl: 1, id: lease }),
+            3 => request.lease_revoke = Some(LeaseRevokeRequest { id: lease }),
+            4..8 => request.put = Some(put(lease)),
+            8..11 => request.delete_range = Some(delete()),
+            11..18 => {
+                let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(value())));
+                let compare = vec![Compare { key: key(), target, target_union, ..Compare::default() }];
+                let success = vec![RequestOp { request: Some(Request::RequestPut(put(0))) }];
+                let failure = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete())) }];
+                request.txn = Some(TxnRequest { compare, success, failure });
             }
+            _ => request.put = Some(put(0)),
         }
-        drop(inner);
-        self.commit(request);
+        request.header = Some(RequestHeader { id: dice.next(), ..RequestHeader::default() });
+        self.propose(request.encode_to_vec());
     }
 
-    /// Adds an entry to the log, and applies it.
-    pub(super) fn commit(&self, mut request: InternalRaftRequest) {
+    fn propose(&self, data: Vec<u8>) {
+        let (index, term) = (Index(self.index() + 1), Term(self.inner.lock().term));
+        self.append(Entry { term, index, kind: EntryKind::Normal, data: data.into() });
+    }
+
+    fn append(&self, entry: Entry) {
         let mut inner = self.inner.lock();
-        request.header = Some(RequestHeader { id: 7, ..RequestHeader::default() });
-        let (index, term) = (Index(inner.log.len() as u64 + 1), Term(1 + inner.log.len() as u64 / 500));
-        let entry = Entry { term, index, kind: EntryKind::Normal, data: request.encode_to_vec().into() };
         inner.machine.apply(&entry, Duration::ZERO).unwrap();
         inner.machine.seal();
-        let size = entry.size();
-        inner.logged += size as u64;
+        let state = State::of(&inner.shared);
+        for view in self.views.iter().filter(|view| !view.is_paused.load(Relaxed)) {
+            view.moments.applied(entry.index.0, state.revision);
+        }
+        inner.logged += entry.size() as u64;
         inner.log.push(entry);
-        let revision = inner.shared.store.current_revision();
-        self.moments.applied(index.0, revision);
-        inner.changes.push((self.time(), revision));
-        if index.0.is_multiple_of(7) || size > 9_000 {
-            let state = State::of(index.0, &inner.shared);
-            inner.states.push(state);
+        inner.states.push((state, self.time()));
+    }
+
+    /// The index of the last entry.
+    pub(super) fn index(&self) -> u64 {
+        self.inner.lock().log.len() as u64
+    }
+
+    pub(super) fn state(&self, index: u64) -> Option<State> {
+        Some(self.inner.lock().states.get(index.checked_sub(1)? as usize)?.0.clone())
+    }
+
+    pub(super) fn last(&self) -> State {
+        self.state(self.index()).unwrap()
+    }
+
+    /// The revision at the beginning of a second, by the true time.
+    pub(super) fn revision_at(&self, time: i64) -> i64 {
+        self.inner.lock().states.iter().rfind(|(_, at)| *at < time).map_or(1, |(state, _)| state.revision)
+    }
+
+    /// Starts the writer of a member.
+    pub(super) fn start(self: &Arc<Self>, id: usize, archive: &Archive, plan: &Plan) -> Process {
+        self.start_as(self.member(id), archive, plan)
+    }
+
+    pub(super) fn start_as(&self, source: Member, archive: &Archive, plan: &Plan) -> Process {
+        let control = Arc::new(Control::default());
+        let (archive, plan, shared) = (archive.clone(), plan.clone(), Arc::clone(&control));
+        Process {
+            task: tokio::task::spawn_local(
+                async move { crate::run(&source, &archive, &plan, &shared).await },
+            ),
+            control,
         }
     }
 
-    /// What was recorded, and the last state.
-    pub(super) fn states(&self) -> Vec<State> {
-        let inner = self.inner.lock();
-        let last = State::of(inner.log.len() as u64, &inner.shared);
-        inner.states.iter().cloned().chain([last]).collect()
+    pub(super) fn member(self: &Arc<Self>, id: usize) -> Member {
+        Member { id, cluster: Arc::clone(self), beginning: Beginning::default() }
     }
+}
 
-    /// The revisions between which the one of this second is: those of two seconds before, and of its end.
-    pub(super) fn revisions_at(&self, time: i64) -> (i64, i64) {
-        let inner = self.inner.lock();
-        let at = |time: i64| {
-            inner.changes.iter().rfind(|(at, _)| *at <= time).map_or(1, |(_, revision)| *revision)
-        };
-        (at(time - 3), at(time))
+/// A running writer. Dropping it kills it.
+pub(super) struct Process {
+    pub(super) control: Arc<Control>,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if let Some(Err(error)) = self.task.is_finished().then(|| (&mut self.task).now_or_never()).flatten() {
+            assert!(std::thread::panicking(), "a writer has failed: {error}");
+        }
+        self.task.abort();
     }
 }
 
@@ -246,6 +338,13 @@ impl Cluster {
 pub(super) struct Member {
     id: usize,
     cluster: Arc<Cluster>,
+    pub(super) beginning: Beginning,
+}
+
+impl Member {
+    fn view(&self) -> &View {
+        &self.cluster.views[self.id]
+    }
 }
 
 impl Source for Member {
@@ -253,20 +352,44 @@ impl Source for Member {
         self.id as u64
     }
 
-    fn is_leader(&self) -> bool {
-        self.cluster.inner.lock().leaders.contains(&self.id)
+    fn peers(&self) -> Vec<u64> {
+        (0..3).filter(|id| *id != self.id()).collect()
+    }
+
+    fn beginning(&self) -> Beginning {
+        self.beginning
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        Some(self.view().leads.load(Relaxed)).filter(|term| *term > 0)
+    }
+
+    async fn confirm(&self, term: u64) -> bool {
+        self.sleep(Duration::from_millis(5)).await;
+        self.cluster.inner.lock().term == term
     }
 
     fn time(&self) -> i64 {
-        self.cluster.time()
+        self.cluster.time() + self.view().clock_offset.load(Relaxed)
     }
 
-    fn newest(&self) -> Moment {
-        self.cluster.moments.newest(self.time())
+    fn elapsed(&self) -> Duration {
+        self.cluster.began.elapsed()
     }
 
-    fn moments(&self, after: u64, upto: u64) -> Vec<Moment> {
-        self.cluster.moments.between(after, upto)
+    async fn sleep(&self, time: Duration) {
+        sleep(time).await;
+        while self.view().is_paused.load(Relaxed) {
+            sleep(Duration::from_millis(300)).await;
+        }
+    }
+
+    fn random(&self) -> u64 {
+        self.cluster.dice.next() << 8 | u64::from(self.cluster.number)
+    }
+
+    fn moments(&self) -> &Moments {
+        &self.view().moments
     }
 
     fn logged(&self) -> u64 {
@@ -279,31 +402,26 @@ impl Source for Member {
         upto: Index,
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
-        let is_late = self.cluster.below(20) == 0;
         let inner = self.cluster.inner.lock();
         if after.0 < inner.dropped {
             return Ok(None);
         }
-        let before = after
-            .0
-            .checked_sub(1)
-            .and_then(|at| inner.log.get(at as usize))
-            .map_or(Term(0), |entry| entry.term);
-        // Others may have committed entries that this member's disk does not have yet.
-        let late = if is_late { 3 } else { 0 };
-        let durable = (inner.log.len() as u64).saturating_sub(late).max(after.0);
+        let before = after.0.checked_sub(1).map_or(Term(0), |at| inner.log[at as usize].term);
+        // A quorum may have committed entries that this member's disk does not have yet.
+        let durable = inner.log.len().saturating_sub(if self.cluster.dice.below(20) == 0 { 3 } else { 0 });
         let mut size = 0;
         let fits = |entry: &&Entry| {
             size += entry.size();
             size <= bytes || size == entry.size()
         };
-        let upto = Index(upto.0.min(durable));
-        let behind = inner.log.iter().skip(after.0 as usize).take_while(|entry| entry.index <= upto);
-        let found: Vec<Entry> = behind.take_while(fits).cloned().collect();
-        Ok(Some((before, found)))
+        let following = inner.log.iter().take(durable.min(upto.0 as usize)).skip(after.0 as usize);
+        Ok(Some((before, following.take_while(fits).cloned().collect())))
     }
 
     async fn take(&self) -> Result<Taken, String> {
+        if self.cluster.fails_fulls.load(Relaxed) {
+            return Err("the state cannot be read".to_owned());
+        }
         let taken = snapshot::take(&self.cluster.backend).unwrap();
         let (meta, revision) = (taken.meta().clone(), taken.revision().unwrap());
         let mut body = taken.write_to(Cursor::new(Vec::new())).unwrap();
@@ -311,20 +429,23 @@ impl Source for Member {
         let body = Bytes::from(body.into_inner());
         let (send, pieces) = tokio::sync::mpsc::channel(2);
         let size = body.len() as u64;
-        let time = self.time();
         tokio::spawn(async move {
-            for piece in body.chunks(32 << 10) {
-                sleep(Duration::from_millis(300)).await;
+            for piece in body.chunks(16 << 10) {
+                sleep(Duration::from_millis(700)).await;
                 if send.send(Ok(Bytes::copy_from_slice(piece))).await.is_err() {
                     return;
                 }
             }
         });
-        Ok(Taken { moment: Moment { time, index: meta.index.0, revision }, meta, size, pieces })
+        Ok(Taken { moment: Moment { time: self.time(), index: meta.index.0, revision }, meta, size, pieces })
     }
 
-    async fn pause(&self, time: Duration) -> bool {
-        sleep(time).await;
-        !self.cluster.inner.lock().stopped
+    async fn drill(&self, archive: &Archive, route: Route) -> Result<(), Error> {
+        let hash = crate::rehearse(archive, &route, scratch().path()).await?;
+        let crate::Target::Entry(index) = route.target else {
+            unreachable!("a drill restores the end of a manifest")
+        };
+        assert_eq!(hash, self.cluster.state(index).unwrap().hash);
+        Ok(())
     }
 }

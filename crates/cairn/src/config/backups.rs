@@ -1,9 +1,8 @@
 //! `--backup-url` and the flags beside it.
 
-use std::path::Path;
 use std::time::Duration;
 
-use backup::{Key, Objects, Plan};
+use backup::{Keys, Objects, Plan};
 use server::Backups;
 
 use crate::flags::Given;
@@ -17,7 +16,14 @@ pub(super) fn new(given: &Given) -> Result<Option<Backups>, String> {
     let words = |error: backup::Error| error.to_string();
     let (url, key) = (given.text("backup-url"), given.text("backup-key-file"));
     if url.is_empty() {
-        let others = ["backup-schedule", "backup-retention", "backup-key-file", "backup-log-bytes"];
+        let others = [
+            "backup-schedule",
+            "backup-retention",
+            "backup-key-file",
+            "backup-compression",
+            "backup-drill-schedule",
+            "backup-log-bytes",
+        ];
         return match others.into_iter().find(|name| given.has(name)) {
             Some(other) => Err(format!("--{other} is for backups, and --backup-url says where they go")),
             None => Ok(None),
@@ -26,12 +32,21 @@ pub(super) fn new(given: &Given) -> Result<Option<Backups>, String> {
     let (increments, increment_bytes) = INCREMENTS;
     Ok(Some(Backups {
         to: Objects::open(&url, &tls::Client::default()).map_err(words)?,
-        key: if key.is_empty() { None } else { Some(Key::read(Path::new(&key)).map_err(words)?) },
+        keys: Keys::read(&key).map_err(words)?,
+        zstd: match given.text("backup-compression").as_str() {
+            "none" => false,
+            "zstd" => true,
+            other => return Err(format!("--backup-compression is none or zstd, not {other:?}")),
+        },
         plan: Plan {
             schedule: given.text("backup-schedule").parse().map_err(words)?,
             increments,
             increment_bytes,
             retention: given.text("backup-retention").parse().map_err(words)?,
+            drills: match given.text("backup-drill-schedule").as_str() {
+                "off" => None,
+                schedule => Some(schedule.parse().map_err(words)?),
+            },
         },
         log_bytes: given.unsigned("backup-log-bytes"),
     }))

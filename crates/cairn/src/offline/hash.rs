@@ -4,13 +4,9 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _};
 use std::path::Path;
 
-use api::key_range::KeyRange;
-use api::mvccpb::KeyValue;
 use backend::{Backend, Storage};
-use bytes::Bytes;
 use migrate::{Phase, Progress, ProgressReader};
-use mvcc::{HashKv, RangeQuery, Store};
-use prost::Message as _;
+use mvcc::{HashKv, Store};
 use tempfile::TempDir;
 
 use super::error::Error;
@@ -37,23 +33,6 @@ pub fn hash_kv(path: &Path, revision: i64, progress: Progress<'_>) -> Result<Has
     file.rewind().map_err(Error::io("read", path))?;
     let scratch = tempfile::tempdir().map_err(Error::io("mkdir", &std::env::temp_dir()))?;
     hash(open_snapshot(path, file, &scratch, progress)?, revision)
-}
-
-/// The keys in a backup, in order: `key` alone, or all that begin with it.
-///
-/// # Errors
-/// The file cannot be read.
-pub fn read_keys(path: &Path, key: Bytes, is_prefix: bool) -> Result<Vec<KeyValue>, Error> {
-    let file = File::open(path).map_err(Error::io("open", path))?;
-    let scratch = tempfile::tempdir().map_err(Error::io("mkdir", &std::env::temp_dir()))?;
-    let backend = open_snapshot(path, file, &scratch, &mut |_, _, _| {})?;
-    let (store, _, _) = Store::open(backend).map_err(Error::Read)?;
-    let range = if is_prefix { KeyRange::prefix(&key) } else { KeyRange::Key(key) };
-    let found = store.range(&RangeQuery::new(range)).map_err(Error::Read)?;
-    let read = |record: &mvcc::Record| {
-        KeyValue::decode(&record.0[..]).map_err(|error| Error::Row(error.to_string()))
-    };
-    found.records.iter().map(read).collect()
 }
 
 /// Copies a bbolt database into a store, which has the index that reads need.

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use api::etcdserverpb::Metadata;
 use apply::{Machine, Options};
 use backend::{Backend, Storage};
+use backup::{Origin, Parent};
 use bolt::digest;
 use migrate::{Phase, Progress, ProgressReader};
 use prost::Message as _;
@@ -50,6 +51,8 @@ pub struct Restore {
     pub skip_hash_check: bool,
     /// Increase revisions by this number, and compact everything before.
     pub bump: Option<u64>,
+    /// The point in scheduled backups that the file is of.
+    pub parent: Option<Parent>,
 }
 
 /// A restored member.
@@ -109,6 +112,13 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
         let total = backend.size();
         progress(Phase::Opening, 0, total);
         let (_, shared) = Machine::open(backend, Options::default()).map_err(Error::State)?;
+        // Members with the same ids accept each other's entries whatever their data, unless they compare this.
+        let state =
+            (founders.len() > 1).then(|| backup::state_digest(&shared)).transpose().map_err(Error::Read)?;
+        let origin = Origin { parent: options.parent, state };
+        if origin != Origin::default() {
+            origin.write(&member_dir).map_err(Error::io("write", &member_dir))?;
+        }
         (founded.meta, shared.store.current_revision(), total)
     };
     progress(Phase::Opening, total, total);

@@ -12,6 +12,9 @@ use super::error::Error;
 /// The suffix of directories under construction.
 const BUILDING: &str = ".restoring";
 
+/// The suffix of the directory in which a state is rebuilt from scheduled backups.
+const DOWNLOADING: &str = ".downloading";
+
 /// A directory under construction. It is removed when dropped before its renaming.
 pub(crate) struct Staging {
     path: PathBuf,
@@ -22,9 +25,17 @@ pub(crate) struct Staging {
 impl Staging {
     /// Creates a directory beside `target`, on the same file system. Removes the remains of an earlier attempt.
     pub(crate) fn beside(target: &Path) -> Result<Staging, Error> {
-        let mut name = target.file_name().unwrap_or_default().to_os_string();
-        name.push(BUILDING);
-        Staging::at(target.with_file_name(name))
+        Staging::at(with_suffix(target, BUILDING))
+    }
+
+    /// Creates a directory for scratch files on the file system of a new data directory. If that exists, it may be a volume
+    /// whose parent is read-only, so the files go inside it.
+    pub(crate) fn scratch(data_dir: &Path) -> Result<Staging, Error> {
+        Staging::at(if data_dir.exists() {
+            data_dir.join(DOWNLOADING)
+        } else {
+            with_suffix(data_dir, DOWNLOADING)
+        })
     }
 
     /// Creates a directory within `dir`.
@@ -95,7 +106,9 @@ pub(crate) fn is_free(dir: &Path) -> bool {
     match fs::read_dir(dir) {
         // The next restore removes the remains of an earlier one. A new ext4 volume is not empty.
         Ok(mut entries) => entries.all(|entry| {
-            entry.is_ok_and(|entry| entry.file_name() == BUILDING || entry.file_name() == "lost+found")
+            entry.is_ok_and(|entry| {
+                [BUILDING, DOWNLOADING, "lost+found"].iter().any(|name| entry.file_name() == *name)
+            })
         }),
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
@@ -108,6 +121,12 @@ pub(crate) fn make_dir(dir: &Path) -> Result<(), Error> {
 
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), Error> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(Error::io("sync", dir))
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.file_name().unwrap_or_default().to_os_string();
+    name.push(suffix);
+    path.with_file_name(name)
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), Error> {

@@ -1,36 +1,44 @@
-//! `cairn backup` and `cairn restore`: what the leader has written to `--backup-url`, and the way back.
+//! `cairn backup` and `cairn restore`: read what the leader has written to `--backup-url`.
 //!
-//! These work on the store of backups alone, so they need no member: the cluster may be gone.
+//! These commands work on the folder or bucket alone, since the cluster may be gone.
 
-use std::collections::BTreeSet;
+mod list;
+
+use std::io::{self, BufWriter, ErrorKind, Write as _};
 use std::path::Path;
 
 use api::human_size;
-use backup::{Archive, Chain, Full, Key, Manifest, Moment, Objects, Retention, Until, time_text, unix_time};
-use ctl::{table, when};
+use api::key_range::KeyRange;
+use api::limits::TXN_STACK_BYTES;
+use backup::{
+    Archive, Catalog, Found, Id, Keys, Moment, Objects, Parent, Removed, Retention, Route, Surplus, Until,
+    Wanted, time_text, unix_time,
+};
+use bytes::Bytes;
 use go::flags::{Flag, Kind, flag, switch, text};
-use serde_json::json;
 use tempfile::TempDir;
 
+use self::list::list;
 use super::commands::{Call, Command, NEW_MEMBER};
 use super::failure::Failure;
-use super::print::Format;
-use super::progress::{Line, show_progress};
+use super::progress::Line;
 use super::{restore, single_file};
-use crate::offline::{self, HashKv};
+use crate::offline::{self, Staging};
 
 /// Where the backups are.
-pub(super) static STORE: [Flag; 3] = [URL, KEY_FILE, CLUSTER];
+pub(super) static STORE: [Flag; 4] = [URL, KEY_FILE, CLUSTER, LIFE];
 
 const URL: Flag = text("url", "URL of the backups (default: $ETCD_BACKUP_URL)");
 const KEY_FILE: Flag =
-    text("key-file", "file with the encryption key of the backups (default: $ETCD_BACKUP_KEY_FILE)");
+    text("key-file", "files with the encryption keys, separated by commas (default: $ETCD_BACKUP_KEY_FILE)");
 const CLUSTER: Flag = text("cluster", "cluster ID, if the URL has backups of several clusters");
+const LIFE: Flag = text("life", "life of the cluster, if several have the moment; see `cairn backup list`");
 const TIME: Flag = text("time", "point in time, such as 14:05 (local time) or 2026-12-20T14:05:00Z");
 const REVISION: Flag = flag("revision", Kind::Int, "0", "revision to use instead of a time");
 
 /// The subcommands of `backup`.
-pub(super) static COMMANDS: [Command; 6] = [
+pub(super) static COMMANDS: [Command; 8] = [
+    Command::leaf("now", "Makes the leader write a full backup; see `cairn backup now --help`", now),
     Command::leaf("list", "Lists full backups and the time ranges that can be restored", list),
     Command {
         usage: "verify",
@@ -75,57 +83,101 @@ pub(super) static COMMANDS: [Command; 6] = [
         ..Command::NONE
     },
     Command::leaf("delete <name>", "Deletes a full backup and the files that only it needs", delete),
+    Command::leaf(
+        "retire <life>",
+        "Marks the life of a stopped cluster as ended, so that restores prefer the other one",
+        retire,
+    ),
 ];
 
 /// The flags of `restore`.
-pub(super) static RESTORE: [Flag; 12] = [
+pub(super) static RESTORE: [Flag; 15] = [
     NEW_MEMBER[0],
     NEW_MEMBER[1],
     NEW_MEMBER[2],
     NEW_MEMBER[3],
     NEW_MEMBER[4],
     NEW_MEMBER[5],
+    URL,
     KEY_FILE,
     CLUSTER,
+    LIFE,
     TIME,
     REVISION,
-    flag("bump-revision", Kind::Uint, "1000000000", "amount to add to the revision, so that none is reused"),
+    flag("index", Kind::Uint, "0", "log index of the state, as the first restore of a cluster prints it"),
+    flag(
+        "bump-revision",
+        Kind::Uint,
+        "1000000000",
+        "amount to add to the revision; by default more if the backups have higher revisions",
+    ),
     switch("dry-run", "only print what would be restored"),
 ];
 
 /// `restore`.
 pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let mut options = restore::new_member(call)?;
-    options.bump = Some(call.flags.uint("bump-revision")).filter(|bump| *bump > 0);
-    let until = until(call)?;
-    let is_tried = call.flags.is_set("dry-run");
-    if !is_tried && !offline::is_free(&options.data_dir) {
+    let (mut wanted, revision) = (wanted(call)?, call.flags.int("revision"));
+    match (call.flags.uint("index"), wanted.until) {
+        (0, _) => {}
+        (index, Until::Revision(_)) => wanted.until = Until::Entry(index),
+        _ => return Err(Failure::args("--index needs the --revision that was printed with it")),
+    }
+    let is_dry_run = call.flags.is_set("dry-run");
+    if !is_dry_run && !offline::is_free(&options.data_dir) {
         return Err(offline::Error::DataDir(options.data_dir).into());
     }
-    let url = match &call.args[..] {
-        [] => "",
-        [url] => url,
-        _ => return Err(Failure::args("restore takes one URL")),
+    let url = match (&call.args[..], call.flags.text("url")) {
+        ([], url) => url,
+        ([url], "") => url,
+        _ => return Err(Failure::args("restore accepts one URL")),
     };
-    block_on(async {
-        let archive = Store::open(call, url)?.one(call).await?;
-        let manifests = archive.manifests().await?;
-        let chain = backup::find(&manifests, until, &BTreeSet::new())?;
-        if let Some(note) = earlier_history(&manifests, until) {
-            eprintln!("{note}");
-        }
-        let (cluster, from) = (archive.cluster, format!("{}{}", chain.full.name, and_log(&chain)));
-        if is_tried {
-            let state = described(backup::reached(&archive, &chain, until).await?);
-            return Ok(format!("would restore {state}, of cluster {cluster:x} from {from}\n"));
-        }
-        eprintln!("restoring cluster {cluster:x} from {from}");
-        let scratch = beside(&options.data_dir)?;
-        options.snapshot = scratch.path().join("snapshot.db");
-        let reached = bring_back(&archive, until, &scratch, &options.snapshot).await?;
-        restore::make(&options)?;
-        Ok(format!("{} has {}\n", options.data_dir.display(), described(reached)))
-    })
+    let store = Store::open(call, url)?;
+    if is_dry_run {
+        return block_on(async || {
+            let archive = store.one(call).await?;
+            let found = backup::find(&archive, wanted).await?;
+            note(&archive, &found, wanted);
+            let (state, cluster, from) = (described(found.moment), archive.cluster, objects(&found.route));
+            Ok(format!("would restore {state}, of cluster {cluster:x} from {from}\n"))
+        });
+    }
+    let scratch = Staging::scratch(&options.data_dir)?;
+    options.snapshot = scratch.path().join("snapshot.db");
+    let found = block_on(async || {
+        let archive = store.one(call).await?;
+        let found = save_to(&archive, wanted, scratch.path(), &options.snapshot).await?;
+        eprintln!("restoring cluster {:x} from {}", archive.cluster, objects(&found.route));
+        Ok(found)
+    })?;
+    let Moment { index, revision: reached, .. } = found.moment;
+    if revision != 0 && reached != revision {
+        return Err(Failure::from(format!("entry {index} has revision {reached}, not {revision}")));
+    }
+    let bump = bump(call, &found);
+    options.bump = Some(bump).filter(|bump| *bump > 0);
+    options.parent = Some(Parent { life: found.life, index, revision: reached });
+    restore::make(&options)?;
+    if options.members.len() > 1 {
+        eprintln!(
+            "restore the other members to the same state with: --life {} --revision {reached} --index {index} --bump-revision {bump}",
+            found.life
+        );
+    }
+    Ok(format!("{} has {}\n", options.data_dir.display(), described(found.moment)))
+}
+
+/// How much a restore raises revisions.
+fn bump(call: &Call, found: &Found) -> u64 {
+    let (revision, highest) = (found.moment.revision, found.highest_revision);
+    if !call.flags.is_given("bump-revision") {
+        return backup::default_bump(revision, highest);
+    }
+    let bump = call.flags.uint("bump-revision");
+    if revision.saturating_add_unsigned(bump) < highest {
+        eprintln!("with --bump-revision {bump}, revisions up to {highest} are used a second time");
+    }
+    bump
 }
 
 fn save(call: &Call) -> Result<String, Failure> {
@@ -133,10 +185,80 @@ fn save(call: &Call) -> Result<String, Failure> {
     if to.exists() {
         return Err(Failure::from(format!("{} exists", to.display())));
     }
-    block_on(async {
-        let archive = Store::open(call, "")?.one(call).await?;
-        let reached = bring_back(&archive, until(call)?, &beside(&to)?, &to).await?;
-        Ok(format!("{} has {}\n", to.display(), described(reached)))
+    let (wanted, store) = (wanted(call)?, Store::of(call)?);
+    let scratch =
+        scratch_in(to.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new(".")))?;
+    let found = block_on(async || save_to(&store.one(call).await?, wanted, scratch.path(), &to).await)?;
+    Ok(format!("{} has {}\n", to.display(), described(found.moment)))
+}
+
+async fn save_to(archive: &Archive, wanted: Wanted, scratch: &Path, file: &Path) -> Result<Found, Failure> {
+    let mut line = Line::new();
+    let found =
+        backup::save(archive, wanted, scratch, file, &mut |what, done, total| line.draw(what, done, total))
+            .await?;
+    drop(line);
+    note(archive, &found, wanted);
+    Ok(found)
+}
+
+fn get(call: &Call) -> Result<String, Failure> {
+    let [key] = &call.args[..] else { return Err(Failure::args("backup get requires exactly one argument")) };
+    let bytes = Bytes::from(key.clone());
+    let range = if call.flags.is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
+    let (wanted, store) = (wanted(call)?, Store::of(call)?);
+    let pairs = block_on(async || {
+        let archive = store.one(call).await?;
+        let (found, pairs) = backup::get(&archive, wanted, &range).await?;
+        note(&archive, &found, wanted);
+        eprintln!("{}", described(found.moment));
+        Ok(pairs)
+    })?;
+    if pairs.is_empty() {
+        return Err(Failure::from(format!("there was no key {key:?}")));
+    }
+    // Keys and values are bytes, as in etcdctl.
+    let (keys, values) = (!call.flags.is_set("print-value-only"), !call.flags.is_set("keys-only"));
+    let mut lines =
+        pairs.iter().flat_map(|pair| [keys.then_some(&pair.key), values.then_some(&pair.value)]).flatten();
+    let mut stdout = BufWriter::new(io::stdout().lock());
+    let written = lines.try_for_each(|line| stdout.write_all(line).and_then(|()| stdout.write_all(b"\n")));
+    match written.and_then(|()| stdout.flush()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            Err(Failure::from(format!("write standard output: {}", go::system_words(&error))))
+        }
+        _ => Ok(String::new()),
+    }
+}
+
+fn verify(call: &Call) -> Result<String, Failure> {
+    let (scope, store) = ((life(call)?, call.flags.is_set("all")), Store::of(call)?);
+    let scratch = scratch_in(&std::env::temp_dir())?;
+    let verified = block_on(async || {
+        let (archive, mut line) = (store.one(call).await?, Line::new());
+        Ok(backup::verify(&archive, scope, scratch.path(), &mut |what, done, total| {
+            line.draw(what, done, total)
+        })
+        .await?)
+    })?;
+    let report: String = verified.lines.iter().map(|line| format!("{line}\n")).collect();
+    if verified.problems.is_empty() {
+        return Ok(report);
+    }
+    crate::output::print(&report);
+    Err(Failure::from(verified.problems.join("\n")))
+}
+
+fn prune(call: &Call) -> Result<String, Failure> {
+    let retention: Retention = call.flags.text("keep").parse()?;
+    let (life, store) = (life(call)?, Store::of(call)?);
+    block_on(async || {
+        let archive = store.one(call).await?;
+        let surplus = Surplus::of(&archive, life, retention, unix_time()).await?;
+        if call.flags.is_set("dry-run") {
+            return Ok(each("would remove", &surplus.fulls));
+        }
+        Ok(removed(surplus.delete(&archive).await?))
     })
 }
 
@@ -144,282 +266,66 @@ fn delete(call: &Call) -> Result<String, Failure> {
     let [name] = &call.args[..] else {
         return Err(Failure::args("backup delete requires exactly one argument"));
     };
-    block_on(async { Ok(removed(Store::open(call, "")?.one(call).await?.delete(name, unix_time()).await?)) })
+    let store = Store::of(call)?;
+    block_on(async || {
+        let archive = store.one(call).await?;
+        Ok(removed(Surplus::named(&archive, name).await?.delete(&archive).await?))
+    })
 }
 
-/// A cluster that lost everything may have begun anew, and have written backups of that. Whoever asks for the newest state then
-/// hardly means it.
-fn earlier_history(manifests: &[Manifest], until: Until) -> Option<String> {
-    let newest = manifests.last().filter(|_| until == Until::Newest)?;
-    let end = manifests.iter().rfind(|one| one.history != newest.history)?.end();
-    let (state, time) = (described(end), time_text(end.time));
-    Some(format!("this cluster began anew after {state}; --time {time} brings that back instead"))
+fn retire(call: &Call) -> Result<String, Failure> {
+    let [life] = &call.args[..] else {
+        return Err(Failure::args("backup retire requires exactly one argument"));
+    };
+    let (life, store): (Id, _) = (life.parse().map_err(Failure::args)?, Store::of(call)?);
+    block_on(async || Ok(backup::retire(&store.one(call).await?, life).await?))?;
+    Ok(format!("retired life {life}; its backups can still be restored with --life {life}\n"))
 }
 
-fn and_log(chain: &Chain) -> String {
-    let bytes = chain.log.iter().map(|part| part.size).sum();
-    match chain.log.len() {
-        0 => String::new(),
-        1 => format!(" and an increment ({})", human_size(bytes)),
-        count => format!(" and {count} increments ({})", human_size(bytes)),
+/// `cairn backup now` is a client of the cluster, and is run before these commands are looked up.
+fn now(_: &Call) -> Result<String, Failure> {
+    Err(Failure::args("flags go after `cairn backup now`; see `cairn backup now --help`"))
+}
+
+/// Prints what the operator may not expect about a result.
+fn note(archive: &Archive, found: &Found, wanted: Wanted) {
+    for damage in &found.avoided {
+        eprintln!("{damage}; other objects lead to the same state");
+    }
+    if !found.is_latest_life {
+        eprintln!("this state is of the earlier life {} of cluster {:x}", found.life, archive.cluster);
+    }
+    // Machines that were started without their data have backed up an empty cluster.
+    if let Some((life, end)) = found.earlier.filter(|_| wanted == Until::Newest.into()) {
+        eprintln!(
+            "this cluster began a new life after {}; --life {life} selects that state instead",
+            described(end)
+        );
+    }
+    let is_plain = found.route.full.stored.as_ref().is_some_and(|stored| stored.key.is_none());
+    if is_plain && archive.has_keys() {
+        eprintln!("{} is not encrypted, so the key does not vouch for it", found.route.full.name);
     }
 }
 
-/// A moment, in words.
+fn objects(route: &Route) -> String {
+    let (name, bytes) = (&route.full.name, human_size(route.log.iter().map(|part| part.size).sum()));
+    match route.log.len() {
+        0 => name.clone(),
+        1 => format!("{name} and an increment ({bytes})"),
+        count => format!("{name} and {count} increments ({bytes})"),
+    }
+}
+
 fn described(at: Moment) -> String {
     format!("the state of {}, revision {}", time_text(at.time), at.revision)
 }
 
-/// Where the backups are.
-struct Store {
-    root: Objects,
-    key: Option<Key>,
-}
-
-impl Store {
-    /// `url` is empty if the flags or the environment have it.
-    fn open(call: &Call, url: &str) -> Result<Store, Failure> {
-        let given = |value: &str, variable: &str| match value {
-            "" => std::env::var(variable).ok().filter(|text| !text.is_empty()),
-            value => Some(value.to_owned()),
-        };
-        let url = if url.is_empty() && call.name() != "restore" { call.flags.text("url") } else { url };
-        let url = given(url, "ETCD_BACKUP_URL").ok_or_else(|| {
-            Failure::args("say where the backups are, as file:///srv/backups or s3://bucket/path, or set ETCD_BACKUP_URL")
-        })?;
-        let key = given(call.flags.text("key-file"), "ETCD_BACKUP_KEY_FILE")
-            .map(|file| Key::read(Path::new(&file)))
-            .transpose()?;
-        Ok(Store { root: Objects::open(&url, &tls::Client::default())?, key })
-    }
-
-    /// The backups of one cluster.
-    async fn one(&self, call: &Call) -> Result<Archive, Failure> {
-        let wanted = call.flags.text("cluster");
-        let mut all = Archive::all(&self.root, self.key.as_ref()).await?;
-        if !wanted.is_empty() {
-            let id = u64::from_str_radix(wanted, 16);
-            let id = id.map_err(|_| Failure::args(format!("{wanted:?} is no id of a cluster")))?;
-            all.retain(|archive| archive.cluster == id);
-        }
-        match all.len() {
-            1 => Ok(all.remove(0)),
-            0 => Err(Failure::from("there are no backups".to_owned())),
-            _ => {
-                let mut which = String::new();
-                for archive in &all {
-                    for (from, to) in backup::spans(&archive.manifests().await?) {
-                        let (from, to) = (time_text(from.time), time_text(to.time));
-                        which += &format!("\n{:x} from {from} to {to}", archive.cluster);
-                    }
-                }
-                let why = "there are backups of several clusters: say --cluster with one of these ids";
-                Err(Failure::from(format!("{why}{which}")))
-            }
-        }
-    }
-}
-
-/// The moment that the flags name.
-fn until(call: &Call) -> Result<Until, Failure> {
-    let (time, revision) = (call.flags.text("time"), call.flags.int("revision"));
-    match (revision, time) {
-        (0, "") => Ok(Until::Newest),
-        (0, time) => when(time, unix_time()).map(Until::Time).map_err(Failure::args),
-        (revision, "") => Ok(Until::Revision(revision)),
-        _ => Err(Failure::args("--time and --revision name two moments; leave out one of them")),
-    }
-}
-
-/// Writes the state at a moment to `file`. A damaged object is told, and passed over if others lead there too.
-async fn bring_back(
-    archive: &Archive,
-    until: Until,
-    scratch: &TempDir,
-    file: &Path,
-) -> Result<Moment, Failure> {
-    let manifests = archive.manifests().await?;
-    let mut unusable = BTreeSet::new();
-    let wanted = backup::find(&manifests, until, &unusable)?.end();
-    loop {
-        let chain = backup::find(&manifests, until, &unusable)?;
-        if chain.end().index < wanted.index {
-            let why = "without what is damaged or missing, no backup reaches this moment; the newest before it is that of";
-            return Err(Failure::from(format!("{why} {}", time_text(chain.end().time))));
-        }
-        match reconstruct(archive, &chain, until, scratch, file).await {
-            Ok(reached) => return Ok(reached),
-            Err(error) => match error.object() {
-                Some(name) if unusable.insert(name.to_owned()) => {
-                    eprintln!("{error}; looking for another way")
-                }
-                _ => return Err(error.into()),
-            },
-        }
-    }
-}
-
-/// A directory for the work on the file system of `target`, which has the room.
-fn beside(target: &Path) -> Result<TempDir, Failure> {
-    let above = target.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let made = tempfile::Builder::new().prefix(".cairn-backup-").tempdir_in(above);
-    made.map_err(|error| Failure::from(format!("{}: {error}", above.display())))
-}
-
-fn temporary() -> Result<TempDir, Failure> {
-    beside(&std::env::temp_dir().join("x"))
-}
-
-async fn reconstruct(
-    archive: &Archive,
-    chain: &Chain,
-    until: Until,
-    scratch: &TempDir,
-    file: &Path,
-) -> Result<Moment, backup::Error> {
-    let mut line = Line::new();
-    let mut progress = |what: &str, done, total| line.draw(what, done, total);
-    // An attempt that failed leaves nothing for the next.
-    let work = tempfile::tempdir_in(scratch).map_err(|error| backup::Error::Local(error.to_string()))?;
-    backup::reconstruct(archive, chain, until, work.path(), file, &mut progress).await
-}
-
-fn list(call: &Call) -> Result<String, Failure> {
-    let format = Format::parse(call.flags.text("write-out"))?;
-    block_on(async { listed(&Store::open(call, "")?, format).await })
-}
-
-async fn listed(store: &Store, format: Format) -> Result<String, Failure> {
-    let mut rows = Vec::new();
-    let mut clusters = Vec::new();
-    let mut spans = String::new();
-    for archive in Archive::all(&store.root, store.key.as_ref()).await? {
-        let manifests = archive.manifests().await?;
-        let cluster = format!("{:x}", archive.cluster);
-        rows.extend(manifests.iter().map(|manifest| row(&cluster, manifest)));
-        for (from, to) in backup::spans(&manifests) {
-            spans += &format!(
-                "cluster {cluster}: every moment from {} to {}, revisions {} to {}\n",
-                time_text(from.time),
-                time_text(to.time),
-                from.revision,
-                to.revision
-            );
-        }
-        clusters.push(json!({ "cluster": cluster, "backups": manifests }));
-    }
-    Ok(match format {
-        Format::Json => format!("{}\n", json!(clusters)),
-        _ if rows.is_empty() => "there are no backups\n".to_owned(),
-        Format::Simple => rows.iter().map(|row| format!("{}\n", row.join(", "))).collect::<String>() + &spans,
-        Format::Table | Format::Fields => {
-            format!(
-                "{}{spans}",
-                table(&["cluster", "name", "made at", "revision", "size", "increments"], &rows)
-            )
-        }
-    })
-}
-
-fn row(cluster: &str, manifest: &Manifest) -> Vec<String> {
-    let Full { name, size, revision, time, .. } = &manifest.full;
-    let name = name.rsplit('/').next().unwrap_or(name).to_owned();
-    let increments = manifest.log.len().to_string();
-    vec![cluster.to_owned(), name, time_text(*time), revision.to_string(), human_size(*size), increments]
-}
-
-/// Brings the state of each full backup back from the one before and the log between them, and compares both.
-fn verify(call: &Call) -> Result<String, Failure> {
-    block_on(async { verified(&Store::open(call, "")?.one(call).await?, call.flags.is_set("all")).await })
-}
-
-async fn verified(archive: &Archive, all: bool) -> Result<String, Failure> {
-    let manifests = archive.manifests().await?;
-    let Some(newest) = manifests.last() else { return Err(Failure::from("there are no backups".to_owned())) };
-    let from = if all { 0 } else { manifests.len().saturating_sub(2) };
-    let mut report = String::new();
-    for pair in manifests[from..].windows(2) {
-        let [before, after] = pair else { continue };
-        if before.history != after.history || before.end().index < after.full.index {
-            let (end, begin) = (time_text(before.end().time), time_text(after.full.time));
-            report += &format!("no moment between {end} and {begin} can be restored\n");
-            continue;
-        }
-        let log = before.log.clone();
-        let replayed =
-            hash_of(archive, &Chain { full: before.full.clone(), log }, Until::Entry(after.full.index))
-                .await?;
-        let stored =
-            hash_of(archive, &Chain { full: after.full.clone(), log: Vec::new() }, Until::Newest).await?;
-        if replayed != stored {
-            let (one, other) = (&before.full.name, &after.full.name);
-            return Err(Failure::from(format!(
-                "{one} and the log after it lead to another state than {other} has"
-            )));
-        }
-        report +=
-            &format!("{} and its log lead to {}: hash {}\n", before.full.name, after.full.name, stored.hash);
-    }
-    let chain = backup::find(&manifests, Until::Newest, &BTreeSet::new())?;
-    let hash = hash_of(archive, &chain, Until::Newest).await?;
-    let (end, name) = (described(chain.end()), &newest.full.name);
-    Ok(format!("{report}{name} can be restored up to {end}: hash {}\n", hash.hash))
-}
-
-async fn hash_of(archive: &Archive, chain: &Chain, until: Until) -> Result<HashKv, Failure> {
-    let scratch = temporary()?;
-    let file = scratch.path().join("snapshot.db");
-    reconstruct(archive, chain, until, &scratch, &file).await?;
-    Ok(show_progress(|progress| offline::hash_kv(&file, 0, progress))?)
-}
-
-fn get(call: &Call) -> Result<String, Failure> {
-    let [key] = &call.args[..] else { return Err(Failure::args("backup get requires exactly one argument")) };
-    let (scratch, is_prefix) = (temporary()?, call.flags.is_set("prefix"));
-    let file = scratch.path().join("snapshot.db");
-    let reached = block_on(async {
-        let archive = Store::open(call, "")?.one(call).await?;
-        bring_back(&archive, until(call)?, &scratch, &file).await
-    })?;
-    eprintln!("{}", described(reached));
-    let pairs = offline::read_keys(&file, key.clone().into(), is_prefix)?;
-    if pairs.is_empty() {
-        return Err(Failure::from(format!("there was no key {key:?}")));
-    }
-    let (keys, values) = (!call.flags.is_set("print-value-only"), !call.flags.is_set("keys-only"));
-    let mut text = String::new();
-    for pair in pairs {
-        for part in
-            [Some(pair.key).filter(|_| keys), Some(pair.value).filter(|_| values)].into_iter().flatten()
-        {
-            text += &String::from_utf8_lossy(&part);
-            text.push('\n');
-        }
-    }
-    Ok(text)
-}
-
-fn prune(call: &Call) -> Result<String, Failure> {
-    let retention: Retention = call.flags.text("keep").parse()?;
-    block_on(async {
-        let archive = Store::open(call, "")?.one(call).await?;
-        let now = unix_time();
-        if call.flags.is_set("dry-run") {
-            return Ok(each("would remove", &retention.of(&archive.manifests().await?, now)));
-        }
-        Ok(removed(archive.prune(retention, now).await?))
-    })
-}
-
-/// What was removed. A store may keep its objects for a time, which is no failure.
-fn removed((names, refused): (Vec<String>, Option<backup::Error>)) -> String {
-    match refused {
-        None => each("removed", &names),
-        Some(error) => {
-            eprintln!("the store keeps what is no longer needed: {error}");
-            names.iter().map(|name| format!("removed {name}\n")).collect()
-        }
-    }
+/// Lists what was deleted. A bucket may lock its objects for a time, which is no failure.
+fn removed(Removed { names, refused }: Removed) -> String {
+    let Some(error) = refused else { return each("removed", &names) };
+    eprintln!("the bucket keeps objects that are no longer needed: {error}");
+    names.iter().map(|name| format!("removed {name}\n")).collect()
 }
 
 fn each(what: &str, names: &[String]) -> String {
@@ -429,9 +335,107 @@ fn each(what: &str, names: &[String]) -> String {
     names.iter().map(|name| format!("{what} {name}\n")).collect()
 }
 
-fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Failure::from(error.to_string()))?.block_on(work)
+/// The folder or bucket of the backups, and their keys.
+struct Store {
+    root: Objects,
+    keys: Keys,
+}
+
+impl Store {
+    fn of(call: &Call) -> Result<Store, Failure> {
+        Store::open(call, call.flags.text("url"))
+    }
+
+    /// An empty `url` means the one in the environment.
+    fn open(call: &Call, url: &str) -> Result<Store, Failure> {
+        let given = |value: &str, variable: &str| match value {
+            "" => std::env::var(variable).unwrap_or_default(),
+            value => value.to_owned(),
+        };
+        let url = given(url, "ETCD_BACKUP_URL");
+        if url.is_empty() {
+            let why = "pass the URL of the backups, such as file:///srv/backups or s3://bucket/path, or set ETCD_BACKUP_URL";
+            return Err(Failure::args(why));
+        }
+        let keys = Keys::read(&given(call.flags.text("key-file"), "ETCD_BACKUP_KEY_FILE"))?;
+        Ok(Store { root: Objects::open(&url, &tls::Client::default())?, keys })
+    }
+
+    /// The clusters that `--cluster` allows.
+    async fn all(&self, call: &Call) -> Result<Vec<Archive>, Failure> {
+        let wanted = call.flags.text("cluster");
+        let mut all = Archive::all(&self.root, &self.keys).await?;
+        if !wanted.is_empty() {
+            let id = u64::from_str_radix(wanted, 16);
+            let id = id.map_err(|_| Failure::args(format!("{wanted:?} is not a cluster ID")))?;
+            all.retain(|archive| archive.cluster == id);
+        }
+        Ok(all)
+    }
+
+    /// The one cluster that the command is about.
+    async fn one(&self, call: &Call) -> Result<Archive, Failure> {
+        let (life, mut matching, mut choices) = (life(call)?, Vec::new(), String::new());
+        let mut all = self.all(call).await?;
+        if all.len() <= 1 {
+            return all.pop().ok_or_else(|| Failure::from("there are no backups".to_owned()));
+        }
+        for archive in all {
+            let catalog = Catalog::load(&archive).await?;
+            for one in catalog.lives() {
+                if Some(one.id) == life {
+                    matching.push(archive.clone());
+                }
+                for (from, to) in one.ranges(&catalog.defects(&one)) {
+                    let (from, to) = (time_text(from.time), time_text(to.time));
+                    choices += &format!("\n{:x} from {from} to {to}", archive.cluster);
+                }
+            }
+        }
+        let why = "there are backups of several clusters; pass --cluster with one of these IDs:";
+        matching.pop().filter(|_| matching.is_empty()).ok_or_else(|| Failure::from(format!("{why}{choices}")))
+    }
+}
+
+fn life(call: &Call) -> Result<Option<Id>, Failure> {
+    Some(call.flags.text("life"))
+        .filter(|life| !life.is_empty())
+        .map(str::parse)
+        .transpose()
+        .map_err(Failure::args)
+}
+
+/// The state that the flags name.
+fn wanted(call: &Call) -> Result<Wanted, Failure> {
+    let until = match (call.flags.int("revision"), call.flags.text("time")) {
+        (0, "") => Until::Newest,
+        (0, time) => Until::Time(
+            when::parse(time, unix_time()).map_err(|error| Failure::args(error.to_string()))?.seconds,
+        ),
+        (revision, "") => Until::Revision(revision),
+        _ => return Err(Failure::args("--time and --revision cannot be combined")),
+    };
+    Ok(Wanted { life: life(call)?, until })
+}
+
+fn scratch_in(dir: &Path) -> Result<TempDir, Failure> {
+    let made = tempfile::Builder::new().prefix(".cairn-backup-").tempdir_in(dir);
+    made.map_err(|error| Failure::from(format!("{}: {error}", dir.display())))
+}
+
+/// Runs `work` on a thread with the stack that deeply nested transactions need.
+fn block_on<T: Send>(work: impl AsyncFnOnce() -> Result<T, Failure> + Send) -> Result<T, Failure> {
+    let failed = |error: io::Error| Failure::from(error.to_string());
+    let run = || {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?.block_on(work())
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new()
+            .stack_size(TXN_STACK_BYTES)
+            .spawn_scoped(scope, run)
+            .map_err(failed)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 impl From<backup::Error> for Failure {

@@ -83,6 +83,7 @@ pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
         wal_dir: Some(wal_dir),
         skip_hash_check: false,
         bump: None,
+        parent: None,
     })
 }
 

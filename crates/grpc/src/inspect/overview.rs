@@ -55,7 +55,7 @@ fn backup(member: &Member) -> Option<Backup> {
         time: newest.time,
         revision: newest.revision,
         size: status.full.map_or(0, |(_, bytes)| i64::try_from(bytes).unwrap_or(i64::MAX)),
-        error: status.error.unwrap_or_default(),
+        error: status.problem().unwrap_or_default(),
     })
 }
 

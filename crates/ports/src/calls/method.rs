@@ -59,6 +59,7 @@ pub const METHODS: &[(&str, &str, &str)] = &[
     ("etcdserverpb.Auth", "RoleGrantPermission", "unary"),
     ("etcdserverpb.Auth", "RoleRevokePermission", "unary"),
     ("cairnpb.Inspect", "Overview", "unary"),
+    ("cairnpb.Inspect", "BackUp", "unary"),
     ("cairnpb.Inspect", "Usage", "unary"),
     ("cairnpb.Inspect", "Largest", "unary"),
     ("cairnpb.Inspect", "Search", "unary"),

@@ -144,6 +144,7 @@ pub(crate) fn start(
         tls: config.peer_tls.clone(),
         secret: config.secret.clone(),
         open_paths: calls::OPEN,
+        restored_state: backup::Origin::read(&config.data_dir.join("member"))?.state,
         ..Settings::new(
             member.id(),
             member.cluster_id(),

@@ -194,7 +194,7 @@ fn read_elsewhere(member: &Member) -> Registry {
     }
     process::register(&to.0);
     if member.config().backup.is_some() && raft.is_leader() {
-        backups(member.backup_status(), &to);
+        backups(member, &to);
     }
     if member.config().auto_repair {
         let (since, is_over) = member.last_repair().unwrap_or((0, true));
@@ -226,7 +226,8 @@ fn read_elsewhere(member: &Member) -> Registry {
     to.0
 }
 
-fn backups(status: backup::Status, to: &Readings) {
+fn backups(member: &Member, to: &Readings) {
+    let status = member.backup_status();
     let backup::Status { newest, full, failures, gaps, .. } = status;
     // Zero before the first backup of this leader: as old as can be.
     let newest = newest.map_or((0, 0), |newest| (newest.time, newest.revision));
@@ -249,6 +250,23 @@ fn backups(status: backup::Status, to: &Readings) {
         "Spans of time that were lost, since their log was gone.",
         gaps as f64,
     );
+    to.gauge(
+        "cairn_backup_conflicts",
+        "Other clusters with this id that have written to the same backup folder.",
+        status.conflicts.len() as f64,
+    );
+    if member.config().backup.as_ref().is_some_and(|backups| backups.plan.drills.is_some()) {
+        to.gauge(
+            "cairn_backup_drill_timestamp_seconds",
+            "When a restore drill last succeeded; 0 before the first one.",
+            status.drilled.unwrap_or(0) as f64,
+        );
+        to.gauge(
+            "cairn_backup_drill_failures",
+            "Restore drills that failed since the last success.",
+            status.drill_failures as f64,
+        );
+    }
 }
 
 /// What the member has written to its disk.

@@ -1,13 +1,24 @@
-//! This member as the source of scheduled backups. They have a thread and a runtime of their own, so that a store that is slow
-//! or away delays nobody.
+//! This member as the source of scheduled backups. They have a thread and a runtime of their own, so that a slow or unreachable
+//! bucket delays no client.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backup::{Archive, Moment, Source, Status, Taken, time_text, unix_time};
+use api::human_size;
+use api::limits::TXN_STACK_BYTES;
+use backup::{
+    Archive, Beginning, Control, Error, Full, Moment, Moments, Origin, Route, Source, Taken, time_text,
+    unix_time,
+};
+use parking_lot::Mutex;
 use raft::{Entry, Index, Term};
-use tokio::sync::{mpsc, oneshot};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::timeout;
 use wal::LogReader;
 
 use crate::background::give_way;
@@ -15,60 +26,162 @@ use crate::config::Backups;
 use crate::member::Member;
 use crate::snapshots::backup::BackupError;
 
-/// The pieces of a full backup that are read ahead of the store.
+/// The pieces of a full backup that are read ahead of the upload.
 const AHEAD: usize = 8;
 
-/// Writes backups while this member leads, until it stops. A fault here ends the backups, and not the member.
+/// How long a stopping member waits for an increment.
+const LAST_INCREMENT: Duration = Duration::from_secs(5);
+
+/// The free space that a restore drill leaves to the member.
+const SPARE: u64 = 256 << 20;
+
+/// What the member shares with its backup thread.
+#[derive(Default)]
+pub(crate) struct ScheduledBackups {
+    pub(crate) control: Control,
+    /// The writer's request for a linearizable read, which only a thread that serves clients can make.
+    confirmation: Mutex<Option<oneshot::Sender<bool>>>,
+    wants_confirmation: Notify,
+}
+
+/// Writes backups while this member leads, until [`finish`]. A panic here ends the backups, but not the member.
 pub(crate) fn run(member: &Arc<Member>, reader: &LogReader, backups: &Backups) {
     let writing = catch_unwind(AssertUnwindSafe(|| write(member, reader.clone(), backups)));
     let error = match writing {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "a fault, which standard error describes".to_owned(),
+        Err(_) => "a panic, which standard error describes".to_owned(),
     };
-    tracing::error!(error, "no backups are written until this member starts again");
+    tracing::error!(error, "no backups are written until this member is restarted");
+    member.scheduled_backups.control.fail(&format!("the backup thread has ended: {error}"));
 }
 
 fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io::Result<()> {
-    // What the runtime starts for files and the log takes over the priority.
+    // The threads that the runtime starts inherit the priority.
     give_way();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let archive = Archive::of(&backups.to, member.cluster_id(), backups.key.clone());
-    let status = Arc::clone(member.shared_backup_status());
-    let source = ThisMember { member: Arc::clone(member), reader };
+    let archive =
+        Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
+    let parent = Origin::read(&member.config().data_dir.join("member"))?.parent;
+    let beginning = Beginning { parent, is_forced: member.config().force_new_cluster };
+    let source = ThisMember { member: Arc::clone(member), reader, beginning };
+    // A drill that was interrupted has left its files.
+    let _ = std::fs::remove_dir_all(drill_dir(member));
+    let control = &member.scheduled_backups.control;
     runtime.block_on(async {
+        let mut writing = pin!(backup::run(&source, &archive, &backups.plan, control));
         tokio::select! {
-            () = backup::run(&source, &archive, &backups.plan, &status) => {}
-            () = member.stopping() => {}
+            biased;
+            () = &mut writing => return,
+            () = control.finishing() => {}
+        }
+        if timeout(LAST_INCREMENT, writing).await.is_err() {
+            tracing::warn!("timed out writing the last increment of the backups");
         }
     });
-    // What a store has not answered by now is left to the next leader.
     runtime.shutdown_background();
     Ok(())
 }
 
+/// Writes an increment before the member gives up its leadership, since the other members may be stopping too.
+pub(crate) fn flush(member: &Member) {
+    if member.config().backup.is_none() || !member.raft().is_leader() {
+        return;
+    }
+    // The caller may be within a runtime.
+    let wait = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
+        runtime
+            .block_on(async { timeout(LAST_INCREMENT, member.scheduled_backups.control.flush()).await })
+            .ok()
+    };
+    let flushed = std::thread::scope(|scope| {
+        std::thread::Builder::new().spawn_scoped(scope, wait).ok()?.join().ok()?
+    });
+    if let Err(error) = flushed.unwrap_or_else(|| Err("timed out".to_owned())) {
+        tracing::warn!(error, "cannot back up the last writes before stopping");
+    }
+}
+
+/// Ends the backup thread. A member that still leads first writes what its last clients have added.
+pub(crate) fn finish(member: &Member) {
+    member.moments().note(unix_time());
+    member.scheduled_backups.control.finish();
+}
+
+/// Makes the linearizable reads by which the writer confirms its leadership.
+pub(crate) async fn confirm_leadership(member: &Member) {
+    let shared = &member.scheduled_backups;
+    loop {
+        shared.wants_confirmation.notified().await;
+        let reply = shared.confirmation.lock().take();
+        if let Some(reply) = reply {
+            let _ = reply.send(member.linearize().await.is_ok());
+        }
+    }
+}
+
 impl Member {
-    /// How backups go, in words; an error if they fail. None without `--backup-url`.
+    /// Describes the state of the backups; an error if they have a problem. None without `--backup-url`.
     pub fn describe_backups(&self) -> Option<Result<String, String>> {
         self.config().backup.as_ref()?;
         if !self.raft().is_leader() {
             return Some(Ok("the leader writes them".to_owned()));
         }
-        let Status { newest, error, .. } = self.backup_status();
-        let newest = newest.map_or_else(
-            || "there is none of this leader yet".to_owned(),
+        let status = self.backup_status();
+        let newest = status.newest.map_or_else(
+            || "this leader has no restorable backup yet".to_owned(),
             |newest| format!("the newest is of {}, revision {}", time_text(newest.time), newest.revision),
         );
-        Some(match error {
+        Some(match status.problem() {
             None => Ok(newest),
-            Some(error) => Err(format!("{error}; {newest}")),
+            Some(problem) => Err(format!("{problem}; {newest}")),
         })
+    }
+
+    /// Writes a full backup now.
+    ///
+    /// # Errors
+    /// The member has no `--backup-url` or does not lead, or the backup failed.
+    pub async fn back_up_now(&self) -> Result<Full, String> {
+        if self.config().backup.is_none() {
+            return Err("this member has no --backup-url".to_owned());
+        }
+        self.scheduled_backups.control.back_up().await
+    }
+}
+
+fn drill_dir(member: &Member) -> PathBuf {
+    member.config().data_dir.join("member").join("drill")
+}
+
+/// Restores a route beside the member's data, and compares the hashes of both.
+fn drill(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) -> Result<(), Error> {
+    let needed = 3 * route.full.size + 2 * route.log.iter().map(|part| part.size).sum::<u64>() + SPARE;
+    if let Some(free) = member.disk_free().filter(|free| *free < needed) {
+        let (needed, free) = (human_size(needed), human_size(free));
+        return Err(Error::Local(format!("it needs {needed} in the data directory, where {free} are free")));
+    }
+    let dir = drill_dir(member);
+    std::fs::create_dir_all(&dir).map_err(|error| Error::Local(format!("{}: {error}", dir.display())))?;
+    let restored = runtime.block_on(backup::rehearse(archive, route, &dir));
+    let _ = std::fs::remove_dir_all(&dir);
+    let restored = restored?;
+    // After a later compaction the hashes cannot be compared.
+    match member.store().hash_kv(restored.revision) {
+        Ok(own) if own.compact_revision == restored.compact_revision && own.hash != restored.hash => {
+            let why =
+                format!("at revision {} it leads to other keys than this member has", restored.revision);
+            Err(Error::Damaged { name: route.full.name.clone(), why })
+        }
+        _ => Ok(()),
     }
 }
 
 struct ThisMember {
     member: Arc<Member>,
     reader: LogReader,
+    beginning: Beginning,
 }
 
 impl Source for ThisMember {
@@ -76,21 +189,47 @@ impl Source for ThisMember {
         self.member.id()
     }
 
-    fn is_leader(&self) -> bool {
+    fn peers(&self) -> Vec<u64> {
+        let is_connected = |id: &u64| *id != self.id() && self.member.active_since(*id).is_some();
+        self.member.cluster().members.keys().copied().filter(is_connected).collect()
+    }
+
+    fn beginning(&self) -> Beginning {
+        self.beginning
+    }
+
+    fn leading_term(&self) -> Option<u64> {
         // The clocks of leases start when the first entry of its term is applied.
-        self.member.raft().is_leader() && self.member.lessor().lock().is_primary()
+        let raft = self.member.raft();
+        (raft.is_leader() && self.member.lessor().lock().is_primary()).then(|| raft.term())
+    }
+
+    async fn confirm(&self, term: u64) -> bool {
+        let (shared, (reply, confirmed)) = (&self.member.scheduled_backups, oneshot::channel());
+        *shared.confirmation.lock() = Some(reply);
+        shared.wants_confirmation.notify_one();
+        matches!(timeout(Duration::from_secs(30), confirmed).await, Ok(Ok(true)))
+            && self.leading_term() == Some(term)
     }
 
     fn time(&self) -> i64 {
         unix_time()
     }
 
-    fn newest(&self) -> Moment {
-        self.member.moments().newest(unix_time())
+    fn elapsed(&self) -> Duration {
+        self.member.started().elapsed()
     }
 
-    fn moments(&self, after: u64, upto: u64) -> Vec<Moment> {
-        self.member.moments().between(after, upto)
+    async fn sleep(&self, time: Duration) {
+        tokio::time::sleep(time).await;
+    }
+
+    fn random(&self) -> u64 {
+        getrandom::u64().unwrap_or_else(|_| RandomState::new().hash_one(self.elapsed()))
+    }
+
+    fn moments(&self) -> &Moments {
+        self.member.moments()
     }
 
     fn logged(&self) -> u64 {
@@ -113,7 +252,8 @@ impl Source for ThisMember {
             BackupError::TooMany => "too many backups are being made already".to_owned(),
             BackupError::Failed(why) => why,
         };
-        let (begin, begun) = oneshot::channel();
+        // Read first, since the size of a large state takes seconds to compute.
+        let (time, (begin, begun)) = (unix_time(), oneshot::channel());
         let mut backup = self.member.begin_backup(|taken| drop(begin.send(taken))).map_err(words)?;
         let begun = match begun.await {
             Ok(begun) => begun,
@@ -130,13 +270,17 @@ impl Source for ThisMember {
                 }
             }
         });
-        // Everything in it was there before now.
-        let moment = Moment { time: unix_time(), index: begun.meta.index.0, revision: begun.revision };
+        let moment = Moment { time, index: begun.meta.index.0, revision: begun.revision };
         Ok(Taken { moment, meta: begun.meta, size: begun.bytes, pieces })
     }
 
-    async fn pause(&self, time: Duration) -> bool {
-        tokio::time::sleep(time).await;
-        true
+    async fn drill(&self, archive: &Archive, route: Route) -> Result<(), Error> {
+        let (member, archive, runtime) = (Arc::clone(&self.member), archive.clone(), Handle::current());
+        let (done, result) = oneshot::channel();
+        // It inherits the low priority, and needs the stack of the thread that applies entries.
+        let thread = std::thread::Builder::new().name("backup-drill".to_owned()).stack_size(TXN_STACK_BYTES);
+        let started = thread.spawn(move || drop(done.send(drill(&member, &archive, &route, &runtime))));
+        started.map_err(|error| Error::Local(error.to_string()))?;
+        result.await.unwrap_or_else(|_| Err(Error::Local("it panicked".to_owned())))
     }
 }

@@ -13,7 +13,8 @@ use std::time::Duration;
 use apply::{Machine, Shared, snapshot};
 use backend::{Backend, Storage};
 use backup::{
-    Archive, FailingStore, Moment, Moments, Objects, Retention, Schedule, Source, Status, Taken, Until,
+    Archive, Beginning, Catalog, Control, FailingStore, Id, Keys, Moment, Moments, Objects, Retention, Route,
+    Schedule, Source, Taken, Until, Wanted,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -84,7 +85,7 @@ pub(crate) fn run(seed: u64) -> Checked {
             world.env.queue.now < end,
             "not everything is in a backup{}: {:?}",
             world.describe_members(),
-            backups.writers.iter().map(|writer| writer.status.lock().clone()).collect::<Vec<_>>()
+            backups.writers.iter().map(|writer| writer.control.status()).collect::<Vec<_>>()
         );
         backups.run_for(&mut world, 10 * SECOND)?;
     }
@@ -102,7 +103,8 @@ struct Shelf {
 struct Writer {
     process: ProcessId,
     view: Arc<Mutex<View>>,
-    status: Arc<Mutex<Status>>,
+    moments: Arc<Moments>,
+    control: Arc<Control>,
     task: Task<()>,
 }
 
@@ -125,7 +127,11 @@ impl Backups {
                 is_lost
             }
         });
-        Backups { shelf, archive: Archive::of(&Objects::of(Arc::new(store)), 1, None), writers: Vec::new() }
+        Backups {
+            shelf,
+            archive: Archive::of(&Objects::of(Arc::new(store)), 1, Keys::default()),
+            writers: Vec::new(),
+        }
     }
 
     /// Runs the world for a while, and the writers with it.
@@ -150,37 +156,48 @@ impl Backups {
             let Some(member) = slot.member().filter(|_| slot.paused_until <= now) else { continue };
             let known = self.writers.iter().position(|writer| writer.process == process);
             let at = known.unwrap_or_else(|| {
-                self.writers.push(Writer::new(member, &self.archive));
+                self.writers.push(Writer::new(member, &self.archive, self.shelf.lock().random.next_u64()));
                 self.writers.len() - 1
             });
             let applied = member.applied_index();
             let writer = &mut self.writers[at];
-            writer.view.lock().look(member, now, (applied, world.env.checks.revision_at(applied)));
+            writer.view.lock().look(member, now, world.env.checks.last());
+            writer.moments.applied(applied, world.env.checks.revision_at(applied));
+            writer.moments.catch_up(seconds(now));
             let _ = poll(&mut writer.task);
         }
     }
 
+    /// The ranges of entries that can be restored, with their lives. A leader whose log is too short begins a new life.
+    fn ranges(&self) -> Result<Vec<(Id, u64, u64)>, Violation> {
+        let catalog = at_once(Catalog::load(&self.archive))?.map_err(words)?;
+        let mut ranges = Vec::new();
+        for life in catalog.lives() {
+            ranges.extend(
+                life.ranges(&catalog.defects(&life)).iter().map(|(from, to)| (life.id, from.index, to.index)),
+            );
+        }
+        Ok(ranges)
+    }
+
     /// Whether everything that was committed can be restored.
     fn has_all(&self, world: &World) -> Result<bool, Violation> {
-        let manifests = at_once(self.archive.manifests())?.map_err(words)?;
-        let newest = manifests.last().map_or(0, |manifest| manifest.end().index);
-        Ok(newest >= world.env.checks.last())
+        Ok(self.ranges()?.iter().any(|(_, _, last)| *last >= world.env.checks.last()))
     }
 
     /// Restores the newest moment and some others, and compares them with what the members had.
     fn restore(&self, world: &mut World, random: &mut Random) -> Checked {
-        let manifests = at_once(self.archive.manifests())?.map_err(words)?;
-        let within = |index| manifests.iter().any(|one| (one.full.index..=one.end().index).contains(&index));
-        let indexes =
-            (0..4).map(|_| 1 + random.below(world.env.checks.last())).filter(|index| within(*index));
-        let moments: Vec<Until> = indexes.map(Until::Entry).chain([Until::Newest]).collect();
-        for until in moments {
-            let chain = backup::find(&manifests, until, &Default::default()).map_err(words)?;
+        let (ranges, newest) = (self.ranges()?, world.env.checks.last());
+        let wanted = |index: u64| {
+            let (life, ..) = ranges.iter().find(|(_, first, last)| (*first..=*last).contains(&index))?;
+            Some(Wanted { life: Some(*life), until: Until::Entry(index) })
+        };
+        for wanted in (0..4).map(|_| 1 + random.below(newest)).chain([newest]).filter_map(wanted) {
             let work = scratch()?;
             let file = work.path().join("restored");
             let mut progress = |_: &str, _, _| {};
-            let made = backup::reconstruct(&self.archive, &chain, until, work.path(), &file, &mut progress);
-            let reached = at_once(made)?.map_err(words)?;
+            let made = backup::save(&self.archive, wanted, work.path(), &file, &mut progress);
+            let reached = at_once(made)?.map_err(words)?.moment;
             let shared = open(&file)?;
             let checks = &mut world.env.checks;
             checks.check_revision(0, reached.index, shared.store.current_revision())?;
@@ -208,11 +225,14 @@ impl Shelf {
 }
 
 impl Writer {
-    fn new(member: &Member, archive: &Archive) -> Writer {
-        let (view, status) = (Arc::new(Mutex::new(View::default())), Arc::new(Mutex::new(Status::default())));
+    fn new(member: &Member, archive: &Archive, seed: u64) -> Writer {
+        let (view, control) = (Arc::new(Mutex::new(View::default())), Arc::new(Control::default()));
+        let moments = Arc::new(Moments::default());
         let source = ThisMember {
             id: member.id,
             view: Arc::clone(&view),
+            moments: Arc::clone(&moments),
+            random: Mutex::new(Random::new(seed)),
             reader: member.log_reader.clone(),
             backend: member.engine.backend().clone(),
         };
@@ -221,10 +241,11 @@ impl Writer {
             increments: Duration::from_secs(5),
             increment_bytes: 2_000,
             retention: Retention { newest: 1_000, all: 0, days: 0, weeks: 0 },
+            drills: None,
         };
-        let (archive, told) = (archive.clone(), Arc::clone(&status));
-        let task = Box::pin(async move { backup::run(&source, &archive, &plan, &told).await });
-        Writer { process: member.process_id, view, status, task }
+        let (archive, shared) = (archive.clone(), Arc::clone(&control));
+        let task = Box::pin(async move { backup::run(&source, &archive, &plan, &shared).await });
+        Writer { process: member.process_id, view, moments, control, task }
     }
 }
 
@@ -232,25 +253,27 @@ impl Writer {
 #[derive(Default)]
 struct View {
     now: Time,
-    leads: bool,
-    moments: Moments,
+    leading_term: Option<u64>,
+    /// The last entry that the cluster has committed.
+    committed: u64,
 }
 
 impl View {
-    fn look(&mut self, member: &Member, now: Time, (applied, revision): (u64, i64)) {
-        self.now = now;
+    fn look(&mut self, member: &Member, now: Time, committed: u64) {
+        (self.now, self.committed) = (now, committed);
         // A thread that is suspended may hold the lock. Then nothing has changed.
         if let Some(lessor) = member.shared().lessor.try_lock() {
-            self.leads = member.engine.status().is_leader() && lessor.is_primary();
+            let status = member.engine.status();
+            self.leading_term = (status.is_leader() && lessor.is_primary()).then(|| status.term());
         }
-        self.moments.applied(applied, revision);
-        self.moments.note(seconds(now));
     }
 }
 
 struct ThisMember {
     id: u64,
     view: Arc<Mutex<View>>,
+    moments: Arc<Moments>,
+    random: Mutex<Random>,
     reader: LogReader,
     backend: Backend,
 }
@@ -260,25 +283,48 @@ impl Source for ThisMember {
         self.id
     }
 
-    fn is_leader(&self) -> bool {
-        self.view.lock().leads
+    fn peers(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
+    fn beginning(&self) -> Beginning {
+        Beginning::default()
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        self.view.lock().leading_term
+    }
+
+    /// Has the effect of a linearizable read: a replaced leader cannot apply its successor's entries and still lead.
+    async fn confirm(&self, term: u64) -> bool {
+        let committed = self.view.lock().committed;
+        wait_until(|| self.moments.newest(0).index >= committed || self.leading_term() != Some(term)).await;
+        self.leading_term() == Some(term)
     }
 
     fn time(&self) -> i64 {
         seconds(self.view.lock().now)
     }
 
-    fn newest(&self) -> Moment {
-        let view = self.view.lock();
-        view.moments.newest(seconds(view.now))
+    fn elapsed(&self) -> Duration {
+        Duration::from_micros(self.view.lock().now)
     }
 
-    fn moments(&self, after: u64, upto: u64) -> Vec<Moment> {
-        self.view.lock().moments.between(after, upto)
+    async fn sleep(&self, time: Duration) {
+        let until = self.view.lock().now + time.as_micros() as Time;
+        wait_until(|| self.view.lock().now >= until).await;
+    }
+
+    fn random(&self) -> u64 {
+        self.random.lock().next_u64()
+    }
+
+    fn moments(&self) -> &Moments {
+        &self.moments
     }
 
     fn logged(&self) -> u64 {
-        self.newest().index * 50
+        self.moments.newest(0).index * 50
     }
 
     async fn read_log(
@@ -303,11 +349,8 @@ impl Source for ThisMember {
         Ok(Taken { moment, meta, size, pieces })
     }
 
-    async fn pause(&self, time: Duration) -> bool {
-        let view = Arc::clone(&self.view);
-        let until = view.lock().now + time.as_micros() as Time;
-        wait_until(move || view.lock().now >= until).await;
-        true
+    async fn drill(&self, _: &Archive, _: Route) -> Result<(), backup::Error> {
+        unreachable!("the plan has no drills")
     }
 }
 

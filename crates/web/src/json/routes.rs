@@ -8,7 +8,7 @@ use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 /// Every path below `/v3/`, with its method.
 #[rustfmt::skip]
-pub(super) const PATHS: [(&str, &str); 64] = [
+pub(super) const PATHS: [(&str, &str); 65] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -61,6 +61,7 @@ pub(super) const PATHS: [(&str, &str); 64] = [
     ("lock/lock", "/v3lockpb.Lock/Lock"),
     ("lock/unlock", "/v3lockpb.Lock/Unlock"),
     ("inspect/overview", "/cairnpb.Inspect/Overview"),
+    ("inspect/backup", "/cairnpb.Inspect/BackUp"),
     ("inspect/usage", "/cairnpb.Inspect/Usage"),
     ("inspect/largest", "/cairnpb.Inspect/Largest"),
     ("inspect/search", "/cairnpb.Inspect/Search"),

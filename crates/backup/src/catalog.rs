@@ -1,0 +1,254 @@
+//! What the folder of a cluster contains: its manifests, the lives that they form, and which of these is the latest.
+//!
+//! Order never comes from a clock or a counter. Each manifest names the manifests that precede it (`after`). A writer lists
+//! another writer's manifest there for one of two reasons:
+//!
+//! - its own log contains the manifest's last entry, so both are part of one log; or
+//! - the manifest existed when the writer's life began, so the new life replaces the old one.
+//!
+//! A manifest that no other one follows is a *head*. Two heads mean that two clusters have written at the same time, and nothing
+//! in the folder can tell which of them matters. Then the operator decides.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::life::Life;
+use crate::manifest::{FULLS, Id, LOGS, Listed, MANIFESTS, Manifest, Name, PUBLISHED};
+use crate::objects::Object;
+use crate::planted::{Fault, is_planted};
+
+/// How often a reader lists again because manifests were replaced while it read them.
+const LISTINGS: usize = 10;
+
+/// How many manifests of a group are tried if the newest ones are damaged.
+const FALLBACKS: usize = 3;
+
+/// The suffix of a marker in `published` by which an operator has retired the life that ends with that manifest.
+pub(crate) const RETIRED: &str = ".retired";
+
+/// A manifest that could be read.
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    pub(crate) name: Name,
+    pub(crate) manifest: Arc<Manifest>,
+}
+
+impl Entry {
+    /// Whether `other` precedes this manifest.
+    pub(crate) fn follows(&self, other: &Name) -> bool {
+        if self.name.writer == other.writer {
+            return self.name.rank() > other.rank();
+        }
+        if self.name.is_legacy {
+            // A leader of the first release in a cluster that is being upgraded.
+            return self.name.life == other.life && self.name.last > other.last;
+        }
+        self.manifest.after.get(&other.writer).is_some_and(|upto| *upto >= other.sequence)
+    }
+}
+
+/// Manifests by their file name. They never change, so a writer reads each only once.
+pub(crate) type Cache = BTreeMap<String, Arc<Manifest>>;
+
+/// The contents of a cluster's folder at about one time.
+#[derive(Debug, Default)]
+pub struct Catalog {
+    /// All manifests, including replaced and missing ones, each writer's in order.
+    pub(crate) names: Vec<Name>,
+    /// The newest readable manifest of each group.
+    pub(crate) entries: Vec<Entry>,
+    /// Manifests that are damaged or missing and that no later one of their group replaces, with the cause.
+    pub(crate) broken: Vec<(Name, String)>,
+    /// The files in `published`.
+    pub(crate) markers: BTreeSet<String>,
+    /// When each manifest was written, by the bucket's clock.
+    pub(crate) written: BTreeMap<String, i64>,
+    /// Full backups and increments by name, once they are listed.
+    pub(crate) objects: BTreeMap<String, Object>,
+}
+
+impl Catalog {
+    /// Reads the manifests, and lists the objects.
+    ///
+    /// # Errors
+    /// The bucket failed, or a later version of Cairn wrote a manifest.
+    pub async fn load(archive: &Archive) -> Result<Catalog, Error> {
+        let mut catalog = Catalog::of_manifests(archive, &mut Cache::new()).await?;
+        catalog.list_objects(archive).await?;
+        Ok(catalog)
+    }
+
+    /// Reads the manifests. One that is gone was usually replaced, so this lists again. It counts as missing only if it is
+    /// still listed then.
+    pub(crate) async fn of_manifests(archive: &Archive, cache: &mut Cache) -> Result<Catalog, Error> {
+        let mut gone_before = BTreeSet::new();
+        for _ in 0..LISTINGS {
+            let mut catalog = Catalog::of_names(archive).await?;
+            let gone = catalog.read_manifests(archive, cache).await?;
+            if gone.is_subset(&gone_before) || is_planted(Fault::SkipsReplacedManifest) {
+                cache.retain(|file, _| catalog.entries.iter().any(|entry| entry.name.file == *file));
+                return Ok(catalog);
+            }
+            gone_before.extend(gone);
+        }
+        Err(Error::local("the manifests are replaced faster than they can be read"))
+    }
+
+    /// Lists the objects. Called after the manifests were read, since objects are written before their manifest.
+    pub(crate) async fn list_objects(&mut self, archive: &Archive) -> Result<(), Error> {
+        for folder in [FULLS, LOGS] {
+            let found = archive.objects.list(folder).await?;
+            self.objects.extend(found.into_iter().map(|object| (object.name.clone(), object)));
+        }
+        Ok(())
+    }
+
+    async fn of_names(archive: &Archive) -> Result<Catalog, Error> {
+        let file = |object: &Object| object.name.rsplit('/').next().unwrap_or_default().to_owned();
+        let markers: BTreeSet<String> = archive.objects.list(PUBLISHED).await?.iter().map(file).collect();
+        let manifests = archive.objects.list(MANIFESTS).await?;
+        let written: BTreeMap<_, _> = manifests.iter().map(|object| (file(object), object.written)).collect();
+        let files: BTreeSet<&String> = markers.iter().chain(written.keys()).collect();
+        let mut names: Vec<Name> = files.into_iter().filter_map(|file| Name::parse(file)).collect();
+        // A leader of the first release keeps the history of the manifest that it continues.
+        let named = names.iter().filter(|name| !name.is_legacy);
+        let lives: BTreeSet<(u32, Id)> = named.map(|name| (name.history, name.life)).collect();
+        for name in names.iter_mut().filter(|name| name.is_legacy) {
+            let mut lives = lives.iter().filter(|(history, _)| *history == name.history);
+            if let (Some((_, life)), None) = (lives.next(), lives.next()) {
+                name.life = *life;
+            }
+        }
+        names.sort_by_key(|name| (name.writer, name.rank()));
+        Ok(Catalog { names, markers, written, ..Catalog::default() })
+    }
+
+    /// Reads the newest manifest of each group. Returns the files that were listed but do not exist.
+    async fn read_manifests(
+        &mut self,
+        archive: &Archive,
+        cache: &mut Cache,
+    ) -> Result<BTreeSet<String>, Error> {
+        let mut groups: BTreeMap<(Id, u64), Vec<&Name>> = BTreeMap::new();
+        for name in &self.names {
+            groups.entry(name.group()).or_default().push(name);
+        }
+        let mut gone = BTreeSet::new();
+        for group in groups.values() {
+            for &name in group.iter().rev().take(FALLBACKS) {
+                let read = match cache.get(&name.file).filter(|_| self.written.contains_key(&name.file)) {
+                    Some(manifest) => Ok(Arc::clone(manifest)),
+                    None => archive.read_manifest(&name.path()).await.map(Arc::new),
+                };
+                match read {
+                    Ok(manifest) => {
+                        cache.insert(name.file.clone(), Arc::clone(&manifest));
+                        self.entries.push(Entry { name: name.clone(), manifest });
+                        break;
+                    }
+                    Err(error) if error.is_missing() => {
+                        gone.insert(name.file.clone());
+                        if !is_planted(Fault::SkipsReplacedManifest) {
+                            self.broken.push((name.clone(), format!("{} is missing", name.path())));
+                        }
+                    }
+                    Err(Error::Damaged { .. }) if is_planted(Fault::SkipsDamagedManifest) => {}
+                    Err(error @ Error::Damaged { .. }) => self.broken.push((name.clone(), error.to_string())),
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        // A later writer's copy replaces a broken manifest.
+        let is_copy = |entry: &Entry, name: &Name| {
+            let own = &entry.name;
+            (own.life, own.full) == (name.life, name.full) && own.last >= name.last && entry.follows(name)
+        };
+        self.broken.retain(|(name, _)| !self.entries.iter().any(|entry| is_copy(entry, name)));
+        Ok(gone)
+    }
+
+    /// The lives, the oldest first. A life that has forked, because a member's disk was cloned, appears once for each branch.
+    pub fn lives(&self) -> Vec<Life> {
+        let is_last_of_life = |last: &&Entry| {
+            !self.entries.iter().any(|other| other.name.life == last.name.life && other.follows(&last.name))
+        };
+        let ends: Vec<&Entry> = self.entries.iter().filter(is_last_of_life).collect();
+        let life = |&end: &&Entry| {
+            let is_forked = ends.iter().filter(|other| other.name.life == end.name.life).count() > 1;
+            let id = if is_forked { end.name.writer } else { end.name.life };
+            let is_own = |entry: &&Entry| {
+                entry.name == end.name || entry.name.life == end.name.life && end.follows(&entry.name)
+            };
+            Life::new(
+                id,
+                end.clone(),
+                self.entries.iter().filter(is_own).cloned().collect(),
+                !self.is_replaced(end),
+            )
+        };
+        let mut lives: Vec<Life> = ends.iter().map(life).collect();
+        lives.sort_by_key(|life| (life.end.name.history, life.id));
+        lives
+    }
+
+    /// Whether a later life has replaced the one that ends with this manifest, or an operator has retired it.
+    fn is_replaced(&self, end: &Entry) -> bool {
+        // The first release numbered its histories, but two of them could be written at the same time.
+        let begin = |history: u32| {
+            let own = self.entries.iter().filter(|entry| entry.name.history == history);
+            own.map(|entry| entry.manifest.full.time).min()
+        };
+        let is_next_history = |other: &Entry| {
+            end.name.is_legacy
+                && other.name.history > end.name.history
+                && begin(other.name.history) >= Some(end.manifest.end().time)
+        };
+        self.is_retired(&end.name)
+            || self.entries.iter().any(|other| other.follows(&end.name) || is_next_history(other))
+    }
+
+    fn is_retired(&self, name: &Name) -> bool {
+        self.markers.contains(&format!("{}{RETIRED}", name.file))
+    }
+
+    /// The broken manifests that may be the newest: no readable one follows them.
+    pub(crate) fn broken_heads(&self) -> impl Iterator<Item = &(Name, String)> {
+        let is_head =
+            |name: &Name| !self.is_retired(name) && !self.entries.iter().any(|entry| entry.follows(name));
+        self.broken.iter().filter(move |(name, _)| is_head(name))
+    }
+
+    /// Why an object cannot be used, as far as the listing shows.
+    pub(crate) fn defect(&self, (name, stored): Listed<'_>) -> Option<String> {
+        match (self.objects.get(name), stored) {
+            (None, _) => Some(format!("{name} is missing")),
+            (Some(found), Some(stored)) if found.size != stored.size => {
+                Some(format!("{name} is damaged: it has {} bytes instead of {}", found.size, stored.size))
+            }
+            _ => None,
+        }
+    }
+
+    /// The objects of a life that are missing or have the wrong size, with the cause.
+    pub fn defects(&self, life: &Life) -> BTreeMap<String, String> {
+        let objects = life.manifests().flat_map(Manifest::objects);
+        objects.filter_map(|object| Some((object.0.to_owned(), self.defect(object)?))).collect()
+    }
+
+    /// Describes the manifests that are damaged or missing.
+    pub fn broken_manifests(&self) -> impl Iterator<Item = &str> {
+        self.broken.iter().map(|(_, why)| why.as_str())
+    }
+
+    /// The highest revision in any life.
+    pub(crate) fn highest_revision(&self) -> i64 {
+        self.entries.iter().map(|entry| entry.manifest.end().revision).max().unwrap_or(0)
+    }
+
+    /// The time of the newest manifest by the bucket's clock, which does not depend on the caller's.
+    pub(crate) fn bucket_time(&self) -> i64 {
+        self.written.values().copied().max().unwrap_or(0)
+    }
+}

@@ -1,0 +1,192 @@
+//! The stored form of an object: compressed, then encrypted. Both steps are optional.
+//!
+//! A compressed object is a sequence of zstd frames, which `zstd -d` reads. A skippable frame before each one has its length, so
+//! that a reader knows when a frame has arrived completely.
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use ruzstd::decoding::FrameDecoder;
+use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+
+use crate::error::Error;
+use crate::manifest::Stored;
+use crate::seal::{Key, Keys, Opener, Sealer};
+
+/// The uncompressed bytes of a frame.
+const FRAME: usize = 1 << 20;
+
+/// The start of a skippable frame with four bytes of content.
+const LENGTH_FRAME: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0];
+const HEAD: usize = LENGTH_FRAME.len() + 4;
+
+/// Converts an object to its stored form, piece by piece.
+pub(crate) struct Encoder {
+    /// The bytes of the next frame; none without compression.
+    frame: Option<BytesMut>,
+    sealer: Option<Sealer>,
+    ready: BytesMut,
+    stored: Stored,
+}
+
+impl Encoder {
+    pub(crate) fn new(key: Option<&Key>, zstd: bool) -> Result<Encoder, Error> {
+        let sealer = key.map(Key::sealer).transpose()?;
+        let stored = Stored { size: 0, key: key.map(Key::id), zstd };
+        Ok(Encoder { frame: zstd.then(BytesMut::new), sealer, ready: BytesMut::new(), stored })
+    }
+
+    /// An upper bound of the stored size of `size` bytes. It is exact without compression.
+    pub(crate) fn bound(&self, size: u64) -> u64 {
+        let size = if self.frame.is_some() { size + size / 8 + 1_024 } else { size };
+        if self.sealer.is_some() { Key::sealed_size(size) } else { size }
+    }
+
+    pub(crate) fn add(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        let Some(frame) = &mut self.frame else { return self.seal(bytes) };
+        frame.extend_from_slice(bytes);
+        while let Some(full) = self.frame.as_mut().filter(|frame| frame.len() >= FRAME) {
+            let compressed = compress(&full.split_to(FRAME))?;
+            self.seal(&compressed)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the next `size` stored bytes, if there are so many.
+    pub(crate) fn take(&mut self, size: usize) -> Option<Bytes> {
+        (self.ready.len() >= size).then(|| {
+            self.stored.size += size as u64;
+            self.ready.split_to(size).freeze()
+        })
+    }
+
+    /// Returns the remaining bytes, and the description of the whole object.
+    pub(crate) fn end(mut self) -> Result<(Bytes, Stored), Error> {
+        if let Some(rest) = self.frame.take().filter(|rest| !rest.is_empty()) {
+            self.seal(&compress(&rest)?)?;
+        }
+        if let Some(sealer) = self.sealer {
+            self.ready.extend_from_slice(&sealer.end()?);
+        }
+        self.stored.size += self.ready.len() as u64;
+        Ok((self.ready.freeze(), self.stored))
+    }
+
+    fn seal(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        match &mut self.sealer {
+            Some(sealer) => {
+                sealer.add(bytes)?;
+                self.ready.extend_from_slice(&sealer.take());
+            }
+            None => self.ready.extend_from_slice(bytes),
+        }
+        Ok(())
+    }
+}
+
+/// Compresses one frame, and checks that it decompresses to the same bytes.
+fn compress(plain: &[u8]) -> Result<Vec<u8>, Error> {
+    let frame = compress_to_vec(plain, CompressionLevel::Fastest);
+    if !decompress(&frame).is_ok_and(|back| back == plain) {
+        return Err(Error::local("compressed data does not decompress; use --backup-compression=none"));
+    }
+    let mut both = LENGTH_FRAME.to_vec();
+    both.put_u32_le(u32::try_from(frame.len()).map_err(Error::local)?);
+    both.extend(frame);
+    Ok(both)
+}
+
+fn decompress(frame: &[u8]) -> Result<Vec<u8>, String> {
+    let mut plain = Vec::with_capacity(FRAME);
+    FrameDecoder::new().decode_all_to_vec(frame, &mut plain).map_err(|error| error.to_string())?;
+    Ok(plain)
+}
+
+/// Converts a stored object back, piece by piece.
+pub(crate) struct Decoder {
+    opener: Opener,
+    frames: Frames,
+}
+
+struct Frames {
+    name: String,
+    /// The incomplete frame; none if the object is not compressed.
+    waiting: Option<BytesMut>,
+}
+
+/// Receives the contents of an object in order.
+pub(crate) trait Sink: FnMut(&[u8]) -> Result<(), Error> {}
+impl<F: FnMut(&[u8]) -> Result<(), Error>> Sink for F {}
+
+impl Decoder {
+    /// `stored` is absent for objects of the first release.
+    pub(crate) fn new(name: &str, stored: Option<&Stored>, keys: &Keys) -> Result<Decoder, Error> {
+        let opener = keys.opener(name, stored.and_then(|stored| stored.key.as_deref()))?;
+        let waiting = stored.is_some_and(|stored| stored.zstd).then(BytesMut::new);
+        Ok(Decoder { opener, frames: Frames { name: name.to_owned(), waiting } })
+    }
+
+    pub(crate) fn add(&mut self, bytes: &[u8], sink: &mut impl Sink) -> Result<(), Error> {
+        self.frames.add(&self.opener.add(bytes)?, sink)
+    }
+
+    pub(crate) fn end(mut self, sink: &mut impl Sink) -> Result<(), Error> {
+        self.frames.add(&self.opener.end()?, sink)?;
+        match self.frames.waiting.is_none_or(|rest| rest.is_empty()) {
+            true => Ok(()),
+            false => Err(Error::damaged(&self.frames.name, "it ends inside a zstd frame")),
+        }
+    }
+}
+
+impl Frames {
+    fn add(&mut self, bytes: &[u8], sink: &mut impl Sink) -> Result<(), Error> {
+        let Some(waiting) = &mut self.waiting else { return sink(bytes) };
+        waiting.extend_from_slice(bytes);
+        while waiting.len() >= HEAD {
+            let length = (&waiting[LENGTH_FRAME.len()..]).get_u32_le() as usize;
+            if !waiting.starts_with(&LENGTH_FRAME) || length > 2 * FRAME {
+                return Err(Error::damaged(&self.name, "a zstd frame has an invalid header"));
+            }
+            if waiting.len() < HEAD + length {
+                break;
+            }
+            let frame = waiting.split_to(HEAD + length);
+            sink(&decompress(&frame[HEAD..]).map_err(|why| Error::damaged(&self.name, why))?)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn every_form_decodes_to_the_original_and_stays_within_its_bound() {
+        let keys = Keys(vec![Key::of(&[7; 32])]);
+        let text: Vec<u8> = (0..FRAME + 999).map(|at| (at / 50 % 7) as u8).collect();
+        let noise: Vec<u8> =
+            (0..3_000_u32).flat_map(|at| crate::manifest::sha256(&at.to_le_bytes())).collect();
+        for (key, zstd) in [(None, false), (None, true), (keys.first(), false), (keys.first(), true)] {
+            for plain in [&text, &noise] {
+                let mut encoder = Encoder::new(key, zstd).unwrap();
+                let bound = encoder.bound(plain.len() as u64);
+                plain.chunks(70_001).try_for_each(|piece| encoder.add(piece)).unwrap();
+                let (bytes, stored) = encoder.end().unwrap();
+                assert_eq!(stored.size, bytes.len() as u64);
+                assert!(if zstd { stored.size < bound } else { stored.size == bound });
+                assert_eq!(bytes.len() < plain.len() / 10, zstd && *plain == text);
+                let mut back = Vec::new();
+                let mut sink = |bytes: &[u8]| {
+                    back.extend_from_slice(bytes);
+                    Ok(())
+                };
+                let mut decoder = Decoder::new("x", Some(&stored), &keys).unwrap();
+                bytes.chunks(997).try_for_each(|piece| decoder.add(piece, &mut sink)).unwrap();
+                decoder.end(&mut sink).unwrap();
+                assert!(back == *plain);
+            }
+        }
+    }
+}

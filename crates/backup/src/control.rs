@@ -1,0 +1,128 @@
+//! What a member shares with its writer: the status, and requests.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot, watch};
+
+use crate::manifest::{Full, Id, Manifest};
+use crate::moment::Moment;
+
+/// The state of the backups, as far as this member has checked it. Empty unless it leads.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    /// The life that it writes.
+    pub life: Option<Id>,
+    /// The newest moment that can be restored with the member's keys.
+    pub newest: Option<Moment>,
+    /// When the last full backup was made, or was due and would have been the same, in seconds since 1970; and its bytes.
+    pub full: Option<(i64, u64)>,
+    /// The failed attempts since the last success.
+    pub failures: u64,
+    /// The cause of the last failure.
+    pub error: Option<String>,
+    /// How often moments were lost because the log was gone before it was backed up.
+    pub gaps: u64,
+    /// The lives of other clusters that write to the same folder.
+    pub conflicts: Vec<Id>,
+    /// The connected members that have not registered in this folder.
+    pub unregistered: Vec<u64>,
+    /// When a restore drill last succeeded.
+    pub drilled: Option<i64>,
+    /// The failed drills since then.
+    pub drill_failures: u64,
+    /// The cause of the last one.
+    pub drill_error: Option<String>,
+}
+
+impl Status {
+    /// Everything that keeps a plain restore from working, or puts it in doubt.
+    pub fn problem(&self) -> Option<String> {
+        let conflicts = self.conflicts.iter().map(|other| conflict_text(*other));
+        let drill = self.drill_error.iter().map(|error| format!("the restore drill failed: {error}"));
+        let problems: Vec<String> = self.error.iter().cloned().chain(conflicts).chain(drill).collect();
+        (!problems.is_empty()).then(|| problems.join("; "))
+    }
+}
+
+pub(crate) fn conflict_text(other: Id) -> String {
+    format!(
+        "another cluster with the same id has written backups to this folder as life {other}, so a restore needs --life. Stop it or \
+         give it another --backup-url, then run `cairn backup retire {other}`"
+    )
+}
+
+pub(crate) type Reply<T> = oneshot::Sender<Result<T, String>>;
+
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    pub(crate) status: Status,
+    /// The manifest behind `status.newest`.
+    pub(crate) published: Option<Arc<Manifest>>,
+    /// An object in which a drill has found damage.
+    pub(crate) damaged: Option<String>,
+    /// Callers that wait for an increment.
+    pub(crate) flushes: Vec<Reply<()>>,
+    /// Callers that wait for a full backup.
+    pub(crate) fulls: Vec<Reply<Full>>,
+}
+
+/// The handle of a writer.
+#[derive(Debug, Default)]
+pub struct Control {
+    pub(crate) state: Mutex<State>,
+    pub(crate) wake: Notify,
+    is_finishing: watch::Sender<bool>,
+}
+
+impl Control {
+    /// The state of the backups.
+    pub fn status(&self) -> Status {
+        self.state.lock().status.clone()
+    }
+
+    /// Writes a full backup now.
+    ///
+    /// # Errors
+    /// The member does not lead, or the backup failed.
+    pub async fn back_up(&self) -> Result<Full, String> {
+        self.request(|state| &mut state.fulls).await
+    }
+
+    /// Writes an increment with all that is applied now.
+    ///
+    /// # Errors
+    /// The member does not lead, or the backup failed.
+    pub async fn flush(&self) -> Result<(), String> {
+        self.request(|state| &mut state.flushes).await
+    }
+
+    async fn request<T>(&self, queue: impl FnOnce(&mut State) -> &mut Vec<Reply<T>>) -> Result<T, String> {
+        let (reply, result) = oneshot::channel();
+        queue(&mut self.state.lock()).push(reply);
+        self.wake.notify_one();
+        let stopped = || Err("the member is stopping".to_owned());
+        tokio::select! {
+            biased;
+            result = result => result.unwrap_or_else(|_| stopped()),
+            () = self.finishing() => stopped(),
+        }
+    }
+
+    /// Makes [`crate::run`] drop its work, write a last increment if the member still leads, and return.
+    pub fn finish(&self) {
+        self.is_finishing.send_replace(true);
+    }
+
+    /// Reports that the writer has ended by a fault, so that the status no longer shows its last success.
+    pub fn fail(&self, why: &str) {
+        self.state.lock().status = Status { failures: 1, error: Some(why.to_owned()), ..Status::default() };
+        self.finish();
+    }
+
+    /// Completes once [`Control::finish`] was called.
+    pub async fn finishing(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.is_finishing.subscribe().wait_for(|is_finishing| *is_finishing).await;
+    }
+}

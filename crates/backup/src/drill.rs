@@ -1,0 +1,69 @@
+//! The restore drill: the leader restores its newest backup from time to time, to prove that this works.
+//!
+//! Listings show that objects exist; only reading them shows that they are intact. If a drill finds damage, the writer stops
+//! reporting that backup and writes a new full one. The time of the last success is kept in the manifests, so the schedule
+//! survives leader changes.
+
+use std::time::Duration;
+
+use crate::archive::Archive;
+use crate::control::Control;
+use crate::life::Route;
+use crate::schedule::Schedule;
+use crate::source::Source;
+use crate::writer::TICK;
+
+/// The longest wait for the first drill of a life, and for another one after a failure.
+const SOON: Duration = Duration::from_secs(600);
+
+pub(crate) async fn run(
+    source: &impl Source,
+    archive: &Archive,
+    schedule: Option<&Schedule>,
+    control: &Control,
+) {
+    let Some(schedule) = schedule else { return std::future::pending().await };
+    // When this leader first had a backup, or last tried: by both clocks.
+    let mut waiting_since = None;
+    loop {
+        source.sleep(TICK).await;
+        let (manifest, drilled, failures) = {
+            let state = control.state.lock();
+            (state.published.clone(), state.status.drilled, state.status.drill_failures)
+        };
+        let Some(manifest) = manifest else {
+            waiting_since = None;
+            continue;
+        };
+        let (since, since_time) = *waiting_since.get_or_insert((source.elapsed(), source.time()));
+        let is_due = match drilled.filter(|_| failures == 0) {
+            Some(last) => schedule.is_due(last, source.time()),
+            None => source.elapsed() >= since + SOON || schedule.is_due(since_time, source.time()),
+        };
+        if !is_due {
+            continue;
+        }
+        let began = source.elapsed();
+        let result = source.drill(archive, Route::of(&manifest)).await;
+        let mut state = control.state.lock();
+        let Some(current) = state.published.clone() else { continue };
+        match result {
+            Ok(()) => {
+                let (revision, took) = (manifest.end().revision, source.elapsed() - began);
+                tracing::info!(name = manifest.full.name, revision, ?took, "the restore drill succeeded");
+                let status = &mut state.status;
+                (status.drilled, status.drill_failures, status.drill_error) = (Some(source.time()), 0, None);
+            }
+            // It was pruned meanwhile. The next drill starts at once, with the new full backup.
+            Err(error) if error.is_missing() && current.full.name != manifest.full.name => continue,
+            Err(error) => {
+                tracing::error!(%error, "the restore drill failed");
+                state.status.drill_failures += 1;
+                state.status.drill_error = Some(error.to_string());
+                state.damaged = error.object().map(str::to_owned);
+                control.wake.notify_one();
+            }
+        }
+        waiting_since = None;
+    }
+}

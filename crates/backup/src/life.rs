@@ -1,0 +1,170 @@
+//! One life of a cluster: manifests whose entries all belong to one log, and the routes through them.
+//!
+//! Increments of different leaders may overlap. They have the same entries at the same indexes, so any sequence without a gap
+//! leads to the same state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::catalog::Entry;
+use crate::manifest::{Full, Id, Manifest, Part};
+use crate::moment::{Moment, time_text};
+
+/// Objects that cannot be used, with the cause.
+pub(crate) type Defects = BTreeMap<String, String>;
+
+/// The backups of a cluster from its founding, a restore or a forced new cluster on.
+#[derive(Clone, Debug)]
+pub struct Life {
+    /// The id by which an operator selects it.
+    pub id: Id,
+    /// True if no later life has replaced it.
+    pub is_latest: bool,
+    /// The newest manifest.
+    pub(crate) end: Entry,
+    /// All manifests. Several writers may have one for the same full backup.
+    pub(crate) entries: Vec<Entry>,
+}
+
+/// A state within a life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// The state after this entry.
+    Entry(u64),
+    /// A state with this revision.
+    Revision(i64),
+}
+
+impl Target {
+    /// Whether `state` is this one or a later one.
+    pub(crate) fn is_reached_by(self, state: Moment) -> bool {
+        match self {
+            Target::Entry(index) => state.index >= index,
+            Target::Revision(revision) => state.revision >= revision,
+        }
+    }
+
+    /// Whether `state` is a later one.
+    pub(crate) fn is_passed_by(self, state: Moment) -> bool {
+        match self {
+            Target::Entry(index) => state.index > index,
+            Target::Revision(revision) => state.revision > revision,
+        }
+    }
+}
+
+/// A full backup, and the increments that lead from it to a state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// The full backup.
+    pub full: Full,
+    /// The increments, in order. The last one may continue after the state.
+    pub log: Vec<Part>,
+    /// The state.
+    pub target: Target,
+}
+
+impl Route {
+    /// The route to the end of a manifest.
+    pub(crate) fn of(manifest: &Manifest) -> Route {
+        let target = Target::Entry(manifest.end().index);
+        Route { full: manifest.full.clone(), log: manifest.log.clone(), target }
+    }
+}
+
+impl Life {
+    pub(crate) fn new(id: Id, end: Entry, mut entries: Vec<Entry>, is_latest: bool) -> Life {
+        entries.sort_by_key(|entry| {
+            let Manifest { full, .. } = &*entry.manifest;
+            (full.index, full.name.clone(), entry.name.last, entry.name == end.name)
+        });
+        Life { id, is_latest, end, entries }
+    }
+
+    /// The newest manifest.
+    pub fn newest(&self) -> &Manifest {
+        &self.end.manifest
+    }
+
+    /// The longest manifest of each full backup, the oldest first.
+    pub fn manifests(&self) -> impl DoubleEndedIterator<Item = &Manifest> {
+        let same_full = |one: &Entry, other: &Entry| one.manifest.full.name == other.manifest.full.name;
+        self.entries.chunk_by(same_full).filter_map(<[Entry]>::last).map(|entry| &*entry.manifest)
+    }
+
+    /// The first and the last state, whether those in between can be restored or not.
+    pub(crate) fn extent(&self) -> (Moment, Moment) {
+        let first = self.manifests().next().unwrap_or(self.newest());
+        (first.full.moment(), self.last())
+    }
+
+    /// The last state. A manifest of an earlier leader may reach further than the newest one.
+    pub(crate) fn last(&self) -> Moment {
+        let later = |last: Moment, end: Moment| if end.index > last.index { end } else { last };
+        self.manifests().map(Manifest::end).fold(self.newest().end(), later)
+    }
+
+    /// The usable increments, each once, by their first entry.
+    pub(crate) fn parts(&self, defects: &Defects) -> Vec<&Part> {
+        let mut seen = BTreeSet::new();
+        let all = self.entries.iter().flat_map(|entry| &entry.manifest.log);
+        let mut parts: Vec<&Part> =
+            all.filter(|part| !defects.contains_key(&part.name) && seen.insert(&part.name)).collect();
+        parts.sort_by_key(|part| (part.first, part.last));
+        parts
+    }
+
+    fn fulls<'a>(&'a self, defects: &'a Defects) -> impl DoubleEndedIterator<Item = &'a Full> {
+        self.manifests().map(|manifest| &manifest.full).filter(|full| !defects.contains_key(&full.name))
+    }
+
+    /// The shortest route to `target`, if there is one.
+    pub(crate) fn route(&self, target: Target, defects: &Defects) -> Option<Route> {
+        let parts = self.parts(defects);
+        self.fulls(defects).rev().filter(|full| !target.is_passed_by(full.moment())).find_map(|full| {
+            let (mut end, mut log) = (full.moment(), Vec::new());
+            let mut following = following(&parts, full.index);
+            while !target.is_reached_by(end) {
+                let part = following.next()?;
+                end = part.end();
+                log.push(part.clone());
+            }
+            Some(Route { full: full.clone(), log, target })
+        })
+    }
+
+    /// The ranges in which every state can be restored.
+    pub fn ranges(&self, defects: &BTreeMap<String, String>) -> Vec<(Moment, Moment)> {
+        let parts = self.parts(defects);
+        let mut ranges: Vec<(Moment, Moment)> = Vec::new();
+        for full in self.fulls(defects) {
+            if ranges.last().is_none_or(|(_, end)| end.index < full.index) {
+                let end = following(&parts, full.index).last().map_or(full.moment(), Part::end);
+                // A manifest knows for how long its last state stayed current.
+                let known = self.manifests().map(Manifest::end).rfind(|known| known.index == end.index);
+                ranges.push((full.moment(), known.unwrap_or(end)));
+            }
+        }
+        ranges
+    }
+
+    /// Lists the ranges for a message.
+    pub(crate) fn describe(&self, defects: &Defects) -> String {
+        let range = |(from, to): &(Moment, Moment)| {
+            let (begin, end) = (time_text(from.time), time_text(to.time));
+            format!("{begin} to {end} (revisions {} to {})", from.revision, to.revision)
+        };
+        let ranges: Vec<String> = self.ranges(defects).iter().map(range).collect();
+        if ranges.is_empty() { "nothing".to_owned() } else { ranges.join(", ") }
+    }
+}
+
+/// The increments that continue the log after entry `index` without a gap. `parts` is sorted by the first entry.
+fn following<'a>(mut parts: &[&'a Part], mut index: u64) -> impl Iterator<Item = &'a Part> {
+    std::iter::from_fn(move || {
+        let (candidates, later) = parts.split_at(parts.partition_point(|part| part.first <= index + 1));
+        let next =
+            candidates.iter().copied().filter(|part| part.last > index).max_by_key(|part| part.last)?;
+        (parts, index) = (later, next.last);
+        Some(next)
+    })
+}

@@ -1,0 +1,37 @@
+//! Faults that a test can plant, to show that the model finds them. Outside this crate's tests they do not exist.
+
+/// A way to break one of the crate's properties.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// A manifest that is gone between the listing and the read is skipped.
+    SkipsReplacedManifest,
+    /// Members that were restored from different states accept each other.
+    IgnoresRestoredState,
+    /// After a key change, increments continue the old full backup and are reported as restorable.
+    KeepsChainAfterKeyChange,
+    /// Of two lives that are both written, the one that began last wins the restore.
+    LastLifeWins,
+    /// A damaged manifest is skipped.
+    SkipsDamagedManifest,
+    /// A time in a gap selects the last state before the gap.
+    FallsBackInGap,
+    /// `verify --all` reads only the newest backups.
+    VerifiesOnlyNewest,
+    /// `get` converts values to text.
+    GetsValuesAsText,
+}
+
+#[cfg(test)]
+thread_local! {
+    pub(crate) static PLANTED: std::cell::Cell<Option<Fault>> = const { std::cell::Cell::new(None) };
+}
+
+#[cfg(test)]
+pub(crate) fn is_planted(fault: Fault) -> bool {
+    PLANTED.get() == Some(fault)
+}
+
+#[cfg(not(test))]
+pub(crate) const fn is_planted(_: Fault) -> bool {
+    false
+}

@@ -1,0 +1,215 @@
+//! Deletes backups. These rules keep it from deleting what a kept moment needs, whatever runs at the same time:
+//!
+//! - The newest backup of a life is never pruned, so neither is what a writer adds to.
+//! - A life that another cluster may still write is left alone.
+//! - Manifests are deleted first. Then the folder is read again, and only objects that no manifest lists are deleted.
+//! - An object that no deleted manifest listed may be waiting for its manifest. It is deleted only after a day.
+
+use std::collections::BTreeSet;
+
+use crate::archive::Archive;
+use crate::catalog::{Catalog, Entry, RETIRED};
+use crate::error::Error;
+use crate::life::Life;
+use crate::manifest::{Id, Manifest, Name, PUBLISHED};
+use crate::retention::Retention;
+use crate::search::{Until, Wanted, choose};
+
+/// How long objects without a manifest, and lives that were replaced, are left alone.
+const GRACE: i64 = 86_400;
+
+/// The result of a deletion.
+#[derive(Debug, Default)]
+pub struct Removed {
+    /// The deleted objects.
+    pub names: Vec<String>,
+    /// Why the bucket has kept others. That is no failure, since a bucket may lock objects for a time.
+    pub refused: Option<Error>,
+}
+
+/// The backups that a retention does not keep.
+#[derive(Debug)]
+pub struct Surplus {
+    catalog: Catalog,
+    /// The names of their full backups.
+    pub fulls: Vec<String>,
+    /// The groups of their manifests.
+    groups: BTreeSet<(Id, u64)>,
+}
+
+impl Surplus {
+    /// Applies a retention to a life, by default the latest one, and to the lives that were replaced more than a day ago.
+    ///
+    /// # Errors
+    /// The bucket failed, or it is not clear which life is meant.
+    pub async fn of(
+        archive: &Archive,
+        life: Option<Id>,
+        retention: Retention,
+        now: i64,
+    ) -> Result<Surplus, Error> {
+        let catalog = Catalog::load(archive).await?;
+        let lives = catalog.lives();
+        let own = choose(&catalog, &lives, Wanted { life, until: Until::Newest })?;
+        let (mut fulls, mut groups) = (Vec::new(), BTreeSet::new());
+        let is_ended = |life: &&Life| {
+            let written = catalog.written.get(&life.end.name.file);
+            !life.is_latest && written.is_some_and(|written| catalog.bucket_time() - written > GRACE)
+        };
+        let earlier = lives.iter().filter(|life| own.is_latest && life.id != own.id).filter(is_ended);
+        for life in earlier.chain([own]) {
+            let later = if life.id == own.id { Vec::new() } else { intact(&catalog, own) };
+            // Branches of a life share their older backups.
+            let others =
+                lives.iter().filter(|other| other.id != life.id && (other.is_latest || other.id == own.id));
+            let shared: BTreeSet<&str> =
+                others.flat_map(Life::manifests).map(|one| one.full.name.as_str()).collect();
+            let is_surplus = surplus_of(&catalog, life, &later, retention, now);
+            let surplus =
+                life.entries.iter().filter(|entry| !shared.contains(entry.manifest.full.name.as_str()));
+            for entry in surplus.filter(|entry| is_surplus.contains(&entry.manifest.full.name)) {
+                fulls.push(entry.manifest.full.name.clone());
+                groups.insert(entry.name.group());
+            }
+            // A broken manifest stays as evidence until it is older than all that is kept.
+            let oldest =
+                life.manifests().find(|one| !is_surplus.contains(&one.full.name)).map(|one| one.full.index);
+            let is_old = |name: &&Name| {
+                name.life == life.end.name.life && life.end.follows(name) && Some(name.full) < oldest
+            };
+            groups.extend(catalog.broken.iter().map(|(name, _)| name).filter(is_old).map(Name::group));
+        }
+        fulls.dedup();
+        Ok(Surplus { catalog, fulls, groups })
+    }
+
+    /// Selects one full backup by its name, with or without the folder.
+    ///
+    /// # Errors
+    /// There is no such backup, or the bucket failed.
+    pub async fn named(archive: &Archive, name: &str) -> Result<Surplus, Error> {
+        let catalog = Catalog::load(archive).await?;
+        let is_meant = |entry: &&Entry| {
+            let full = &entry.manifest.full.name;
+            full == name || full.rsplit('/').next() == Some(name)
+        };
+        let mut groups: BTreeSet<_> =
+            catalog.entries.iter().filter(is_meant).map(|entry| entry.name.group()).collect();
+        // A broken manifest does not tell its full backup, so it is deleted by its own name.
+        let broken = catalog.broken.iter().map(|(broken, _)| broken);
+        groups.extend(broken.filter(|broken| broken.file == name || broken.path() == name).map(Name::group));
+        if groups.is_empty() {
+            return Err(Error::Settings(format!("there is no full backup {name:?}")));
+        }
+        Ok(Surplus { catalog, fulls: vec![name.to_owned()], groups })
+    }
+
+    /// Deletes the backups with all that only they need, and old objects that belong to no backup.
+    ///
+    /// # Errors
+    /// The bucket cannot be read.
+    pub async fn delete(self, archive: &Archive) -> Result<Removed, Error> {
+        let Surplus { catalog, groups, .. } = self;
+        let names: Vec<&Name> = catalog.names.iter().filter(|name| groups.contains(&name.group())).collect();
+        let mut removed = delete_manifests(archive, &catalog, &names).await;
+        let released =
+            objects_of(catalog.entries.iter().filter(|entry| groups.contains(&entry.name.group())));
+        let now = Catalog::load(archive).await?;
+        let needed = objects_of(now.entries.iter());
+        // What a broken manifest lists is not known.
+        let orphaned_before = if now.broken.is_empty() { now.bucket_time() - GRACE } else { i64::MIN };
+        let unneeded = now.objects.values().filter(|object| {
+            let name = object.name.as_str();
+            !needed.contains(name) && (released.contains(name) || object.written < orphaned_before)
+        });
+        let unneeded: Vec<String> = unneeded.map(|object| object.name.clone()).collect();
+        let (names, refused) = archive.objects.delete_all(&unneeded).await;
+        removed.names.extend(names);
+        removed.refused = removed.refused.or(refused);
+        Ok(removed)
+    }
+}
+
+/// The backups of a life whose full backup exists. Only these count for a retention.
+fn intact<'a>(catalog: &Catalog, life: &'a Life) -> Vec<&'a Manifest> {
+    life.manifests()
+        .filter(|one| catalog.defect((&one.full.name, one.full.stored.as_ref())).is_none())
+        .collect()
+}
+
+/// The full backups of a life that are not kept, given the backups of a `later` life.
+fn surplus_of(
+    catalog: &Catalog,
+    life: &Life,
+    later: &[&Manifest],
+    retention: Retention,
+    now: i64,
+) -> BTreeSet<String> {
+    let own = intact(catalog, life);
+    let periods: Vec<(i64, i64)> =
+        own.iter().chain(later).map(|one| (one.full.time, one.end().time)).collect();
+    let surplus = retention.surplus(&periods, now).into_iter().filter(|at| at + 1 < own.len());
+    let mut surplus: BTreeSet<String> = surplus.map(|at| own[at].full.name.clone()).collect();
+    let oldest = own.iter().find(|one| !surplus.contains(&one.full.name)).map(|one| one.full.index);
+    surplus.extend(
+        life.manifests().filter(|one| Some(one.full.index) < oldest).map(|one| one.full.name.clone()),
+    );
+    // These lead to the newest state.
+    let last = life.last().index;
+    for one in life.manifests().rfind(|one| one.end().index == last).into_iter().chain([life.newest()]) {
+        surplus.remove(&one.full.name);
+    }
+    surplus
+}
+
+fn objects_of<'a>(entries: impl Iterator<Item = &'a Entry>) -> BTreeSet<&'a str> {
+    entries.flat_map(|entry| entry.manifest.objects()).map(|(name, _)| name).collect()
+}
+
+/// Deletes manifests after their markers.
+pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, names: &[&Name]) -> Removed {
+    if names.is_empty() {
+        return Removed::default();
+    }
+    let markers = |suffix: &str| -> Vec<String> {
+        let files = names.iter().map(|name| format!("{}{suffix}", name.file));
+        files
+            .filter(|file| catalog.markers.contains(file))
+            .map(|file| format!("{PUBLISHED}/{file}"))
+            .collect()
+    };
+    let (_, refused) = archive.objects.delete_all(&markers("")).await;
+    if refused.is_some() {
+        return Removed { names: Vec::new(), refused };
+    }
+    let (names, refused) =
+        archive.objects.delete_all(&names.iter().map(|name| name.path()).collect::<Vec<_>>()).await;
+    let retired = markers(RETIRED);
+    if refused.is_none() && !retired.is_empty() {
+        // Such a marker has no effect without its manifest.
+        let _ = archive.objects.delete_all(&retired).await;
+    }
+    Removed { names, refused }
+}
+
+/// Marks a life as ended, so that it no longer competes with the latest one. Nothing is deleted, and the mark has no effect once
+/// the life is written again.
+///
+/// # Errors
+/// There is no such life, it is the only latest one, or the bucket failed.
+pub async fn retire(archive: &Archive, id: Id) -> Result<(), Error> {
+    let catalog = Catalog::load(archive).await?;
+    let lives = catalog.lives();
+    let life = choose(&catalog, &lives, Wanted { life: Some(id), until: Until::Newest })?;
+    if !lives.iter().any(|other| other.is_latest && other.id != life.id) {
+        return Err(Error::Settings(format!(
+            "{id} is the only latest life, so a restore already selects it"
+        )));
+    }
+    let broken =
+        catalog.broken_heads().map(|(name, _)| name).filter(|name| name.writer == life.end.name.writer);
+    for name in broken.chain([&life.end.name]) {
+        archive.objects.put(&format!("{PUBLISHED}/{}{RETIRED}", name.file), Vec::new()).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,254 @@
+//! Selects the life and the route for a request, or explains why there is none.
+
+use crate::archive::Archive;
+use crate::catalog::Catalog;
+use crate::error::Error;
+use crate::life::{Defects, Life, Route, Target};
+use crate::manifest::Id;
+use crate::moment::{Moment, time_text};
+use crate::planted::{Fault, is_planted};
+use crate::times;
+
+/// How many damaged or missing objects a search works around.
+const DETOURS: usize = 20;
+
+/// A moment of the past.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Until {
+    /// The newest state in the backups.
+    Newest,
+    /// The state with this revision.
+    Revision(i64),
+    /// The state after this log entry.
+    Entry(u64),
+    /// The state at this time, in seconds since 1970.
+    Time(i64),
+}
+
+/// A request for a state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Wanted {
+    /// The life; needed only if several have the moment.
+    pub life: Option<Id>,
+    /// The moment.
+    pub until: Until,
+}
+
+impl From<Until> for Wanted {
+    fn from(until: Until) -> Wanted {
+        Wanted { life: None, until }
+    }
+}
+
+/// The state that a request selects.
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// Its life.
+    pub life: Id,
+    /// False if the cluster was restored or founded again since.
+    pub is_latest_life: bool,
+    /// The state. For a revision, the index is exact only after a replay.
+    pub moment: Moment,
+    /// The objects that lead to it.
+    pub route: Route,
+    /// The highest revision in any life of the cluster.
+    pub highest_revision: i64,
+    /// The life before this one, and its last state.
+    pub earlier: Option<(Id, Moment)>,
+    /// The damage that the route avoids.
+    pub avoided: Vec<String>,
+}
+
+/// Finds the state that `wanted` selects, without restoring it.
+///
+/// # Errors
+/// There is no such state, or several. The message lists what can be restored.
+pub async fn find(archive: &Archive, wanted: Wanted) -> Result<Found, Error> {
+    Search::new(archive, wanted).next().await
+}
+
+/// A search that continues when an object of its route turns out to be damaged, or was pruned meanwhile.
+pub(crate) struct Search<'a> {
+    archive: &'a Archive,
+    wanted: Wanted,
+    rejected: Defects,
+}
+
+impl<'a> Search<'a> {
+    pub(crate) fn new(archive: &'a Archive, wanted: Wanted) -> Search<'a> {
+        Search { archive, wanted, rejected: Defects::new() }
+    }
+
+    /// Excludes the object that `error` names from further routes. Returns other errors.
+    pub(crate) fn reject(&mut self, error: Error) -> Result<(), Error> {
+        match error.object() {
+            Some(name) if self.rejected.len() < DETOURS && !self.rejected.contains_key(name) => {
+                let why = if error.is_missing() { format!("{name} is missing") } else { error.to_string() };
+                self.rejected.insert(name.to_owned(), why);
+                Ok(())
+            }
+            _ => Err(error),
+        }
+    }
+
+    /// Lists the folder, and finds a route.
+    pub(crate) async fn next(&mut self) -> Result<Found, Error> {
+        let mut missing_before = Defects::new();
+        loop {
+            let catalog = Catalog::load(self.archive).await?;
+            let lives = catalog.lives();
+            let life = choose(&catalog, &lives, self.wanted)?;
+            let missing = catalog.defects(life);
+            let defects: Defects = missing.clone().into_iter().chain(self.rejected.clone()).collect();
+            match self.within(&catalog, &lives, life, &defects).await {
+                Ok(found) => return Ok(found),
+                // Objects may have been pruned between the two listings. Then their manifests are gone now, too.
+                Err(Error::NotCovered(_))
+                    if missing_before.len() < DETOURS
+                        && missing.keys().any(|name| !missing_before.contains_key(name)) =>
+                {
+                    missing_before.extend(missing);
+                }
+                Err(error) => self.reject(error)?,
+            }
+        }
+    }
+
+    async fn within(
+        &self,
+        catalog: &Catalog,
+        lives: &[Life],
+        life: &Life,
+        defects: &Defects,
+    ) -> Result<Found, Error> {
+        let until = self.wanted.until;
+        let refuse = |why: Option<String>| not_covered(catalog, lives, (life, defects), until, why);
+        let known = match until {
+            Until::Newest => {
+                let is_relevant = |of: Id| self.wanted.life.is_none() || of == life.end.name.life;
+                if catalog.broken_heads().any(|(name, _)| is_relevant(name.life)) {
+                    return Err(refuse(None));
+                }
+                Some(life.last())
+            }
+            Until::Time(time) => Some(
+                times::state_at(self.archive, life, time, defects).await?.map_err(|why| refuse(Some(why)))?,
+            ),
+            Until::Revision(_) | Until::Entry(_) => None,
+        };
+        let target = match until {
+            Until::Revision(revision) => Target::Revision(revision),
+            Until::Entry(index) => Target::Entry(index),
+            Until::Newest | Until::Time(_) => Target::Entry(known.map_or(0, |state| state.index)),
+        };
+        let route = life.route(target, defects).ok_or_else(|| refuse(None))?;
+        let moment = match known {
+            Some(moment) => moment,
+            None => self.first_state_with(&route).await?,
+        };
+        let earlier =
+            lives.iter().rfind(|other| !other.is_latest && other.end.name.history < life.end.name.history);
+        Ok(Found {
+            life: life.id,
+            is_latest_life: life.is_latest,
+            moment,
+            route,
+            highest_revision: catalog.highest_revision(),
+            earlier: earlier.map(|other| (other.id, other.last())),
+            avoided: self.rejected.values().cloned().collect(),
+        })
+    }
+
+    /// The first noted state that includes the target of a route. It gives the target its time.
+    async fn first_state_with(&self, route: &Route) -> Result<Moment, Error> {
+        let Some(last) = route.log.last() else { return Ok(route.full.moment()) };
+        let noted = self.archive.read_increment(last).await?.moments;
+        let state = noted.into_iter().find(|state| route.target.is_reached_by(*state)).unwrap_or(last.end());
+        Ok(match route.target {
+            Target::Entry(index) => Moment { index, ..state },
+            Target::Revision(revision) => Moment { revision, ..state },
+        })
+    }
+}
+
+/// The one life that a request means.
+pub(crate) fn choose<'a>(catalog: &Catalog, lives: &'a [Life], wanted: Wanted) -> Result<&'a Life, Error> {
+    if lives.is_empty() {
+        let broken: Vec<&str> = catalog.broken_manifests().collect();
+        let why = if broken.is_empty() { "there are no backups yet".to_owned() } else { broken.join("; ") };
+        return Err(Error::NotCovered(why));
+    }
+    let has_moment = |life: &&Life| {
+        let (first, last) = life.extent();
+        match wanted.until {
+            Until::Newest | Until::Entry(_) => false,
+            Until::Revision(revision) => (first.revision..=last.revision).contains(&revision),
+            Until::Time(time) => (first.time..=last.time).contains(&time),
+        }
+    };
+    let latest: Vec<&Life> = lives.iter().filter(|life| life.is_latest).collect();
+    let with_moment: Vec<&Life> = lives.iter().filter(has_moment).collect();
+    let mut candidates = match wanted.life {
+        Some(id) => lives
+            .iter()
+            .filter(|life| [life.id, life.end.name.life, life.end.name.writer].contains(&id))
+            .collect(),
+        None if latest.len() > 1 || with_moment.is_empty() => latest,
+        None => with_moment,
+    };
+    if wanted.life.is_some() && candidates.iter().any(|life| life.is_latest) {
+        // A retired branch has the id of its life too.
+        candidates.retain(|life| life.is_latest);
+    }
+    if is_planted(Fault::LastLifeWins) {
+        candidates.drain(..candidates.len().saturating_sub(1));
+    }
+    let (why, listed) = match (&candidates[..], wanted.life) {
+        ([one], _) => return Ok(one),
+        ([], Some(id)) => (format!("there is no life {id}"), lives.iter().collect()),
+        ([], None) => ("all lives are retired".to_owned(), lives.iter().collect()),
+        (all, _) if all.iter().all(|life| life.is_latest) => {
+            ("several clusters with this id have written backups at the same time".to_owned(), candidates)
+        }
+        _ => ("several lives of the cluster have this moment".to_owned(), candidates),
+    };
+    let line = |life: &&Life| {
+        let parent = life
+            .newest()
+            .parent
+            .map(|parent| format!(", restored from revision {} of {}", parent.revision, parent.life));
+        let (member, ranges) = (&life.newest().member, life.describe(&catalog.defects(life)));
+        format!("\n  --life {} (written by member {member}{}): {ranges}", life.id, parent.unwrap_or_default())
+    };
+    Err(Error::Ambiguous(format!("{why}; choose one:{}", listed.iter().map(line).collect::<String>())))
+}
+
+fn not_covered(
+    catalog: &Catalog,
+    lives: &[Life],
+    (life, defects): (&Life, &Defects),
+    until: Until,
+    why: Option<String>,
+) -> Error {
+    let wanted = match until {
+        Until::Newest => "the newest state".to_owned(),
+        Until::Revision(revision) => format!("revision {revision}"),
+        Until::Entry(index) => format!("entry {index}"),
+        Until::Time(time) => time_text(time),
+    };
+    let damage = catalog.broken_manifests().chain(defects.values().rev().map(String::as_str)).take(5);
+    let causes: Vec<&str> = why.as_deref().into_iter().chain(damage).collect();
+    let causes = if causes.is_empty() { "there is no backup of it".to_owned() } else { causes.join("; ") };
+    let line = |other: &Life| {
+        let ranges = if other.id == life.id {
+            other.describe(defects)
+        } else {
+            other.describe(&catalog.defects(other))
+        };
+        format!("\n  life {}: {ranges}", other.id)
+    };
+    let ranges: String = lives.iter().map(line).collect();
+    Error::NotCovered(format!(
+        "cannot restore {wanted}: {causes}. These can be restored with --revision or --time:{ranges}"
+    ))
+}

@@ -1,0 +1,121 @@
+//! What the writer needs from its member: the log, the state, leadership and time.
+
+use std::time::Duration;
+
+use raft::{Entry, EntryKind, Index, Term};
+
+use crate::archive::{Archive, Taken};
+use crate::error::Error;
+use crate::life::Route;
+use crate::manifest::{Manifest, Parent, digest};
+use crate::moment::Moments;
+
+/// One member of the cluster.
+pub trait Source: Send + Sync {
+    /// This member's id.
+    fn id(&self) -> u64;
+
+    /// The ids of the other members that are connected.
+    fn peers(&self) -> Vec<u64>;
+
+    /// How this member's data began.
+    fn beginning(&self) -> Beginning;
+
+    /// The term in which this member leads, as far as it knows, once it has applied the entries of earlier terms.
+    fn leading_term(&self) -> Option<u64>;
+
+    /// Asks a quorum whether this member still leads in `term`. If so, it has applied all that was committed before the call.
+    fn confirm(&self, term: u64) -> impl Future<Output = bool> + Send;
+
+    /// Seconds since 1970, by a clock that may be wrong.
+    fn time(&self) -> i64;
+
+    /// The time since the start, by a clock that never jumps.
+    fn elapsed(&self) -> Duration;
+
+    /// Waits.
+    fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send;
+
+    /// A random number.
+    fn random(&self) -> u64;
+
+    /// The last applied entry, and the times of earlier ones.
+    fn moments(&self) -> &Moments;
+
+    /// The bytes that the log has grown by since the member started.
+    fn logged(&self) -> u64;
+
+    /// The term of the entry `after`, and the following entries up to `upto`: as many as fit into `bytes`, and at least one if
+    /// it is on disk. None if the log begins later.
+    fn read_log(
+        &self,
+        after: Index,
+        upto: Index,
+        bytes: usize,
+    ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, String>> + Send;
+
+    /// Begins a full backup.
+    fn take(&self) -> impl Future<Output = Result<Taken, String>> + Send;
+
+    /// Restores a route at low priority, see [`crate::rehearse`], and compares the result with the member's own state.
+    fn drill(&self, archive: &Archive, route: Route) -> impl Future<Output = Result<(), Error>>;
+}
+
+/// How a member's data began.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Beginning {
+    /// The state that it was restored from.
+    pub parent: Option<Parent>,
+    /// Whether this process was started with `--force-new-cluster`.
+    pub is_forced: bool,
+}
+
+/// How far a fingerprint looks back for a request.
+const LOOK_BACK: u64 = 256;
+
+/// As [`Source::read_log`], but waits for entries that a quorum has committed before this member's disk has them. With `bytes`
+/// of `usize::MAX` it returns all entries.
+pub(crate) async fn read_log(
+    source: &impl Source,
+    (after, upto): (u64, u64),
+    bytes: usize,
+) -> Result<Option<(Term, Vec<Entry>)>, Error> {
+    let needed = if bytes == usize::MAX { upto } else { after + 1 };
+    for _ in 0..100 {
+        match source.read_log(Index(after), Index(upto), bytes).await.map_err(Error::Local)? {
+            Some((_, entries)) if entries.last().is_none_or(|last| last.index.0 < needed) => {
+                source.sleep(Duration::from_millis(50)).await;
+            }
+            read => return Ok(read),
+        }
+    }
+    Err(Error::Local(format!("entry {needed} is not in this member's WAL yet")))
+}
+
+/// Identifies the log up to an applied entry; none if the log no longer has what that needs.
+///
+/// Index and term identify an entry only within one life: every new cluster has an empty entry 2 of term 2. Requests carry a
+/// random id, though. So this hashes the entries from the last request on, and equal fingerprints mean a common past.
+pub(crate) async fn fingerprint(source: &impl Source, index: u64) -> Result<Option<String>, Error> {
+    let mut bytes = Vec::new();
+    for index in (1..=index).rev().take(LOOK_BACK as usize) {
+        let read = read_log(source, (index - 1, index), usize::MAX).await?;
+        let Some(entry) = read.and_then(|(_, mut entries)| entries.pop()) else { break };
+        bytes.extend(entry.encode());
+        if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
+            return Ok(Some(digest(&bytes)[..16].to_owned()));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether the member's log has the entries of a manifest; none if the log begins too late to tell.
+pub(crate) async fn continues(source: &impl Source, manifest: &Manifest) -> Result<Option<bool>, Error> {
+    let (end, own) = (manifest.end(), source.moments().newest(0));
+    // No entry raises the revision by more than one.
+    let most = end.revision.saturating_add_unsigned(own.index.saturating_sub(end.index));
+    if own.index < end.index || !(end.revision..=most).contains(&own.revision) {
+        return Ok(Some(false));
+    }
+    Ok(fingerprint(source, end.index).await?.map(|found| found == manifest.end_entry().1))
+}

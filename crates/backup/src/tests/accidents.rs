@@ -1,0 +1,407 @@
+//! Single accidents, each with the result that an operator must get. The model checks that nothing is wrong; these check that
+//! what can be served is served, and that refusals name their cause.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use api::key_range::KeyRange;
+use tokio::time::sleep;
+
+use super::cluster::{Cluster, Process, State, open_snapshot, scratch};
+use super::{Bucket, CLUSTER, Damage, keys, plan, simulate};
+use crate::{Archive, Catalog, Error, Found, Keys, Life, Objects, Plan, Schedule, Surplus, Until, Wanted};
+
+/// A cluster whose member 0 has written backups for a while.
+struct Scene {
+    bucket: Bucket,
+    archive: Archive,
+    cluster: Arc<Cluster>,
+    process: Process,
+}
+
+impl Scene {
+    async fn after(seconds: u64, plan: &Plan) -> Scene {
+        let bucket = Bucket::new();
+        let (archive, cluster) = (bucket.archive(Keys::default()), Cluster::new(seconds, 0, bucket.began));
+        let process = cluster.start(0, &archive, plan);
+        cluster.write_for(seconds).await;
+        wait(45).await;
+        Scene { bucket, archive, cluster, process }
+    }
+
+    async fn lives(&self) -> Vec<Life> {
+        Catalog::load(&self.archive).await.unwrap().lives()
+    }
+
+    async fn refusal(&self, until: Until) -> String {
+        restore(&self.archive, until.into()).await.map(|(found, _)| found).unwrap_err().to_string()
+    }
+
+    async fn assert_newest_is_restored(&self) {
+        assert_eq!(restore(&self.archive, Until::Newest.into()).await.unwrap().1, self.cluster.last());
+    }
+}
+
+async fn wait(seconds: u64) {
+    sleep(Duration::from_secs(seconds)).await;
+}
+
+async fn restore(archive: &Archive, wanted: Wanted) -> Result<(Found, State), Error> {
+    let work = scratch();
+    let file = work.path().join("saved");
+    let found = crate::save(archive, wanted, work.path(), &file, &mut |_, _, _| {}).await?;
+    Ok((found, State::of(&open_snapshot(&file))))
+}
+
+#[test]
+fn every_entry_revision_and_second_is_restored_across_leader_changes() {
+    simulate(async || {
+        let scene = Scene::after(100, &plan()).await;
+        let Scene { archive, cluster, .. } = &scene;
+        let _others = [1, 2].map(|id| cluster.start(id, archive, &plan()));
+        for leader in [1, 2, 0, 2] {
+            cluster.elect(leader);
+            cluster.write_for(50).await;
+        }
+        wait(45).await;
+        let [life] = &scene.lives().await[..] else { panic!("one life") };
+        let [(from, to)] = life.ranges(&Default::default())[..] else { panic!("no gap") };
+        assert_eq!(to.index, cluster.index());
+        for index in from.index..=to.index {
+            let truth = cluster.state(index).unwrap();
+            let (found, pairs) =
+                crate::get(archive, Until::Entry(index).into(), &KeyRange::all()).await.unwrap();
+            assert_eq!((found.moment.revision, &pairs), (truth.revision, &truth.keys), "entry {index}");
+            if index % 10 == 0 {
+                assert_eq!(restore(archive, Until::Entry(index).into()).await.unwrap().1, truth);
+                assert_eq!(
+                    restore(archive, Until::Revision(truth.revision).into()).await.unwrap().1.keys,
+                    truth.keys
+                );
+            }
+        }
+        for time in from.time + 2..=to.time {
+            let revision = crate::find(archive, Until::Time(time).into()).await.unwrap().moment.revision;
+            assert!(
+                (cluster.revision_at(time - 1)..=cluster.revision_at(time)).contains(&revision),
+                "at {time}"
+            );
+        }
+        assert!(scene.refusal(Until::Time(from.time - 9)).await.contains("before the first backup"));
+        assert!(scene.refusal(Until::Time(to.time + 9)).await.contains("the backups end at"));
+        let verified =
+            crate::verify(archive, (None, true), scratch().path(), &mut |_, _, _| {}).await.unwrap();
+        assert!(
+            verified.problems.is_empty() && verified.lines[0].contains("and its log lead to"),
+            "{verified:?}"
+        );
+    });
+}
+
+#[test]
+fn each_damaged_or_missing_object_is_named_or_avoided() {
+    simulate(async || {
+        let Scene { bucket, archive, cluster, .. } = Scene::after(160, &plan()).await;
+        let end = Catalog::load(&archive).await.unwrap().lives().remove(0).end;
+        let needed = [end.name.path(), end.manifest.log.last().unwrap().name.clone()];
+        for name in needed.iter().chain([&end.manifest.full.name]) {
+            for damage in Damage::ALL {
+                let whole = bucket.damage(name, damage).await;
+                match restore(&archive, Until::Newest.into()).await {
+                    Ok((_, state)) => {
+                        assert!(!needed.contains(name) && state == cluster.last(), "{name} {damage:?}")
+                    }
+                    Err(error) => {
+                        let why = error.to_string();
+                        assert!(
+                            needed.contains(name) && why.contains(name) && why.contains("(revisions"),
+                            "{why}"
+                        );
+                    }
+                }
+                let verified =
+                    crate::verify(&archive, (None, false), scratch().path(), &mut |_, _, _| {}).await;
+                assert!(verified.unwrap().problems.concat().contains(name), "{name} {damage:?}");
+                bucket.put(name, whole).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_time_in_a_gap_is_refused() {
+    simulate(async || {
+        let scene = Scene::after(400, &plan()).await;
+        let second = scene.lives().await[0].manifests().nth(1).unwrap().full.clone();
+        Surplus::named(&scene.archive, &second.name).await.unwrap().delete(&scene.archive).await.unwrap();
+        assert_eq!(scene.lives().await[0].ranges(&Default::default()).len(), 2);
+        assert!(scene.refusal(Until::Time(second.time + 60)).await.contains("not known"));
+        let revision = scene.cluster.revision_at(second.time + 60);
+        assert!(scene.refusal(Until::Revision(revision)).await.contains("no backup of it"));
+        scene.assert_newest_is_restored().await;
+    });
+}
+
+#[test]
+fn a_wrong_clock_and_a_leader_that_was_away_lose_only_their_own_times() {
+    simulate(async || {
+        let scene = Scene::after(60, &plan()).await;
+        let (cluster, mut unknown, mut known) = (&scene.cluster, Vec::new(), Vec::new());
+        for offset in [-1_000_000_000, 30_000_000] {
+            cluster.set_clock(0, offset);
+            unknown.push(cluster.time() + 15);
+            cluster.write_for(30).await;
+            cluster.set_clock(0, 0);
+            cluster.write_for(120).await;
+            known.push(cluster.time() - 10);
+        }
+        let _next = cluster.start(1, &scene.archive, &plan());
+        scene.process.control.flush().await.unwrap();
+        cluster.pause(1, true);
+        unknown.push(cluster.time() + 8);
+        cluster.write_for(12).await;
+        cluster.elect(1);
+        cluster.write_for(60).await;
+        for time in known.into_iter().chain([unknown[0] - 30]) {
+            let revision =
+                crate::find(&scene.archive, Until::Time(time).into()).await.unwrap().moment.revision;
+            assert!(
+                (cluster.revision_at(time - 1)..=cluster.revision_at(time)).contains(&revision),
+                "at {time}"
+            );
+        }
+        for time in unknown {
+            match crate::find(&scene.archive, Until::Time(time).into()).await {
+                Ok(found) => assert_eq!(found.moment.revision, cluster.revision_at(time)),
+                Err(error) => assert!(error.to_string().contains("not known"), "{error}"),
+            }
+        }
+    });
+}
+
+#[test]
+fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
+    for is_clone in [false, true] {
+        simulate(async || {
+            let scene = Scene::after(300, &plan()).await;
+            let before: Vec<_> =
+                scene.lives().await[0].manifests().map(|one| one.full.name.clone()).collect();
+            let copy =
+                if is_clone { scene.cluster.cloned(5, 1) } else { Cluster::new(5, 1, scene.bucket.began) };
+            let greedy = Plan { retention: "1".parse().unwrap(), ..plan() };
+            let rehearsal = copy.start(0, &scene.archive, &greedy);
+            tokio::join!(copy.write_for(200), scene.cluster.write_for(200));
+            assert_eq!(rehearsal.control.status().conflicts.len(), 1);
+            drop(rehearsal);
+            wait(45).await;
+            let status = scene.process.control.status();
+            assert!(status.problem().unwrap().contains("cairn backup retire"), "{status:?}");
+            assert_eq!(scene.refusal(Until::Newest).await.matches("--life").count(), 2);
+            let fulls = scene.bucket.names("full").await;
+            assert!(before.iter().all(|name| fulls.contains(name)));
+
+            crate::retire(&scene.archive, status.conflicts[0]).await.unwrap();
+            scene.assert_newest_is_restored().await;
+            let of_copy = Wanted { life: Some(status.conflicts[0]), until: Until::Newest };
+            let (found, state) = restore(&scene.archive, of_copy).await.unwrap();
+            assert_eq!(Some(state), copy.state(found.moment.index));
+            wait(30).await;
+            assert_eq!(scene.process.control.status().problem(), None);
+        });
+    }
+}
+
+#[test]
+fn a_new_life_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
+    simulate(async || {
+        let Scene { bucket, archive, cluster: old, .. } = Scene::after(300, &plan()).await;
+        let time = old.time() - 100;
+        wait(10).await;
+        let new = Cluster::new(9, 1, bucket.began);
+        let process = new.start(0, &archive, &plan());
+        new.write_for(200).await;
+        process.control.flush().await.unwrap();
+        let (found, state) = restore(&archive, Until::Newest.into()).await.unwrap();
+        assert_eq!((state, found.earlier.unwrap().1.index), (new.last(), old.index()));
+        let (found, state) = restore(&archive, Until::Time(time).into()).await.unwrap();
+        assert_eq!((Some(state), found.is_latest_life), (old.state(found.moment.index), false));
+        let twice = restore(&archive, Until::Revision(20).into()).await;
+        assert!(matches!(twice, Err(Error::Ambiguous(_))), "both lives have it");
+
+        // In a folder, files can be given an age.
+        let dir = scratch();
+        let root =
+            Objects::open(&format!("file://{}", dir.path().display()), &tls::Client::default()).unwrap();
+        let folder = Archive::of(&root, CLUSTER, Keys::default());
+        bucket.put("log/orphan", vec![1]).await;
+        bucket.put("log/pending", vec![1]).await;
+        let names = bucket.names("").await;
+        for name in &names {
+            folder.objects.put(name, archive.objects.get(name).await.unwrap().into()).await.unwrap();
+        }
+        let counts = async || {
+            let surplus = Surplus::of(&folder, None, "1".parse().unwrap(), new.time()).await.unwrap();
+            surplus.delete(&folder).await.unwrap();
+            let lives = Catalog::load(&folder).await.unwrap().lives();
+            lives.iter().map(|life| life.manifests().count()).collect::<Vec<_>>()
+        };
+        assert_eq!(counts().await, [3, 1], "the earlier life was written less than a day ago");
+        let path = |name: &str| dir.path().join(format!("{CLUSTER:016x}/{name}"));
+        for name in
+            names.iter().filter(|name| name.contains(&found.life.to_string()) || name.contains("orphan"))
+        {
+            std::fs::File::open(path(name))
+                .unwrap()
+                .set_modified(SystemTime::now() - Duration::from_secs(90_000))
+                .unwrap();
+        }
+        assert_eq!(counts().await, [1, 1]);
+        assert!(!path("log/orphan").exists() && path("log/pending").exists());
+        let of_old = Wanted { life: Some(found.life), until: Until::Newest };
+        assert_eq!(restore(&folder, of_old).await.unwrap().1, old.last());
+    });
+}
+
+#[test]
+fn a_forced_new_cluster_begins_a_life_that_names_its_parent() {
+    simulate(async || {
+        let Scene { archive, cluster, .. } = Scene::after(60, &plan()).await;
+        let (branch, mut member) = (cluster.index(), cluster.member(1));
+        member.beginning.is_forced = true;
+        cluster.elect(1);
+        let _process = cluster.start_as(member, &archive, &plan());
+        cluster.write_for(60).await;
+        cluster.elect(1);
+        cluster.write_for(60).await;
+        let [old, new] = &Catalog::load(&archive).await.unwrap().lives()[..] else { panic!("two lives") };
+        let parent = new.newest().parent.unwrap();
+        assert_eq!((parent.life, parent.index, old.is_latest, new.is_latest), (old.id, branch, false, true));
+    });
+}
+
+#[test]
+fn after_a_key_change_the_new_key_restores_the_newest_state_and_both_restore_all() {
+    simulate(async || {
+        let bucket = Bucket::new();
+        let cluster = Cluster::new(3, 0, bucket.began);
+        for key in [None, Some(1), Some(2)] {
+            cluster.elect(0);
+            let process = cluster.start(0, &bucket.archive(keys(key)).compressed(key == Some(2)), &plan());
+            cluster.write_for(60).await;
+            process.control.flush().await.unwrap();
+            assert_eq!(
+                restore(&bucket.archive(keys(key)), Until::Newest.into()).await.unwrap().1,
+                cluster.last()
+            );
+            cluster.write_for(10).await;
+        }
+        for wrong in [None, Some(1)] {
+            let refused = restore(&bucket.archive(keys(wrong)), Until::Newest.into()).await;
+            assert!(matches!(&refused, Err(Error::Key(why)) if why.contains("--key-file")), "{refused:?}");
+        }
+        let both = bucket.archive(keys([2, 1]));
+        let verified = crate::verify(&both, (None, true), scratch().path(), &mut |_, _, _| {}).await.unwrap();
+        assert!(
+            verified.problems.is_empty() && !verified.lines.concat().contains("no moment"),
+            "{verified:?}"
+        );
+    });
+}
+
+#[test]
+fn the_leader_replaces_a_backup_that_is_deleted_or_that_fails_the_drill() {
+    simulate(async || {
+        let plan = Plan { schedule: Schedule::Every(86_400), drills: Some(Schedule::Every(100)), ..plan() };
+        let scene = Scene::after(60, &plan).await;
+        for name in scene.bucket.names("").await {
+            scene.bucket.damage(&name, Damage::Delete).await;
+        }
+        wait(30).await;
+        scene.assert_newest_is_restored().await;
+        wait(120).await;
+        let drilled = scene.process.control.status().drilled.unwrap();
+        scene.bucket.damage(&scene.bucket.names("full").await[0], Damage::Flip).await;
+        while scene.process.control.status().drill_failures == 0 {
+            assert!(scene.cluster.time() < drilled + 110, "the next drill finds it");
+            wait(1).await;
+        }
+        wait(10).await;
+        scene.assert_newest_is_restored().await;
+        wait(150).await;
+        let status = scene.process.control.status();
+        assert!(status.problem().is_none() && status.drilled > Some(drilled), "{status:?}");
+        assert_eq!(status.unregistered, [1, 2], "no other member has this folder");
+        // The next leader knows when the last drill was.
+        let next = scene.cluster.start(1, &scene.archive, &plan);
+        scene.cluster.elect(1);
+        wait(5).await;
+        assert_eq!(next.control.status().drilled, status.drilled);
+    });
+}
+
+#[test]
+fn an_idle_cluster_keeps_its_full_backup_and_its_times_stay_restorable() {
+    simulate(async || {
+        let scene = Scene::after(100, &plan()).await;
+        wait(200).await;
+        let before = scene.bucket.names("").await.len();
+        wait(2_000).await;
+        assert_eq!(scene.bucket.names("").await.len(), before);
+        let (_, state) =
+            restore(&scene.archive, Until::Time(scene.cluster.time() - 30).into()).await.unwrap();
+        assert_eq!(state, scene.cluster.last());
+        let full = scene.process.control.back_up().await.unwrap();
+        assert_eq!(crate::find(&scene.archive, Until::Newest.into()).await.unwrap().route.full, full);
+        let follower = scene.cluster.start(1, &scene.archive, &plan());
+        assert!(follower.control.back_up().await.unwrap_err().contains("not the leader"));
+    });
+}
+
+#[test]
+fn a_stopping_leader_writes_a_last_increment() {
+    simulate(async || {
+        let scene = Scene::after(30, &plan()).await;
+        scene.cluster.write();
+        scene.process.control.finish();
+        wait(1).await;
+        scene.assert_newest_is_restored().await;
+    });
+}
+
+#[test]
+fn a_log_that_is_gone_counts_as_a_gap_in_the_same_life() {
+    simulate(async || {
+        let scene = Scene::after(30, &plan()).await;
+        let lost = scene.cluster.index() + 2;
+        (0..5).for_each(|_| scene.cluster.write());
+        scene.cluster.drop_log();
+        scene.cluster.write_for(60).await;
+        wait(45).await;
+        let status = scene.process.control.status();
+        assert_eq!((status.gaps, status.failures, scene.lives().await.len()), (1, 0, 1));
+        assert!(scene.refusal(Until::Entry(lost)).await.contains("no backup of it"));
+        scene.assert_newest_is_restored().await;
+    });
+}
+
+#[test]
+fn increments_continue_while_full_backups_fail() {
+    simulate(async || {
+        let scene = Scene::after(30, &plan()).await;
+        scene.cluster.fail_full_backups();
+        scene.cluster.write_for(300).await;
+        wait(25).await;
+        assert!(scene.process.control.status().failures > 0);
+        scene.assert_newest_is_restored().await;
+    });
+}
+
+#[test]
+fn a_second_restore_passes_the_revisions_of_the_first() {
+    const BILLION: u64 = 1_000_000_000;
+    for (revision, highest, bump) in
+        [(5, 5, 1), (5, 90_000, 1), (2, 1_000_000_030, 2), (90_000, 1_000_000_030, 2)]
+    {
+        assert_eq!(crate::default_bump(revision, highest), bump * BILLION, "{revision} of {highest}");
+    }
+}

@@ -1,0 +1,130 @@
+//! Finds the state of a time in the spans that leaders have stored with their increments.
+//!
+//! Each span stands for itself: one member saw one state during these seconds. So a wrong clock or a missing increment can make a
+//! time unknown or ambiguous, but cannot shift other times.
+
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::increment::Increment;
+use crate::life::{Defects, Life, Target};
+use crate::manifest::{Manifest, Part};
+use crate::moment::{Moment, RESOLUTION, Span, time_text, unix_time};
+use crate::planted::{Fault, is_planted};
+
+/// The state that was current at `time`. The inner error says why that is not known.
+pub(crate) async fn state_at(
+    archive: &Archive,
+    life: &Life,
+    time: i64,
+    defects: &Defects,
+) -> Result<Result<Moment, String>, Error> {
+    let parts = life.parts(defects);
+    let mut spans: Vec<Span> = life.entries.iter().flat_map(|entry| &entry.manifest.spans).copied().collect();
+    let is_near = |(from, until): (i64, i64)| from - RESOLUTION <= time && time <= until + RESOLUTION;
+    for part in &parts {
+        match part.stored {
+            Some(_) if part.times.is_some_and(is_near) => {
+                spans.extend(archive.read_increment(part).await?.spans)
+            }
+            Some(_) => {}
+            None => {
+                if let Some(before) =
+                    state_before(life, &parts, part).filter(|at| is_near((at.time, part.time)))
+                {
+                    spans.extend(legacy_spans(before, &archive.read_increment(part).await?, part));
+                }
+            }
+        }
+    }
+    let found = choose(&spans, &parts, time);
+    // The time of a full backup selects it, even if the state at the beginning of that second is gone.
+    let mut listed = life.manifests().map(|manifest| manifest.full.moment());
+    let is_kept = |state: &Moment| life.route(Target::Entry(state.index), defects).is_some();
+    Ok(match found {
+        Ok(Some(state)) if is_kept(&state) => Ok(state),
+        Ok(found) => {
+            listed.rfind(|state| state.time == time).or(found).ok_or_else(|| unknown(life, &spans, time))
+        }
+        Err(why) => Err(why),
+    }
+    .or_else(|why| {
+        let earlier = || life.manifests().map(Manifest::end).rfind(|end| end.time <= time);
+        is_planted(Fault::FallsBackInGap).then(earlier).flatten().ok_or(why)
+    }))
+}
+
+/// The span that has `time`.
+fn choose(spans: &[Span], parts: &[&Part], time: i64) -> Result<Option<Moment>, String> {
+    let observed = || spans.iter().filter(|span| !span.is_inferred);
+    let matching = || observed().filter(|span| span.contains(time));
+    if let Some(first) = matching().min_by_key(|span| span.index) {
+        // Around a change of leader, two members have noted the same entries at slightly different times.
+        let is_other = |span: &&Span| {
+            span.revision != first.revision
+                && (time - span.from > RESOLUTION || first.until - time > RESOLUTION)
+        };
+        return match matching().find(is_other) {
+            None => Ok(Some(first.moment())),
+            Some(other) => Err(format!(
+                "a clock was wrong, and both revision {} and revision {} have this time",
+                first.revision, other.revision
+            )),
+        };
+    }
+    let before = observed().filter(|span| span.until < time).max_by_key(|span| (span.until, span.index));
+    let is_seam = |before: &&Span| {
+        observed().any(|next| {
+            next.from > time && next.from - before.until <= RESOLUTION && next.index >= before.index
+        })
+    };
+    let inferred = || spans.iter().find(|span| span.contains(time) && is_plausible(span, parts));
+    Ok(before.filter(is_seam).or_else(inferred).map(Span::moment))
+}
+
+/// Whether an inferred span is in the past, and fits between the increments before and after it. One that a jump of the clock has
+/// caused does not.
+fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
+    if span.until > unix_time() + RESOLUTION {
+        return false;
+    }
+    parts.iter().all(|part| {
+        let is_earlier = part.revision < span.revision;
+        let is_later = part.last > span.index && part.revision > span.revision;
+        !(is_earlier && part.time > span.from + RESOLUTION || is_later && part.time < span.until - RESOLUTION)
+    })
+}
+
+fn unknown(life: &Life, spans: &[Span], time: i64) -> String {
+    let (first, last) = life.extent();
+    if time < first.time {
+        return "it is before the first backup".to_owned();
+    }
+    if time > last.time {
+        return format!("the backups end at {}; omit --time for the newest state", time_text(last.time));
+    }
+    let before = spans.iter().filter(|span| span.until < time).max_by_key(|span| span.until);
+    let after = spans.iter().filter(|span| span.from > time).min_by_key(|span| span.from);
+    let nearest = before.zip(after).map_or_else(String::new, |(before, after)| {
+        let (until, from) = (time_text(before.until), time_text(after.from));
+        format!(
+            "; it lies between revision {} at {until} and revision {} at {from}",
+            before.revision, after.revision
+        )
+    });
+    format!("its revision is not known, because of a gap in the backups, a restart or a wrong clock{nearest}")
+}
+
+/// The state at which an increment of the first release begins.
+fn state_before(life: &Life, parts: &[&Part], part: &Part) -> Option<Moment> {
+    let ends = parts.iter().map(|part| part.end());
+    let mut states = ends.chain(life.manifests().map(|manifest| manifest.full.moment()));
+    states.find(|state| (part.first - 1..part.last).contains(&state.index))
+}
+
+/// The first release stored only when each state was first seen.
+fn legacy_spans(before: Moment, increment: &Increment, part: &Part) -> Vec<Span> {
+    let noted = increment.moments.iter().copied().filter(|moment| moment.index > before.index);
+    let states: Vec<Moment> = [before].into_iter().chain(noted).chain([part.end()]).collect();
+    let spans = states.windows(2).map(|pair| Span::observed(pair[0], pair[1].time - 1));
+    spans.chain([Span::observed(part.end(), part.time)]).filter(|span| span.from <= span.until).collect()
+}

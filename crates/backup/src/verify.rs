@@ -1,0 +1,107 @@
+//! Checks backups by restoring them.
+
+use std::path::Path;
+
+use mvcc::HashKv;
+
+use crate::archive::Archive;
+use crate::catalog::Catalog;
+use crate::error::Error;
+use crate::life::Target;
+use crate::manifest::{Id, Manifest};
+use crate::moment::time_text;
+use crate::planted::{Fault, is_planted};
+use crate::replay::{Progress, Replay, cannot_write};
+use crate::search::{Until, Wanted, choose};
+
+/// The result of [`verify`].
+#[derive(Debug, Default)]
+pub struct Verified {
+    /// What was restored, one line each.
+    pub lines: Vec<String>,
+    /// What is damaged or missing.
+    pub problems: Vec<String>,
+}
+
+/// Restores full backups with all their increments, and compares each full backup with the state that the previous one and the
+/// log between them lead to. Checks the newest two backups of the latest lives, or `all` backups of all lives.
+///
+/// # Errors
+/// The bucket or the disk failed, or a key is missing. Damage is no error, but a part of the result.
+pub async fn verify(
+    archive: &Archive,
+    (life, all): (Option<Id>, bool),
+    scratch: &Path,
+    progress: Progress<'_>,
+) -> Result<Verified, Error> {
+    let all = all && !is_planted(Fault::VerifiesOnlyNewest);
+    let catalog = Catalog::load(archive).await?;
+    let mut lives = catalog.lives();
+    if life.is_some() || lives.iter().all(|life| !life.is_latest) {
+        lives = vec![choose(&catalog, &lives, Wanted { life, until: Until::Newest })?.clone()];
+    } else {
+        lives.retain(|life| all || life.is_latest);
+    }
+    let mut verified = Verified::default();
+    verified.problems.extend(catalog.broken_manifests().map(str::to_owned));
+    for life in &lives {
+        let manifests: Vec<&Manifest> = life.manifests().collect();
+        let from = if all { 0 } else { manifests.len().saturating_sub(2) };
+        let mut expected = None;
+        for (at, manifest) in manifests.iter().enumerate().skip(from) {
+            let next = manifests.get(at + 1).copied();
+            match check(archive, (manifest, next), expected.take(), scratch, &mut verified.lines, progress)
+                .await
+            {
+                Ok(hash) => expected = hash,
+                Err(error) if error.is_missing() && was_pruned(archive, manifest).await? => {}
+                Err(error) if error.object().is_some() => verified.problems.push(error.to_string()),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    verified.problems.dedup();
+    Ok(verified)
+}
+
+/// Restores one manifest, whose full backup must have the hash `expected`. Returns the hash that the next one must have.
+async fn check(
+    archive: &Archive,
+    (manifest, next): (&Manifest, Option<&Manifest>),
+    expected: Option<HashKv>,
+    scratch: &Path,
+    lines: &mut Vec<String>,
+    progress: Progress<'_>,
+) -> Result<Option<HashKv>, Error> {
+    let (name, end) = (&manifest.full.name, manifest.end());
+    let work = tempfile::tempdir_in(scratch).map_err(cannot_write(scratch))?;
+    let mut replay = Replay::download(archive, &manifest.full, work.path(), progress).await?;
+    if expected.is_some() && expected != Some(replay.hash()?) {
+        return Err(Error::damaged(name, "the previous backup and its log lead to another state"));
+    }
+    let mut reached = None;
+    if let Some(next) = next.filter(|next| next.full.index <= end.index) {
+        replay
+            .follow(archive, &manifest.log, Target::Entry(next.full.index), |entry| entry, progress)
+            .await?;
+        reached = Some((&next.full.name, replay.hash()?));
+    }
+    replay.follow(archive, &manifest.log, Target::Entry(end.index), |entry| entry, progress).await?;
+    let (time, revision) = (time_text(end.time), end.revision);
+    lines.push(match &reached {
+        Some((next, hash)) => format!("{name} and its log lead to {next}: hash {}", hash.hash),
+        None => format!(
+            "{name} can be restored up to the state of {time}, revision {revision}: hash {}",
+            replay.hash()?.hash
+        ),
+    });
+    if let (Some(next), None) = (next, &reached) {
+        lines.push(format!("no moment between {time} and {} can be restored", time_text(next.full.time)));
+    }
+    Ok(reached.map(|(_, hash)| hash))
+}
+
+async fn was_pruned(archive: &Archive, manifest: &Manifest) -> Result<bool, Error> {
+    let entries = Catalog::load(archive).await?.entries;
+    Ok(entries.iter().all(|entry| entry.manifest.full.name != manifest.full.name))
+}

@@ -1,0 +1,122 @@
+//! `cairn backup list`. It shows only what has all its objects, and names what is missing.
+
+use api::human_size;
+use backup::{Catalog, Full, Life, Manifest, Moment, time_text};
+use ctl::table;
+use serde_json::{Value, json};
+
+use super::{Store, block_on};
+use crate::tool::commands::Call;
+use crate::tool::failure::Failure;
+use crate::tool::print::Format;
+
+pub(super) fn list(call: &Call) -> Result<String, Failure> {
+    let (format, store) = (Format::parse(call.flags.text("write-out"))?, Store::of(call)?);
+    let clusters = block_on(async || {
+        let mut clusters = Vec::new();
+        for archive in store.all(call).await? {
+            clusters.push(Listing::of(archive.cluster, &Catalog::load(&archive).await?));
+        }
+        Ok(clusters)
+    })?;
+    let rows: Vec<Vec<String>> = clusters.iter().flat_map(Listing::rows).collect();
+    let summary: String = clusters.iter().map(Listing::summary).collect();
+    Ok(match format {
+        Format::Json => format!("{}\n", clusters.iter().map(Listing::json).collect::<Value>()),
+        _ if rows.is_empty() => format!("there are no backups\n{summary}"),
+        Format::Simple => {
+            rows.iter().map(|row| format!("{}\n", row.join(", "))).collect::<String>() + &summary
+        }
+        Format::Table | Format::Fields => {
+            table(&["cluster", "name", "made at", "revision", "size", "increments"], &rows) + &summary
+        }
+    })
+}
+
+/// What can be restored of one cluster.
+struct Listing {
+    cluster: String,
+    lives: Vec<Restorable>,
+    problems: Vec<String>,
+}
+
+struct Restorable {
+    life: Life,
+    /// Its manifests, each up to its first missing object.
+    backups: Vec<Manifest>,
+    ranges: Vec<(Moment, Moment)>,
+}
+
+impl Listing {
+    fn of(cluster: u64, catalog: &Catalog) -> Listing {
+        let mut problems: Vec<String> = catalog.broken_manifests().map(str::to_owned).collect();
+        let mut lives = Vec::new();
+        for life in catalog.lives() {
+            let defects = catalog.defects(&life);
+            let intact = life.manifests().filter(|manifest| !defects.contains_key(&manifest.full.name));
+            let mut backups: Vec<Manifest> = intact.cloned().collect();
+            for Manifest { log, .. } in &mut backups {
+                log.truncate(log.iter().take_while(|part| !defects.contains_key(&part.name)).count());
+            }
+            lives.push(Restorable { ranges: life.ranges(&defects), backups, life });
+            problems.extend(defects.into_values());
+        }
+        if lives.iter().filter(|one| one.life.is_latest).count() > 1 {
+            let why =
+                "several clusters with this ID have written here at the same time, so a restore needs --life";
+            problems.push(why.to_owned());
+        }
+        Listing { cluster: format!("{cluster:x}"), lives, problems }
+    }
+
+    fn rows(&self) -> impl Iterator<Item = Vec<String>> {
+        self.lives.iter().flat_map(|one| &one.backups).map(|manifest| {
+            let Full { name, size, revision, time, .. } = &manifest.full;
+            let name = name.rsplit('/').next().unwrap_or(name).to_owned();
+            let increments = manifest.log.len().to_string();
+            vec![
+                self.cluster.clone(),
+                name,
+                time_text(*time),
+                revision.to_string(),
+                human_size(*size),
+                increments,
+            ]
+        })
+    }
+
+    fn summary(&self) -> String {
+        let (cluster, mut text) = (&self.cluster, String::new());
+        for Restorable { life, ranges, .. } in &self.lives {
+            if self.lives.len() > 1 {
+                let parent = life.newest().parent;
+                let parent = parent
+                    .map(|parent| format!(", from revision {} of life {}", parent.revision, parent.life));
+                let which = if life.is_latest { "latest" } else { "earlier" };
+                text += &format!("life {} ({which}{})\n", life.id, parent.unwrap_or_default());
+            }
+            for (from, to) in ranges {
+                let (begin, end, first, last) =
+                    (time_text(from.time), time_text(to.time), from.revision, to.revision);
+                text += &format!(
+                    "cluster {cluster}: every moment from {begin} to {end}, revisions {first} to {last}\n"
+                );
+            }
+        }
+        text.extend(self.problems.iter().map(|problem| format!("problem in cluster {cluster}: {problem}\n")));
+        text
+    }
+
+    fn json(&self) -> Value {
+        let moment = |at: &Moment| json!({ "time": at.time, "revision": at.revision });
+        let life = |Restorable { life, backups, ranges }: &Restorable| {
+            let ranges: Vec<Value> =
+                ranges.iter().map(|(from, to)| json!({ "from": moment(from), "to": moment(to) })).collect();
+            let names: Vec<&String> = backups.iter().map(|manifest| &manifest.full.name).collect();
+            json!({ "id": life.id, "latest": life.is_latest, "parent": life.newest().parent, "ranges": ranges, "backups": names })
+        };
+        let backups: Vec<&Manifest> = self.lives.iter().flat_map(|one| &one.backups).collect();
+        let lives: Vec<Value> = self.lives.iter().map(life).collect();
+        json!({ "cluster": self.cluster, "backups": backups, "lives": lives, "problems": self.problems })
+    }
+}

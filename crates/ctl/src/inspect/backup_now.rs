@@ -1,0 +1,48 @@
+//! `backup now`: asks the leader for a full backup.
+
+use api::cairnpb::{BackUpRequest, BackUpResponse};
+use go::json_string;
+use tokio::time::Instant;
+
+use super::cluster::{Cluster, failure};
+use super::sheet;
+use crate::command::{Call, Command};
+use crate::failure::{ERROR, Failure};
+use crate::output;
+
+/// The other commands of `cairn backup` work on the bucket alone, and have other flags.
+pub(crate) static PATH: [&Command; 3] = [
+    &super::ROOT,
+    &Command { usage: "backup", ..Command::NONE },
+    &Command {
+        usage: "now",
+        short: "Makes the leader write a full backup, and waits until it can be restored",
+        long: "Connect to any member. The command waits as long as the backup takes, unless --command-timeout is given.",
+        run: Some(|call| Box::pin(now(call))),
+        ..Command::NONE
+    },
+];
+
+async fn now(mut call: Call) -> Result<(), Failure> {
+    if let Some(word) = call.args.first() {
+        return Err(Failure::args(format!("backup now accepts no argument, but got {word:?}")));
+    }
+    let cluster = Cluster::connect(&mut call).await?;
+    cluster.require_quorum()?;
+    let is_json = sheet::is_json(&cluster.output, "backup now")?;
+    let leader = cluster.link().overview().await.map_err(failure)?.leader;
+    let mut links = cluster.reach_all().await?.into_iter().filter_map(|member| member.link.ok());
+    let link = links.find(|link| link.header().member_id == leader);
+    let link = link.ok_or_else(|| Failure::new(ERROR, format!("cannot reach the leader {leader:x}")))?;
+    let until = call.flags.is_given("command-timeout").then(|| Instant::now() + cluster.timeout);
+    let BackUpResponse { name, backup, .. } =
+        link.client.ask(BackUpRequest {}, until).await.map_err(failure)?;
+    let backup = backup.unwrap_or_default();
+    let (time, revision, size) = (backup.time, backup.revision, backup.size);
+    output::line(&match is_json {
+        true => {
+            format!(r#"{{"name":{},"time":{time},"revision":{revision},"size":{size}}}"#, json_string(&name))
+        }
+        false => format!("wrote {name}: revision {revision}, {}", sheet::size(size)),
+    })
+}
