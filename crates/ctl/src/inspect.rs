@@ -108,7 +108,8 @@ Each key changes atomically. 128 keys or more need several transactions, so
 clients can see some of them before the rest."#;
 
 const UNDO_EXAMPLE: &str = r#"  cairn undo /registry/configmaps/ --to "10 minutes ago"
-  cairn undo /registry/configmaps/ --to 1234 --yes"#;
+  cairn undo /registry/configmaps/ --to 1234 --yes
+  cairn undo /registry/configmaps/ --to yesterday --from-backup s3://bucket/path"#;
 
 const CHECK_CLUSTER: &str = r#"Tests a running cluster, and says what to do about each failure:
 
@@ -143,10 +144,10 @@ static COMMANDS: &[Command] = &[
     },
     Command {
         usage: "top",
-        short: "Shows the load on the cluster by prefix, client, user or method",
+        short: "Shows the load on the cluster by prefix, key, client, user or method",
         long: TOP,
         flags: &[
-            flag("by", Kind::Text, "prefix", "group requests by prefix, client, user or method"),
+            flag("by", Kind::Text, "prefix", "group requests by prefix, key, client, user or method"),
             flag("limit", Kind::Uint32, "20", "maximum number of rows"),
             switch("once", "print one page and exit"),
         ],
@@ -161,8 +162,17 @@ static COMMANDS: &[Command] = &[
             flag("depth", Kind::Uint32, "2", "number of levels to show below the prefix"),
             text("separator", "separator between levels, instead of a slash"),
             switch("all", "also show individual keys"),
+            switch("largest", "list the biggest keys instead of folders"),
+            flag("limit", Kind::Uint32, "0", "show only this many of the biggest rows (20 with --largest)"),
         ],
         run: Some(|call| Box::pin(usage::du(call))),
+        ..Command::NONE
+    },
+    Command {
+        usage: "find <text> [prefix]",
+        short: "Lists the keys whose name contains a text, ignoring case",
+        flags: &[flag("limit", Kind::Uint32, "100", "maximum number of keys, or 0 for all")],
+        run: Some(|call| Box::pin(usage::find(call))),
         ..Command::NONE
     },
     Command {
@@ -240,12 +250,33 @@ static COMMANDS: &[Command] = &[
             text("overwrite", "a key to put back even if it was written later or is a lock; can be repeated"),
             switch("without-lease", "put back keys whose lease is gone; they will not expire"),
             switch("include-leased", "also delete or reassign keys that have a live lease"),
+            switch("from-backup", "read that moment from scheduled backups; their URL can follow"),
+            text("url", "location of the backups (default $ETCD_BACKUP_URL)"),
+            text("key-file", "encryption key of the backups (default $ETCD_BACKUP_KEY_FILE)"),
+            text("backup-cluster", "use the backups of the cluster with this ID instead of this cluster's"),
             flag("max-txn-ops", Kind::Uint32, "128", "--max-txn-ops of the members"),
         ],
         run: Some(|call| Box::pin(undo::undo(call))),
         ..Command::NONE
     },
 ];
+
+/// Rewrites `--from-backup URL` and `--from-backup=URL` as `--from-backup --url URL`. A flag cannot have an optional value.
+pub(crate) fn with_backup_url(line: Vec<String>) -> Vec<String> {
+    const FLAG: &str = "--from-backup";
+    let mut rewritten: Vec<String> = Vec::new();
+    for word in line {
+        match word.strip_prefix(FLAG).and_then(|rest| rest.strip_prefix('=')) {
+            _ if !word.contains("://") => rewritten.push(word),
+            Some(url) => rewritten.extend([FLAG.to_owned(), format!("--url={url}")]),
+            None if !word.starts_with('-') && rewritten.last().is_some_and(|last| last == FLAG) => {
+                rewritten.push(format!("--url={word}"));
+            }
+            None => rewritten.push(word),
+        }
+    }
+    rewritten
+}
 
 /// `first`, then `rest`, which must be one shorter than the result.
 const fn prepended<const N: usize>(first: Flag, rest: &[Flag]) -> [Flag; N] {

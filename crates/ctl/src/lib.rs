@@ -91,7 +91,7 @@ pub fn backup_now(line: &[OsString]) -> ExitCode {
 
 /// Runs a command of `cairn` that asks a cluster, such as `cairn status`. None if the line does not begin with one.
 pub fn inspect(line: &[OsString]) -> Option<ExitCode> {
-    let line = words(line);
+    let line = inspect::with_backup_url(words(line));
     // Only whole names: `cairn st` may become another command one day.
     inspect_commands().find(|name| line.first().is_some_and(|word| word == name))?;
     let (path, rest) = find(&inspect::ROOT, &line);

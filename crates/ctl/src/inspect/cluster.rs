@@ -110,6 +110,7 @@ impl Link {
 
 /// A member of the cluster, with a connection to it or the reason why there is none.
 pub(super) struct Reached {
+    pub(super) id: u64,
     pub(super) name: String,
     pub(super) endpoint: String,
     pub(super) link: Result<Link, String>,
@@ -243,7 +244,12 @@ impl Cluster {
             let is_it =
                 |link: &&Link| (link.header().cluster_id, link.header().member_id) == (self.id, member.id);
             if let Some(link) = opened.iter().flatten().flatten().find(is_it) {
-                return Reached { name, endpoint: link.endpoint.clone(), link: Ok(link.clone()) };
+                return Reached {
+                    id: member.id,
+                    name,
+                    endpoint: link.endpoint.clone(),
+                    link: Ok(link.clone()),
+                };
             }
             let endpoint = addresses(member).into_iter().next().unwrap_or_default();
             let why = match endpoints.iter().position(|tried| *tried == endpoint).map(|at| &opened[at]) {
@@ -255,7 +261,7 @@ impl Cluster {
                     if other.header().cluster_id == self.id { "member" } else { "cluster" }
                 ),
             };
-            Reached { name, endpoint, link: Err(why) }
+            Reached { id: member.id, name, endpoint, link: Err(why) }
         };
         let mut reached: Vec<Reached> = members.iter().map(reach).collect();
         reached.sort_by(|one, other| one.name.cmp(&other.name));

@@ -1,7 +1,8 @@
 //! `status`: all members of a cluster on one screen.
 
-use api::cairnpb::OverviewResponse;
+use api::cairnpb::{MembersRequest, OverviewResponse};
 use api::etcdserverpb::{AlarmRequest, AlarmType};
+use futures_util::future::{join, join_all};
 use go::json_string;
 use when::Time;
 
@@ -18,6 +19,8 @@ struct Asked {
     endpoint: String,
     /// Its overview, or why there is none.
     said: Result<OverviewResponse, String>,
+    /// Why it cannot be reached from here, if another member has fetched its overview.
+    detour: Option<String>,
 }
 
 pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
@@ -30,11 +33,7 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     }
     // A missing permission is an error of the command, not the silence of every member.
     let first = cluster.link().overview().await.map_err(failure)?;
-    let asking = cluster.reach_all().await?.into_iter().map(|Reached { name, endpoint, link }| async {
-        let said = async { link?.overview().await.map_err(reason) };
-        Asked { name, endpoint, said: said.await }
-    });
-    let asked = futures_util::future::join_all(asking).await;
+    let asked = ask_all(&cluster).await?;
     let outage = outage(&cluster, &first, &asked).await;
     if cluster.output.format == Format::Json {
         output::line(&json(&asked))?;
@@ -44,6 +43,24 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
         text(&(backups(&asked) + &problems(&asked, outage.as_deref())))?;
     }
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
+}
+
+/// Asks each member directly. Through a tunnel only one can be reached, and that one fetches the overviews of the others.
+async fn ask_all(cluster: &Cluster) -> Result<Vec<Asked>, Failure> {
+    let link = cluster.link();
+    let (reached, reports) = join(cluster.reach_all(), link.ask(MembersRequest {})).await;
+    // Earlier releases and etcd lack the RPC.
+    let reports = &reports.map(|response| response.members).unwrap_or_default();
+    let asking = reached?.into_iter().map(|Reached { id, name, endpoint, link }| async move {
+        let direct = async { link?.overview().await.map_err(reason) };
+        let fetched =
+            reports.iter().find(|report| report.id == id).and_then(|report| report.overview.clone());
+        match (direct.await, fetched) {
+            (Err(why), Some(overview)) => Asked { name, endpoint, said: Ok(overview), detour: Some(why) },
+            (said, _) => Asked { name, endpoint, said, detour: None },
+        }
+    });
+    Ok(join_all(asking).await)
 }
 
 /// Why the cluster cannot serve reads and writes through the named endpoints; none if it can.
@@ -191,15 +208,18 @@ fn backups(asked: &[Asked]) -> String {
 
 /// What needs attention, the worst first: an outage, silent members, then the members' advice, which each has sorted.
 fn problems(asked: &[Asked], outage: Option<&str>) -> String {
-    let mut found: Vec<(usize, &str, Vec<&str>)> = Vec::new();
+    let mut found: Vec<(usize, String, Vec<&str>)> = Vec::new();
     for member in asked {
-        let sentences: Vec<(usize, &String)> = match &member.said {
-            Ok(overview) => (1..).zip(&overview.advice).collect(),
-            Err(why) => vec![(0, why)],
+        let mut sentences: Vec<(usize, String)> = match &member.said {
+            Ok(overview) => (1..).zip(overview.advice.iter().cloned()).collect(),
+            Err(why) => vec![(0, why.clone())],
         };
+        let detour =
+            member.detour.iter().map(|why| format!("It runs, but cannot be reached directly: {why}"));
+        sentences.extend(detour.map(|sentence| (usize::MAX, sentence)));
         for (rank, sentence) in sentences {
             // Several members can report the same.
-            match found.iter_mut().find(|(_, known, _)| known == sentence) {
+            match found.iter_mut().find(|(_, known, _)| *known == sentence) {
                 Some((known, _, members)) => {
                     *known = rank.max(*known);
                     members.push(&member.name);

@@ -155,10 +155,13 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     }
     let (by, head) = match call.flags.text("by") {
         "prefix" => (TopBy::Prefix, " prefix"),
+        "key" => (TopBy::Key, " key"),
         "client" => (TopBy::Client, " client"),
         "user" => (TopBy::User, " user"),
         "method" => (TopBy::Method, " method"),
-        other => return Err(Failure::args(format!("--by is prefix, client, user or method, not {other:?}"))),
+        other => {
+            return Err(Failure::args(format!("--by is prefix, key, client, user or method, not {other:?}")));
+        }
     };
     let limit = usize::try_from(call.flags.uint("limit")).unwrap_or(usize::MAX);
     let cluster = Cluster::connect(&mut call).await?;
@@ -175,10 +178,8 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     }
     let mut signals = Signals::catch()?;
     // A job in the background would be stopped for reading the terminal.
-    let is_foreground = tcgetpgrp(io::stdin()).is_ok_and(|group| group == rustix::process::getpgrp());
-    let reads_keys = io::stdin().is_terminal()
-        && io::stdout().is_terminal()
-        && (is_foreground || tcgetpgrp(io::stdin()).is_err());
+    let is_in_background = tcgetpgrp(io::stdin()).is_ok_and(|group| group != rustix::process::getpgrp());
+    let reads_keys = io::stdin().is_terminal() && io::stdout().is_terminal() && !is_in_background;
     let _keys = reads_keys.then(|| ModesOff::new(LocalModes::ICANON | LocalModes::ECHO));
     tokio::select! {
         failed = page.repeat(members) => failed,

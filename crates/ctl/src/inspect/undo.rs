@@ -4,6 +4,7 @@
 //! difference between two fixed revisions, `--seen` and `--to`. It is therefore the same for a dry run, for the command that the
 //! dry run prints, and for the command that resumes an interrupted run.
 
+mod backup;
 mod plan;
 mod report;
 mod write;
@@ -26,6 +27,7 @@ use super::shell::{self, UndoLine};
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output;
+use backup::Backup;
 use plan::{Action, Rules, Step};
 use write::Progress;
 
@@ -46,12 +48,22 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     if call.flags.is_set("yes") && call.flags.is_set("dry-run") {
         return Err(Failure::args("--yes and --dry-run contradict each other"));
     }
+    let for_backups =
+        ["url", "key-file", "backup-cluster"].into_iter().find(|flag| call.flags.is_given(flag));
+    if let Some(flag) = for_backups.filter(|_| !call.flags.is_set("from-backup")) {
+        return Err(Failure::args(format!("--{flag} needs --from-backup")));
+    }
     let cluster = Cluster::connect(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "undo")?;
     cluster.require_quorum()?;
-    let names: Vec<String> =
+    let names: BTreeSet<String> =
         cluster.members().await.map_err(failure)?.into_iter().map(|one| one.name).collect();
-    eprintln!("Cluster {:x} ({}) at {}", cluster.id, sheet::name(&names.join(", ")), cluster.link().endpoint);
+    eprintln!(
+        "Cluster {:x} ({}) at {}",
+        cluster.id,
+        sheet::name(&Vec::from_iter(names).join(", ")),
+        cluster.link().endpoint
+    );
     let undo = Undo::plan(&call, &cluster, prefix, is_json).await?;
     let has_writes = undo.steps.iter().any(|step| step.action.writes());
     let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
@@ -74,6 +86,8 @@ struct Undo<'a> {
     prefix: Bytes,
     /// The revision whose state is wanted.
     to: i64,
+    /// That state, with `--from-backup`.
+    backup: Option<Backup>,
     /// The last revision that is undone.
     seen: i64,
     sum: PlanSum,
@@ -97,8 +111,17 @@ impl<'a> Undo<'a> {
             seen if (1..=current).contains(&seen) => seen,
             _ => return Err(Failure::args(format!("--seen: the last revision is {current}"))),
         };
-        let to = Typed { flag: "to", text: call.flags.text("to") }.revision(cluster).await?;
-        if to > seen {
+        let typed = Typed { flag: "to", text: call.flags.text("to") };
+        let (to, backup) = if call.flags.is_set("from-backup") {
+            let (key, range_end) = range(&prefix, call.flags.is_set("exact"));
+            let backup =
+                Backup::read(call, cluster, typed, &KeyRange::from_request(&key, &range_end)).await?;
+            (backup.revision, Some(backup))
+        } else {
+            (typed.revision(cluster).await?, None)
+        };
+        // A backup can be from before a restore, or of another cluster.
+        if to > seen && backup.is_none() {
             return Err(Failure::args(format!("--to: revision {to} is later than {seen}, which was seen")));
         }
         let rules = Rules {
@@ -108,7 +131,8 @@ impl<'a> Undo<'a> {
             named: call.flags.is_set("exact").then(|| prefix.clone()).into_iter().collect(),
         };
         let (sum, overwritten, steps) = Default::default();
-        let mut undo = Undo { call, cluster, is_json, prefix, to, seen, sum, rules, overwritten, steps };
+        let mut undo =
+            Undo { call, cluster, is_json, prefix, to, backup, seen, sum, rules, overwritten, steps };
         undo.read_steps().await?;
         undo.check_sum()?;
         undo.mark_later_writes().await?;
@@ -123,6 +147,17 @@ impl<'a> Undo<'a> {
     }
 
     async fn read_steps(&mut self) -> Result<(), Failure> {
+        if let Some(backup) = &self.backup {
+            let DiffRequest { key, range_end, .. } = self.request(0, 0);
+            let live = RangeRequest { key, range_end, revision: self.seen, ..RangeRequest::default() };
+            for difference in backup.differences(self.cluster, live).await? {
+                plan::add_to_sum(&mut self.sum, &difference);
+                // The backups can change between two runs, unlike the history.
+                difference.after.iter().for_each(|wanted| self.sum.add(&wanted.value, wanted.mod_revision));
+                self.steps.extend(self.rules.step(difference));
+            }
+            return Ok(());
+        }
         differences::visit(self.cluster, self.request(self.seen, self.to), |part| {
             part.iter().for_each(|difference| plan::add_to_sum(&mut self.sum, difference));
             self.steps.extend(part.into_iter().filter_map(|difference| self.rules.step(difference)));
@@ -199,7 +234,10 @@ impl<'a> Undo<'a> {
 
     /// What a key was at `--to`.
     async fn wanted(&self, key: &Bytes) -> Result<Option<api::mvccpb::KeyValue>, Failure> {
-        self.read(key, self.to).await
+        match &self.backup {
+            Some(backup) => Ok(backup.pairs.get(key).cloned()),
+            None => self.read(key, self.to).await,
+        }
     }
 
     async fn is_key(&self, key: Bytes) -> Result<bool, Failure> {
@@ -256,6 +294,7 @@ impl<'a> Undo<'a> {
             ["without-lease", "include-leased"].into_iter().filter(|name| self.call.flags.is_set(name));
         let mut flags: Vec<String> = switches.map(|name| format!("--{name}")).collect();
         flags.extend(self.overwritten.iter().map(|key| format!("--overwrite {}", shell::word(key))));
+        flags.extend(self.backup.iter().flat_map(|backup| backup.flags.clone()));
         self.line(self.to, self.seen, self.sum, flags, true)
     }
 
