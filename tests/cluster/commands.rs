@@ -252,3 +252,77 @@ async fn commands_say_what_they_understood_and_fit_a_terminal() -> Result<()> {
     client.compact(3, None).await?;
     run(&format!("cairn {at} log --since 1"))?.fails_with("revisions up to 3 are compacted")
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_are_found_by_size_by_name_and_by_load() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    for number in 1..=5 {
+        put(client, format!("session:{number}"), &"x".repeat(1_000 * number)).await?;
+    }
+    put(client, "/config/Colour", "red").await?;
+    put(client, "lonely", &"x".repeat(4_500)).await?;
+    let cairn = |line: &str| run(&format!("cairn {line} --endpoints {}", server.endpoint()));
+    let names = |line: &str| -> Result<Vec<String>> {
+        Ok(cairn(line)?
+            .ok()?
+            .lines()
+            .skip(1)
+            .filter_map(|row| row.rsplit("  ").next())
+            .map(str::to_owned)
+            .collect())
+    };
+    assert_eq!(names("du")?, ["all keys", "/config/", "session:", "(in no folder: see --all or --largest)"]);
+    assert_eq!(names("du --limit 1")?[1], "session:");
+    assert_eq!(names("du --largest --limit 3")?, ["session:5", "lonely", "session:4"]);
+    assert_eq!(names("find LO")?, ["/config/Colour", "lonely"]);
+    assert_eq!(names("find lo /config/")?, ["/config/Colour"]);
+    assert_eq!(names("find session --limit 2")?, ["session:1", "session:2"]);
+    ensure!(cairn("find session --limit 2")?.err.contains("the first 2 keys"));
+    ensure!(cairn("find session --limit 5")?.err.is_empty());
+    for _ in 0..20 {
+        client.get("session:2", None).await?;
+    }
+    let hottest: Value = serde_json::from_str(&cairn("top --once --by key -w json")?.ok()?)?;
+    assert_eq!(hottest["per_second"][0]["name"], "session:2", "{hottest}");
+
+    for password in ["b2xk", "bmV3"] {
+        let secret = format!(
+            r#"{{"apiVersion":"v1","kind":"Secret","metadata":{{"name":"a"}},"data":{{"pw":"{password}"}}}}"#
+        );
+        put(client, "/registry/secrets/a", &secret).await?;
+    }
+    for command in ["history /registry/secrets/a --values", "diff /registry/ --from 9 --values"] {
+        let masked = cairn(command)?.ok()?;
+        ensure!(
+            masked.contains("kind: Secret") && !masked.contains("bmV3") && !masked.contains("b2xk"),
+            "{masked}"
+        );
+        ensure!(cairn(&format!("{command} --raw"))?.ok()?.contains("bmV3"));
+        ensure!(!cairn(&format!("{command} --show-secrets"))?.ok()?.contains("hidden"));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_shows_all_members_through_one_whose_peers_advertise_another_cluster() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let other = Server::start(directory.path(), &[])?;
+    let advertised = format!("--advertise-client-urls={}", other.endpoint());
+    let mut cluster =
+        Cluster::prepare(Plan { systems: vec![System::Cairn; 2], ..Plan::of(0) }.flags(&[&advertised]))?;
+    cluster.indexes().try_for_each(|index| cluster.start_member(index))?;
+    cluster.ready().await?;
+    let status = format!("cairn status --endpoints {}", cluster.endpoint(0));
+    // A peer that is slower than a second is left out.
+    let page = wait_for("both report", async || {
+        run(&status).ok()?.ok().ok().filter(|page| !page.contains("silent"))
+    })
+    .await?;
+    ensure!(
+        page.contains("2 members") && page.contains("- m1: It runs, but") && page.contains("another cluster"),
+        "{page}"
+    );
+    Ok(())
+}

@@ -179,6 +179,49 @@ async fn an_undo_asks_can_be_interrupted_and_resumed_and_is_undone_itself() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
+    let (directory, backups) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let url = format!("file://{}/backups", backups.path().display());
+    let server = Server::start(directory.path(), &["--backup-url", &url])?;
+    let client = &mut server.client().await?;
+    let list = format!("cairn backup list --url {url}");
+    wait_for("the first full backup", async || run(&list).ok().filter(|list| list.out.contains("revision")))
+        .await?;
+    // More keys than one page of the comparison has.
+    for part in 0..12 {
+        let puts: Vec<TxnOp> =
+            (0..100).map(|key| TxnOp::put(format!("/shop/{part}-{key}"), [0xff, key], None)).collect();
+        client.txn(Txn::new().and_then(puts)).await?;
+    }
+    client.delete("/shop/5-5", None).await?;
+    let good = put(client, "/shopping", "old").await?;
+    let wanted = shop(client, good).await?;
+    for prefix in ["/shop/0-", "/shop/9-"] {
+        client.delete(prefix, Some(DeleteOptions::new().with_prefix())).await?;
+    }
+    for key in ["/shop/3-3", "/shop/5-5", "/shopping"] {
+        put(client, key, "new").await?;
+    }
+    // An increment is written after 10 MiB.
+    let mut last = 0;
+    for _ in 0..12 {
+        last = put(client, "large", &"x".repeat(1 << 20)).await?;
+    }
+    client.compact(last, None).await?;
+
+    let undo = format!("cairn undo /shop/ --to {good} --endpoints {}", server.endpoint());
+    run(&undo)?.fails_with("--from-backup")?;
+    let undo = format!("{undo} --from-backup {url}");
+    let plan = wait_for("the increment", async || run(&undo).ok()?.ok().ok()).await?;
+    ensure!(plan.contains("200 would be put back, 1 changed, 1 deleted"), "{plan}");
+    run(&format!("{undo} --backup-cluster 123 --yes"))?.fails_with("nothing was done")?;
+    run(&printed_after(&plan, "To write it: ")?)?.ok()?;
+    assert_eq!(shop(client, 0).await?, wanted);
+    assert_eq!(client.get("/shopping", None).await?.kvs()[0].value(), b"new");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn times_are_known_after_a_crash_and_a_silent_member_is_a_line() -> Result<()> {
     let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) }).await?;
     let leader = cluster.leader().await?;
