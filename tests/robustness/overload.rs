@@ -157,13 +157,13 @@ async fn a_replay_reads_nothing_for_transactions_with_lists() -> Result<()> {
             .ok()?
             .kvs()
             .first()
-            .filter(|seen| seen.version() == CALLS.into())
+            .filter(|seen| seen.version() == i64::from(CALLS))
             .map(drop)
     };
     wait_for("all are applied", applied).await?;
     let server = server.kill()?.start()?;
     let seen = server.client().await?.get("seen", None).await?;
-    assert_eq!(seen.kvs()[0].version(), CALLS.into());
+    assert_eq!(seen.kvs()[0].version(), i64::from(CALLS));
     let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid()))?;
     let peak =
         status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")).unwrap();
