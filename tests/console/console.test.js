@@ -387,6 +387,40 @@ test('an operator looks at a cluster through a follower', async (t) => {
   });
 });
 
+test('printed commands work when they are pasted', async (t) => {
+  const [member] = await cluster(t, 1);
+  const paste = (/** @type {string | null} */ line) =>
+    execFileSync('bash', ['-c', `cairn() { "$0" "$@"; }; ${line}`, BINARY], { encoding: 'utf8', stdio: 'pipe' });
+  const keys = ["-it's/a", "-it's/b", 'other'];
+  for (const key of keys) await member.put(key, 'first');
+  await member.put('other', 'second');
+  await member.call('kv/deleterange', { key: base64('-'), range_end: base64('.') });
+  const { ID } = await member.call('lease/grant', { TTL: 600 });
+  await member.put('leased', 'first', { lease: ID });
+  await member.call('lease/revoke', { ID });
+  const page = await visit(t);
+  await page.goto(`${member.url}/console/#log`);
+  await sees(page, 'deleted 2 keys');
+  const [revocation, , deletion, change] = await page.locator('details code').allTextContents();
+  for (const line of [revocation, deletion, change]) paste(line.replace('cairn undo', 'cairn undo --yes'));
+  for (const key of [...keys, 'leased']) {
+    assert.equal((await member.call('kv/range', { key: base64(key) })).kvs[0].value, base64('first'), key);
+  }
+  for (const [place, command, output] of [
+    ['cluster', 'status', 'm1'],
+    ['keys', 'du --depth', 'other'],
+    ['keys?by=keys', 'du --largest', 'other'],
+    ['keys:-it?find=/b', 'find', "-it's/b"],
+    ['key:other?rev=5', 'get', 'second'],
+    ['key:other?as=diff', 'history', 'changed'],
+    ['log:other', 'log', 'other'],
+  ]) {
+    await page.goto(`${member.url}/console/#${place}`);
+    const printed = paste(await page.locator('footer code').getByText(`cairn ${command}`).textContent());
+    assert.ok(printed.includes(output), `${place}: ${printed}`);
+  }
+});
+
 test('root edits, deletes and restores a key', async (t) => {
   const [member] = await cluster(t, 1, ['--enable-console-writes']);
   const stored = async (/** @type {string} */ key) => {

@@ -115,13 +115,14 @@ function author({ author, lease, lease_expired }) {
  * @param {string} prefix
  * @param {number} total
  */
-function undo({ revision, plan = 0, only_locks }, prefix, total) {
+function undo({ revision, plan = 0, only_locks, lease }, prefix, total) {
   if (only_locks) return [h('p', { class: 'faint' }, 'These keys belong to locks or elections, which undo skips.')];
   const words = [
-    ...['cairn', 'undo', ...(total === 1 ? ['--exact'] : [])],
+    ...['cairn', 'undo', ...(total === 1 ? ['--exact'] : []), ...(lease ? ['--without-lease'] : [])],
     ...['--to', String(Number(revision) - 1), '--seen', revision, '--plan', plan.toString(16).padStart(8, '0')],
   ];
   return [
+    lease && h('p', {}, 'The lease no longer exists, so the restored keys will never expire.'),
     h('p', { class: 'faint' }, 'This command shows the plan and asks before it writes:'),
     h('div', { class: 'command' }, ...commandLine({ words, operands: [prefix] })),
   ];
