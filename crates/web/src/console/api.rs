@@ -24,12 +24,22 @@ const MARKER: &str = "cairn-console";
 /// Headers that show that the certificate of a connection belongs to a proxy.
 const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-proto", "x-real-ip"];
 
-/// The methods that change nothing, besides those of `inspect/`.
-const READS: [&str; 8] = [
+/// The methods that the console reads with. They are listed one by one, because not all of `inspect/` is read-only.
+const READS: [&str; 18] = [
     "auth/authenticate",
     "auth/role/get",
     "auth/user/get",
     "cluster/member/list",
+    "inspect/curves",
+    "inspect/history",
+    "inspect/largest",
+    "inspect/locks",
+    "inspect/log",
+    "inspect/members",
+    "inspect/render",
+    "inspect/search",
+    "inspect/top",
+    "inspect/usage",
     "kv/range",
     "lease/leases",
     "lease/timetolive",
@@ -75,7 +85,7 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
             "the console is read-only without --enable-console-writes",
         ));
     }
-    let is_served = path == WRITE || path.starts_with("inspect/") || READS.contains(&path);
+    let is_served = path == WRITE || READS.contains(&path);
     let Some(target) = format!("{}{path}", json::PREFIX).parse().ok().filter(|_| is_served) else {
         return Some(error(StatusCode::NOT_FOUND, "Not Found"));
     };
@@ -119,7 +129,7 @@ mod tests {
         assert_eq!(status(post("inspect/usage"), READ_ONLY), None);
         assert_eq!(status(post("kv/txn"), READ_ONLY), Some(403));
         assert_eq!(status(post("kv/txn"), writable), None);
-        for path in ["kv/put", "kv/compaction", "auth/disable", "cluster/member/remove", "kv/range/", ""] {
+        for path in ["kv/put", "inspect/backup", "auth/disable", "cluster/member/remove", "kv/range/", ""] {
             assert_eq!(status(post(path), writable), Some(404), "{path}");
         }
         assert_eq!(status(Request::post("/console/api/kv/range"), writable), Some(403));
