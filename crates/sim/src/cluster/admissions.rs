@@ -84,11 +84,19 @@ impl JoinTasks {
         });
         let (publishing, promoting) = (Rc::clone(&view), Rc::clone(&view));
         let publish: Task<()> = Box::pin(async move { publishing.publish_attributes(name).await });
-        let promote: Task<()> = Box::pin(async move { joining::promote_learners(&*promoting).await });
+        let promote: Task<()> = Box::pin(async move {
+            if auto_promote {
+                joining::promote_learners(&*promoting).await;
+            }
+            // Tasks have no wakers. One that waits for a lock must be polled again even if nothing else happens.
+            loop {
+                promoting.pause().await;
+            }
+        });
         let admissions = Rc::<Admissions>::default();
         let (repairing, decisions) = (Rc::clone(&view), Rc::clone(&admissions));
         let repair: Task<()> = Box::pin(async move { repairing.continue_repairs(&decisions).await });
-        let tasks = [publish, repair].into_iter().chain(auto_promote.then_some(promote));
+        let tasks = [publish, repair, promote].into_iter();
         let running = RefCell::new(tasks.map(|task| (Time::MAX, task)).collect());
         JoinTasks { view, admissions, running, received: RefCell::default() }
     }
