@@ -117,11 +117,11 @@ pub(super) async fn answer(member: &Member, request: &Request<Bytes>) -> Respons
     }
 }
 
-/// Asks the member at `url` for its hash at a revision.
+/// Asks the member `id` at `url` for its hash at a revision.
 pub(crate) async fn ask(
     credentials: Credentials<'_>,
     url: &str,
-    cluster_id: u64,
+    (cluster_id, id): (u64, u64),
     revision: i64,
     limit: Duration,
 ) -> Result<Answer, HashError> {
@@ -129,6 +129,7 @@ pub(crate) async fn ask(
     let mut request = client::post(HASH_KV, JSON, question);
     *request.method_mut() = Method::GET;
     request.headers_mut().insert(CLUSTER_ID, hex(cluster_id));
+    request.extensions_mut().insert(client::To(id));
     let answer = client::send(credentials, url, request, limit).await;
     let answer = answer.map_err(|error| HashError::Failed(error.to_string()))?;
     read(answer.status(), answer.body())

@@ -46,7 +46,8 @@ impl Member {
             let mut answer = Err(HashError::Failed("no URL".to_owned()));
             for url in &other.peer_urls {
                 let limit = self.request_timeout();
-                answer = hashes::ask(self.credentials(), url, self.cluster_id(), revision, limit).await;
+                answer = hashes::ask(self.credentials(), url, (self.cluster_id(), other.id), revision, limit)
+                    .await;
                 match &answer {
                     Ok(_) => break,
                     Err(error) => tracing::warn!(
