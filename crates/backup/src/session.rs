@@ -75,9 +75,6 @@ impl Session {
             (session.life, session.history, session.parent) = (name.life, name.history, manifest.parent);
             session.manifest = Some(Manifest::clone(manifest));
             session.follow(catalog, own);
-            // Its log is this member's, and what is lost of its manifests is written again.
-            let broken = catalog.broken.iter().map(|(broken, _)| broken);
-            broken.filter(|broken| broken.life == name.life).for_each(|broken| session.follow_name(broken));
             return Ok(session);
         }
         catalog.names.iter().for_each(|name| session.follow_name(name));
@@ -107,7 +104,6 @@ impl Session {
         source: &impl Source,
         catalog: &Catalog,
     ) -> Result<Vec<Id>, Error> {
-        self.after.retain(|writer, _| catalog.names.iter().any(|name| name.writer == *writer));
         let mut conflicts = Vec::new();
         for life in catalog.lives().iter().filter(|life| life.is_latest) {
             let name = &life.end.name;
@@ -121,6 +117,16 @@ impl Session {
                 Some(true) => self.follow(catalog, life),
                 _ if name.life == self.life => conflicts.push(name.writer),
                 _ => conflicts.push(life.id),
+            }
+        }
+        // This writer's manifests replace the lost ones of its life, unless they belong to a branch with another log. A marker that
+        // arrives after its manifest was replaced looks like a lost manifest, too.
+        for (name, _) in &catalog.broken {
+            let upto = self.after.get(&name.writer).copied();
+            let mut readable = catalog.entries.iter().filter(|entry| entry.name.writer == name.writer);
+            let is_own_log = readable.all(|entry| Some(entry.name.sequence) <= upto);
+            if name.life == self.life && name.writer != self.writer && is_own_log {
+                self.follow_name(name);
             }
         }
         Ok(conflicts)

@@ -402,7 +402,9 @@ fn the_three_properties_hold_under_concurrent_faults() {
     let seeds = std::env::var("BACKUP_SEEDS").unwrap_or_else(|_| "0..8".to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
     let (mut served, mut refused) = (0, 0);
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
+    // In this run, a marker arrives after the next leader has replaced its manifest.
+    let late_marker = 38;
+    for seed in (first.parse().unwrap()..end.parse().unwrap()).chain([late_marker]) {
         let outcomes = run(seed).unwrap_or_else(|why| panic!("BACKUP_SEEDS={seed}..{}: {why}", seed + 1));
         (served, refused) = (served + outcomes.0, refused + outcomes.1);
     }
