@@ -68,11 +68,9 @@ impl Sheet {
         for row in std::iter::once(&heads).chain(&self.rows) {
             let cells = columns.iter().zip(&widths).map(|(&at, &width)| {
                 let cell = shortened(&row[at], width);
-                if self.heads[at].starts_with(' ') {
-                    format!("{cell:<width$}")
-                } else {
-                    format!("{cell:>width$}")
-                }
+                // `format!` panics at widths above 65,535.
+                let padding = " ".repeat(width - cell.chars().count());
+                if self.heads[at].starts_with(' ') { cell + &padding } else { padding + &cell }
             });
             text += cells.collect::<Vec<_>>().join("  ").trim_end();
             text.push('\n');
@@ -207,6 +205,14 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn a_cell_can_have_any_width() {
+        let wide = "a".repeat(70_000);
+        let sheet = Sheet { rows: vec![vec![wide.clone(); 2]], ..Sheet::new(&["right", " left"]) };
+        assert!(sheet.columns(&[0, 1], usize::MAX).ends_with(&format!("RIGHT  LEFT\n{wide}  {wide}\n")));
+        assert!(table(&sheet.heads, &sheet.rows).lines().all(|line| line.chars().count() == 140_007));
     }
 
     #[test]

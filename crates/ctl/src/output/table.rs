@@ -18,13 +18,19 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
         format!("{left}{}{right}\n", dashes.join(between))
     };
     let line = |cells: Vec<String>| format!("│ {} │\n", cells.join(" │ "));
-    let head = header.iter().zip(&widths).map(|(name, width)| format!("{name:^width$}"));
+    // `format!` panics at widths above 65,535.
+    let padding = |cell: &str, width: usize| " ".repeat(width - cell.chars().count());
+    let head = header.iter().zip(&widths).map(|(name, width)| {
+        let padding = padding(name, *width);
+        let (left, right) = padding.split_at(padding.len() / 2);
+        format!("{left}{name}{right}")
+    });
     let mut text = rule('┌', "┬", '┐') + &line(head.collect());
     if !rows.is_empty() {
         text += &rule('├', "┼", '┤');
     }
     for row in rows {
-        text += &line(row.iter().zip(&widths).map(|(cell, width)| format!("{cell:>width$}")).collect());
+        text += &line(row.iter().zip(&widths).map(|(cell, width)| padding(cell, *width) + cell).collect());
     }
     text + &rule('└', "┴", '┘')
 }
