@@ -64,14 +64,6 @@ pub use completion::described;
 pub use failure::takes_escapes;
 pub use output::table;
 
-/// [`when::parse`] as seconds since 1970.
-///
-/// # Errors
-/// The text is not a time.
-pub fn when(text: &str, now: i64) -> Result<i64, String> {
-    when::parse(text, now).map(|time| time.seconds).map_err(|error| error.to_string())
-}
-
 /// Runs a command line, without the program's name, and returns the exit code.
 pub fn main(line: &[OsString]) -> ExitCode {
     exit_code(run(&words(line)))
