@@ -81,10 +81,19 @@ impl Link {
     async fn catch_up(&mut self) -> bool {
         let is_current = match self.is_learner() {
             // A learner refuses etcd's linearizable requests.
-            true => self.ask(LogRequest { from_revision: i64::MAX, ..LogRequest::default() }).await.is_ok(),
+            true => self.ask(empty_log()).await.is_ok(),
             false => self.ask(MemberListRequest { linearizable: true }).await.is_ok(),
         };
         self.ask(StatusRequest {}).await.map(|status| self.status = status).is_ok() && is_current
+    }
+
+    /// How many of Cairn's own RPCs the member has: 0 for etcd, 1 for a release without `Log`, and 2 for all.
+    async fn abilities(&self) -> u8 {
+        let (overview, log) = tokio::join!(self.ask(OverviewRequest {}), self.ask(empty_log()));
+        [overview.err(), log.err()]
+            .iter()
+            .map(|error| u8::from(!error.as_ref().is_some_and(is_unknown_call)))
+            .sum()
     }
 
     /// The member's overview. That of an etcd member has what its status has, and no `cairn_version`.
@@ -106,6 +115,11 @@ impl Link {
             response => response,
         }
     }
+}
+
+/// A request that lists nothing.
+fn empty_log() -> LogRequest {
+    LogRequest { from_revision: i64::MAX, ..LogRequest::default() }
 }
 
 /// A member of the cluster, with a connection to it or the reason why there is none.
@@ -284,7 +298,7 @@ struct Chosen {
     named: Vec<(String, u64)>,
 }
 
-/// Tries all endpoints, and returns one that is up to date, or else the one with the newest data.
+/// Tries all endpoints, and returns the most capable one that is up to date, or else the one with the newest data.
 async fn choose(
     settings: &Settings,
     timeout: Duration,
@@ -296,18 +310,23 @@ async fn choose(
         let mut link = Link::open(settings, endpoint, timeout).await?;
         identities.borrow_mut().push((endpoint.clone(), link.header()));
         let is_current = !needs_quorum || link.catch_up().await;
-        Ok::<_, Failure>((link, is_current))
+        let has_choice = needs_quorum && is_current && settings.endpoints.len() > 1;
+        let abilities = if has_choice { link.abilities().await } else { 0 };
+        Ok::<_, Failure>((link, is_current, abilities))
     });
-    let results = gather(attempts, |result| matches!(result, Ok((_, true))), |_| IDENTITY_GRACE).await;
+    let results = gather(attempts, |result| matches!(result, Ok((_, true, _))), |_| IDENTITY_GRACE).await;
     let identities = identities.take();
     check_identities(&identities, wanted)?;
     let named = identities.into_iter().map(|(endpoint, header)| (endpoint, header.member_id)).collect();
     // Of equal ones the last is the maximum, so this prefers the endpoint that was named first.
-    let best = results.iter().flatten().flatten().rev().max_by_key(|(link, is_current)| match is_current {
-        true => (true, i64::from(!link.is_learner())),
-        false => (false, link.header().revision),
-    });
-    if let Some((link, is_current)) = best {
+    let best =
+        results.iter().flatten().flatten().rev().max_by_key(
+            |(link, is_current, abilities)| match is_current {
+                true => (true, i64::from(!link.is_learner()), *abilities),
+                false => (false, link.header().revision, 0),
+            },
+        );
+    if let Some((link, is_current, _)) = best {
         return Ok(Chosen { link: link.clone(), is_current: *is_current, named });
     }
     let failures: Vec<Failure> = results.into_iter().flatten().filter_map(Result::err).collect();
