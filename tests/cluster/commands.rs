@@ -112,6 +112,87 @@ async fn a_printed_command_works_on_its_own_cluster_and_on_no_other() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_printed_command_destroys_no_other_value_than_that_of_its_plan() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let meant = Server::start(directories[0].path(), &[])?;
+    let peer = format!("http://127.0.0.1:{}", meant.peer_port());
+    let flags =
+        [format!("--initial-advertise-peer-urls={peer}"), format!("--initial-cluster=default={peer}")];
+    let twin = Server::start(directories[1].path(), &[&flags[0], &flags[1]])?;
+    for (server, value) in [(&meant, "bad"), (&twin, "new")] {
+        let client = &mut server.client().await?;
+        put(client, "/db", "old").await?;
+        put(client, "/db", value).await?;
+    }
+    for (command, label) in [("undo /db --to 2", "To write it: "), ("log", "undo: ")] {
+        let line = run(&format!("cairn {command} --endpoints {}", meant.endpoint()))?.ok()?;
+        let line = printed_after(&line, label)?;
+        run(&line.replace(&meant.endpoint(), &twin.endpoint()))?.fails_with("do not match --plan")?;
+        run(&line.replace(" --yes", ""))?.ok()?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_uses_the_named_member_that_has_its_rpc() -> Result<()> {
+    if crate::mixed::joint_version().is_none() {
+        return Ok(());
+    }
+    let mut cluster =
+        Cluster::start(Plan { systems: vec![System::Etcd, System::Cairn], ..Plan::of(0) }).await?;
+    cluster.leader().await?;
+    put(&mut cluster.client(&[0]).await?, "/a/1", "v").await?;
+    for command in ["du", "log", "history /a/1", "undo /a --to 1"] {
+        let line = format!("cairn {command} --endpoints {}", cluster.endpoints(&[0, 1]).join(","));
+        // Under load, a member can be too slow to be considered.
+        wait_for(command, async || run(&line).ok()?.ok().ok()).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_time_during_an_outage_excludes_no_earlier_write() -> Result<()> {
+    let now = || std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+    let pass = async |seconds: u64| {
+        let until = now() + seconds;
+        wait_for("time has passed", async || (now() >= until).then_some(until)).await
+    };
+    let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) }).await?;
+    let leader = cluster.leader().await?;
+    let absent = cluster.others(leader)[0];
+    let directory = tempfile::tempdir()?;
+    let single = Server::start(directory.path(), &[])?;
+    let mut clients = [cluster.client(&[leader]).await?, single.client().await?];
+    for client in &mut clients {
+        put(client, "k", "old").await?;
+    }
+    pass(2).await?;
+    // One member misses the write. The other is killed before it has stored the time of the write.
+    cluster.kill(absent)?;
+    for client in &mut clients {
+        put(client, "k", "good").await?;
+    }
+    drop(single);
+    let time = pass(3).await?;
+    pass(2).await?;
+    put(&mut clients[0], "k", "bad").await?;
+    cluster.start_member(absent)?;
+    cluster.ready().await?;
+    let single = Server::start(directory.path(), &[])?;
+
+    let get = format!("cairn get k --print-value-only --at $(date -ud @{time} +%FT%TZ) --endpoints");
+    let found = wait_for("another member is asked", async || {
+        run(&format!("{get} {}", cluster.endpoint(absent))).ok()?.ok().ok()
+    });
+    assert_eq!(found.await?, "good\n");
+    let alone = run(&format!("{get} {}", single.endpoint()))?;
+    if alone.out != "good\n" {
+        alone.fails_with("does not know which revision was current")?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tunnel_that_leads_elsewhere_after_a_reconnect_is_refused() -> Result<()> {
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let (meant, other) =

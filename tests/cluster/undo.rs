@@ -132,6 +132,57 @@ async fn locks_keep_their_holders_and_named_keys_stay_inside_the_prefix() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_from_the_log_spares_live_leases_and_later_deletions() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    let newest =
+        || printed_after(&run(&format!("cairn log --endpoints {}", server.endpoint()))?.ok()?, "undo: ");
+    let lease = client.lease_grant(600, None).await?.id();
+    client.put("/leader", "node 1", Some(PutOptions::new().with_lease(lease))).await?;
+    run(&newest()?)?.fails_with("1 key is held by a live lease")?;
+    assert_eq!(count(client, "/leader").await?, 1);
+
+    for key in ["/jobs/1", "/jobs/2"] {
+        put(client, key, "first").await?;
+    }
+    client.delete("/jobs/", Some(DeleteOptions::new().with_prefix())).await?;
+    let line = newest()?;
+    put(client, "/jobs/1", "second").await?;
+    client.delete("/jobs/1", None).await?;
+    run(&line)?.fails_with("1 key was written after revision")?;
+    assert_eq!((count(client, "/jobs/1").await?, count(client, "/jobs/2").await?), (0, 1));
+    // The job that was put back is done, and the command is repeated.
+    client.delete("/jobs/2", None).await?;
+    run(&line)?.fails_with("2 keys were written after revision")?;
+    assert_eq!(count(client, "/jobs/").await?, 0);
+    run(&format!("{line} --overwrite /jobs/1,/jobs/2"))?.ok()?;
+    assert_eq!(count(client, "/jobs/").await?, 2);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn whatever_was_accepted_as_a_put_can_be_put_back() -> Result<()> {
+    const LIMIT: usize = 10_000;
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[&format!("--max-request-bytes={LIMIT}")])?;
+    let client = &mut server.client().await?;
+    put(client, "/shop/2-largest", &"x".repeat(LIMIT - 50)).await?;
+    let mut good = 0;
+    for number in 0..6 {
+        good = put(client, format!("/shop/{number}"), &"x".repeat(LIMIT / 3)).await?;
+    }
+    let wanted = shop(client, good).await?;
+    client.delete("/shop/", Some(DeleteOptions::new().with_prefix())).await?;
+    let undo = format!("cairn undo /shop/ --to {good} --yes --endpoints {}", server.endpoint());
+    run(&undo)?.fails_with("1 key is too large for a transaction")?;
+    assert_eq!(count(client, "/shop/").await?, 6);
+    run(&format!("{undo} --overwrite /shop/2-largest"))?.ok()?;
+    assert_eq!(shop(client, 0).await?, wanted);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_undo_asks_can_be_interrupted_and_resumed_and_is_undone_itself() -> Result<()> {
     const KEYS: i64 = 2_000;
     let directory = tempfile::tempdir()?;

@@ -102,7 +102,8 @@ These keys are not written:
   - keys that would be taken from a live lease, without --include-leased
   - keys whose lease is gone, without --without-lease
   - keys that were written after the plan was made, without --overwrite
-The exit code is 1 if a key of the last three kinds was left.
+  - keys that are too large for a transaction, without --overwrite
+The exit code is 1 if a key of the last four kinds was left.
 
 Each key changes atomically. 128 keys or more need several transactions, so
 clients can see some of them before the rest."#;

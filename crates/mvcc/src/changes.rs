@@ -3,7 +3,7 @@
 use std::ops::{ControlFlow, RangeInclusive};
 
 use crate::error::{ReadError, malformed_row};
-use crate::record::{Header, is_bump};
+use crate::record::{Header, is_bump, value_of};
 use crate::revision::Revision;
 use crate::store::Store;
 
@@ -14,6 +14,8 @@ pub struct Change<'a> {
     pub revision: i64,
     /// The key.
     pub key: &'a [u8],
+    /// The value; empty for a deletion.
+    pub value: &'a [u8],
     /// The number of puts since the key was created; 0 for a deletion.
     pub version: i64,
     /// The key's lease; 0 for none, and for a deletion.
@@ -51,11 +53,13 @@ impl Store {
             if is_bump(tombstone, record) {
                 return ControlFlow::Continue(());
             }
-            let Ok(Header { key, version, lease, .. }) = Header::parse(record) else {
+            let (Ok(Header { key, version, lease, .. }), Ok(value)) =
+                (Header::parse(record), value_of(record))
+            else {
                 malformed = Some(at);
                 return ControlFlow::Break(());
             };
-            visit(Change { revision: at.main, key, version, lease, length: record.len() });
+            visit(Change { revision: at.main, key, value, version, lease, length: record.len() });
             ControlFlow::Continue(())
         })?;
         malformed.map_or(Ok(()), |at| Err(malformed_row(at)))

@@ -381,6 +381,7 @@ fn the_log_lists_every_revision_of_a_range_in_pages() {
                     let (counts, plan) = expected.entry(*revision).or_default();
                     counts[pair.as_ref().map_or(2, |pair| usize::from(pair.version > 1))] += 1;
                     plan.add(key, pair.as_ref().map_or(0, |pair| pair.mod_revision));
+                    pair.iter().for_each(|pair| plan.add(&pair.value, pair.mod_revision));
                 }
             }
             let range_end = api::key_range::prefix_end(prefix.as_bytes());

@@ -132,7 +132,12 @@ impl Summary {
             self.key_bytes += change.key.len();
             entry.keys.push(LogKey { key: Bytes::copy_from_slice(change.key), version: change.version });
         }
-        self.plan.add(change.key, if change.version == 0 { 0 } else { change.revision });
+        if change.version == 0 {
+            self.plan.add(change.key, 0);
+        } else {
+            self.plan.add(change.key, change.revision);
+            self.plan.add(change.value, change.revision);
+        }
     }
 
     /// Shortens the prefix of several keys to a whole folder, unless that has keys outside the requested range.

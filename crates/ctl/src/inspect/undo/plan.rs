@@ -25,6 +25,8 @@ pub(super) enum Action {
     WrittenLater,
     /// It was written after that revision, and is already as wanted: an interrupted run has probably done it.
     AlreadyDone,
+    /// The transaction that compares and writes it is larger than the members accept.
+    TooLarge,
 }
 
 impl Action {
@@ -65,8 +67,11 @@ pub(super) struct Rules {
     pub(super) leases: BTreeSet<i64>,
     pub(super) without_lease: bool,
     pub(super) include_leased: bool,
-    /// The keys that the command line names one by one.
+    /// The keys of `--overwrite`.
     pub(super) named: BTreeSet<Bytes>,
+    /// Whether `--exact` names the only key. That unprotects a `NAME/LEASE` key, for which no command is ever printed, but no other
+    /// key with a lease: `log` prints `--exact` for each of those.
+    pub(super) is_exact: bool,
 }
 
 impl Rules {
@@ -79,11 +84,12 @@ impl Rules {
         if let Some(wanted) = wanted.as_mut().filter(|_| is_gone && self.without_lease) {
             wanted.lease = 0;
         }
-        let is_protected = !self.named.contains(&key);
+        let is_lock = is_lock(&key, held_by) || is_lock(&key, wanted_lease);
+        let is_protected = !(self.named.contains(&key) || self.is_exact && is_lock);
         let loses_lease = self.leases.contains(&held_by) && held_by != wanted_lease;
         let action = match (&now, &wanted) {
             (Some(now), Some(wanted)) if is_same(now, wanted) => return None,
-            _ if is_protected && (is_lock(&key, held_by) || is_lock(&key, wanted_lease)) => Action::Lock,
+            _ if is_protected && is_lock => Action::Lock,
             _ if is_protected && loses_lease && !self.include_leased => Action::Leased,
             _ if is_gone && !self.without_lease => Action::Expired,
             (None, _) => Action::PutBack,
@@ -106,10 +112,13 @@ impl Rules {
     }
 }
 
-/// Adds a difference from the revision that was seen to the checksum of a plan.
+/// Adds a difference from the revision that was seen to the checksum of a plan. It covers each value that the plan would destroy.
 pub(super) fn add_to_sum(sum: &mut PlanSum, difference: &Difference) {
     match (&difference.before, &difference.after) {
-        (Some(seen), _) => sum.add(&seen.key, seen.mod_revision),
+        (Some(seen), _) => {
+            sum.add(&seen.key, seen.mod_revision);
+            sum.add(&seen.value, seen.mod_revision);
+        }
         (None, Some(wanted)) => sum.add(&wanted.key, 0),
         (None, None) => {}
     }
@@ -142,6 +151,7 @@ mod tests {
             leases: BTreeSet::from([7, 9]),
             without_lease: flag.contains("without-lease"),
             include_leased: flag.contains("include-leased"),
+            is_exact: flag.contains("exact"),
             named: flag.contains("named").then(|| key.into()).into_iter().collect(),
         };
         rules.step(Difference { before: now.map(pair), after: was.map(pair) }).map(|step| step.action)
@@ -164,6 +174,7 @@ mod tests {
             (Some(("b", 7)), Some(("a", 8)), "without-lease", Some(Action::Leased)),
             (Some(("a", 7)), Some(("a", 0)), "include-leased", Some(Action::Change)),
             (Some(("a", 7)), None, "named", Some(Action::Delete)),
+            (Some(("a", 7)), None, "exact", Some(Action::Leased)),
         ] {
             assert_eq!(action("k", now, was, flag), expected, "{now:?} to {was:?} with {flag:?}");
         }
@@ -181,7 +192,9 @@ mod tests {
                         "{now:?} to {was:?} with {flag:?}"
                     );
                 }
-                assert!(action(key, now, was, "named without-lease").is_some_and(Action::writes));
+                for flag in ["named without-lease", "exact without-lease"] {
+                    assert!(action(key, now, was, flag).is_some_and(Action::writes));
+                }
             }
         }
         assert_eq!(action("order/7", Some(("a", 0)), None, ""), Some(Action::Delete));

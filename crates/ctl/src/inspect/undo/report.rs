@@ -12,7 +12,7 @@ fn verb(action: Action) -> &'static str {
         Action::PutBack => "put back",
         Action::Change => "change",
         Action::Delete => "delete",
-        Action::Expired => "leave out",
+        Action::Expired | Action::TooLarge => "leave out",
         Action::Lock | Action::Leased | Action::WrittenLater | Action::AlreadyDone => "leave as is",
     }
 }
@@ -27,6 +27,7 @@ fn reason(step: &Step) -> Option<String> {
             format!("its lease {:016x} is gone", step.wanted.as_ref().map_or(0, |was| was.lease))
         }
         Action::WrittenLater => "written later".to_owned(),
+        Action::TooLarge => "too large for a transaction".to_owned(),
     })
 }
 
@@ -85,6 +86,11 @@ pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
             "held by a live lease and left as is (--include-leased undoes them, too)",
         ),
         (Action::WrittenLater, ["key was", "keys were"], &later),
+        (
+            Action::TooLarge,
+            ["key is", "keys are"],
+            "too large for a transaction (--overwrite KEY writes one without comparing it first)",
+        ),
     ];
     let part = |(action, [one, many], what): (Action, [&str; 2], &str)| match count(steps, action) {
         0 => None,

@@ -16,7 +16,8 @@ use api::etcdserverpb::{
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 
-use super::plan::{Rules, Step};
+use super::plan::{Action, Rules, Step};
+use crate::client::Error;
 use crate::failure::{ERROR, Failure, INTERRUPTED, takes_escapes};
 use crate::inspect::cluster::{Cluster, failure};
 use crate::inspect::sheet;
@@ -50,7 +51,7 @@ pub(super) async fn write(
     cluster: &Cluster,
     steps: &mut [Step],
     rules: &mut Rules,
-    batch: usize,
+    mut batch: usize,
 ) -> Result<Progress, Failure> {
     let mut signals = Signals::catch()?;
     let mut progress = Progress::default();
@@ -72,7 +73,9 @@ pub(super) async fn write(
             }
         };
         match written {
-            Ok(revision) => {
+            // The members have a low `--max-request-bytes`.
+            Ok(Written::TooLarge) => batch = count / 2,
+            Ok(Written::Done(revision)) => {
                 progress.steps += count;
                 if let Some(last) = revision {
                     progress.revisions =
@@ -106,18 +109,48 @@ fn batch_length(steps: &[Step], batch: usize) -> usize {
     fitting.count().max(1)
 }
 
-/// Returns the revision that the request created, if it changed a key.
-async fn write_batch(
+/// The result of a request.
+enum Written {
+    /// With the revision that it created, if it changed a key.
+    Done(Option<i64>),
+    /// It was refused for its size.
+    TooLarge,
+}
+
+fn is_too_large(error: &Error) -> bool {
+    error.is(api::Error::RequestTooLarge)
+        || matches!(error, Error::Refused(status) if status.message().contains("message larger than max"))
+}
+
+/// Writes the steps in one request. [`Written::TooLarge`] only if there are several.
+async fn write_batch(cluster: &Cluster, steps: &mut [Step], rules: &mut Rules) -> Result<Written, Failure> {
+    match (write_compared(cluster, steps, rules).await?, steps) {
+        (Written::TooLarge, [step]) => write_too_large(cluster, step, rules).await.map(Written::Done),
+        (written, _) => Ok(written),
+    }
+}
+
+/// A value can fit into a put, but not into a transaction. A put compares nothing, so the key must be named by `--overwrite`.
+async fn write_too_large(cluster: &Cluster, step: &mut Step, rules: &Rules) -> Result<Option<i64>, Failure> {
+    if let Some(wanted) = step.wanted.as_ref().filter(|_| rules.named.contains(&step.key)) {
+        let response = cluster.ask(put(wanted)).await.map_err(failure)?;
+        return Ok(response.header.map(|header| header.revision));
+    }
+    step.action = Action::TooLarge;
+    Ok(None)
+}
+
+async fn write_compared(
     cluster: &Cluster,
     steps: &mut [Step],
     rules: &mut Rules,
-) -> Result<Option<i64>, Failure> {
+) -> Result<Written, Failure> {
     for _ in 0..ATTEMPTS {
         let writing = steps.iter().filter(|step| step.action.writes());
         let success: Vec<RequestOp> =
             writing.map(|step| operation(Request::RequestTxn(request(step)))).collect();
         if success.is_empty() {
-            return Ok(None);
+            return Ok(Written::Done(None));
         }
         let response = match cluster.ask(TxnRequest { success, ..TxnRequest::default() }).await {
             Ok(response) => response,
@@ -126,6 +159,7 @@ async fn write_batch(
                 rules.expire(steps);
                 continue;
             }
+            Err(error) if is_too_large(&error) => return Ok(Written::TooLarge),
             Err(error) => return Err(failure(error)),
         };
         let mut revision = None;
@@ -136,7 +170,7 @@ async fn write_batch(
                 _ => revision = response.header.map(|header| header.revision),
             }
         }
-        return Ok(revision);
+        return Ok(Written::Done(revision));
     }
     Err(Failure::new(ERROR, "leases expire faster than their keys can be put back"))
 }
@@ -152,16 +186,15 @@ fn request(step: &Step) -> TxnRequest {
         target_union: Some(TargetUnion::ModRevision(step.seen)),
     };
     let write = match &step.wanted {
-        Some(KeyValue { value, lease, .. }) => Request::RequestPut(PutRequest {
-            key: key(),
-            value: value.clone(),
-            lease: *lease,
-            ..Default::default()
-        }),
+        Some(wanted) => Request::RequestPut(put(wanted)),
         None => Request::RequestDeleteRange(DeleteRangeRequest { key: key(), ..Default::default() }),
     };
     let read = Request::RequestRange(RangeRequest { key: key(), ..Default::default() });
     TxnRequest { compare: vec![compare], success: vec![operation(write)], failure: vec![operation(read)] }
+}
+
+fn put(KeyValue { key, value, lease, .. }: &KeyValue) -> PutRequest {
+    PutRequest { key: key.clone(), value: value.clone(), lease: *lease, ..Default::default() }
 }
 
 fn operation(request: Request) -> RequestOp {
