@@ -518,7 +518,7 @@ mod tests {
     fn a_row_with_failing_or_wrong_answers_is_an_error() {
         let error = |name| run(name).unwrap_err().to_string();
         assert!(error("grant-1000").contains("not implemented"), "{}", error("grant-1000"));
-        assert!(error("pages").contains("1 keys in an answer that should have 500"), "{}", error("pages"));
+        assert!(error("pages").contains("1 keys in a response that should have 500"), "{}", error("pages"));
     }
 
     #[test]

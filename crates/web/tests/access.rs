@@ -194,12 +194,18 @@ fn every_method_is_denied_without_permission() {
             methods += 1;
         }
         assert_eq!(methods, 49);
-        // Cairn's own are for root alone.
+        // Cairn's own are for root alone, except `Render`, which needs the permission to read its key.
         for (service, method, _) in ports::calls::METHODS.iter().filter(|row| row.0.starts_with("cairnpb.")) {
             let path = format!("/{service}/{method}");
-            assert_eq!(outcome(&channel, &path, Bytes::new(), None).await, EMPTY, "{path}");
-            assert_eq!(outcome(&channel, &path, Bytes::new(), Some(&eve)).await, DENIED, "{path}");
-            let said = outcome(&channel, &path, Bytes::new(), Some(&root)).await;
+            let request = match *method {
+                "Render" => api::cairnpb::RenderRequest { key: "k".into(), ..Default::default() }
+                    .encode_to_vec()
+                    .into(),
+                _ => Bytes::new(),
+            };
+            assert_eq!(outcome(&channel, &path, request.clone(), None).await, EMPTY, "{path}");
+            assert_eq!(outcome(&channel, &path, request.clone(), Some(&eve)).await, DENIED, "{path}");
+            let said = outcome(&channel, &path, request, Some(&root)).await;
             assert!(said != EMPTY && said != DENIED, "{path} by root: {said}");
         }
         // Root may call all of them. Those that wait for ever, or disable authentication, are left out.
