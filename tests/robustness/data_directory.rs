@@ -251,6 +251,8 @@ async fn a_torn_tail_is_truncated_and_logged() -> Result<()> {
     let put = bytes.windows(512).position(|window| window == [b'x'; 512]).context("the last put")?;
     let sector = put.next_multiple_of(512);
     bytes[sector..sector + 512].fill(0);
+    // Neither is a mark behind it, which would prove that its sync had returned.
+    bytes[put + 4_096..].fill(0);
     fs::write(&path, &bytes)?;
     let server = stopped.start()?;
     assert_eq!(puts_found(&server).await?, 199);

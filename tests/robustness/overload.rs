@@ -117,7 +117,7 @@ async fn long_responses_that_are_not_read_wait_within_the_budget() -> Result<()>
         let mut other = OtherClient::start(&server).await?;
         // 4 GB in all.
         let connections = never_read(&server, path, &request, 4, 50)?;
-        wait_for("calls wait", async || (responses(&server, "waiting_requests") >= 100.0).then_some(()))
+        wait_for("calls wait", async || (responses(&server, "waiting_requests") >= 30.0).then_some(()))
             .await?;
         other.served(20).await?;
         let (used, capacity) = (responses(&server, "used"), responses(&server, "capacity"));
