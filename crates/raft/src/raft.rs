@@ -187,9 +187,8 @@ impl Raft {
     /// again, or forward none ([`Raft::forward_proposals`]), or give each command a number by which the state machine
     /// recognises it.
     ///
-    /// # Panics
-    /// If a leader contradicts what is committed here: it belongs to another cluster, or a majority has lost its disks.
-    /// Going on would make members differ.
+    /// If a leader contradicts what is committed here, it belongs to another cluster, or its voters have lost entries.
+    /// This member then takes no further part, and [`Raft::recovery`] returns [`crate::Recovery::Diverged`].
     pub fn step(&mut self, message: Message) {
         if message.to != self.config.id || message.from == NodeId(0) {
             return;
@@ -210,6 +209,14 @@ impl Raft {
             if refusal == Refusal::LostEntries {
                 self.begin_recovery();
                 self.step_recovering(&message);
+            }
+            return;
+        }
+        if self.conflicts_with_committed(&message) {
+            // Only a member can make this one give up.
+            match self.membership.contains(message.from) {
+                true => self.diverge(),
+                false => self.out.refused.push((message.from, Refusal::UnknownSender)),
             }
             return;
         }

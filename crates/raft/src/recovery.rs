@@ -11,6 +11,9 @@
 //!    committed and durable here up to the read index.
 //!
 //! To etcd and to earlier versions the request is an ordinary read. They respond, but do not send the entries again.
+//!
+//! If such a member votes before it learns of its loss, a leader can be elected that lacks committed entries. A member
+//! that has these entries cannot recover, because it may have applied them: see [`Recovery::Diverged`].
 
 use crate::message::{Body, Context, Message};
 use crate::planted;
@@ -34,6 +37,10 @@ pub enum Recovery {
     /// The leader does not send the entries again: it is an etcd member or of an earlier version. Stop this member,
     /// and either replace it, or start it again once another member leads.
     Unsupported,
+    /// The leader's log conflicts with entries that are committed here: the members that elected it had lost them. This
+    /// member follows no leader any more, and ignores all messages. Stop it and replace it. Its disk may have the only
+    /// copy of those entries.
+    Diverged,
 }
 
 #[derive(Debug)]
@@ -48,6 +55,8 @@ enum Step {
     Confirm(Context),
     /// It needs the log up to this index.
     CatchUp(Index),
+    /// No recovery is possible.
+    Diverged,
 }
 
 pub(crate) fn is_recovery_request(context: &[u8]) -> bool {
@@ -60,6 +69,7 @@ impl Raft {
     /// recovery. Record this on disk, and call [`Raft::begin_recovery`] after a restart.
     pub fn recovery(&self) -> Option<Recovery> {
         let state = |recovering: &Recovering| match recovering.attempts > MAX_ATTEMPTS {
+            _ if matches!(recovering.step, Step::Diverged) => Recovery::Diverged,
             true => Recovery::Unsupported,
             false => Recovery::InProgress,
         };
@@ -70,7 +80,7 @@ impl Raft {
     /// disk was restored from an image. It needs a quorum of the other members to recover.
     pub fn begin_recovery(&mut self) {
         // Planted: vote-after-loss.
-        if matches!(self.recovering, Some(Recovering { step: Step::Confirm(_), .. }))
+        if matches!(self.recovering, Some(Recovering { step: Step::Confirm(_) | Step::Diverged, .. }))
             || planted::is("vote-after-loss")
         {
             return;
@@ -81,11 +91,42 @@ impl Raft {
         self.recovering = Some(Recovering { step: Step::Confirm(self.new_recovery_context()), attempts });
     }
 
+    /// True if the sender claims to lead this term or a later one, and its log lacks an entry that is committed here.
+    pub(crate) fn conflicts_with_committed(&self, message: &Message) -> bool {
+        if message.term < self.term || message.term.0 - self.term.0 > TERM_LEAP {
+            return false;
+        }
+        let commit = self.log.commit();
+        let Some(commit_term) = self.log.term(commit) else { return false };
+        // Terms never fall along a log, which also decides for entries that are no longer in memory.
+        let conflicts = |index: Index, term: Term| match self.log.term(index) {
+            _ if term == Term(0) || commit_term == Term(0) => false,
+            _ if index > commit => term < commit_term,
+            Some(own) => own != term,
+            None => term > commit_term,
+        };
+        match &message.body {
+            Body::Append { prev_index, prev_term, entries, .. } => {
+                conflicts(*prev_index, *prev_term)
+                    || entries.iter().any(|entry| conflicts(entry.index, entry.term))
+            }
+            Body::Snapshot(snapshot) => conflicts(snapshot.meta.index, snapshot.meta.term),
+            _ => false,
+        }
+    }
+
+    /// Leaves the cluster for the life of this process: see [`Recovery::Diverged`].
+    pub(crate) fn diverge(&mut self) {
+        self.become_follower(self.term, None);
+        self.recovering = Some(Recovering { step: Step::Diverged, attempts: 0 });
+    }
+
     /// Handles a message during a recovery. Returns false if it is to be processed as usual.
     pub(crate) fn step_recovering(&mut self, message: &Message) -> bool {
         let Some(Recovering { step, attempts }) = &mut self.recovering else { return false };
         let Step::Confirm(request) = step else {
-            return matches!(message.body, Body::Vote(_) | Body::PreVote(_));
+            return matches!(step, Step::Diverged)
+                || matches!(message.body, Body::Vote(_) | Body::PreVote(_));
         };
         match &message.body {
             _ if message.term < self.term => {}

@@ -1,7 +1,7 @@
 //! A member whose disk was rolled back does not vote until it has its entries again.
 
 use crate::support::{Cluster, Disk};
-use raft::{Body, Index, NodeId, Raft, Recovery, RoleKind};
+use raft::{Body, Index, Message, NodeId, Raft, ReadId, Recovery, RoleKind, Status, Term};
 
 fn run(cluster: &mut Cluster, ids: &[u64], ticks: u64) {
     for _ in 0..ticks {
@@ -126,4 +126,74 @@ fn a_heartbeat_does_not_commit_the_stale_entries_of_an_old_disk() {
     restore(&mut cluster, 2, old);
     run(&mut cluster, &[leader], 5);
     assert_eq!(cluster.texts(2), ["a"]);
+}
+
+/// Member 1 commits `old` entries with 2, and stops. 2 is rolled back, is elected by 3, and commits `new` entries.
+fn diverged(old: usize, new: usize) -> Cluster {
+    let mut cluster = Cluster::voters(3);
+    cluster.elect(1);
+    let before = image(&cluster, 2);
+    cluster.isolate(3);
+    (0..old).for_each(|_| cluster.propose(1, "old"));
+    run(&mut cluster, &[1], 2);
+    cluster.crash(1);
+    restore(&mut cluster, 2, before);
+    cluster.heal();
+    run(&mut cluster, &[2, 3], 100);
+    cluster.with(3, |raft| raft.transfer_leader(NodeId(2)));
+    cluster.deliver();
+    assert_eq!(cluster.raft(3).leader(), Some(NodeId(2)));
+    (0..new).for_each(|_| cluster.propose(2, "new"));
+    cluster.deliver();
+    cluster.restart(1);
+    cluster
+}
+
+#[test]
+fn a_member_whose_committed_entries_conflict_with_the_leader_gives_up() {
+    for old in [1, 2, 3, 20] {
+        for new in [0, 1, 3, 40] {
+            let mut cluster = diverged(old, new);
+            run(&mut cluster, &[1, 2, 3], 100);
+            cluster.with(1, Raft::begin_recovery);
+            run(&mut cluster, &[1, 2, 3], 10);
+            assert_eq!(cluster.raft(1).recovery(), Some(Recovery::Diverged), "{old} old, {new} new");
+            assert_eq!(cluster.raft(1).leader(), None);
+            assert_eq!(cluster.texts(1), vec!["old"; old]);
+            assert_eq!(cluster.texts(3), vec!["new"; new]);
+            cluster.crash(2);
+            run(&mut cluster, &[1, 3], 100);
+            assert_eq!([1, 3].map(|id| cluster.raft(id).leader()), [None, None], "it does not vote");
+        }
+    }
+}
+
+#[test]
+fn it_serves_no_read_before_the_conflict_is_known() {
+    let mut cluster = diverged(20, 3);
+    let Status { hard_state, last, .. } = cluster.raft(2).status();
+    let (to, from, term) = (NodeId(1), NodeId(2), hard_state.term);
+    let raft = &mut cluster.members.get_mut(&to).unwrap().raft;
+    raft.step(Message { to, from, term, body: Body::Heartbeat { commit: Index(0), context: [].into() } });
+    raft.read_index(ReadId(7));
+    let request = raft.ready().unwrap().messages.into_iter().find_map(|message| match message.body {
+        Body::ReadIndex { context } => Some(context),
+        _ => None,
+    });
+    let body = Body::ReadIndexResponse { index: last, context: request.unwrap() };
+    raft.step(Message { to, from, term, body });
+    assert!(raft.ready().is_none_or(|ready| ready.reads.is_empty()));
+}
+
+#[test]
+fn a_conflict_with_an_unknown_sender_or_an_earlier_term_stops_no_member() {
+    for (from, term) in [(9, 9), (3, 1)] {
+        let mut cluster = diverged(1, 3);
+        let body =
+            Body::Append { prev_index: Index(4), prev_term: Term(1), entries: vec![], commit: Index(0) };
+        cluster.with(3, |raft| raft.leader_gone(NodeId(2)));
+        let to = if from == 9 { 3 } else { 2 };
+        cluster.receive(from, to, term, body);
+        assert_eq!(cluster.raft(to).recovery(), None);
+    }
 }

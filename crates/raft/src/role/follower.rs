@@ -215,6 +215,12 @@ impl Raft {
     }
 
     fn answer_forwarded(&mut self, context: &Context, index: Index) {
+        // A read index names an entry of the leader's term. If an older entry is committed in its place, the logs conflict,
+        // and the leader's next append shows that.
+        let commit = self.log.commit();
+        if index <= commit && self.log.term(commit).is_some_and(|term| term < self.term) {
+            return;
+        }
         let Role::Follower(Follower { forwarded, .. }) = &mut self.role else { return };
         let Some((incarnation, number)) = context.split_first_chunk::<8>() else { return };
         if *incarnation != self.incarnation.to_be_bytes() {

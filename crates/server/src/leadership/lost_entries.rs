@@ -1,8 +1,8 @@
 //! The record that this member has lost entries, which keeps it from voting across restarts.
 //!
 //! Raft notices the loss and gets the entries again from the leader ([`raft::Raft::recovery`]). The file
-//! `member/lost-entries` exists until then. If the leader cannot resend them, the member's data count as damaged: it is
-//! replaced under `--auto-repair`, and otherwise exits with the reason.
+//! `member/lost-entries` exists until then. If the leader cannot resend them, or its log conflicts with committed
+//! entries, the member's data count as damaged: it is replaced under `--auto-repair`, and otherwise exits with the reason.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,6 +23,11 @@ const LOST: &str = "this member lacks log entries that the leader believes it ha
 const ADVICE: &str = "it catches up by itself once a quorum of the other members runs; if those are lost for good, start the \
                       member with the newest data with --force-new-cluster";
 
+const DIVERGED: &str = "this member has committed log entries that conflict with the leader's log: the leader was elected \
+                        by members that had lost them, for example after a disk was rolled back. This data directory may \
+                        have the only copy of acknowledged writes. Keep a copy of it, then remove the member and add it with \
+                        an empty data directory";
+
 fn path(config: &Config) -> PathBuf {
     config.data_dir.join("member").join("lost-entries")
 }
@@ -35,6 +40,11 @@ pub(crate) fn resume(config: &Config, node: &mut Node) -> Result<(), StartError>
         return Ok(());
     }
     if config.force_new_cluster {
+        tracing::warn!(
+            path = %path.display(),
+            advice = "acknowledged writes may be missing; if another member has newer data, force the new cluster there instead",
+            "forcing a new cluster from a member that has lost log entries"
+        );
         return set_record(&path, false).map_err(failed);
     }
     tracing::warn!(reason = LOST, advice = ADVICE, "the member does not vote until it has caught up");
@@ -52,6 +62,7 @@ pub(crate) fn record(member: &Member, recovery: Option<Recovery>) {
             return tracing::info!("the member has recovered its lost entries, and votes again");
         }
         (None, Err(error)) => return tracing::warn!(path = %path.display(), %error, "cannot remove the file"),
+        (Some(Recovery::Diverged), _) => DIVERGED.to_owned(),
         (Some(Recovery::InProgress), Ok(())) => {
             return tracing::warn!(
                 reason = LOST,
