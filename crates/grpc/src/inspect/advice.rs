@@ -49,7 +49,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
                 "{who} has reached its quota, and writes are refused. Delete keys and compact, or raise --quota-backend-bytes."
             ),
             AlarmType::Corrupt if alarm.member_id == 0 => {
-                "Members have different data, and writes are refused. No majority shows which one is damaged: start all members, and remove no data before the alarm names one.".to_owned()
+                "Members have different data, and writes are refused. No majority shows which one is damaged: start all members, and remove no data before the alarm names one. If they agree again and the alarm stays, run `etcdctl alarm disarm`.".to_owned()
             }
             AlarmType::Corrupt => format!(
                 "{who} has other data than the rest, and writes are refused. Start all members with --auto-repair; or remove it from the cluster, which ends the alarm, and add it anew."
