@@ -19,6 +19,7 @@
 //! member then refuses to start and says so.
 
 pub(crate) mod first_start;
+pub(crate) mod first_state;
 pub(crate) mod force_new_cluster;
 pub(crate) mod identity;
 pub(crate) mod log_id;
@@ -195,6 +196,8 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
         refuse_applied(config, &backend, &wal_dir)?;
         let first_start = first_start::decide(config).map_err(StartError::Cluster)?;
         shared_secret::inherit(config, &first_start.remotes).map_err(StartError::Cluster)?;
+        first_state::record(&member_dir, first_start.entries.len() > 1)
+            .map_err(|error| StartError::Io(member_dir.clone(), error))?;
         for dir in [&member_dir, &wal_dir] {
             sync_above(&*disk, dir)?;
         }

@@ -41,6 +41,8 @@ pub(crate) const OPEN: &[&str] = &[MEMBERS, CONDITION, VERSION, DOWNGRADE_ENABLE
 const MAX_WAITING: usize = 1024;
 
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+/// Ours: the sender's first state (see `bootstrap::first_state`), in requests for hashes.
+const FIRST_STATE: HeaderName = HeaderName::from_static("x-cairn-restored-state");
 const JSON: &str = "application/json";
 const PROTOBUF: &str = "application/protobuf";
 
@@ -77,6 +79,10 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
         VERSION | MEMBERS | DOWNGRADE_ENABLED | HASH_KV | SUMS if method != Method::GET => {
             not_allowed(&Method::GET)
         }
+        // The data of such a member differs without being corrupt.
+        HASH_KV | SUMS if has_other_first_state(member, &request) => {
+            error(StatusCode::PRECONDITION_FAILED, "the members were restored from different states")
+        }
         VERSION => versions::answer(member),
         MEMBERS => with_cluster_id(member, members::answer(member.cluster().members.values())),
         DOWNGRADE_ENABLED => with_cluster_id(member, versions::answer_downgrade(member).await),
@@ -103,6 +109,16 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
             None => go::page::to_clean_path(&request).unwrap_or_else(not_found),
         },
     }
+}
+
+/// This member's first state as the value of [`FIRST_STATE`].
+pub(crate) fn first_state(member: &Member) -> Option<HeaderValue> {
+    crate::bootstrap::first_state::read(&member.config().data_dir).ok()??.parse().ok()
+}
+
+fn has_other_first_state(member: &Member, request: &Request<Bytes>) -> bool {
+    let theirs = request.headers().get(FIRST_STATE);
+    theirs.is_some_and(|theirs| first_state(member).is_some_and(|ours| ours != *theirs))
 }
 
 /// Adds the cluster's id, which a joining member checks.

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use go::page::{error, reply};
-use http::{Method, Request, Response, StatusCode};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
 use mvcc::ReadError;
 use peer::client::{self, Credentials};
 use serde::{Deserialize, Serialize};
 
-use super::{CLUSTER_ID, JSON, hex, with_cluster_id};
+use super::{CLUSTER_ID, FIRST_STATE, JSON, hex, with_cluster_id};
 use crate::member::Member;
 
 pub(super) const HASH_KV: &str = "/members/hashkv";
@@ -122,6 +122,7 @@ pub(crate) async fn ask(
     credentials: Credentials<'_>,
     url: &str,
     (cluster_id, id): (u64, u64),
+    first_state: Option<HeaderValue>,
     revision: i64,
     limit: Duration,
 ) -> Result<Answer, HashError> {
@@ -129,6 +130,7 @@ pub(crate) async fn ask(
     let mut request = client::post(HASH_KV, JSON, question);
     *request.method_mut() = Method::GET;
     request.headers_mut().insert(CLUSTER_ID, hex(cluster_id));
+    request.headers_mut().extend(first_state.map(|state| (FIRST_STATE, state)));
     request.extensions_mut().insert(client::To(id));
     let answer = client::send(credentials, url, request, limit).await;
     let answer = answer.map_err(|error| HashError::Failed(error.to_string()))?;

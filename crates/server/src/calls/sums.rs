@@ -5,11 +5,11 @@ use std::time::Duration;
 use apply::{Mark, STATE_FORMAT, SUM_FORMAT};
 use bytes::Bytes;
 use go::page::reply;
-use http::{Response, StatusCode};
+use http::{HeaderValue, Response, StatusCode};
 use peer::client::{self, Credentials};
 use serde::{Deserialize, Serialize};
 
-use super::JSON;
+use super::{FIRST_STATE, JSON};
 use crate::member::Member;
 
 pub(super) const SUMS: &str = "/members/sums";
@@ -68,9 +68,12 @@ pub(crate) async fn ask(
     credentials: Credentials<'_>,
     url: &str,
     ids: (u64, u64),
+    first_state: Option<HeaderValue>,
     limit: Duration,
 ) -> Option<Report> {
-    read(client::send(credentials, url, client::get(SUMS), limit).await.ok()?.body(), ids)
+    let mut request = client::get(SUMS);
+    request.headers_mut().extend(first_state.map(|state| (FIRST_STATE, state)));
+    read(client::send(credentials, url, request, limit).await.ok()?.body(), ids)
 }
 
 fn read(body: &[u8], ids: (u64, u64)) -> Option<Report> {

@@ -46,8 +46,8 @@ impl Member {
             let mut answer = Err(HashError::Failed("no URL".to_owned()));
             for url in &other.peer_urls {
                 let limit = self.request_timeout();
-                answer = hashes::ask(self.credentials(), url, (self.cluster_id(), other.id), revision, limit)
-                    .await;
+                let (ids, state) = ((self.cluster_id(), other.id), crate::calls::first_state(self));
+                answer = hashes::ask(self.credentials(), url, ids, state, revision, limit).await;
                 match &answer {
                     Ok(_) => break,
                     Err(error) => tracing::warn!(
@@ -72,7 +72,8 @@ impl Member {
         let answers = join_all(others.map(|other| async {
             for url in &other.peer_urls {
                 let (ids, limit) = ((self.cluster_id(), other.id), self.request_timeout());
-                if let Some(report) = sums::ask(self.credentials(), url, ids, limit).await {
+                let state = crate::calls::first_state(self);
+                if let Some(report) = sums::ask(self.credentials(), url, ids, state, limit).await {
                     return Some((other.id, report));
                 }
             }

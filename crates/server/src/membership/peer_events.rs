@@ -144,7 +144,7 @@ pub(crate) fn start(
         tls: config.peer_tls.clone(),
         secret: config.secret.clone(),
         open_paths: calls::OPEN,
-        restored_state: backup::Origin::read(&config.data_dir.join("member"))?.state,
+        restored_state: crate::bootstrap::first_state::read(&config.data_dir)?,
         ..Settings::new(
             member.id(),
             member.cluster_id(),
