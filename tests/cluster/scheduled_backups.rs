@@ -162,5 +162,47 @@ async fn a_member_restored_from_another_state_is_refused() -> Result<()> {
     new.leader_of(&[0, 1]).await?;
     let is_refused = |log: String| log.contains("restored from different states");
     wait_for("a refusal", async || is_refused(new.log(2)).then_some(())).await?;
+    // Its start compares its hash with the others'.
+    new.flags_mut().push("--feature-gates=InitialCorruptCheck=true".to_owned());
+    new.kill(2)?;
+    new.start_member(2)?;
+    wait_for("a refused comparison", async || {
+        let is_refused =
+            |line: &str| line.contains("requested-revision") && line.contains("different states");
+        (0..3).any(|member| new.log(member).lines().any(is_refused)).then_some(())
+    })
+    .await?;
+    new.client(&[0]).await?.put("state", "three", None).await?;
     new.wait_for_same_data(&[0, 1]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_without_a_quorum_saves_the_last_write_and_an_unrestored_member_is_refused() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let url = format!("file://{}/backups", store.path().display());
+    let plan = Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) };
+    let mut cluster = Cluster::start(plan.flags(&["--backup-url", &url])).await?;
+    let endpoint = cluster.endpoint(0);
+    wait_for("a backup", async || cairn(&["backup", "now", "--endpoints", &endpoint]).ok()).await?;
+    let leader = cluster.leader().await?;
+    cluster.client(&[leader]).await?.put("state", "last", None).await?;
+    for follower in cluster.others(leader) {
+        cluster.kill(follower)?;
+    }
+    cluster.terminate(leader).await?;
+    assert_eq!(cairn(&["backup", "get", "state", "--url", &url, "--print-value-only"])?, "last\n");
+
+    for member in [0, 1] {
+        std::fs::remove_dir_all(cluster.data_directory(member))?;
+        cluster.restore_by(member, Command::new(tests::binary()).args(["restore", &url]))?;
+    }
+    for member in [0, 1] {
+        cluster.start_member(member)?;
+    }
+    let leader = cluster.leader_of(&[0, 1]).await?;
+    cluster.start_member(2)?;
+    let is_refused = |log: String| log.contains("refused a member that was restored from another state");
+    wait_for("a refusal", async || is_refused(cluster.log(leader)).then_some(())).await?;
+    cluster.client(&[leader]).await?.put("state", "restored", None).await?;
+    cluster.wait_for_same_data(&[0, 1]).await.map(drop)
 }

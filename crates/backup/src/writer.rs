@@ -19,7 +19,7 @@ use crate::retention::Retention;
 use crate::schedule::Schedule;
 use crate::seal::Key;
 use crate::session::Session;
-use crate::source::{Source, fingerprint};
+use crate::source::{Source, fingerprint, read_log};
 
 /// When backups are written, and which are kept.
 #[derive(Clone, Debug, PartialEq)]
@@ -48,10 +48,14 @@ const REGISTRATIONS: Duration = Duration::from_secs(600);
 /// The longest backoff after failures.
 const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 
+/// How long after losing its leadership a stopping member still writes the last increment of its term.
+const LATE_INCREMENT: Duration = Duration::from_secs(30);
+
 /// Writes backups while the member leads, until [`Control::finish`].
 pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: &Control) {
     let is_forced = source.beginning().is_forced;
-    let mut writer = Writer { source, archive, plan, control, is_forced, tenure: Tenure::default() };
+    let mut writer =
+        Writer { source, archive, plan, control, is_forced, tenure: Tenure::default(), ended: None };
     tokio::select! {
         biased;
         () = control.finishing() => {}
@@ -128,6 +132,8 @@ struct Writer<'a, S> {
     /// Whether the first session of this process has to begin a new life.
     is_forced: bool,
     tenure: Tenure,
+    /// The last tenure that has published a manifest, and when it ended.
+    ended: Option<(Tenure, Duration)>,
 }
 
 impl<S: Source> Writer<'_, S> {
@@ -158,7 +164,10 @@ impl<S: Source> Writer<'_, S> {
     }
 
     fn begin_tenure(&mut self, term: Option<u64>) {
-        self.tenure = Tenure { term, ..Tenure::default() };
+        let before = std::mem::replace(&mut self.tenure, Tenure { term, ..Tenure::default() });
+        if before.session.as_ref().is_some_and(|session| session.published.is_some()) {
+            self.ended = Some((before, self.source.elapsed()));
+        }
         if term.is_none() {
             self.fail_requests("this member is not the leader");
         }
@@ -419,12 +428,24 @@ impl<S: Source> Writer<'_, S> {
         }
     }
 
-    /// Saves what was applied since the last round. The member serves no clients any more and cannot ask a quorum, so this only
-    /// continues a manifest of the present term.
+    /// Saves what was applied since the last round. Applied entries are committed, so this needs no quorum, and there is none
+    /// when all members stop. It only continues this member's own manifest, and leaves that to a successor whose entries have arrived.
     async fn write_last_increment(&mut self) -> Result<(), Error> {
-        let published = self.control.state.lock().published.as_ref().map(|manifest| manifest.end().index);
-        let is_needed = published.is_some_and(|index| index < self.source.moments().newest(0).index);
-        if is_needed && self.source.leading_term() == self.tenure.term {
+        let mut published = self.control.state.lock().published.as_ref().map(|manifest| manifest.end().index);
+        if let Some((tenure, at)) = self.ended.take()
+            && self.tenure.term.is_none()
+            && self.source.elapsed() <= at + LATE_INCREMENT
+        {
+            self.tenure = tenure;
+            // The manifest may have increments that were uploaded, but not published.
+            published = self.manifest().map(|manifest| manifest.full.index);
+        }
+        let applied = self.source.moments().newest(0).index;
+        if published.is_none_or(|index| index >= applied) {
+            return Ok(());
+        }
+        let last = read_log(self.source, (applied - 1, applied), usize::MAX).await?;
+        if last.and_then(|(_, entries)| entries.last().map(|entry| entry.term.0)) == self.tenure.term {
             self.write_increments().await?;
         }
         Ok(())
