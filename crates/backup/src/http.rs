@@ -87,10 +87,23 @@ impl Connector {
         };
         let socket = socket.into_inner().into();
         Ok(match is_secure {
-            true => Dialled { stream: self.tls.connect(socket, host(&to)).await?, is_proxy: false },
+            true => Dialled {
+                stream: self.tls.connect(socket, host(&to)).await.map_err(with_advice)?,
+                is_proxy: false,
+            },
             false => Dialled { stream: Stream::Plain(socket), is_proxy: proxy.is_some() },
         })
     }
+}
+
+/// Adds to a failed handshake how to trust a server. The library's option for that has no effect on our connections.
+fn with_advice(error: io::Error) -> io::Error {
+    if !error.to_string().contains("certificate") {
+        return error;
+    }
+    let advice =
+        "name the server's CA with ca_bundle=FILE in the URL; allow_invalid_certificates is not supported";
+    io::Error::new(error.kind(), format!("{error}; {advice}"))
 }
 
 /// Connects to a proxy, and through it with CONNECT if there is a `tunnel`.
