@@ -381,7 +381,12 @@ async fn a_removed_member_stays_out_until_its_address_is_added() -> Result<()> {
 
     let (mut client, learner) =
         (cluster.client(&[0]).await?, etcd_client::MemberAddOptions::new().with_is_learner());
-    client.member_add([cluster.advertised_peer(2)], Some(learner)).await?;
+    // As in etcd, a member is added only after the others have been connected for five seconds.
+    let add = async || match client.member_add([cluster.advertised_peer(2)], Some(learner.clone())).await {
+        Err(error) if error.to_string().contains("unhealthy cluster") => None,
+        result => Some(result),
+    };
+    wait_for("the members are connected for long enough", add).await??;
     cluster.start_member(2)?;
     repaired(&cluster, 2).await?;
     ensure!(roles(&cluster, 0).await? == (2, 1), "it has the role that the operator gave it");
