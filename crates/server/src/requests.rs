@@ -20,6 +20,16 @@ use crate::slow;
 /// The time after which a read round counts as slow (etcd's number).
 const SLOW_READ: Duration = Duration::from_secs(1);
 
+impl clock::Clock for Member {
+    fn now(&self) -> Duration {
+        self.now()
+    }
+
+    fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send {
+        tokio::time::sleep(time)
+    }
+}
+
 impl Member {
     /// Proposes a request and waits until it is applied here. It has no user: while authentication is enabled, only
     /// requests of members themselves are accepted without one.

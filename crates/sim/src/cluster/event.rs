@@ -6,6 +6,7 @@ use apply::Member;
 use joining::{AdmissionError, Condition, Grant, JoinRequest, Probe, RepairError, RepairRequest};
 use raft::{Message, NodeId};
 
+use super::executor::Task;
 use super::pending::Pending;
 use super::plan::Time;
 use super::requests::{ClientAnswer, ClientRequest, Token};
@@ -59,8 +60,10 @@ pub(crate) enum MemberEvent {
     PeerClosed(NodeId),
     Unreachable(NodeId),
     ClientRequest(Token, Box<ClientRequest>),
-    /// The renewal of a lease that had expired is tried again.
-    RetryRenewal(Token, i64),
+    /// A task starts on a shard.
+    Spawn(usize, Task),
+    /// Tasks of a shard were woken by another thread.
+    PollTasks(usize),
     /// A shard has answers or events for its clients.
     PollShard(usize),
     /// A shard ends requests that have waited too long.
@@ -98,10 +101,11 @@ impl MemberEvent {
             | MemberEvent::PeerClosed(_)
             | MemberEvent::Unreachable(_)
             | MemberEvent::ProcessResumed => ThreadName::Peers,
-            MemberEvent::ClientRequest(token, _) | MemberEvent::RetryRenewal(token, _) => {
-                ThreadName::Shard(token.client % shards)
-            }
-            MemberEvent::PollShard(shard) | MemberEvent::Sweep(shard) => ThreadName::Shard(*shard),
+            MemberEvent::ClientRequest(token, _) => ThreadName::Shard(token.client % shards),
+            MemberEvent::PollShard(shard)
+            | MemberEvent::Sweep(shard)
+            | MemberEvent::Spawn(shard, _)
+            | MemberEvent::PollTasks(shard) => ThreadName::Shard(*shard),
             MemberEvent::Admit(..)
             | MemberEvent::GrantRepair(..)
             | MemberEvent::RunTasks

@@ -22,9 +22,9 @@ use super::checks::{LogMirror, Violation, ensure};
 use super::disk::Disk;
 use super::env::Env;
 use super::event::ProcessId;
+use super::executor::{TaskQueue, TaskWaiter};
 use super::pending::WakeFlag;
 use super::plan::{Fault, Plan, Time};
-use super::requests::{ProposalWaiter, QueuedWaiter, ReadWaiter, ShardAnswers};
 use crate::Random;
 
 /// Why a member, or the run, stops.
@@ -109,11 +109,11 @@ pub(crate) struct Identity {
     pub(crate) name: Option<String>,
 }
 
-/// A shard, and its answers that have not been handled yet.
+/// A shard, and its tasks.
 pub(crate) struct ShardThread {
-    pub(crate) shard: Shard<QueuedWaiter<ProposalWaiter>, QueuedWaiter<ReadWaiter>>,
+    pub(crate) shard: Shard<TaskWaiter<engine::Answer>, TaskWaiter<Result<(), engine::Error>>>,
     pub(crate) mail: RefCell<Mail>,
-    pub(crate) answers: ShardAnswers,
+    pub(crate) tasks: TaskQueue,
     pub(crate) woken: Arc<WakeFlag>,
     pub(crate) waker: Waker,
 }
@@ -306,7 +306,7 @@ impl Member {
             ShardThread {
                 shard: Shard::new(number, first, hub, now),
                 mail: RefCell::default(),
-                answers: ShardAnswers::default(),
+                tasks: TaskQueue::default(),
                 waker: Waker::from(Arc::clone(&woken)),
                 woken,
             }

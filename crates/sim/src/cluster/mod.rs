@@ -48,6 +48,7 @@
 //! | `admissions` | `async` tasks of a member: it admits machines and promotes learners |
 //! | `member` | a member and its parts, opened from a disk |
 //! | `sim_thread` | threads that run one at a time |
+//! | `executor` | the `async` tasks of a member's shards: timers, proposals, requests to peers |
 //! | `host` | the clock, network and disk of a member's pipeline |
 //! | `request_handler`, `tasks` | the steps that each thread of a member calls |
 //! | `workload`, `lease_clients`, `watchers` | clients of the cluster |
@@ -79,6 +80,7 @@ mod checks;
 mod disk;
 mod env;
 mod event;
+mod executor;
 mod faults;
 mod healing;
 mod host;

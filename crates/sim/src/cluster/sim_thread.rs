@@ -13,6 +13,7 @@ use engine::Pause;
 
 use super::env::Env;
 use super::event::{MemberEvent, ThreadName};
+use super::executor::Executor;
 use super::member::{Done, Halt, Member};
 use super::plan::Time;
 
@@ -52,9 +53,10 @@ impl SimThread {
             let thread =
                 Thread { member: &member, name, env: RefCell::new(Some(env)), yielder: Some(yielder) };
             let mut task = task;
+            let mut executor = Executor::default();
             loop {
                 if let Some(event) = task
-                    && let Err(halt) = perform(&thread, event)
+                    && let Err(halt) = perform(&thread, event).and_then(|()| executor.run(&thread))
                 {
                     return (thread.take_env(), halt);
                 }

@@ -13,7 +13,7 @@ use super::checks::Violation;
 use super::event::{Event, JoinEvent, MemberEvent, ProcessId, RepairEvent};
 use super::member::{Done, Halt, Member, body_path, target};
 use super::plan::{MILLISECOND, SECOND, Time};
-use super::request_handler::RequestHandler;
+use super::request_handler;
 use super::sim_thread::Thread;
 
 /// How often flusher and compactor look for work.
@@ -81,26 +81,29 @@ impl Member {
                 thread.sleep_randomly(200);
             }
             MemberEvent::ClientRequest(token, request) => {
-                return self.handler(thread, token.client).handle(token, *request);
+                thread.spawn(move |thread| Box::pin(request_handler::handle(thread, token, *request)));
+                return Ok(());
             }
-            MemberEvent::RetryRenewal(token, id) => {
-                return self.handler(thread, token.client).renew(token, id);
+            MemberEvent::Spawn(shard, task) => {
+                self.shards[shard].tasks.push(task);
+                return Ok(());
+            }
+            MemberEvent::PollTasks(shard) => {
+                std::task::Wake::wake_by_ref(&self.shards[shard].tasks.woken);
+                return Ok(());
             }
             MemberEvent::PollShard(shard) => {
-                let handler = self.handler(thread, shard);
-                let (mail, shard_thread) =
-                    (&mut *handler.shard_thread.mail.borrow_mut(), handler.shard_thread);
+                let shard_thread = &self.shards[shard];
                 shard_thread.shard.begin_turn();
-                if shard_thread.shard.poll(thread, mail, &shard_thread.waker) {
+                if shard_thread.shard.poll(thread, &mut shard_thread.mail.borrow_mut(), &shard_thread.waker) {
                     shard_thread.waker.wake_by_ref();
                 }
-                return handler.handle_answers();
+                return Ok(());
             }
             MemberEvent::Sweep(shard) => {
-                let handler = self.handler(thread, shard);
-                handler.shard_thread.shard.sweep(thread, REQUEST_TIMEOUT);
+                self.shards[shard].shard.sweep(thread, REQUEST_TIMEOUT);
                 thread.after(|_| self.clock.get().real_time(SWEEP_INTERVAL), MemberEvent::Sweep(shard));
-                return handler.handle_answers();
+                return Ok(());
             }
             MemberEvent::Admit(request, pending, deadline) => {
                 if let Some(tasks) = &self.join_tasks {
@@ -123,10 +126,6 @@ impl Member {
         }
         engine::drive(thread);
         Ok(())
-    }
-
-    fn handler<'a>(&'a self, thread: &'a Thread<'a>, client: usize) -> RequestHandler<'a> {
-        RequestHandler { thread, shard_thread: &self.shards[client % self.shards.len()] }
     }
 
     fn start_timers(&self, thread: &Thread<'_>) {
@@ -268,7 +267,6 @@ impl Member {
     /// Runs the tasks of a machine that found its cluster by itself, and does what they ask for.
     fn run_tasks(&self, thread: &Thread<'_>) -> Done {
         let Some(tasks) = &self.join_tasks else { return Ok(()) };
-        let handler = self.handler(thread, 0);
         // Other threads may run before this returns.
         let status = engine::status(thread);
         let now = thread.env(|env| env.now());
@@ -276,14 +274,16 @@ impl Member {
         let is_damaged = thread.env(|env| env.damaged.contains_key(&self.process_id.0));
         for request in tasks.run(now, leads, is_damaged, self.shared(), status) {
             match request {
-                TaskRequest::Linearize(reply) => handler.linearize(reply)?,
+                TaskRequest::Linearize(reply) => request_handler::linearize(thread, reply),
                 TaskRequest::ChangeMembers(change, term, reply) => {
-                    handler.change_members(change, term, reply)?
+                    request_handler::change_members(thread, change, term, reply)
                 }
                 TaskRequest::PublishAttributes(request, reply) => {
-                    handler.propose_for_task(&request, reply)?
+                    request_handler::propose_for_task(thread, request, reply)
                 }
-                TaskRequest::Alarm(request, reply) => handler.propose_for_task(&request, reply)?,
+                TaskRequest::Alarm(request, reply) => {
+                    request_handler::propose_for_task(thread, request, reply)
+                }
                 TaskRequest::AskCondition(url, reply) => thread.env(|env| {
                     let event = RepairEvent::AskCondition(self.process_id, url, reply);
                     env.queue.after(1, Event::Join(JoinEvent::Repair(event)));
@@ -298,7 +298,7 @@ impl Member {
                 }
             }
         }
-        handler.handle_answers()
+        Ok(())
     }
 
     // ---- peers ----

@@ -290,6 +290,10 @@ impl World {
                 let delay = 1 + env.random.below(60);
                 env.queue.after(delay, Event::Member(member.process_id, MemberEvent::PollShard(number)));
             }
+            if shard_thread.tasks.woken.take() {
+                let delay = 1 + env.random.below(60);
+                env.queue.after(delay, Event::Member(member.process_id, MemberEvent::PollTasks(number)));
+            }
         }
         for (number, watcher) in watchers.iter().enumerate() {
             if watcher.woken.take() {
