@@ -8,14 +8,16 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use apply::Rejection;
-use raft::{DropReason, Raft, ReadOutcome, Ready, RoleKind, SoftState, Status};
+use raft::{
+    DropReason, HardState, Index, NodeId, Raft, ReadOutcome, Ready, RoleKind, SoftState, Status, Term,
+};
 
-use crate::apply_queue::{ApplyJob, apply_quick};
+use crate::apply_queue::apply_quick;
+use crate::committed::{commit, commit_snapshot, set_leadership};
 use crate::engine::Engine;
 use crate::error::Error;
 use crate::host::{Host, Pause};
 use crate::log_writer::LogJob;
-use crate::lost_leader;
 use crate::node::Node;
 use crate::proposal::{Answer, RequestId};
 use crate::raft_status::Leadership;
@@ -35,7 +37,7 @@ impl Drop for BreakOnPanic<'_> {
 const MAX_RUNS: usize = 16;
 
 /// Gives raft all inputs that wait, unless another thread does so, and has committed entries applied. Must not be
-/// called with a lock that applying needs.
+/// called with a lock that applying needs. Without Raft the inputs are left to [`Host::inputs_waiting`].
 pub fn drive<H: Host>(host: &H) {
     while drive_briefly(host) {}
 }
@@ -44,13 +46,19 @@ pub fn drive<H: Host>(host: &H) {
 /// so the caller must call it again soon.
 pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
     let engine = host.engine();
+    let Some(node) = &engine.node else {
+        if !engine.inbox.is_empty() {
+            host.inputs_waiting();
+        }
+        return apply_quick(host);
+    };
     for _ in 0..MAX_RUNS {
         if engine.inbox.is_empty() {
             // The last thread that ran raft must do this itself.
             return apply_quick(host);
         }
         host.pause(Pause::Step);
-        let Some(mut node) = engine.node.try_lock() else { return false };
+        let Some(mut node) = node.try_lock() else { return false };
         if engine.broken.load(Ordering::Acquire) {
             return false;
         }
@@ -65,17 +73,38 @@ pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
     true
 }
 
-/// Raft's state. Waits for the thread that runs raft, so it must not be called there.
+/// Raft's state. Waits for the thread that runs raft, so it must not be called there. Without Raft it is the state of a
+/// follower that has only committed entries, and none in memory.
 pub fn status<H: Host>(host: &H) -> Status {
-    ask(host, Raft::status)
+    ask(host, Raft::status).unwrap_or_else(|| {
+        let engine = host.engine();
+        let (applied, commit) = (Index(engine.status.applied()), Index(engine.status.committed()));
+        let term = Term(engine.status.term());
+        Status {
+            id: NodeId(engine.id),
+            role: RoleKind::Follower,
+            leader: Some(NodeId(engine.status.leader())).filter(|leader| leader.0 != 0),
+            hard_state: HardState { term, vote: None, commit },
+            begin: commit,
+            last: commit,
+            last_term: term,
+            stable: commit,
+            applied,
+            log_bytes: 0,
+            conf_state: engine.shared.cluster.get().conf_state.clone(),
+            reads_waiting: 0,
+            transferee: None,
+            peers: Vec::new(),
+        }
+    })
 }
 
-/// Asks raft something. Waits for the thread that runs it, so it must not be called there.
-pub(crate) fn ask<H: Host, T>(host: &H, question: impl FnOnce(&Raft) -> T) -> T {
-    let answer = question(host.lock(&host.engine().node).raft());
+/// Queries Raft, if there is one. Waits for the thread that runs it, so it must not be called there.
+pub(crate) fn ask<H: Host, T>(host: &H, question: impl FnOnce(&Raft) -> T) -> Option<T> {
+    let answer = question(host.lock(host.engine().node.as_ref()?).raft());
     // Other threads left their inputs to the holder of the lock.
     drive(host);
-    answer
+    Some(answer)
 }
 
 /// Tells raft all that waits, and has done what it returns.
@@ -101,7 +130,7 @@ fn handle_ready<H: Host>(host: &H, raft: &Raft, ready: Ready) {
     // First, since a member that no longer leads must not confirm reads.
     if let Some(SoftState { leader, role, term }) = ready.soft_state {
         let leader = leader.map_or(0, |leader| leader.0);
-        leadership_changed(host, Leadership { term: term.0, leader, leads: role == RoleKind::Leader });
+        set_leadership(host, Leadership { term: term.0, leader, leads: role == RoleKind::Leader });
         host.pause(Pause::Step);
     }
     if let Some(persist) = ready.persist {
@@ -109,19 +138,11 @@ fn handle_ready<H: Host>(host: &H, raft: &Raft, ready: Ready) {
         host.pause(Pause::Step);
     }
     if let Some(snapshot) = ready.install {
-        engine.status.set_committed(snapshot.meta.index.0);
-        engine.apply_queue.push(ApplyJob::Install(snapshot));
+        commit_snapshot(host, snapshot);
         host.pause(Pause::Step);
     }
-    if let [first, ..] = &ready.committed[..] {
-        let before = engine.status.committed();
-        assert_eq!(
-            first.index.0,
-            before + 1,
-            "each entry comes once and in order, and {before} was the last"
-        );
-        engine.status.set_committed(before + ready.committed.len() as u64);
-        engine.apply_queue.push(ApplyJob::Committed(ready.committed));
+    if !ready.committed.is_empty() {
+        commit(host, ready.committed);
         host.pause(Pause::Step);
     }
     for read in ready.reads {
@@ -155,25 +176,4 @@ fn dropped(engine: &Engine, id: RequestId, reason: DropReason) {
         DropReason::OtherTerm => return,
     };
     engine.post_answer(id, answer);
-}
-
-/// Publishes a change of term, leader or role.
-fn leadership_changed<H: Host>(host: &H, now: Leadership) {
-    let engine = host.engine();
-    let before = engine.status.leadership();
-    engine.status.set_leadership(now);
-    lost_leader::follow(host, before, now);
-    if before.leads && (!now.leads || before.term != now.term) {
-        // Another member is the primary for leases now.
-        engine.shared.lessor.lock().demote();
-    }
-    let is_another = now.leader != 0 && before.leader != now.leader;
-    if is_another {
-        *engine.leader_changed.lock() = Some(host.now());
-    }
-    host.leadership_changed(before, now);
-    if is_another {
-        // The leader before may never answer the requests that it was sent.
-        engine.mailboxes.iter().for_each(crate::mailbox::Mailbox::post_leader);
-    }
 }

@@ -29,8 +29,8 @@ pub struct Engine {
     pub(crate) shared: Shared,
     pub(crate) status: RaftStatus,
     pub(crate) inbox: Inbox,
-    /// Held by the thread that runs raft.
-    pub(crate) node: Mutex<Node>,
+    /// Held by the thread that runs raft. `None` if the host gets committed entries elsewhere.
+    pub(crate) node: Option<Mutex<Node>>,
     /// Set if a thread has panicked while it ran raft, which must not be used again.
     pub(crate) broken: AtomicBool,
     pub(crate) log_queue: Queue<LogJob>,
@@ -48,11 +48,11 @@ pub struct Engine {
     pub(crate) election_ticks: u64,
 }
 
-/// The parts of a pipeline.
-pub struct Parts {
+/// The parts of a pipeline. `N` is `()` for [`Engine::without_raft`].
+pub struct Parts<N = Node> {
     /// The member's id.
     pub id: u64,
-    /// Its cluster's.
+    /// The cluster ID.
     pub cluster_id: u64,
     /// The store.
     pub backend: Backend,
@@ -61,7 +61,7 @@ pub struct Parts {
     /// The replicated state, for readers.
     pub shared: Shared,
     /// Raft.
-    pub node: Node,
+    pub node: N,
     /// Threads that serve clients.
     pub shards: usize,
     /// Bounds.
@@ -91,13 +91,22 @@ impl Engine {
     /// An idle pipeline. The first [`crate::drive`] applies the entries in the log that the machine has not applied.
     pub fn new(parts: Parts) -> Engine {
         let Parts { id, cluster_id, backend, machine, shared, node, shards, settings } = parts;
+        let parts = Parts { id, cluster_id, backend, machine, shared, node: (), shards, settings };
+        let engine = Engine::without_raft(parts, node.election_ticks);
+        engine.status.set_alone(node.votes_alone());
+        Engine { node: Some(Mutex::new(node)), ..engine }
+    }
+
+    /// A pipeline that only applies and serves. Its host takes proposals and read rounds from the [`Inbox`], and provides
+    /// committed entries through [`crate::commit`]. `election_ticks` is the cluster's election timeout.
+    pub fn without_raft(parts: Parts<()>, election_ticks: u64) -> Engine {
+        let Parts { id, cluster_id, backend, machine, shared, node: (), shards, settings } = parts;
         assert!(shards <= MAX_SHARDS, "{shards} shards, and request ids name {MAX_SHARDS} at most");
         assert!(settings.run > 0 && settings.checkpoints_per_entry > 0, "nothing would go on: {settings:?}");
         let applied = machine.applied().0;
         let status = RaftStatus::default();
         status.set_committed(applied.0);
         status.set_applied(applied.0);
-        status.set_alone(node.votes_alone());
         Engine {
             id,
             cluster_id,
@@ -106,8 +115,8 @@ impl Engine {
             shared,
             status,
             inbox: Inbox::new(applied),
-            election_ticks: node.election_ticks,
-            node: Mutex::new(node),
+            election_ticks,
+            node: None,
             broken: AtomicBool::new(false),
             log_queue: Queue::default(),
             log_reads: Queue::default(),
@@ -189,7 +198,8 @@ impl Engine {
         }
     }
 
-    pub(crate) fn post_answer(&self, id: RequestId, answer: Answer) {
+    /// Responds to a proposal that will not be applied.
+    pub fn post_answer(&self, id: RequestId, answer: Answer) {
         if let Some(mailbox) = self.mailboxes.get(id.shard()) {
             mailbox.post_answers(&mut vec![(id, answer)]);
         }
@@ -202,7 +212,7 @@ impl Engine {
     }
 
     /// Ends a read round that a quorum has confirmed, now or once `index` is applied.
-    pub(crate) fn confirm_read(&self, id: ReadId, index: Index) {
+    pub fn confirm_read(&self, id: ReadId, index: Index) {
         // The lock orders this look at `applied` against the applying thread's: either it is applied
         // already, or `release_reads` finds the round in the list.
         let mut waiting = self.waiting_reads.lock();

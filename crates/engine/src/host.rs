@@ -85,6 +85,9 @@ pub trait Host: Sized {
 
     // ---- threads
 
+    /// Only for [`Engine::without_raft`]: the inbox has inputs, which the host must take soon. Called on any thread.
+    fn inputs_waiting(&self) {}
+
     /// Other threads may run before this one goes on. A simulator decides here whether they do; a server does nothing.
     #[inline(always)]
     fn pause(&self, _before: Pause) {}

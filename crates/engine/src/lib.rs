@@ -28,6 +28,18 @@
 //! | [`run_apply_thread`] | the thread "apply", for jobs that may take long |
 //! | [`Flusher::flush_if_due`], [`read_log`], [`tick`] | threads of their own |
 //!
+//! # Two halves
+//!
+//! The pipeline is split at the committed entry. The first half orders requests, and is the only one that uses Raft. The second
+//! half applies entries and serves clients, and runs without the first ([`Engine::without_raft`]).
+//!
+//! | | modules |
+//! |---|---|
+//! | ordering | `node`, `drive`, `log_reader` |
+//! | to ordering: proposals, read rounds, applied indexes | `inbox` |
+//! | from ordering: entries, snapshots, the leader; read indexes | `committed`; [`Engine::confirm_read`] |
+//! | applying and serving | `apply_queue`, `apply_worker`, `shard`, `reads`, `mailbox`, `leases`, `flusher` |
+//!
 //! # A write with one voter
 //!
 //! [`Node`] owns raft. It is told what has happened ([`Inputs`]), and returns what is to be done ([`raft::Ready`]), without
@@ -76,6 +88,7 @@
 
 mod apply_queue;
 mod apply_worker;
+mod committed;
 mod drive;
 mod engine;
 mod error;
@@ -97,6 +110,7 @@ mod shard;
 mod waiter;
 
 pub use apply_queue::{ApplyQueue, apply_waiting, run_apply_thread};
+pub use committed::{commit, commit_snapshot, set_leadership};
 pub use drive::{drive, status};
 pub use engine::{Engine, Parts, Settings};
 pub use error::Error;

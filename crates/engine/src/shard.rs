@@ -157,7 +157,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
         mail.waiting_bytes = 0;
         if std::mem::take(&mut mail.leader) {
-            local.ask_again(now(), true);
+            local.ask_again(now(), true, Duration::ZERO);
         }
         local.wake_streams();
         if std::mem::take(&mut mail.stopping) {
@@ -221,7 +221,12 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     pub fn sweep<H: Host>(&self, host: &H, limit: Duration) {
         let now = host.now();
         let local = &mut *self.local.borrow_mut();
-        local.ask_again(now, false);
+        // Without Raft the host repeats lost rounds itself, and no change of leader reveals a lost proposal.
+        let (lost, longest_wait) = match host.engine().node {
+            Some(_) => (LOST, LONGEST_WAIT),
+            None => (Duration::MAX, 4 * limit),
+        };
+        local.ask_again(now, false, lost);
         local.hub.tick(now);
         self.count_watchers(host, local);
         local.wake_streams();
@@ -231,7 +236,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         local.swept = now;
         local.waiters.retain(|_, waiter| !waiter.answer.is_cancelled());
         let late = local.waiters.extract_if(|_, waiter| {
-            let limit = if waiter.answer.is_patient() { LONGEST_WAIT } else { limit };
+            let limit = if waiter.answer.is_patient() { longest_wait } else { limit };
             now.saturating_sub(waiter.since) > limit
         });
         for (_, waiter) in late {
@@ -386,11 +391,11 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
         }
     }
 
-    /// Proposes postponed requests again, and repeats the read round if it failed or was lost: one that is old, or any
-    /// if the leader has changed.
-    fn ask_again(&mut self, now: Duration, leader_changed: bool) {
+    /// Proposes postponed requests again, and repeats the read round if it failed or was lost: one that is as old
+    /// as `lost`.
+    fn ask_again(&mut self, now: Duration, leader_changed: bool, lost: Duration) {
         let resumed = self.reads.resume();
-        let again = self.reads.give_up(now, if leader_changed { Duration::ZERO } else { LOST });
+        let again = self.reads.give_up(now, lost);
         // Planted: proposed-twice.
         if planted::is("proposed-twice") && leader_changed {
             self.postponed = self.waiters.keys().copied().collect();

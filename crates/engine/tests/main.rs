@@ -3,6 +3,7 @@
 
 mod configuration;
 mod node;
+mod without_raft;
 
 use std::time::Duration;
 

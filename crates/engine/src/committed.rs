@@ -1,0 +1,54 @@
+//! The border of the pipeline at the committed entry.
+//!
+//! Applying and serving need only what passes through these functions: committed entries in order, snapshots, read indexes,
+//! and the current leader. In a member, [`crate::drive`] gets them from Raft. A host without Raft
+//! ([`crate::Engine::without_raft`]) gets them elsewhere, calls these functions from one thread, and then calls [`crate::drive`].
+
+use raft::{Entry, Snapshot};
+
+use crate::apply_queue::ApplyJob;
+use crate::host::Host;
+use crate::lost_leader;
+use crate::mailbox::Mailbox;
+use crate::raft_status::Leadership;
+
+/// Queues committed entries to be applied. They must be durable on this machine.
+///
+/// # Panics
+/// If they do not continue the entries or the snapshot of the previous call.
+pub fn commit<H: Host>(host: &H, entries: Vec<Entry>) {
+    let engine = host.engine();
+    let Some(first) = entries.first() else { return };
+    let before = engine.status.committed();
+    assert_eq!(first.index.0, before + 1, "each entry comes once and in order, and {before} was the last");
+    engine.status.set_committed(before + entries.len() as u64);
+    engine.apply_queue.push(ApplyJob::Committed(entries));
+}
+
+/// Queues a snapshot for [`Host::install`]. Its record must be durable in the WAL.
+pub fn commit_snapshot<H: Host>(host: &H, snapshot: Snapshot) {
+    let engine = host.engine();
+    engine.status.set_committed(snapshot.meta.index.0);
+    engine.apply_queue.push(ApplyJob::Install(snapshot));
+}
+
+/// Publishes a change of term, leader or role.
+pub fn set_leadership<H: Host>(host: &H, now: Leadership) {
+    let engine = host.engine();
+    let before = engine.status.leadership();
+    engine.status.set_leadership(now);
+    lost_leader::follow(host, before, now);
+    if before.leads && (!now.leads || before.term != now.term) {
+        // Another member is the primary for leases now.
+        engine.shared.lessor.lock().demote();
+    }
+    let is_another = now.leader != 0 && before.leader != now.leader;
+    if is_another {
+        *engine.leader_changed.lock() = Some(host.now());
+    }
+    host.leadership_changed(before, now);
+    if is_another {
+        // The previous leader may never respond to the requests that it was sent.
+        engine.mailboxes.iter().for_each(Mailbox::post_leader);
+    }
+}
