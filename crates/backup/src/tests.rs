@@ -4,6 +4,7 @@
 mod accidents;
 mod cluster;
 mod first_release;
+mod lives_format;
 mod model;
 
 use std::sync::Arc;
