@@ -6,6 +6,7 @@ use bytes::Bytes;
 use raft::SnapshotMeta;
 use sha2::{Digest as _, Sha256};
 
+use crate::clock::periods;
 use crate::codec::{Decoder, Encoder, Sink};
 use crate::error::Error;
 use crate::increment::Increment;
@@ -190,6 +191,7 @@ impl Archive {
             entry,
             stored,
             times,
+            periods: periods(spans.iter().copied()),
         })
     }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::life::Life;
-use crate::manifest::{FULLS, Id, LOGS, Listed, MANIFESTS, Manifest, Name, PUBLISHED};
+use crate::manifest::{FULLS, Id, LOGS, Listed, MANIFESTS, Manifest, Name, PUBLISHED, position_of_increment};
 use crate::objects::Object;
 use crate::planted::{Fault, is_planted};
 
@@ -61,6 +61,8 @@ pub struct Catalog {
     pub(crate) entries: Vec<Entry>,
     /// Manifests that are damaged or missing and that no later one of their group replaces, with the cause.
     pub(crate) broken: Vec<(Name, String)>,
+    /// Manifests that a leader of the first release has pruned. It leaves their markers.
+    pub(crate) pruned: Vec<Name>,
     /// The files in `published`.
     pub(crate) markers: BTreeSet<String>,
     /// When each manifest was written, by the bucket's clock.
@@ -166,6 +168,17 @@ impl Catalog {
             (own.life, own.full) == (name.life, name.full) && own.last >= name.last && entry.follows(name)
         };
         self.broken.retain(|(name, _)| !self.entries.iter().any(|entry| is_copy(entry, name)));
+        let is_pruned = |name: &Name| {
+            let is_later = |own: &Name| own.is_legacy && (own.history, own.full) > (name.history, name.full);
+            gone.contains(&name.file) && self.entries.iter().any(|entry| is_later(&entry.name))
+        };
+        let (pruned, broken): (Vec<_>, _) =
+            std::mem::take(&mut self.broken).into_iter().partition(|(name, _)| is_pruned(name));
+        let is_in_group = |name: &&Name| {
+            !self.written.contains_key(&name.file)
+                && pruned.iter().any(|(one, _)| one.group() == name.group())
+        };
+        (self.pruned, self.broken) = (self.names.iter().filter(is_in_group).cloned().collect(), broken);
         Ok(gone)
     }
 
@@ -195,13 +208,14 @@ impl Catalog {
 
     /// Whether a later life has replaced the one that ends with this manifest, or an operator has retired it.
     fn is_replaced(&self, end: &Entry) -> bool {
-        // The first release numbered its histories, but two of them could be written at the same time.
+        // The first release numbered its histories, and does not say which manifests precede them. Two of them could be
+        // written at the same time.
         let begin = |history: u32| {
             let own = self.entries.iter().filter(|entry| entry.name.history == history);
             own.map(|entry| entry.manifest.full.time).min()
         };
         let is_next_history = |other: &Entry| {
-            end.name.is_legacy
+            (end.name.is_legacy || other.name.life.is_legacy())
                 && other.name.history > end.name.history
                 && begin(other.name.history) >= Some(end.manifest.end().time)
         };
@@ -218,6 +232,19 @@ impl Catalog {
         let is_head =
             |name: &Name| !self.is_retired(name) && !self.entries.iter().any(|entry| entry.follows(name));
         self.broken.iter().filter(move |(name, _)| is_head(name))
+    }
+
+    /// An increment that continues a life although no manifest lists it, and its last entry. Its manifest is lost, or is about to
+    /// be written.
+    pub(crate) fn unlisted(&self, life: &Life) -> Option<(&str, u64)> {
+        let (end, (term, _)) = (life.last().index, life.newest().end_entry());
+        let is_listed = |name: &str| {
+            self.entries.iter().flat_map(|entry| &entry.manifest.log).any(|part| part.name == name)
+        };
+        self.objects.keys().find_map(|name| {
+            let (first, last, its_term) = position_of_increment(name)?;
+            (first == end + 1 && its_term >= term && !is_listed(name)).then_some((name.as_str(), last))
+        })
     }
 
     /// Why an object cannot be used, as far as the listing shows.
@@ -240,6 +267,11 @@ impl Catalog {
     /// Describes the manifests that are damaged or missing.
     pub fn broken_manifests(&self) -> impl Iterator<Item = &str> {
         self.broken.iter().map(|(_, why)| why.as_str())
+    }
+
+    /// When the newest manifest of a life was written, by the bucket's clock.
+    pub fn written_at(&self, life: &Life) -> i64 {
+        self.written.get(&life.end.name.file).copied().unwrap_or(0)
     }
 
     /// The highest revision in any life.

@@ -37,13 +37,14 @@
 //! | `search`, `times` | from a request to a route of objects |
 //! | `replay`, `extract`, `verify` | from a route to a snapshot, to keys, or to a verdict |
 //! | `prune`, `retention`, `schedule` | what is deleted, and when backups are due |
-//! | `moment` | the map from time to revision |
+//! | `moment`, `clock` | the map from time to revision, and where a wrong clock has made it unreliable |
 //! | `origin` | what a restored member knows about its state |
 //! | `archive`, `manifest`, `increment`, `codec`, `seal` | the objects and their formats |
 //! | `objects`, `folder`, `http` | folders and buckets |
 
 mod archive;
 mod catalog;
+mod clock;
 mod codec;
 mod control;
 mod drill;
@@ -89,7 +90,7 @@ pub use replay::{Progress, rehearse, save};
 pub use retention::Retention;
 pub use schedule::{Schedule, seconds};
 pub use seal::Keys;
-pub use search::{Found, Until, Wanted, find};
+pub use search::{Found, Until, Wanted, find, settle};
 pub use source::{Beginning, Source};
 pub use verify::{Verified, verify};
 pub use writer::{Plan, run};

@@ -98,7 +98,7 @@ impl Life {
     }
 
     /// The last state. A manifest of an earlier leader may reach further than the newest one.
-    pub(crate) fn last(&self) -> Moment {
+    pub fn last(&self) -> Moment {
         let later = |last: Moment, end: Moment| if end.index > last.index { end } else { last };
         self.manifests().map(Manifest::end).fold(self.newest().end(), later)
     }

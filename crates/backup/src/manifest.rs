@@ -20,6 +20,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use crate::clock::Period;
 use crate::error::Error;
 use crate::moment::{Moment, Span};
 
@@ -39,6 +40,11 @@ impl Id {
     /// An id that differs from those of the first release's histories, which are small numbers.
     pub(crate) fn of(random: u64) -> Id {
         Id(random | 1 << 60)
+    }
+
+    /// Whether this is a history of the first release.
+    pub(crate) fn is_legacy(self) -> bool {
+        self.0 <= u32::MAX.into()
     }
 }
 
@@ -157,6 +163,9 @@ pub struct Part {
     /// The first and the last second of its spans, if it has any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub times: Option<(i64, i64)>,
+    /// A summary of its spans.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) periods: Vec<Period>,
 }
 
 impl Part {
@@ -197,6 +206,12 @@ pub struct Manifest {
     /// When a restore drill last succeeded in this life.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drilled: Option<i64>,
+    /// True if its writer has stopped after it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) closed: bool,
+    /// If its writer has taken over from one that may still run: when that one had last written, by the bucket's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) displaced_at: Option<i64>,
 }
 
 /// An object that a manifest lists: its name, and how it is stored.
@@ -218,6 +233,8 @@ impl Manifest {
             parent: None,
             after: BTreeMap::new(),
             drilled: None,
+            closed: false,
+            displaced_at: None,
         }
     }
 
@@ -318,6 +335,13 @@ impl Name {
     pub(crate) fn group(&self) -> (Id, u64) {
         (self.writer, self.full)
     }
+}
+
+/// The first entry, the last entry and its term, as the name of an increment has them.
+pub(crate) fn position_of_increment(name: &str) -> Option<(u64, u64, u64)> {
+    let mut numbers = name.strip_prefix(LOGS)?.strip_prefix('/')?.strip_suffix(".log")?.split('-');
+    let mut next = || numbers.next()?.parse().ok();
+    Some((next()?, next()?, next()?))
 }
 
 /// The folder of a cluster.

@@ -3,8 +3,8 @@
 //! A note has the last state that the member saw during one second. A time means the instant at which that second begins, so its
 //! state never includes a later write.
 //!
-//! The map never goes backwards, and it records where it has no data: while the member was down, paused or without a leader, and
-//! while its clock was behind an earlier note. Times in those periods are refused.
+//! Notes are in the order of the log. The map records where it has no data: while the member was down, paused, without a leader
+//! or lagging. Those times are refused, and so are the times that `clock` finds unreliable.
 
 use std::collections::VecDeque;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -12,6 +12,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use prost::Message;
 use serde::{Deserialize, Serialize};
+
+use crate::clock::{Timeline, periods};
 
 /// The state of a cluster at a second.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -78,14 +80,15 @@ pub fn time_text(time: i64) -> String {
 pub struct Note {
     /// What was current when.
     pub moment: Moment,
-    /// The earliest time at which the entries since the previous note can have been written.
+    /// The earliest time at which the entries since the previous note can have been written. It is after the note's own time
+    /// if the clock went back.
     pub since: i64,
 }
 
 impl Note {
     /// The length of the period in which its entries were written.
     fn uncertainty(&self) -> i64 {
-        self.moment.time - self.since
+        if self.since > self.moment.time { i64::MAX } else { self.moment.time - self.since }
     }
 
     /// The span of its state from the next second on.
@@ -100,8 +103,8 @@ impl Note {
         let observed = self.span(if next.uncertainty() <= RESOLUTION { end } else { next.since });
         let inferred = Span { from: observed.until + 1, until: end, is_inferred: true, ..observed };
         let is_unchanged = next.moment.revision == self.moment.revision;
-        let spans = [observed].into_iter().chain(is_unchanged.then_some(inferred));
-        spans.filter(move |span| span.from <= end)
+        let observed = (observed.from <= end.max(next.since)).then_some(observed);
+        observed.into_iter().chain((is_unchanged && inferred.from <= end).then_some(inferred))
     }
 }
 
@@ -115,6 +118,9 @@ pub(crate) const RESOLUTION: i64 = 3;
 /// A larger step between two readings of the clock means that the process was paused or the clock was set.
 const JUMP: i64 = 5;
 
+/// For how many seconds after a [`Moments::confirm`] a member counts as up to date.
+const CONFIRMED_FOR: i64 = 2;
+
 const MINUTE: i64 = 60;
 
 /// The moments that one member knows.
@@ -125,16 +131,20 @@ pub struct Moments(Mutex<Noted>);
 struct Noted {
     /// The last applied entry and the revision after it.
     newest: (u64, i64),
-    /// Neither times nor indexes decrease.
+    /// Indexes do not decrease.
     kept: VecDeque<Note>,
+    /// How many notes this process has made.
+    made: u64,
     /// The last time at which the last note was known to be current.
     current_at: i64,
     /// Whether the cluster may have entries that this member has not applied.
     is_behind: bool,
     /// The last reading of the clock.
     clock: Option<i64>,
-    /// For how many seconds the clock has been running behind `current_at`.
-    contradicted_for: i64,
+    /// The last time at which the member was known to be up to date; none if it cannot lag.
+    confirmed_at: Option<i64>,
+    /// Derived from the notes, as of this `current_at`.
+    timeline: Option<(i64, Timeline)>,
 }
 
 impl Moments {
@@ -153,6 +163,12 @@ impl Moments {
     /// From now on this member may apply entries that were written long before: it starts, or has no leader.
     pub fn fall_behind(&self) {
         self.0.lock().is_behind = true;
+    }
+
+    /// Records that this member has applied all that was committed before `time`. Notes stop unless that is repeated every
+    /// second. `None` is for a member that is alone, and so cannot lag.
+    pub fn confirm(&self, time: Option<i64>) {
+        self.0.lock().confirmed_at = time;
     }
 
     /// Whether notes are suspended until [`Moments::catch_up`].
@@ -202,34 +218,29 @@ impl Moments {
     pub(crate) fn spans(&self, first: u64, last: u64) -> Vec<Span> {
         let noted = self.0.lock();
         let from = noted.kept.partition_point(|note| note.moment.index < first);
-        let mut spans = Vec::new();
-        for (at, note) in
-            (from..).zip(noted.kept.range(from..)).take_while(|(_, note)| note.moment.index <= last)
-        {
-            match noted.kept.get(at + 1) {
-                Some(next) => spans.extend(note.spans(next)),
-                None if noted.current_at > note.moment.time => spans.push(note.span(noted.current_at)),
-                None => {}
-            }
-        }
-        spans
+        let spans = noted.spans(from).take_while(|(note, _)| note.moment.index <= last);
+        spans.map(|(_, span)| span).collect()
     }
 
-    /// The notes that were made after `time`. That of the running second may still change.
-    pub fn after(&self, time: i64) -> Vec<Note> {
+    /// How many notes this process has made, and those after the first `known` of them; all notes if that is none. The note of
+    /// the second `running` may still change, and is left out.
+    pub fn complete(&self, known: Option<u64>, running: i64) -> (u64, Vec<Note>) {
         let noted = self.0.lock();
-        let from = noted.kept.partition_point(|note| note.moment.time <= time);
-        noted.kept.range(from..).copied().collect()
+        let new = known.map_or(usize::MAX, |known| noted.made.saturating_sub(known) as usize);
+        let mut notes: Vec<Note> =
+            noted.kept.range(noted.kept.len().saturating_sub(new)..).copied().collect();
+        let open = notes.pop_if(|last| noted.made > 0 && last.moment.time == running);
+        (noted.made - u64::from(open.is_some()), notes)
+    }
+
+    /// How many notes this process has made.
+    pub fn made(&self) -> u64 {
+        self.0.lock().made
     }
 
     /// The time of the first note.
     pub fn first(&self) -> Option<i64> {
         self.0.lock().kept.front().map(|first| first.moment.time)
-    }
-
-    /// The time of the last note.
-    pub fn last(&self) -> Option<i64> {
-        self.0.lock().kept.back().map(|last| last.moment.time)
     }
 
     /// The state at the beginning of the second `time`, and when it was written.
@@ -238,63 +249,79 @@ impl Moments {
     /// It is not known. The error has the nearest known times before and after it.
     pub fn at(&self, time: i64) -> Result<Moment, (Option<i64>, Option<i64>)> {
         let noted = self.0.lock();
-        let after = noted.kept.partition_point(|note| note.moment.time < time);
-        let next = noted.kept.get(after);
-        let Some(found) = after.checked_sub(1).map(|at| noted.kept[at]) else {
-            return Err((None, next.map(|next| next.moment.time + 1)));
-        };
-        match next {
-            Some(next) => {
-                let known = found.spans(next).last().map_or(found.moment.time, |span| span.until);
-                if time <= known { Ok(found.moment) } else { Err((Some(known), Some(next.moment.time + 1))) }
-            }
-            None if time <= noted.current_at => Ok(found.moment),
-            None if noted.is_behind => Err((Some(noted.current_at), None)),
-            None => Ok(Moment { time, index: noted.newest.0, revision: noted.newest.1 }),
+        let timeline = noted.timeline();
+        if let Some((from, until)) = timeline.unreliable(time) {
+            return Err((
+                noted.spans(0).any(|(_, span)| span.from < from).then_some(from - 1),
+                Some(until + 1),
+            ));
         }
+        let matching = noted.spans(0).filter(|(_, span)| span.contains(time));
+        let usable = matching.filter(|(_, span)| !span.is_inferred || timeline.admits(*span));
+        if let Some((note, _)) = usable.min_by_key(|(_, span)| span.is_inferred) {
+            return Ok(note.moment);
+        }
+        if time > noted.current_at && !noted.is_behind && !noted.kept.is_empty() {
+            return Ok(Moment { time, index: noted.newest.0, revision: noted.newest.1 });
+        }
+        let before = noted.spans(0).map(|(_, span)| span.until).filter(|until| *until < time).max();
+        let after = noted.kept.iter().map(|note| note.moment.time + 1).filter(|from| *from > time).min();
+        Err((before, after))
     }
 
     /// When a revision was written; none if that is not known.
     pub fn written(&self, revision: i64) -> Option<i64> {
-        let noted = self.0.lock();
+        let mut noted = self.0.lock();
         let at = noted.kept.partition_point(|note| note.moment.revision < revision);
-        let Some(note) = noted.kept.get(at) else {
+        let Some(note) = noted.kept.get(at).copied() else {
             // In the running second.
             return (!noted.is_behind && noted.current_at > 0).then_some(noted.current_at);
         };
         // Only notes this old can have been merged to one per minute.
         let may_be_merged = noted.kept.len() - at > KEPT / 2;
-        let limit = if may_be_merged { 2 * MINUTE } else { JUMP };
-        (note.uncertainty() <= limit).then_some(note.moment.time)
+        let limit = if may_be_merged { 2 * MINUTE } else { RESOLUTION };
+        // A caller asks for many revisions at once.
+        let (now, cached) = (noted.current_at, noted.timeline.take());
+        let timeline =
+            cached.filter(|(at, _)| *at == now).map_or_else(|| noted.timeline(), |(_, known)| known);
+        let is_known = note.uncertainty() <= limit && timeline.unreliable(note.moment.time).is_none();
+        noted.timeline = Some((now, timeline));
+        is_known.then_some(note.moment.time)
     }
 }
 
 impl Noted {
+    /// The spans of the notes from position `from` on.
+    fn spans(&self, from: usize) -> impl Iterator<Item = (&Note, Span)> {
+        (from..).zip(self.kept.range(from..)).flat_map(|(at, note)| {
+            let next = self.kept.get(at + 1);
+            let open =
+                (next.is_none() && self.current_at > note.moment.time).then(|| note.span(self.current_at));
+            next.map(|next| note.spans(next)).into_iter().flatten().chain(open).map(move |span| (note, span))
+        })
+    }
+
+    fn timeline(&self) -> Timeline {
+        // A note of the running second has no span yet, but may show that the clock went back.
+        let open = self.kept.back().filter(|last| last.moment.time >= self.current_at);
+        let spans = self.spans(0).map(|(_, span)| span).chain(open.map(|last| last.span(self.current_at)));
+        Timeline::new(periods(spans), self.clock.unwrap_or(self.current_at))
+    }
+
     /// Checks a reading of the clock. Returns false if nothing may be noted with it.
     fn read_clock(&mut self, time: i64) -> bool {
         // Two threads read the clock, so readings may arrive out of order by a second.
         let step = self.clock.replace(time).map_or(0, |before| time - before);
-        let is_steady = (-1..=JUMP).contains(&step);
-        if time < self.current_at - 1 {
-            self.contradicted_for = if is_steady { self.contradicted_for + step } else { 0 };
+        let (is_steady, went_back) = ((-1..=JUMP).contains(&step), time < self.current_at - 1);
+        if let Some(confirmed) = self.confirmed_at.filter(|confirmed| time > confirmed + CONFIRMED_FOR) {
+            // Entries may have been on their way since then.
+            let noted = self.kept.back().map_or(0, |last| last.moment.time);
+            self.current_at = self.current_at.min(confirmed.max(noted));
             self.is_behind = true;
-            self.drop_future(time);
             return false;
         }
-        self.contradicted_for = 0;
-        self.is_behind |= !is_steady;
-        is_steady && time >= self.current_at
-    }
-
-    /// The clock is behind the notes: either it is wrong now, or it was wrong when they were made. The clock that has run for
-    /// longer counts, so a short start in 1970 drops nothing, and a short trip to the future does not block notes for years.
-    fn drop_future(&mut self, time: i64) {
-        let future = self.kept.partition_point(|note| note.moment.time < time);
-        let began = self.kept.get(future).map_or(time, |first| first.moment.time);
-        if self.contradicted_for >= MINUTE.max(self.current_at - began) {
-            self.kept.truncate(future);
-            self.current_at = self.kept.back().map_or(0, |last| last.moment.time);
-        }
+        self.is_behind |= !is_steady || went_back;
+        is_steady && (went_back || time >= self.current_at)
     }
 
     fn record(&mut self, time: i64, even_if_unchanged: bool) {
@@ -305,7 +332,9 @@ impl Noted {
             Some(last) if last.moment.index > index => return,
             // A note that ends a gap stays as it is, since later entries of its second have a known time.
             Some(last)
-                if last.moment.time == time && (last.uncertainty() <= JUMP || last.moment.index == index) =>
+                if last.moment.time == time
+                    && self.current_at == time
+                    && (last.uncertainty() <= RESOLUTION || last.moment.index == index) =>
             {
                 last.moment = moment;
             }
@@ -313,6 +342,7 @@ impl Noted {
             _ if index == 0 => {}
             _ => {
                 self.kept.push_back(Note { moment, since: self.current_at });
+                self.made += 1;
                 if self.kept.len() > KEPT {
                     self.thin();
                 }
@@ -384,7 +414,7 @@ mod tests {
         moments.close(1_999);
         // It is down for twenty seconds, in which the others write.
         let again = Moments::default();
-        again.restore(moments.after(0));
+        again.restore(moments.complete(None, 0).1);
         again.fall_behind();
         run(&again, 2_020..2_100);
         assert_eq!([199, 200, 202, 203].map(|at| again.written(at)), [Some(1_990), None, None, Some(2_030)]);
@@ -437,10 +467,66 @@ mod tests {
         run(&moments, 1_000..1_100);
         run_with(&moments, 1_100..1_130, 900_000);
         run(&moments, 1_130..1_300);
-        assert_eq!(moments.last(), Some(1_290));
-        for (time, revision) in [(1_055, Some(105)), (1_120, None), (1_255, Some(125))] {
+        for (time, revision) in [(1_055, Some(105)), (1_120, None), (1_135, Some(113)), (901_115, None)] {
             assert_eq!(revision_at(&moments, time), revision, "at {time}");
         }
+    }
+
+    /// One start with a wrong clock between two with a right one, for all combinations of error, length and downtime.
+    #[test]
+    fn a_start_with_a_wrong_clock_gives_no_wrong_revision() {
+        const BEGIN: i64 = 100_000_000;
+        for offset in [10, 15, 100, 5_000, 31_000_000].into_iter().flat_map(|offset| [offset, -offset]) {
+            for (first, length, down) in [0, 20].into_iter().flat_map(|first| {
+                [4, 40].into_iter().flat_map(move |length| [0, 3].map(|down| (first, length, down)))
+            }) {
+                // Nothing contradicts a first start that is behind.
+                if first == 0 && offset < 0 {
+                    continue;
+                }
+                let (mut notes, mut truth, mut time) = (Vec::new(), Vec::new(), BEGIN);
+                let mut moments = Moments::default();
+                for (seconds, offset) in [(first, 0), (length, offset), (150, 0)] {
+                    moments = Moments::default();
+                    moments.restore(notes);
+                    moments.fall_behind();
+                    for _ in 0..seconds {
+                        time += 1;
+                        truth.push(time);
+                        moments.applied(truth.len() as u64, truth.len() as i64);
+                        moments.catch_up(time + offset);
+                    }
+                    notes = moments.complete(None, 0).1;
+                    time += down;
+                }
+                let case = format!("{first} s right, {length} s wrong by {offset}, down for {down}");
+                let end = time - down;
+                for time in (BEGIN - 20..=end).step_by(3) {
+                    let expected = truth.partition_point(|written| *written < time) as i64;
+                    let found = revision_at(&moments, time);
+                    assert!(found.is_none_or(|found| found == expected), "{case}: {found:?} at {time}");
+                }
+                for (revision, time) in (1..).zip(&truth) {
+                    let found = moments.written(revision);
+                    assert!(found.is_none_or(|found| found == *time), "{case}: {revision} at {found:?}");
+                }
+                assert!(offset == 5_000 || revision_at(&moments, end).is_some(), "{case}: it never recovers");
+            }
+        }
+    }
+
+    #[test]
+    fn a_member_that_lags_dates_nothing() {
+        let moments = Moments::default();
+        run(&moments, 1_000..1_010);
+        moments.confirm(Some(1_009));
+        // Its clock runs, but revision 101 of second 1,010 arrives four seconds late.
+        (1_010..=1_014).for_each(|time| moments.note(time));
+        assert_eq!(revision_at(&moments, 1_011), None);
+        moments.confirm(Some(1_014));
+        run(&moments, 1_014..1_016);
+        assert_eq!((revision_at(&moments, 1_012), moments.written(101)), (None, None));
+        assert_eq!((revision_at(&moments, 1_009), revision_at(&moments, 1_015)), (Some(100), Some(101)));
     }
 
     #[test]
@@ -451,7 +537,7 @@ mod tests {
             moments.applied(time as u64, time);
             moments.note(time);
         }
-        let kept = moments.after(0);
+        let kept = moments.complete(None, 0).1;
         assert!(kept.len() <= KEPT && kept[0].moment.time <= MINUTE, "{}", kept.len());
         for revision in (2..end).step_by(997) {
             let after = moments.written(revision).unwrap() - revision;

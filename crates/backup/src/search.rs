@@ -1,16 +1,26 @@
 //! Selects the life and the route for a request, or explains why there is none.
 
+use std::time::Duration;
+
+use tokio::time::sleep;
+
 use crate::archive::Archive;
-use crate::catalog::Catalog;
+use crate::catalog::{Cache, Catalog};
 use crate::error::Error;
 use crate::life::{Defects, Life, Route, Target};
 use crate::manifest::Id;
-use crate::moment::{Moment, time_text};
+use crate::moment::{Moment, time_text, unix_time};
 use crate::planted::{Fault, is_planted};
 use crate::times;
 
 /// How many damaged or missing objects a search works around.
 const DETOURS: usize = 20;
+
+/// How often a reader lists again, and at which interval, until the manifest of a new increment has arrived.
+const LISTINGS: (usize, Duration) = (12, Duration::from_millis(250));
+
+/// Within so many seconds, a running leader writes its next manifest.
+const HEARTBEAT: i64 = 25;
 
 /// A moment of the past.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,8 +63,6 @@ pub struct Found {
     pub route: Route,
     /// The highest revision in any life of the cluster.
     pub highest_revision: i64,
-    /// The life before this one, and its last state.
-    pub earlier: Option<(Id, Moment)>,
     /// The damage that the route avoids.
     pub avoided: Vec<String>,
 }
@@ -65,6 +73,33 @@ pub struct Found {
 /// There is no such state, or several. The message lists what can be restored.
 pub async fn find(archive: &Archive, wanted: Wanted) -> Result<Found, Error> {
     Search::new(archive, wanted).next().await
+}
+
+/// Waits until it is known whether the latest life has a rival. A copy of a cluster that has just started looks like its
+/// successor until the original writes again. `on_wait` is called with the most seconds that this takes, if it has to wait.
+///
+/// # Errors
+/// The bucket failed.
+pub async fn settle(archive: &Archive, on_wait: impl FnOnce(i64)) -> Result<(), Error> {
+    let (mut on_wait, mut cache, mut deadline) = (Some(on_wait), Cache::new(), HEARTBEAT);
+    for waited in 0.. {
+        let catalog = Catalog::of_manifests(archive, &mut cache).await?;
+        let now = unix_time().max(catalog.bucket_time());
+        let latest: Vec<Life> = catalog.lives().into_iter().filter(|life| life.is_latest).collect();
+        let left = match &latest[..] {
+            [life] => life.newest().displaced_at.map_or(0, |at| at + HEARTBEAT - now),
+            _ => 0,
+        };
+        deadline = deadline.min(waited + left);
+        if waited >= deadline {
+            break;
+        }
+        if let Some(on_wait) = on_wait.take() {
+            on_wait(deadline);
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+    Ok(())
 }
 
 /// A search that continues when an object of its route turns out to be damaged, or was pruned meanwhile.
@@ -94,6 +129,7 @@ impl<'a> Search<'a> {
     /// Lists the folder, and finds a route.
     pub(crate) async fn next(&mut self) -> Result<Found, Error> {
         let mut missing_before = Defects::new();
+        let (mut awaited, mut listings) = (None, 0);
         loop {
             let catalog = Catalog::load(self.archive).await?;
             let lives = catalog.lives();
@@ -101,7 +137,30 @@ impl<'a> Search<'a> {
             let missing = catalog.defects(life);
             let defects: Defects = missing.clone().into_iter().chain(self.rejected.clone()).collect();
             match self.within(&catalog, &lives, life, &defects).await {
-                Ok(found) => return Ok(found),
+                Ok(found) => {
+                    // An increment that was uploaded after the first listing is newer than the request.
+                    let unlisted = catalog.unlisted(life).filter(|_| self.wanted.until == Until::Newest);
+                    let Some((name, _)) =
+                        unlisted.filter(|(_, last)| found.moment.index < *awaited.get_or_insert(*last))
+                    else {
+                        return Ok(found);
+                    };
+                    listings += 1;
+                    if listings > LISTINGS.0 {
+                        let why = format!(
+                            "{name} has later writes than revision {}, but its manifest is lost or was never written",
+                            found.moment.revision
+                        );
+                        return Err(not_covered(
+                            &catalog,
+                            &lives,
+                            (life, &defects),
+                            Until::Newest,
+                            Some(why),
+                        ));
+                    }
+                    sleep(LISTINGS.1).await;
+                }
                 // Objects may have been pruned between the two listings. Then their manifests are gone now, too.
                 Err(Error::NotCovered(_))
                     if missing_before.len() < DETOURS
@@ -146,15 +205,12 @@ impl<'a> Search<'a> {
             Some(moment) => moment,
             None => self.first_state_with(&route).await?,
         };
-        let earlier =
-            lives.iter().rfind(|other| !other.is_latest && other.end.name.history < life.end.name.history);
         Ok(Found {
             life: life.id,
             is_latest_life: life.is_latest,
             moment,
             route,
             highest_revision: catalog.highest_revision(),
-            earlier: earlier.map(|other| (other.id, other.last())),
             avoided: self.rejected.values().cloned().collect(),
         })
     }

@@ -23,6 +23,7 @@ pub(crate) struct Session {
     parent: Option<Parent>,
     after: BTreeMap<Id, u64>,
     sequence: u64,
+    displaced_at: Option<i64>,
     /// The manifest that increments are added to; none until there is a usable full backup.
     pub(crate) manifest: Option<Manifest>,
     /// An uploaded full backup that has no manifest yet.
@@ -31,6 +32,8 @@ pub(crate) struct Session {
     pub(crate) published: Option<String>,
     /// How often moments were lost since this was last reset.
     pub(crate) gaps: u64,
+    /// Whether the member is stopping.
+    pub(crate) is_closed: bool,
 }
 
 impl Session {
@@ -58,6 +61,12 @@ impl Session {
             let Moment { index, revision, .. } = life.newest().end();
             Parent { life: life.end.name.life, index, revision }
         };
+        // Another member of the same life has lost its leadership. Any other writer may be the original of this copy.
+        let may_still_run = |life: &&Life| {
+            let is_continued = !is_forced && own.is_some_and(|own| own.id == life.id);
+            let is_succeeded = is_continued && life.newest().member != format!("{:x}", source.id());
+            life.is_latest && !life.newest().closed && !life.end.name.is_legacy && !is_succeeded
+        };
         let mut session = Session {
             life: Id::of(source.random()),
             writer: Id::of(source.random()),
@@ -65,10 +74,12 @@ impl Session {
             parent: own.map(branch).or(source.beginning().parent),
             after: BTreeMap::new(),
             sequence: 0,
+            displaced_at: lives.iter().filter(may_still_run).map(|life| catalog.written_at(life)).max(),
             manifest: None,
             uploaded: None,
             published: None,
             gaps: 0,
+            is_closed: false,
         };
         if let Some(own) = own.filter(|_| !is_forced) {
             let Entry { name, manifest } = &own.end;
@@ -192,6 +203,7 @@ impl Session {
         env!("CARGO_PKG_VERSION").clone_into(&mut manifest.version);
         (manifest.history, manifest.parent, manifest.drilled) = (self.history, self.parent, drilled);
         manifest.after.clone_from(&self.after);
+        (manifest.closed, manifest.displaced_at) = (self.is_closed, self.displaced_at);
         // Raised first, since a write that reports a failure may have happened.
         self.sequence += 1;
         let (file, bytes) = manifest.encode(self.life, self.writer, self.sequence)?;
@@ -214,7 +226,7 @@ impl Session {
                     && full.is_none_or(|entry| entry.manifest.full.name == later.manifest.full.name)
             })
         };
-        catalog.names.iter().filter(is_replaced).collect()
+        catalog.names.iter().filter(is_replaced).chain(&catalog.pruned).collect()
     }
 }
 

@@ -1,9 +1,10 @@
 //! Finds the state of a time in the spans that leaders have stored with their increments.
 //!
-//! Each span stands for itself: one member saw one state during these seconds. So a wrong clock or a missing increment can make a
-//! time unknown or ambiguous, but cannot shift other times.
+//! Each span stands for itself: one member saw one state during these seconds. So a missing increment makes times unknown,
+//! but cannot shift other times. `clock` decides which times a wrong clock has made unreliable.
 
 use crate::archive::Archive;
+use crate::clock::{Period, Timeline};
 use crate::error::Error;
 use crate::increment::Increment;
 use crate::life::{Defects, Life, Target};
@@ -18,6 +19,13 @@ pub(crate) async fn state_at(
     time: i64,
     defects: &Defects,
 ) -> Result<Result<Moment, String>, Error> {
+    let timeline = Timeline::new(periods(life), unix_time());
+    if let Some((from, until)) = timeline.unreliable(time) {
+        let (from, until) = (time_text(from), time_text(until));
+        return Ok(Err(format!(
+            "its revision is not known, because a clock went back: the times from {from} to {until} are unreliable"
+        )));
+    }
     let parts = life.parts(defects);
     let mut spans: Vec<Span> = life.entries.iter().flat_map(|entry| &entry.manifest.spans).copied().collect();
     let is_near = |(from, until): (i64, i64)| from - RESOLUTION <= time && time <= until + RESOLUTION;
@@ -36,7 +44,7 @@ pub(crate) async fn state_at(
             }
         }
     }
-    let found = choose(&spans, &parts, time);
+    let found = choose(&spans, &parts, &timeline, time);
     // The time of a full backup selects it, even if the state at the beginning of that second is gone.
     let mut listed = life.manifests().map(|manifest| manifest.full.moment());
     let is_kept = |state: &Moment| life.route(Target::Entry(state.index), defects).is_some();
@@ -53,8 +61,27 @@ pub(crate) async fn state_at(
     }))
 }
 
+/// The periods in the manifests of a life.
+fn periods(life: &Life) -> Vec<Period> {
+    let manifests = || life.entries.iter().map(|entry| &entry.manifest);
+    let of_parts = manifests().flat_map(|manifest| &manifest.log).flat_map(|part| &part.periods).copied();
+    of_parts.chain(manifests().flat_map(|manifest| &manifest.spans).map(|span| Period::from(*span))).collect()
+}
+
+impl Life {
+    /// The first and the last second of each period within a [range](Life::ranges) in which a time selects no state, although
+    /// revisions do.
+    pub fn unknown_times(&self, (from, to): (Moment, Moment)) -> Vec<(i64, i64)> {
+        // Earlier releases did not summarize their increments.
+        let parts = self.manifests().flat_map(|manifest| &manifest.log);
+        let summarized = parts.filter(|part| part.stored.is_none()).map(|part| part.time).max();
+        let begin = summarized.map_or(from.time, |time| time.max(from.time));
+        Timeline::new(periods(self), unix_time()).unknown(begin, to.time)
+    }
+}
+
 /// The span that has `time`.
-fn choose(spans: &[Span], parts: &[&Part], time: i64) -> Result<Option<Moment>, String> {
+fn choose(spans: &[Span], parts: &[&Part], timeline: &Timeline, time: i64) -> Result<Option<Moment>, String> {
     let observed = || spans.iter().filter(|span| !span.is_inferred);
     let matching = || observed().filter(|span| span.contains(time));
     if let Some(first) = matching().min_by_key(|span| span.index) {
@@ -77,17 +104,15 @@ fn choose(spans: &[Span], parts: &[&Part], time: i64) -> Result<Option<Moment>, 
             next.from > time && next.from - before.until <= RESOLUTION && next.index >= before.index
         })
     };
-    let inferred = || spans.iter().find(|span| span.contains(time) && is_plausible(span, parts));
+    let is_usable =
+        |span: &&Span| span.contains(time) && timeline.admits(**span) && is_plausible(span, parts);
+    let inferred = || spans.iter().find(is_usable);
     Ok(before.filter(is_seam).or_else(inferred).map(Span::moment))
 }
 
-/// Whether an inferred span is in the past, and fits between the increments before and after it. One that a jump of the clock has
-/// caused does not.
+/// As [`Timeline::admits`], for increments of earlier releases, which have no periods.
 fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
-    if span.until > unix_time() + RESOLUTION {
-        return false;
-    }
-    parts.iter().all(|part| {
+    parts.iter().filter(|part| part.periods.is_empty()).all(|part| {
         let is_earlier = part.revision < span.revision;
         let is_later = part.last > span.index && part.revision > span.revision;
         !(is_earlier && part.time > span.from + RESOLUTION || is_later && part.time < span.until - RESOLUTION)

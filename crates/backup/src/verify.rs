@@ -12,7 +12,7 @@ use crate::manifest::{Id, Manifest};
 use crate::moment::time_text;
 use crate::planted::{Fault, is_planted};
 use crate::replay::{Progress, Replay, cannot_write};
-use crate::search::{Until, Wanted, choose};
+use crate::search::{Until, Wanted, choose, find};
 
 /// The result of [`verify`].
 #[derive(Debug, Default)]
@@ -45,6 +45,13 @@ pub async fn verify(
     let mut verified = Verified::default();
     verified.problems.extend(catalog.broken_manifests().map(str::to_owned));
     for life in &lives {
+        if catalog.unlisted(life).is_some() {
+            match find(archive, Wanted { life: Some(life.id), until: Until::Newest }).await {
+                Ok(_) => {}
+                Err(Error::NotCovered(why)) => verified.problems.push(why),
+                Err(error) => return Err(error),
+            }
+        }
         let manifests: Vec<&Manifest> = life.manifests().collect();
         let from = if all { 0 } else { manifests.len().saturating_sub(2) };
         let mut expected = None;

@@ -441,11 +441,14 @@ impl<S: Source> Writer<'_, S> {
             published = self.manifest().map(|manifest| manifest.full.index);
         }
         let applied = self.source.moments().newest(0).index;
-        if published.is_none_or(|index| index >= applied) {
+        // A leader also publishes an unchanged state, to record that it has stopped.
+        let leads = self.source.leading_term().is_some();
+        if published.is_none_or(|index| index >= applied && !leads) {
             return Ok(());
         }
         let last = read_log(self.source, (applied - 1, applied), usize::MAX).await?;
         if last.and_then(|(_, entries)| entries.last().map(|entry| entry.term.0)) == self.tenure.term {
+            self.tenure.session.iter_mut().for_each(|session| session.is_closed = true);
             self.write_increments().await?;
         }
         Ok(())

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use backup::unix_time;
-
 use crate::leadership::fitness::Fitness;
 use crate::leadership::preferred::PreferredLeaders;
 use crate::member::Member;
 use crate::membership::peer_events;
+use crate::moments::Ticker;
 
 /// The time after a start in which a member may shorten its first election timeout (etcd's number).
 const YOUTH: Duration = Duration::from_secs(5);
@@ -24,6 +23,7 @@ pub(crate) fn run(member: &Arc<Member>, stop: &AtomicBool) {
     let mut last = Instant::now();
     let mut young = member.config().initial_election_tick_advance;
     let (mut fitness, mut preferred) = (Fitness::default(), PreferredLeaders::default());
+    let mut moments = Ticker::default();
     while !stop.load(Ordering::Acquire) {
         let Some(late) = last.elapsed().checked_sub(tick) else {
             std::thread::park_timeout(tick.saturating_sub(last.elapsed()));
@@ -34,10 +34,7 @@ pub(crate) fn run(member: &Arc<Member>, stop: &AtomicBool) {
         if young {
             young = !advance_clock(member);
         }
-        if member.raft().leader() == 0 {
-            member.moments().fall_behind();
-        }
-        member.moments().note(unix_time());
+        moments.tick(member);
         member.stall().report(member.now(), member.config().election_timeout);
         fitness.tick(member);
         preferred.tick(member);

@@ -31,8 +31,8 @@ const NOTE: usize = 36;
 pub(crate) struct MomentsFile {
     file: File,
     notes: usize,
-    /// The time of the last note in it.
-    last: i64,
+    /// How many of the notes that this process has made are in it.
+    made: u64,
 }
 
 fn path(member: &Member) -> PathBuf {
@@ -59,14 +59,13 @@ pub(crate) fn resume(member: &Member, last: u64) {
     begin(member);
 }
 
-/// The notes up to the first that is damaged, out of order, or of an entry after `last`. Notes from the future are kept, since
-/// the clock may be wrong now.
+/// The notes up to the first that is damaged, out of order, or of an entry after `last`. Their times may be in any order, since
+/// a clock may have been wrong.
 fn read(bytes: &[u8], last: u64) -> Vec<Note> {
     let mut notes: Vec<Note> = Vec::new();
     for note in bytes.chunks_exact(NOTE).map_while(decode) {
-        let Moment { time, index, .. } = note.moment;
-        let is_next =
-            notes.last().is_none_or(|before| before.moment.time <= time && before.moment.index <= index);
+        let index = note.moment.index;
+        let is_next = notes.last().is_none_or(|before| before.moment.index <= index);
         if !is_next || index > last {
             break;
         }
@@ -105,7 +104,7 @@ fn begin(member: &Member) {
 }
 
 fn write_anew(member: &Member) -> io::Result<MomentsFile> {
-    let (to, notes) = (path(member), complete(member, 0, unix_time()));
+    let (to, (made, notes)) = (path(member), member.moments().complete(None, unix_time()));
     let beside = to.with_extension("new");
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
     wal::own_as_directory(&file, &beside);
@@ -114,35 +113,22 @@ fn write_anew(member: &Member) -> io::Result<MomentsFile> {
     file.write_all(&bytes)?;
     file.sync_data()?;
     std::fs::rename(&beside, &to)?;
-    Ok(MomentsFile { file, notes: notes.len(), last: notes.last().map_or(0, |last| last.moment.time) })
+    Ok(MomentsFile { file, notes: notes.len(), made })
 }
 
-/// The notes after the time `after`, without those of the second `running`, which may still change.
-fn complete(member: &Member, after: i64, running: i64) -> Vec<Note> {
-    let mut notes = member.moments().after(after);
-    notes.retain(|note| note.moment.time != running);
-    notes
-}
-
-/// Whether the file ends with another note than the map.
+/// Whether the file lacks notes.
 fn is_outdated(member: &Member) -> bool {
     let open = member.moments_file.lock();
-    open.as_ref().is_some_and(|open| member.moments().last().unwrap_or(0) != open.last)
+    open.as_ref().is_some_and(|open| member.moments().made() != open.made)
 }
 
 /// Adds the notes that were completed since the last call.
 fn add(member: &Member, running: i64) {
     let mut open = member.moments_file.lock();
-    let Some(MomentsFile { file, notes, last }) = &mut *open else { return };
-    if member.moments().last().unwrap_or(0) < *last {
-        // The map has dropped the notes of a clock that was ahead.
-        drop(open);
-        return begin(member);
-    }
-    let new = complete(member, *last, running);
-    let Some(newest) = new.last() else { return };
+    let Some(MomentsFile { file, notes, made }) = &mut *open else { return };
+    let (complete, new) = member.moments().complete(Some(*made), running);
     let bytes: Vec<u8> = new.iter().flat_map(encode).collect();
-    (*notes, *last) = (*notes + new.len(), newest.moment.time);
+    (*notes, *made) = (*notes + new.len(), complete);
     let is_long = *notes > 2 * KEPT;
     if let Err(error) = file.write_all(&bytes) {
         tracing::warn!(%error, "times of revisions are no longer kept for the next start");
@@ -178,6 +164,35 @@ impl Member {
     }
 }
 
+/// Makes the notes at each tick of the clock thread.
+#[derive(Default)]
+pub(crate) struct Ticker {
+    /// A time, and the commit index then, which this member has not applied yet.
+    awaited: Option<(i64, u64)>,
+}
+
+impl Ticker {
+    pub(crate) fn tick(&mut self, member: &Member) {
+        let (raft, moments, now) = (member.raft(), member.moments(), unix_time());
+        if raft.leader() == 0 {
+            moments.fall_behind();
+        }
+        // First, so that a leader that was paused does not confirm the time of the pause.
+        moments.note(now);
+        if raft.is_alone() {
+            moments.confirm(None);
+        } else if raft.is_leader() {
+            let (time, committed) = *self.awaited.get_or_insert((now, raft.committed()));
+            if raft.applied() >= committed {
+                moments.confirm(Some(time));
+                self.awaited = None;
+            }
+        } else {
+            self.awaited = None;
+        }
+    }
+}
+
 /// Writes the last notes.
 pub(crate) fn finish(member: &Member) {
     member.moments().close(unix_time());
@@ -189,7 +204,11 @@ pub(crate) async fn monitor(member: &Arc<Member>) {
     loop {
         next_look(INTERVAL).await;
         member.moments().note(unix_time());
-        if member.moments().is_behind() && member.linearize().await.is_ok() {
+        // Only a round trip shows a follower that no entries are on their way to it.
+        let follows = !member.raft().is_leader() && member.raft().leader() != 0;
+        let asked_at = unix_time();
+        if (follows || member.moments().is_behind()) && member.linearize().await.is_ok() {
+            member.moments().confirm((!member.raft().is_alone()).then_some(asked_at));
             member.moments().catch_up(unix_time());
         }
         if is_outdated(member) {

@@ -9,7 +9,9 @@ use tokio::time::sleep;
 
 use super::cluster::{Cluster, Process, State, open_snapshot, scratch};
 use super::{Bucket, CLUSTER, Damage, keys, plan, simulate};
-use crate::{Archive, Catalog, Error, Found, Keys, Life, Objects, Plan, Schedule, Surplus, Until, Wanted};
+use crate::{
+    Archive, Catalog, Error, Found, Keys, Life, Manifest, Objects, Plan, Schedule, Surplus, Until, Wanted,
+};
 
 /// A cluster whose member 0 has written backups for a while.
 struct Scene {
@@ -147,7 +149,7 @@ fn a_wrong_clock_and_a_leader_that_was_away_lose_only_their_own_times() {
     simulate(async || {
         let scene = Scene::after(60, &plan()).await;
         let (cluster, mut unknown, mut known) = (&scene.cluster, Vec::new(), Vec::new());
-        for offset in [-1_000_000_000, 30_000_000] {
+        for offset in [-1_000_000_000, 3_000_000_000] {
             cluster.set_clock(0, offset);
             unknown.push(cluster.time() + 15);
             cluster.write_for(30).await;
@@ -221,8 +223,7 @@ fn a_new_life_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
         let process = new.start(0, &archive, &plan());
         new.write_for(200).await;
         process.control.flush().await.unwrap();
-        let (found, state) = restore(&archive, Until::Newest.into()).await.unwrap();
-        assert_eq!((state, found.earlier.unwrap().1.index), (new.last(), old.index()));
+        assert_eq!(restore(&archive, Until::Newest.into()).await.unwrap().1, new.last());
         let (found, state) = restore(&archive, Until::Time(time).into()).await.unwrap();
         assert_eq!((Some(state), found.is_latest_life), (old.state(found.moment.index), false));
         let twice = restore(&archive, Until::Revision(20).into()).await;
@@ -404,4 +405,115 @@ fn a_second_restore_passes_the_revisions_of_the_first() {
     {
         assert_eq!(crate::default_bump(revision, highest), bump * BILLION, "{revision} of {highest}");
     }
+}
+
+#[test]
+fn after_a_clock_was_ahead_each_time_is_exact_or_listed_as_unknown() {
+    for offset in [15, 200, -15, 3_000_000_000] {
+        simulate(async || {
+            let scene = Scene::after(30, &plan()).await;
+            let cluster = &scene.cluster;
+            for (offset, seconds) in [(0, 10), (offset, 30), (0, 300)] {
+                cluster.set_clock(0, offset);
+                cluster.write_for(seconds).await;
+            }
+            scene.process.control.flush().await.unwrap();
+            let life = scene.lives().await.remove(0);
+            let [range] = life.ranges(&Default::default())[..] else { panic!("no gap") };
+            let unknown = life.unknown_times(range);
+            assert!(unknown.last().is_some_and(|(_, until)| *until < range.1.time - 30), "{unknown:?}");
+            for time in (range.0.time + 2..=range.1.time).step_by(2) {
+                let is_listed = unknown.iter().any(|(from, until)| (*from..=*until).contains(&time));
+                match crate::find(&scene.archive, Until::Time(time).into()).await {
+                    Ok(found) => assert!(
+                        (cluster.revision_at(time - 2)..=cluster.revision_at(time))
+                            .contains(&found.moment.revision),
+                        "{offset} at {time}"
+                    ),
+                    Err(error) => assert!(is_listed, "{offset} at {time}: {error}"),
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn a_manifest_that_is_lost_with_its_marker_is_noticed_by_its_increment() {
+    simulate(async || {
+        let Scene { bucket, archive, cluster, process } = Scene::after(30, &plan()).await;
+        cluster.write();
+        process.control.flush().await.unwrap();
+        drop(process);
+        let end = Catalog::load(&archive).await.unwrap().lives().remove(0).end;
+        for folder in ["manifest", "published"] {
+            bucket.damage(&format!("{folder}/{}", end.name.file), Damage::Delete).await;
+        }
+        let why = crate::find(&archive, Until::Newest.into()).await.unwrap_err().to_string();
+        assert!(why.contains(&end.manifest.log.last().unwrap().name), "{why}");
+        let verified = crate::verify(&archive, (None, false), scratch().path(), &mut |_, _, _| {}).await;
+        assert_eq!(verified.unwrap().problems, [why]);
+        crate::find(&archive, Until::Entry(cluster.index() - 1).into()).await.unwrap();
+    });
+}
+
+#[test]
+fn a_fresh_copy_does_not_win_before_the_original_writes_again() {
+    for (is_clone, has_stopped) in [(false, false), (true, false), (true, true)] {
+        simulate(async || {
+            let scene = Scene::after(30, &plan()).await;
+            scene.process.control.flush().await.unwrap();
+            if has_stopped {
+                scene.process.control.finish();
+                wait(1).await;
+            }
+            let copy =
+                if is_clone { scene.cluster.cloned(5, 1) } else { Cluster::new(5, 1, scene.bucket.began) };
+            let process = copy.start(0, &scene.archive, &plan());
+            process.control.back_up().await.unwrap();
+            let mut has_waited = false;
+            crate::settle(&scene.archive, |_| has_waited = true).await.unwrap();
+            let found = crate::find(&scene.archive, Until::Newest.into()).await;
+            assert_eq!((has_waited, matches!(found, Err(Error::Ambiguous(_)))), (!has_stopped, !has_stopped));
+        });
+    }
+}
+
+/// Writes `manifest` as the first release would, in a history of its own or not.
+async fn write_as_first_release(bucket: &Bucket, manifest: &Manifest, history: u32) {
+    let manifest = Manifest { history, after: Default::default(), ..manifest.clone() };
+    let bytes = serde_json::to_vec(&manifest).unwrap();
+    let (full, last, sum) = (manifest.full.index, manifest.end().index, crate::manifest::digest(&bytes));
+    bucket
+        .put(&format!("manifest/{history:04}-{full:020}-{last:020}-0000000001-{}.json", &sum[..16]), bytes)
+        .await;
+}
+
+#[test]
+fn the_first_release_may_prune_and_may_begin_the_next_life() {
+    simulate(async || {
+        let Scene { bucket, archive, cluster, process } = Scene::after(200, &plan()).await;
+        drop(process);
+        let mut newest = Catalog::load(&archive).await.unwrap().lives()[0].newest().clone();
+        // It deletes manifests, but knows no markers.
+        for name in bucket.names("manifest").await {
+            bucket.damage(&name, Damage::Delete).await;
+        }
+        write_as_first_release(&bucket, &newest, 0).await;
+        let own = format!("0000-{:020}", newest.full.index);
+        for name in bucket.names("published").await.iter().filter(|name| name.contains(&own)) {
+            bucket.damage(name, Damage::Delete).await;
+        }
+        let catalog = Catalog::load(&archive).await.unwrap();
+        assert!(catalog.broken.is_empty() && !catalog.pruned.is_empty(), "{:?}", catalog.broken);
+        let process = cluster.start(0, &archive, &plan());
+        wait(45).await;
+        drop(process);
+        assert_eq!(Catalog::load(&archive).await.unwrap().pruned, []);
+
+        // A downgrade by a restore.
+        newest.full.time = cluster.time() + 1;
+        write_as_first_release(&bucket, &newest, 1).await;
+        let lives = Catalog::load(&archive).await.unwrap().lives();
+        assert_eq!(lives.iter().map(|life| life.is_latest).collect::<Vec<_>>(), [false, true]);
+    });
 }

@@ -1,7 +1,7 @@
 //! Seeded runs in which everything happens at once, and an oracle that checks the crate's three properties.
 //!
 //! Three writers with changing and paused leaders, a second cluster with the same id, a pruner and a restorer share a bucket that
-//! is slow and loses requests and responses. Keys change, clocks jump, and logs are dropped. In every other run, objects are
+//! is slow and loses requests and responses. Keys change, clocks jump, logs are dropped, and stale leaders stop. In every other run, objects are
 //! damaged as well. The oracle knows the state of each cluster after each entry, and the true time of that.
 //!
 //! `BACKUP_SEEDS=100..200 cargo test -p backup model` runs other seeds.
@@ -77,15 +77,27 @@ impl World {
     }
 
     fn restart_all(&self) {
-        let start = |id: usize| {
-            let archive = self
-                .bucket
-                .troubled(self.own_key(), self.dice.next(), 60)
-                .compressed(self.dice.below(3) == 0);
-            self.production.start(id, &archive, &self.plan())
-        };
-        *self.processes.borrow_mut() = (0..3).map(start).collect();
+        *self.processes.borrow_mut() = (0..3).map(|id| self.start(id)).collect();
         self.production.elect(self.production.leader());
+    }
+
+    fn start(&self, id: usize) -> Process {
+        let archive =
+            self.bucket.troubled(self.own_key(), self.dice.next(), 60).compressed(self.dice.below(3) == 0);
+        self.production.start(id, &archive, &self.plan())
+    }
+
+    /// Restarts the leader. It writes its last increment without a quorum, while its successor begins.
+    async fn stop_leader(&self) {
+        let (cluster, leader) = (&self.production, self.production.leader());
+        cluster.write();
+        cluster.pause(leader, true);
+        cluster.elect((leader + 1) % 3);
+        sleep(Duration::from_millis(self.dice.below(5_000))).await;
+        self.processes.borrow()[leader].control.finish();
+        sleep(Duration::from_secs(5 + self.dice.below(60))).await;
+        cluster.pause(leader, false);
+        self.processes.borrow_mut()[leader] = self.start(leader);
     }
 
     async fn cause_faults(&self) {
@@ -116,6 +128,7 @@ impl World {
                     cluster.set_clock(leader, 0);
                 }
                 10 => cluster.drop_log(),
+                11 | 12 if self.seed % 4 < 2 => self.stop_leader().await,
                 _ => self.damage().await,
             }
             if cluster.time() > other_at && self.other.borrow().is_none() {
@@ -275,7 +288,8 @@ impl World {
                 continue;
             }
             if checked.replace((life, self.key.get())) != Some((life, self.key.get())) || second % 40 == 0 {
-                let wanted = Wanted { life: Some(life), until: Until::Newest };
+                // The newest state is refused while the manifest of a later increment cannot be written.
+                let wanted = Wanted { life: Some(life), until: Until::Entry(newest.index) };
                 match crate::get(&self.bucket.archive(self.own_key()), wanted, &KeyRange::all()).await {
                     // A clone has the id of the life too.
                     Err(Error::Ambiguous(_)) => {}
@@ -320,7 +334,9 @@ impl World {
         let verified = crate::verify(&archive, (None, true), scratch().path(), &mut |_, _, _| {}).await;
         let problems = verified.map_or_else(|error| vec![error.to_string()], |verified| verified.problems);
         ensure!(!is_damaged || !problems.is_empty(), "verify has missed damage");
-        ensure!(self.damaged.is_some() || problems.is_empty(), "verify reports {problems:?}");
+        // A writer may be unable to publish the manifest of its last increment.
+        let is_pending = |problem: &String| problem.contains("was never written");
+        ensure!(self.damaged.is_some() || problems.iter().all(is_pending), "verify reports {problems:?}");
         Ok(())
     }
 
@@ -399,15 +415,23 @@ fn run(seed: u64) -> Result<(u32, u32), String> {
 
 #[test]
 fn the_three_properties_hold_under_concurrent_faults() {
-    let seeds = std::env::var("BACKUP_SEEDS").unwrap_or_else(|_| "0..8".to_owned());
+    const DEFAULT: &str = "0..8";
+    let seeds = std::env::var("BACKUP_SEEDS").unwrap_or_else(|_| DEFAULT.to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
     let (mut served, mut refused) = (0, 0);
     // In this run, a marker arrives after the next leader has replaced its manifest.
-    let late_marker = 38;
-    for seed in (first.parse().unwrap()..end.parse().unwrap()).chain([late_marker]) {
-        let outcomes = run(seed).unwrap_or_else(|why| panic!("BACKUP_SEEDS={seed}..{}: {why}", seed + 1));
-        (served, refused) = (served + outcomes.0, refused + outcomes.1);
+    let late_marker = (seeds == DEFAULT).then_some(38);
+    let mut failures = Vec::new();
+    for seed in (first.parse().unwrap()..end.parse().unwrap()).chain(late_marker) {
+        match run(seed) {
+            Ok(outcomes) => (served, refused) = (served + outcomes.0, refused + outcomes.1),
+            Err(why) => {
+                eprintln!("BACKUP_SEEDS={seed}..{}: {why}", seed + 1);
+                failures.push(seed);
+            }
+        }
     }
+    assert!(failures.is_empty(), "failed seeds: {failures:?}");
     assert!(
         served > refused / 2,
         "refusing everything is no way to be exact: {served} served, {refused} refused"

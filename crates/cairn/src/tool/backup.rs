@@ -3,6 +3,7 @@
 //! These commands work on the folder or bucket alone, since the cluster may be gone.
 
 mod list;
+mod relatives;
 
 use std::io::{self, BufWriter, ErrorKind, Write as _};
 use std::path::Path;
@@ -19,6 +20,7 @@ use go::flags::{Flag, Kind, flag, switch, text};
 use tempfile::TempDir;
 
 use self::list::list;
+use self::relatives::Relatives;
 use super::commands::{Call, Command, NEW_MEMBER};
 use super::failure::Failure;
 use super::progress::Line;
@@ -135,9 +137,9 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let store = Store::open(call, url)?;
     if is_dry_run {
         return block_on(async || {
-            let archive = store.one(call).await?;
+            let archive = store.settled(call, wanted).await?;
             let found = backup::find(&archive, wanted).await?;
-            note(&archive, &found, wanted);
+            let found = store.note(&archive, found, wanted).await;
             let (state, cluster, from) = (described(found.moment), archive.cluster, objects(&found.route));
             Ok(format!("would restore {state}, of cluster {cluster:x} from {from}\n"))
         });
@@ -145,8 +147,8 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let scratch = Staging::scratch(&options.data_dir)?;
     options.snapshot = scratch.path().join("snapshot.db");
     let found = block_on(async || {
-        let archive = store.one(call).await?;
-        let found = save_to(&archive, wanted, scratch.path(), &options.snapshot).await?;
+        let archive = store.settled(call, wanted).await?;
+        let found = save_to(&store, &archive, wanted, scratch.path(), &options.snapshot).await?;
         eprintln!("restoring cluster {:x} from {}", archive.cluster, objects(&found.route));
         Ok(found)
     })?;
@@ -188,18 +190,25 @@ fn save(call: &Call) -> Result<String, Failure> {
     let (wanted, store) = (wanted(call)?, Store::of(call)?);
     let scratch =
         scratch_in(to.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new(".")))?;
-    let found = block_on(async || save_to(&store.one(call).await?, wanted, scratch.path(), &to).await)?;
+    let found = block_on(async || {
+        save_to(&store, &store.settled(call, wanted).await?, wanted, scratch.path(), &to).await
+    })?;
     Ok(format!("{} has {}\n", to.display(), described(found.moment)))
 }
 
-async fn save_to(archive: &Archive, wanted: Wanted, scratch: &Path, file: &Path) -> Result<Found, Failure> {
+async fn save_to(
+    store: &Store,
+    archive: &Archive,
+    wanted: Wanted,
+    scratch: &Path,
+    file: &Path,
+) -> Result<Found, Failure> {
     let mut line = Line::new();
     let found =
         backup::save(archive, wanted, scratch, file, &mut |what, done, total| line.draw(what, done, total))
             .await?;
     drop(line);
-    note(archive, &found, wanted);
-    Ok(found)
+    Ok(store.note(archive, found, wanted).await)
 }
 
 fn get(call: &Call) -> Result<String, Failure> {
@@ -208,9 +217,9 @@ fn get(call: &Call) -> Result<String, Failure> {
     let range = if call.flags.is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
     let (wanted, store) = (wanted(call)?, Store::of(call)?);
     let pairs = block_on(async || {
-        let archive = store.one(call).await?;
+        let archive = store.settled(call, wanted).await?;
         let (found, pairs) = backup::get(&archive, wanted, &range).await?;
-        note(&archive, &found, wanted);
+        let found = store.note(&archive, found, wanted).await;
         eprintln!("{}", described(found.moment));
         Ok(pairs)
     })?;
@@ -287,27 +296,6 @@ fn now(_: &Call) -> Result<String, Failure> {
     Err(Failure::args("flags go after `cairn backup now`; see `cairn backup now --help`"))
 }
 
-/// Prints what the operator may not expect about a result.
-fn note(archive: &Archive, found: &Found, wanted: Wanted) {
-    for damage in &found.avoided {
-        eprintln!("{damage}; other objects lead to the same state");
-    }
-    if !found.is_latest_life {
-        eprintln!("this state is of the earlier life {} of cluster {:x}", found.life, archive.cluster);
-    }
-    // Machines that were started without their data have backed up an empty cluster.
-    if let Some((life, end)) = found.earlier.filter(|_| wanted == Until::Newest.into()) {
-        eprintln!(
-            "this cluster began a new life after {}; --life {life} selects that state instead",
-            described(end)
-        );
-    }
-    let is_plain = found.route.full.stored.as_ref().is_some_and(|stored| stored.key.is_none());
-    if is_plain && archive.has_keys() {
-        eprintln!("{} is not encrypted, so the key does not vouch for it", found.route.full.name);
-    }
-}
-
 fn objects(route: &Route) -> String {
     let (name, bytes) = (&route.full.name, human_size(route.log.iter().map(|part| part.size).sum()));
     match route.log.len() {
@@ -371,6 +359,51 @@ impl Store {
             all.retain(|archive| archive.cluster == id);
         }
         Ok(all)
+    }
+
+    /// The one cluster, once it is clear which of its lives has the newest state.
+    async fn settled(&self, call: &Call, wanted: Wanted) -> Result<Archive, Failure> {
+        let archive = self.one(call).await?;
+        if wanted == Until::Newest.into() {
+            let explain = |seconds| {
+                eprintln!(
+                    "the cluster has just restarted, or a copy of it has started; waiting up to {seconds} s for another writer"
+                );
+            };
+            backup::settle(&archive, explain).await?;
+        }
+        Ok(archive)
+    }
+
+    /// Prints what the operator may not expect about a result. Returns it with the highest revision of all clusters.
+    async fn note(&self, archive: &Archive, found: Found, wanted: Wanted) -> Found {
+        for damage in &found.avoided {
+            eprintln!("{damage}; other objects lead to the same state");
+        }
+        if !found.is_latest_life {
+            eprintln!("this state is of the earlier life {} of cluster {:x}", found.life, archive.cluster);
+        }
+        let relatives = Relatives::load(&self.root, &self.keys).await;
+        // Machines that were started without their data have backed up an empty cluster.
+        match relatives.alternative(archive.cluster, found.life).filter(|_| wanted == Until::Newest.into()) {
+            Some(other) if other.cluster == archive.cluster => eprintln!(
+                "this cluster began a new life after {}; --life {} selects that state instead",
+                described(other.end),
+                other.life
+            ),
+            Some(other) => eprintln!(
+                "a restore has changed this cluster's ID, and the other ID has {}; --cluster {:x} --life {} selects that state instead",
+                described(other.end),
+                other.cluster,
+                other.life
+            ),
+            None => {}
+        }
+        let is_plain = found.route.full.stored.as_ref().is_some_and(|stored| stored.key.is_none());
+        if is_plain && archive.has_keys() {
+            eprintln!("{} is not encrypted, so the key does not vouch for it", found.route.full.name);
+        }
+        Found { highest_revision: found.highest_revision.max(relatives.highest_revision()), ..found }
     }
 
     /// The one cluster that the command is about.

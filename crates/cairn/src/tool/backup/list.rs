@@ -101,6 +101,12 @@ impl Listing {
                 text += &format!(
                     "cluster {cluster}: every moment from {begin} to {end}, revisions {first} to {last}\n"
                 );
+                for (from, until) in life.unknown_times((*from, *to)) {
+                    let (from, until) = (time_text(from), time_text(until));
+                    text += &format!(
+                        "  only by --revision from {from} to {until}: a member was down, or a clock was wrong\n"
+                    );
+                }
             }
         }
         text.extend(self.problems.iter().map(|problem| format!("problem in cluster {cluster}: {problem}\n")));
@@ -110,8 +116,8 @@ impl Listing {
     fn json(&self) -> Value {
         let moment = |at: &Moment| json!({ "time": at.time, "revision": at.revision });
         let life = |Restorable { life, backups, ranges }: &Restorable| {
-            let ranges: Vec<Value> =
-                ranges.iter().map(|(from, to)| json!({ "from": moment(from), "to": moment(to) })).collect();
+            let range = |&(from, to): &(Moment, Moment)| json!({ "from": moment(&from), "to": moment(&to), "unknownTimes": life.unknown_times((from, to)) });
+            let ranges: Vec<Value> = ranges.iter().map(range).collect();
             let names: Vec<&String> = backups.iter().map(|manifest| &manifest.full.name).collect();
             json!({ "id": life.id, "latest": life.is_latest, "parent": life.newest().parent, "ranges": ranges, "backups": names })
         };

@@ -1,0 +1,202 @@
+//! Finds the times that a wrong clock has made unreliable.
+//!
+//! The log gives the true order of states. If a later state has an earlier time, the clock went back, and it was wrong either
+//! before or after that step. The times on both sides are refused, unless one side is the only possible explanation. A wrong
+//! clock that never goes back cannot be detected.
+
+use serde::{Deserialize, Serialize};
+
+use crate::moment::{RESOLUTION, Span};
+
+/// A step of the clock makes times unreliable up to so many seconds away from it.
+const REACH: i64 = 3_600;
+
+/// Consecutive seconds whose states are known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "Encoded", into = "Encoded")]
+pub(crate) struct Period {
+    /// The last applied entry in the first second.
+    first: u64,
+    /// The last applied entry in the last second.
+    last: u64,
+    from: i64,
+    until: i64,
+    /// See [`Span::is_inferred`].
+    is_inferred: bool,
+}
+
+/// A manifest has hundreds of periods, so it stores them without field names.
+type Encoded = (u64, u64, i64, i64, bool);
+
+impl From<Encoded> for Period {
+    fn from((first, last, from, until, is_inferred): Encoded) -> Period {
+        Period { first, last, from, until, is_inferred }
+    }
+}
+
+impl From<Period> for Encoded {
+    fn from(period: Period) -> Encoded {
+        (period.first, period.last, period.from, period.until, period.is_inferred)
+    }
+}
+
+impl From<Span> for Period {
+    fn from(Span { from, until, index, is_inferred, .. }: Span) -> Period {
+        Period { first: index, last: index, from, until, is_inferred }
+    }
+}
+
+/// Joins consecutive spans. The first state after a break stays apart, since it may be much older than the break.
+pub(crate) fn periods(spans: impl IntoIterator<Item = Span>) -> Vec<Period> {
+    let (mut periods, mut is_open): (Vec<Period>, bool) = (Vec::new(), false);
+    for next in spans.into_iter().map(Period::from) {
+        let is_continued = |last: &&mut Period| {
+            !last.is_inferred && !next.is_inferred && next.from == last.until + 1 && next.first >= last.last
+        };
+        match periods.last_mut().filter(is_continued) {
+            Some(last) if is_open => (last.last, last.until) = (next.last, next.until),
+            last => {
+                is_open = last.is_some();
+                periods.push(next);
+            }
+        }
+    }
+    periods
+}
+
+/// Periods in which the clock neither went back nor jumped far ahead.
+#[derive(Debug)]
+struct Run {
+    periods: Vec<Period>,
+    from: i64,
+    until: i64,
+    last: u64,
+    /// The seconds before and after each break between the periods.
+    breaks: Vec<(i64, i64)>,
+}
+
+impl Run {
+    fn split(observed: &[Period]) -> Vec<Run> {
+        let mut runs: Vec<Run> = Vec::new();
+        for &period in observed {
+            let Period { first, last, from, until, .. } = period;
+            let is_continued = |run: &&mut Run| {
+                let goes_back = first > run.last && from < run.until - RESOLUTION || until < run.from;
+                !goes_back && from <= run.until + REACH
+            };
+            match runs.last_mut().filter(is_continued) {
+                Some(run) => {
+                    if from > run.until + 1 {
+                        run.breaks.push((run.until, from));
+                    }
+                    run.periods.push(period);
+                    (run.until, run.last) = (until.max(run.until), last.max(run.last));
+                }
+                None => runs.push(Run { periods: vec![period], from, until, last, breaks: Vec::new() }),
+            }
+        }
+        runs
+    }
+}
+
+/// The unreliable times that follow from the run at `earlier` and the one at `later`.
+fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option<(i64, i64)> {
+    let (before, after) = (&runs[earlier], &runs[later]);
+    if before.from - after.until > REACH {
+        // Either the earlier times are in the future, or the later ones were in the past.
+        return Some(if before.until > now {
+            (before.from, before.until)
+        } else {
+            (after.from, after.until)
+        });
+    }
+    let back_to = after.periods.iter().find(|period| period.first > before.last)?.from;
+    let step = before.until - back_to;
+    if step <= RESOLUTION {
+        return None;
+    }
+    // A clock that was ahead has jumped forward before the step, and one that was behind jumps forward after it. The
+    // seconds that such a jump skips did have writes.
+    let is_jump = |(from, to): &(i64, i64)| to - from >= step - RESOLUTION;
+    let into_before = earlier.checked_sub(1).map(|at| (runs[at].until, before.from));
+    let out_of_after = runs.get(later + 1).map(|next| (after.until, next.from));
+    let ahead_since = into_before.into_iter().chain(before.breaks.iter().copied()).rfind(is_jump);
+    let behind_until = after.breaks.iter().copied().chain(out_of_after).find(is_jump);
+    let from = match (ahead_since, behind_until) {
+        (Some((since, _)), _) => since + 2,
+        (None, Some(_)) => back_to,
+        (None, None) => before.from,
+    };
+    let until = behind_until.map_or(before.until, |(_, until)| until - 2);
+    Some((
+        from.min(back_to).max(back_to.max(before.from) - REACH) - 1,
+        until.max(before.until).min(before.until.min(after.until) + REACH) + 1,
+    ))
+}
+
+/// What the clocks of one log have shown.
+#[derive(Debug)]
+pub(crate) struct Timeline {
+    observed: Vec<Period>,
+    inferred: Vec<Period>,
+    /// The first and the last second of each unreliable range.
+    unreliable: Vec<(i64, i64)>,
+    now: i64,
+}
+
+impl Timeline {
+    /// `now` is the time by the reader's clock.
+    pub(crate) fn new(mut periods: Vec<Period>, now: i64) -> Timeline {
+        periods.sort_unstable();
+        periods.dedup();
+        let (inferred, observed): (Vec<_>, Vec<_>) = periods.into_iter().partition(|one| one.is_inferred);
+        let runs = Run::split(&observed);
+        let pairs = (0..runs.len()).flat_map(|later| (0..later).map(move |earlier| (earlier, later)));
+        let unreliable = pairs
+            .filter(|(earlier, later)| runs[*later].from < runs[*earlier].until)
+            .filter_map(|(earlier, later)| contradiction(&runs, earlier, later, now))
+            .collect();
+        Timeline { observed, inferred, unreliable, now }
+    }
+
+    /// The unreliable range that contains `time`.
+    pub(crate) fn unreliable(&self, time: i64) -> Option<(i64, i64)> {
+        self.unreliable.iter().copied().find(|(from, until)| (*from..=*until).contains(&time))
+    }
+
+    /// Whether an inferred span is in the past, and fits between the states before and after it. One that a jump of the clock has
+    /// caused does not.
+    pub(crate) fn admits(&self, span: impl Into<Period>) -> bool {
+        let span: Period = span.into();
+        let contradicts = |other: &Period| {
+            other.last < span.first && other.until > span.from + RESOLUTION
+                || other.first > span.last && other.from < span.until - RESOLUTION
+        };
+        span.until <= self.now + RESOLUTION && !self.observed.iter().any(contradicts)
+    }
+
+    /// The ranges of times between `from` and `until` whose states are unknown or unreliable, in order.
+    pub(crate) fn unknown(&self, from: i64, until: i64) -> Vec<(i64, i64)> {
+        let inferred = self.inferred.iter().filter(|period| self.admits(**period));
+        let mut known: Vec<(i64, i64)> =
+            self.observed.iter().chain(inferred).map(|period| (period.from, period.until)).collect();
+        known.sort_unstable();
+        let (mut ranges, mut reached) = (self.unreliable.clone(), from);
+        for (begin, end) in known.into_iter().chain([(until, until)]) {
+            if begin - reached > RESOLUTION {
+                ranges.push((reached + 1, begin - 1));
+            }
+            reached = reached.max(end);
+        }
+        ranges.sort_unstable();
+        let mut joined: Vec<(i64, i64)> = Vec::new();
+        let within = ranges.into_iter().map(|(begin, end)| (begin.max(from), end.min(until)));
+        for (begin, end) in within.filter(|(begin, end)| begin <= end) {
+            match joined.last_mut() {
+                Some((_, last)) if begin <= *last + 1 => *last = end.max(*last),
+                _ => joined.push((begin, end)),
+            }
+        }
+        joined
+    }
+}
