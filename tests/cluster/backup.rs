@@ -110,6 +110,28 @@ async fn three_members_restored_from_a_backup_accept_a_fourth() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_restored_by_etcdutl_and_by_cairn_form_a_cluster() -> Result<()> {
+    if tests::etcd_directory().is_none() {
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        return Ok(());
+    }
+    let old = Cluster::start(cairn(1)).await?;
+    let client = &mut old.client(&[0]).await?;
+    client.put("k", "v", None).await?;
+    let backup = save(client, old.directory().join("backup.db")).await?;
+    let mut new =
+        Cluster::prepare(Plan { systems: vec![System::Etcd, System::Cairn, System::Cairn], ..Plan::of(0) })?;
+    for index in new.indexes() {
+        new.restore(index, &backup, &[])?;
+    }
+    for index in new.indexes() {
+        new.start_member(index)?;
+    }
+    new.ready().await?;
+    new.wait_for_same_data(&[0, 1, 2]).await.map(drop)
+}
+
 fn etcdutl(etcd: &Path, arguments: &[&str]) -> Result<serde_json::Value> {
     let output = Command::new(etcd.join("etcdutl")).args(arguments).args(["-w", "json"]).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

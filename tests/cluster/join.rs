@@ -285,6 +285,35 @@ async fn machines_that_all_lost_their_disks_go_on_from_a_backup_restored_on_one(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restored_machine_and_one_with_old_data_never_serve_together() -> Result<()> {
+    let directory = TempDir::new()?;
+    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?, Port::reserve()?]);
+    let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
+    let url = format!("file://{}/backups", path.display());
+    let flags = ["--backup-url", &url];
+    let one = |name, at| machine_with(path, name, &ports[at], &join, &flags, "");
+    let (a, b, c) = tokio::join!(one("a", 0), one("b", 1), one("c", 2));
+    let (a, b, c) = (a?, b?, c?);
+    a.client().await?.put("k", "v", None).await?;
+    let cairn = |arguments: &[&str]| Command::new(tests::binary()).args(arguments).output().ok();
+    let succeeds = |arguments: &[&str]| cairn(arguments).filter(|done| done.status.success());
+    wait_for("a backup", async || succeeds(&["backup", "now", "--endpoints", &a.endpoint()])).await?;
+    drop(a);
+    let to = path.join("a");
+    std::fs::remove_dir_all(&to)?;
+    let data_dir = format!("--data-dir={}", to.display());
+    succeeds(&["restore", &url, "--revision=2", &data_dir]).context("a restore")?;
+    Waiting::start(&to, "a", &ports[0], &join, "")?.says("this member was restored, but")?;
+    drop((b, c));
+    let a = one("a", 0).await?;
+    // Its question has a short time limit, which a busy machine can exceed.
+    let refused =
+        || Waiting::start(&path.join("b"), "b", &ports[1], &join, "")?.says("has its data from before");
+    refused().or_else(|_| refused())?;
+    has_the_data(&a).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_name_of_a_running_member_is_refused() -> Result<()> {
     let directory = TempDir::new()?;
     let ports = [Port::reserve()?, Port::reserve()?, Port::reserve()?];

@@ -206,3 +206,36 @@ async fn a_stop_without_a_quorum_saves_the_last_write_and_an_unrestored_member_i
     cluster.client(&[leader]).await?.put("state", "restored", None).await?;
     cluster.wait_for_same_data(&[0, 1]).await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unrestored_member_without_a_known_first_state_is_refused() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let url = format!("file://{}/backups", store.path().display());
+    let plan = Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) };
+    let mut cluster = Cluster::start(plan.flags(&["--backup-url", &url])).await?;
+    cluster.client(&[0]).await?.put("state", "good", None).await?;
+    let endpoint = cluster.endpoint(0);
+    wait_for("a backup", async || cairn(&["backup", "now", "--endpoints", &endpoint]).ok()).await?;
+    for _ in 0..20 {
+        cluster.client(&[2]).await?.put("state", "bad", None).await?;
+    }
+    for member in cluster.indexes() {
+        cluster.kill(member)?;
+    }
+    // The directories of etcd and of earlier releases do not have this file.
+    std::fs::remove_file(cluster.data_directory(2).join("member/began-empty"))?;
+    for member in [0, 1] {
+        std::fs::remove_dir_all(cluster.data_directory(member))?;
+        cluster.restore_by(member, Command::new(tests::binary()).args(["restore", &url, "--revision=2"]))?;
+    }
+    // Its log is the longest, so it would win an election with one restored member.
+    for member in [2, 0] {
+        cluster.start_member(member)?;
+    }
+    let is_refused = |log: String| log.contains("refused a member that was restored from another state");
+    wait_for("a refusal", async || is_refused(cluster.log(0)).then_some(())).await?;
+    cluster.start_member(1)?;
+    let leader = cluster.leader_of(&[0, 1]).await?;
+    assert_eq!(cluster.client(&[leader]).await?.get("state", None).await?.kvs()[0].value(), b"good");
+    cluster.wait_for_same_data(&[0, 1]).await.map(drop)
+}

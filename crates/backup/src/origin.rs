@@ -1,5 +1,6 @@
 //! What a restore leaves in the data directory about the state that it restored.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::path::Path;
 
@@ -12,13 +13,19 @@ use crate::planted::{Fault, is_planted};
 /// The file in the member's directory.
 const FILE: &str = "origin";
 
-/// Where a restored member comes from. Other members have the default.
+/// Where a restored cluster comes from. Members that join it copy this; members of other clusters have the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// The life and the entry, if the state came from scheduled backups.
     pub parent: Option<Parent>,
-    /// The [`state_digest`], if several members were restored. Members with different digests refuse each other.
+    /// The [`state_digest`] of the restored state. Members with different digests refuse each other.
     pub state: Option<String>,
+    /// The revision after the restore.
+    #[serde(default)]
+    pub revision: i64,
+    /// The members that were to be restored too, and that have not shown that they were.
+    #[serde(default)]
+    pub unconfirmed: BTreeSet<u64>,
 }
 
 impl Origin {
@@ -33,14 +40,17 @@ impl Origin {
         }
     }
 
-    /// Writes and syncs the file.
+    /// Replaces the file atomically and durably.
     ///
     /// # Errors
     /// The disk failed.
     pub fn write(&self, member_dir: &Path) -> io::Result<()> {
-        let mut file = std::fs::File::create_new(member_dir.join(FILE))?;
+        let beside = member_dir.join(FILE).with_extension("new");
+        let mut file = std::fs::File::create(&beside)?;
         file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_all()
+        file.sync_all()?;
+        std::fs::rename(beside, member_dir.join(FILE))?;
+        std::fs::File::open(member_dir)?.sync_all()
     }
 }
 

@@ -171,6 +171,7 @@ impl Config {
             extensive_metrics: given.text("metrics") == "extensive",
             traces: settled::traces(&given)?,
             backup: backups::new(&given)?,
+            join: url::strings(&join.addresses),
             ..config.member
         };
         let note = starting(&given, &discovery);

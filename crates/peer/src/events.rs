@@ -51,6 +51,11 @@ pub trait Events: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Whether a peer has this cluster's log, given the [`Settings::restored_state`](crate::Settings) that it presents.
+    fn accepts(&self, _id: u64, _restored_state: Option<&str>) -> bool {
+        true
+    }
+
     /// True if this member was removed from the cluster.
     fn is_removed(&self, id: u64) -> bool;
 

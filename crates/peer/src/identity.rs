@@ -17,7 +17,7 @@ pub(crate) const CAIRN: HeaderName = HeaderName::from_static("x-cairn-version");
 /// Ours: [`Settings::process`], in requests and in the responses that open streams.
 pub(crate) const PROCESS: HeaderName = HeaderName::from_static("x-cairn-process");
 /// Ours: the digest of the state that the sender was restored from.
-const RESTORED_STATE: HeaderName = HeaderName::from_static("x-cairn-restored-state");
+pub(crate) const RESTORED_STATE: HeaderName = HeaderName::from_static("x-cairn-restored-state");
 
 /// The text of a 409 for a copy of a member.
 pub(crate) const COPY: &str = "another process with this member ID is running at the member's peer URL; this one was \
@@ -27,7 +27,7 @@ pub(crate) const INCOMPATIBLE: &str = "incompatible version";
 /// The text of a 412 for a member of another cluster.
 pub(crate) const OTHER_CLUSTER: &str = "cluster ID mismatch";
 /// The text of a 412 for a member that has the same ids, but began with other data.
-pub(crate) const OTHER_STATE: &str = "the members were restored from different states; restore them again with the flags that the first restore prints";
+pub(crate) const OTHER_STATE: &str = "the members were restored from different states, or one was not restored; restore them again with the flags that the first restore prints";
 
 /// An id as it is written everywhere: hexadecimal without leading zeros.
 pub(crate) fn id_text(id: u64) -> String {
@@ -94,12 +94,17 @@ pub(crate) fn check(settings: &Settings, headers: &HeaderMap) -> Result<(), &'st
     if text(headers, &CLUSTER_ID) != id_text(settings.cluster_id) {
         return Err(OTHER_CLUSTER);
     }
-    // A member that was added later has none, and gets its state from the leader.
+    // `Events::accepts` decides about a member that has none.
     let theirs = text(headers, &RESTORED_STATE);
     if settings.restored_state.as_ref().is_some_and(|ours| !theirs.is_empty() && theirs != ours) {
         return Err(OTHER_STATE);
     }
     Ok(())
+}
+
+/// The state that the sender was restored from, if it presents one.
+pub(crate) fn restored_state(headers: &HeaderMap) -> Option<&str> {
+    Some(text(headers, &RESTORED_STATE)).filter(|state| !state.is_empty())
 }
 
 /// The sender's process; `None` for etcd and for earlier releases.

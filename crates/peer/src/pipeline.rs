@@ -92,6 +92,9 @@ async fn post(
     body: Bytes,
 ) -> Result<Verdict, String> {
     let settings = &hub.settings;
+    if !hub.events.accepts(link.id, None) {
+        return Err(identity::OTHER_STATE.to_owned());
+    }
     let address = link.address().ok_or("no address")?;
     let mut headers = identity::introduction(settings);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));

@@ -218,12 +218,22 @@ fn stream(hub: &Arc<Hub>, request: &Request<Incoming>, path: &str) -> Answer {
     answer.headers_mut().insert(CLUSTER_ID, hex_value(hub.settings.cluster_id));
     answer.headers_mut().insert(VERSION, HeaderValue::from_static(hub.settings.version));
     answer.headers_mut().insert(identity::PROCESS, hex_value(hub.settings.process));
+    if let Some(Ok(state)) = hub.settings.restored_state.as_deref().map(HeaderValue::from_str) {
+        answer.headers_mut().insert(identity::RESTORED_STATE, state);
+    }
     answer
+}
+
+/// Checks that the sender is of this cluster, and has its log. The error is the text of a 412.
+fn check_identity(hub: &Hub, headers: &HeaderMap) -> Result<(), &'static str> {
+    identity::check(&hub.settings, headers)?;
+    let from = identity::parse_id(identity::text(headers, &FROM)).unwrap_or(0);
+    hub.events.accepts(from, identity::restored_state(headers)).then_some(()).ok_or(identity::OTHER_STATE)
 }
 
 fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> Answer {
     let who = identity::text(headers, &FROM);
-    if let Err(why) = identity::check(&hub.settings, headers) {
+    if let Err(why) = check_identity(hub, headers) {
         log_rejection(headers, why);
         return refuse(StatusCode::PRECONDITION_FAILED, why);
     }
@@ -382,7 +392,7 @@ fn probing(hub: &Hub, guest: &Guest, headers: &HeaderMap) -> Answer {
 
 /// Checks the headers of a POST. An unknown sender can be sent messages from now on.
 fn check_sender(hub: &Arc<Hub>, headers: &HeaderMap) -> Result<(), (StatusCode, String)> {
-    identity::check(&hub.settings, headers).map_err(|why| {
+    check_identity(hub, headers).map_err(|why| {
         tracing::warn!(
             "remote-peer-id" = identity::text(headers, &FROM),
             error = why,

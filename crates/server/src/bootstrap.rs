@@ -196,7 +196,7 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
         refuse_applied(config, &backend, &wal_dir)?;
         let first_start = first_start::decide(config).map_err(StartError::Cluster)?;
         shared_secret::inherit(config, &first_start.remotes).map_err(StartError::Cluster)?;
-        first_state::record(&member_dir, first_start.entries.len() > 1)
+        first_state::record(config, &member_dir, &first_start)
             .map_err(|error| StartError::Io(member_dir.clone(), error))?;
         for dir in [&member_dir, &wal_dir] {
             sync_above(&*disk, dir)?;

@@ -84,7 +84,11 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
             error(StatusCode::PRECONDITION_FAILED, "the members were restored from different states")
         }
         VERSION => versions::answer(member),
-        MEMBERS => with_cluster_id(member, members::answer(member.cluster().members.values())),
+        MEMBERS => {
+            let mut response = with_cluster_id(member, members::answer(member.cluster().members.values()));
+            member.first_state.describe(response.headers_mut());
+            response
+        }
         DOWNGRADE_ENABLED => with_cluster_id(member, versions::answer_downgrade(member).await),
         HASH_KV => hashes::answer(member, &request).await,
         reports::REPORT => reports::answer(member, &request).await,
@@ -113,7 +117,7 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
 
 /// This member's first state as the value of [`FIRST_STATE`].
 pub(crate) fn first_state(member: &Member) -> Option<HeaderValue> {
-    crate::bootstrap::first_state::read(&member.config().data_dir).ok()??.parse().ok()
+    member.first_state.name()?.parse().ok()
 }
 
 fn has_other_first_state(member: &Member, request: &Request<Bytes>) -> bool {

@@ -82,6 +82,9 @@ pub struct Config {
     pub auto_promote: bool,
     /// `--auto-replace`: machines without data may join by themselves, and replace dead members.
     pub auto_replace: bool,
+    /// The peer URLs of `--join`.
+    #[serde(skip)]
+    pub join: Vec<String>,
     /// `--auto-repair`: a member with damaged data sets them aside and comes back without them, and the leader lets it.
     pub auto_repair: bool,
     /// The secret that the members share: `ETCD_CLUSTER_SECRET`, or what `--cluster-secret-file` holds.

@@ -50,6 +50,7 @@ pub struct Member {
     moments: Moments,
     /// Where that is kept for the next start.
     pub(crate) moments_file: Mutex<Option<MomentsFile>>,
+    pub(crate) first_state: crate::bootstrap::first_state::FirstState,
     pub(crate) scheduled_backups: ScheduledBackups,
     /// Set before raft runs.
     peers: OnceLock<Peers>,
@@ -85,6 +86,7 @@ impl Member {
             authors: crate::Authors::default(),
             moments: Moments::default(),
             moments_file: Mutex::default(),
+            first_state: Default::default(),
             scheduled_backups: ScheduledBackups::default(),
             peers: OnceLock::new(),
             admissions: Admissions::default(),

@@ -16,6 +16,7 @@ use engine::{Engine, Error, LogWriter, RequestId, Settings};
 use tokio::sync::mpsc;
 use wal::{Guard, LogReader, WalError};
 
+use crate::bootstrap::first_state;
 use crate::bootstrap::{self, Parts, StartError};
 use crate::clock_thread;
 use crate::compaction::auto_compaction;
@@ -304,6 +305,10 @@ fn panic_text(panic: &(dyn Any + Send)) -> String {
 /// Runs the member's tasks in its cluster, until it stops.
 async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<ThreadFailure>) {
     let working = async {
+        if let Err(cause) = first_state::check_other_machines(member).await {
+            let _ = failures.send(ThreadFailure { thread: "startup".to_owned(), cause });
+            return;
+        }
         if !member.is_checked() {
             repair::catch_up(member).await;
             if let Err(cause) = corruption::initial(member).await {
@@ -328,6 +333,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
     };
     tokio::select! {
         () = working => {}
+        () = first_state::monitor(member) => {}
         () = lost_entries::monitor(member, failures) => {}
         () = repair::monitor(member, failures) => {}
         () = member.memory().monitor() => {}

@@ -113,12 +113,11 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
         progress(Phase::Opening, 0, total);
         let (_, shared) = Machine::open(backend, Options::default()).map_err(Error::State)?;
         // Members with the same ids accept each other's entries whatever their data, unless they compare this.
-        let state =
-            (founders.len() > 1).then(|| backup::state_digest(&shared)).transpose().map_err(Error::Read)?;
-        let origin = Origin { parent: options.parent, state };
-        if origin != Origin::default() {
-            origin.write(&member_dir).map_err(Error::io("write", &member_dir))?;
-        }
+        let state = Some(backup::state_digest(&shared).map_err(Error::Read)?);
+        let unconfirmed = ids.iter().copied().filter(|id| *id != member_id).collect();
+        let origin =
+            Origin { parent: options.parent, state, revision: shared.store.current_revision(), unconfirmed };
+        origin.write(&member_dir).map_err(Error::io("write", &member_dir))?;
         (founded.meta, shared.store.current_revision(), total)
     };
     progress(Phase::Opening, total, total);

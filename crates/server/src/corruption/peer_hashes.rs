@@ -48,6 +48,11 @@ impl Member {
                 let limit = self.request_timeout();
                 let (ids, state) = ((self.cluster_id(), other.id), crate::calls::first_state(self));
                 answer = hashes::ask(self.credentials(), url, ids, state, revision, limit).await;
+                if self.first_state.is_unconfirmed(other.id) {
+                    answer = Err(HashError::Failed(
+                        "the members may have been restored from different states".to_owned(),
+                    ));
+                }
                 match &answer {
                     Ok(_) => break,
                     Err(error) => tracing::warn!(
@@ -68,7 +73,9 @@ impl Member {
     pub(crate) async fn ask_sums(&self) -> Vec<(u64, Report)> {
         let own = (self.id(), Report::of(self));
         let cluster = self.cluster();
-        let others = cluster.members.values().filter(|other| other.id != self.id());
+        let others = cluster.members.values();
+        let others =
+            others.filter(|other| other.id != self.id() && !self.first_state.is_unconfirmed(other.id));
         let answers = join_all(others.map(|other| async {
             for url in &other.peer_urls {
                 let (ids, limit) = ((self.cluster_id(), other.id), self.request_timeout());

@@ -80,6 +80,10 @@ impl Events for PeerEvents {
         unreadable.map_or(Ok(()), |what| Err(format!("it was posted and holds {what}")))
     }
 
+    fn accepts(&self, id: u64, restored_state: Option<&str>) -> bool {
+        self.member().is_some_and(|member| member.first_state.accepts(id, restored_state, &member.cluster()))
+    }
+
     fn is_removed(&self, id: u64) -> bool {
         self.member().is_some_and(|member| member.cluster().removed.contains(&id))
     }
@@ -136,6 +140,7 @@ pub(crate) fn start(
     failures: mpsc::UnboundedSender<ThreadFailure>,
 ) -> std::io::Result<Peers> {
     let config = member.config();
+    member.first_state.load(&config.data_dir.join("member"))?;
     let settings = Settings {
         version: ETCD_VERSION,
         min_cluster_version: MIN_CLUSTER_VERSION,
@@ -144,7 +149,7 @@ pub(crate) fn start(
         tls: config.peer_tls.clone(),
         secret: config.secret.clone(),
         open_paths: calls::OPEN,
-        restored_state: crate::bootstrap::first_state::read(&config.data_dir)?,
+        restored_state: member.first_state.name(),
         ..Settings::new(
             member.id(),
             member.cluster_id(),
