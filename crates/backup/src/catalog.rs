@@ -194,12 +194,9 @@ impl Catalog {
             let is_own = |entry: &&Entry| {
                 entry.name == end.name || entry.name.life == end.name.life && end.follows(&entry.name)
             };
-            Life::new(
-                id,
-                end.clone(),
-                self.entries.iter().filter(is_own).cloned().collect(),
-                !self.is_replaced(end),
-            )
+            let entries = self.entries.iter().filter(is_own).cloned().collect();
+            let life = Life::new(id, end.clone(), entries, !self.is_replaced(end));
+            Life { is_retired: self.is_retired(&end.name), ..life }
         };
         let mut lives: Vec<Life> = ends.iter().map(life).collect();
         lives.sort_by_key(|life| (life.end.name.history, life.id));

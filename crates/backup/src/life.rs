@@ -19,6 +19,8 @@ pub struct Life {
     pub id: Id,
     /// True if no later life has replaced it.
     pub is_latest: bool,
+    /// True if an operator has retired it.
+    pub(crate) is_retired: bool,
     /// The newest manifest.
     pub(crate) end: Entry,
     /// All manifests. Several writers may have one for the same full backup.
@@ -77,7 +79,7 @@ impl Life {
             let Manifest { full, .. } = &*entry.manifest;
             (full.index, full.name.clone(), entry.name.last, entry.name == end.name)
         });
-        Life { id, is_latest, end, entries }
+        Life { id, is_latest, is_retired: false, end, entries }
     }
 
     /// The newest manifest.

@@ -293,11 +293,16 @@ impl Moments {
 impl Noted {
     /// The spans of the notes from position `from` on.
     fn spans(&self, from: usize) -> impl Iterator<Item = (&Note, Span)> {
-        (from..).zip(self.kept.range(from..)).flat_map(|(at, note)| {
+        (from..).zip(self.kept.range(from..)).flat_map(move |(at, note)| {
             let next = self.kept.get(at + 1);
             let open =
                 (next.is_none() && self.current_at > note.moment.time).then(|| note.span(self.current_at));
-            next.map(|next| note.spans(next)).into_iter().flatten().chain(open).map(move |span| (note, span))
+            // A clock that returns from the past jumps over the times of earlier states, which a backup may no longer have.
+            let is_possible = move |span: &Span| {
+                !span.is_inferred || !self.kept.range(..at).any(|earlier| span.contains(earlier.moment.time))
+            };
+            let closed = next.map(|next| note.spans(next)).into_iter().flatten().filter(is_possible);
+            closed.chain(open).map(move |span| (note, span))
         })
     }
 

@@ -252,9 +252,9 @@ pub(crate) fn choose<'a>(catalog: &Catalog, lives: &'a [Life], wanted: Wanted) -
         None if latest.len() > 1 || with_moment.is_empty() => latest,
         None => with_moment,
     };
-    if wanted.life.is_some() && candidates.iter().any(|life| life.is_latest) {
+    if wanted.life.is_some() && candidates.iter().any(|life| !life.is_retired) {
         // A retired branch has the id of its life too.
-        candidates.retain(|life| life.is_latest);
+        candidates.retain(|life| !life.is_retired);
     }
     if is_planted(Fault::LastLifeWins) {
         candidates.drain(..candidates.len().saturating_sub(1));

@@ -419,10 +419,11 @@ fn the_three_properties_hold_under_concurrent_faults() {
     let seeds = std::env::var("BACKUP_SEEDS").unwrap_or_else(|_| DEFAULT.to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
     let (mut served, mut refused) = (0, 0);
-    // In this run, a marker arrives after the next leader has replaced its manifest.
-    let late_marker = (seeds == DEFAULT).then_some(38);
+    // A marker arrives after the next leader has replaced its manifest; a stale leader's last manifest forks a replaced life; a
+    // clock returns from the past.
+    let known = [38, 106, 152].into_iter().filter(|_| seeds == DEFAULT);
     let mut failures = Vec::new();
-    for seed in (first.parse().unwrap()..end.parse().unwrap()).chain(late_marker) {
+    for seed in (first.parse().unwrap()..end.parse().unwrap()).chain(known) {
         match run(seed) {
             Ok(outcomes) => (served, refused) = (served + outcomes.0, refused + outcomes.1),
             Err(why) => {
