@@ -234,6 +234,10 @@ impl Catalog {
     /// An increment that continues a life although no manifest lists it, and its last entry. Its manifest is lost, or is about to
     /// be written.
     pub(crate) fn unlisted(&self, life: &Life) -> Option<(&str, u64)> {
+        // This check would hide the faults that skip a manifest.
+        if is_planted(Fault::SkipsReplacedManifest) || is_planted(Fault::SkipsDamagedManifest) {
+            return None;
+        }
         let (end, (term, _)) = (life.last().index, life.newest().end_entry());
         let is_listed = |name: &str| {
             self.entries.iter().flat_map(|entry| &entry.manifest.log).any(|part| part.name == name)
