@@ -85,6 +85,11 @@ impl Node {
         self.raft.begin_recovery();
     }
 
+    /// See [`Raft::compare_logs`].
+    pub fn compare_logs(&mut self, history: raft::History) {
+        self.raft.compare_logs(history);
+    }
+
     /// Raft, to be asked.
     pub fn raft(&self) -> &Raft {
         &self.raft

@@ -100,6 +100,7 @@ pub mod etcd;
 #[cfg_attr(not(doctest), doc = include_str!("guide.md"))]
 #[allow(clippy::test_attr_in_doctest)] // They are tests of the program that the guide shows.
 pub mod guide {}
+mod history;
 mod log;
 mod machine;
 pub mod membership;
@@ -125,6 +126,7 @@ pub use bootstrap::{bootstrap, cluster_id};
 pub use bootstrap::{conf_state_after, force_new_cluster};
 pub use config::{Config, Limits};
 pub use error::Error;
+pub use history::History;
 pub use membership::{Change, ChangeKind, ConfChange, ConfChangeV2, MembershipError, Transition};
 pub use message::{Body, Context, Message, Rejection, VoteReply, VoteRequest};
 pub use raft::Raft;

@@ -16,6 +16,7 @@
 //! entries are replaced, `upto` of every write under way falls to the entry before them. So a write that ends after its
 //! entries were replaced, even by equal ones, makes nothing durable.
 
+use crate::history::History;
 use crate::planted;
 use crate::ready::Persist;
 use crate::types::{Entry, HardState, Index, PersistId, Snapshot, SnapshotMeta, Term};
@@ -77,6 +78,8 @@ pub(crate) struct Log {
     /// Bytes that the state machine has received and not applied, by the last entry of each batch.
     handed_bytes: VecDeque<(Index, usize)>,
     handed_total: usize,
+    /// Set by [`crate::Raft::compare_logs`].
+    history: Option<History>,
 }
 
 impl Log {
@@ -107,6 +110,7 @@ impl Log {
             install: Install::Idle,
             handed_bytes: VecDeque::new(),
             handed_total: 0,
+            history: None,
             entries: entries.into(),
         };
         log.commit_all_but_last_conf_change();
@@ -117,6 +121,23 @@ impl Log {
     /// Sets the number of applied entries that stay in memory.
     pub(crate) fn keep_entries(&mut self, entries: u64) {
         self.catch_up.entries = entries;
+    }
+
+    /// Continues the history of the log on disk.
+    pub(crate) fn keep_history(&mut self, mut history: History) {
+        history.end_at(self.begin.0, self.begin.1);
+        self.entries.iter().for_each(|entry| history.push(entry));
+        self.history = Some(history);
+    }
+
+    pub(crate) fn history(&self) -> Option<&History> {
+        self.history.as_ref()
+    }
+
+    /// True if an entry in memory has the index and term of this one, and other data.
+    pub(crate) fn has_other_data(&self, entry: &Entry) -> bool {
+        let own = (entry.index > self.begin.0).then(|| self.entries.get(self.offset(entry.index))).flatten();
+        own.is_some_and(|own| own.term == entry.term && own.data != entry.data)
     }
 
     /// Makes the first write contain the whole log and the hard state: nothing is durable yet.
@@ -238,6 +259,9 @@ impl Log {
         if entry.is_conf_change() {
             self.conf_changes.push_back(entry.index);
         }
+        if let Some(history) = &mut self.history {
+            history.push(&entry);
+        }
         self.entries.push_back(entry);
     }
 
@@ -345,6 +369,9 @@ impl Log {
         assert!(index > self.commit, "snapshot at {index} is not news, {} is committed here", self.commit);
         self.limit_writes(self.commit.min(self.stable));
         self.begin = (index, term);
+        if let Some(history) = &mut self.history {
+            history.restore(index, term);
+        }
         self.entries.clear();
         self.bytes = 0;
         self.conf_changes.clear();

@@ -86,6 +86,8 @@ pub(crate) struct Progress {
     pub(crate) latency: Latency,
     /// The newest read round in a response.
     pub(crate) round: u64,
+    /// The version of the leader's [`crate::History`] that it has echoed last.
+    pub(crate) compared: u64,
     /// The entries after this one are being read from the disk.
     pub(crate) reading: Option<Index>,
 }
@@ -102,6 +104,7 @@ impl Progress {
             silent: u64::MAX,
             latency: Latency::default(),
             round: 0,
+            compared: 0,
             reading: None,
         }
     }
@@ -172,6 +175,7 @@ impl Progress {
 
     /// Forgets all acknowledgements. The next append finds out where the member's log ends.
     pub(crate) fn forget_matched(&mut self) {
+        self.compared = 0;
         if self.matched == Index(0) {
             return;
         }

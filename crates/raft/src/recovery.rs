@@ -15,12 +15,13 @@
 //! If such a member votes before it learns of its loss, a leader can be elected that lacks committed entries. A member
 //! that has these entries cannot recover, because it may have applied them: see [`Recovery::Diverged`].
 
+use crate::history::History;
 use crate::message::{Body, Context, Message};
 use crate::planted;
 use crate::raft::Raft;
 use crate::refusal::TERM_LEAP;
 use crate::role::Role;
-use crate::types::{Index, NodeId, Term};
+use crate::types::{Entry, Index, NodeId, Term};
 
 /// The prefix of the context. A number follows, so it is longer than the context of any read.
 const REQUEST: &[u8] = b"lost entries";
@@ -91,7 +92,17 @@ impl Raft {
         self.recovering = Some(Recovering { step: Step::Confirm(self.new_recovery_context()), attempts });
     }
 
-    /// True if the sender claims to lead this term or a later one, and its log lacks an entry that is committed here.
+    /// Makes this member compare its log with each leader's by more than indexes and terms, which detects that a term had
+    /// two leaders. That can follow from a disk that was rolled back, and ends in [`Recovery::Diverged`].
+    ///
+    /// Call it before the first message, on all members. `history` has the entries on disk, also applied ones: a term is
+    /// compared only if the entry before it is known. Commands must be unique, for example by a request ID.
+    pub fn compare_logs(&mut self, history: History) {
+        self.log.keep_history(history);
+    }
+
+    /// True if the sender claims to lead this term or a later one, and its log lacks an entry that is committed here, or
+    /// has other entries in a term of this log.
     pub(crate) fn conflicts_with_committed(&self, message: &Message) -> bool {
         if message.term < self.term || message.term.0 - self.term.0 > TERM_LEAP {
             return false;
@@ -105,11 +116,16 @@ impl Raft {
             Some(own) => own != term,
             None => term > commit_term,
         };
+        let history = self.log.history();
+        // The entries of term 1 may be those that each of the first members has written itself.
+        let differs =
+            |entry: &Entry| history.is_some() && entry.term > Term(1) && self.log.has_other_data(entry);
         match &message.body {
             Body::Append { prev_index, prev_term, entries, .. } => {
                 conflicts(*prev_index, *prev_term)
-                    || entries.iter().any(|entry| conflicts(entry.index, entry.term))
+                    || entries.iter().any(|entry| conflicts(entry.index, entry.term) || differs(entry))
             }
+            Body::Heartbeat { context, .. } => history.is_some_and(|own| own.contradicts(context, commit)),
             Body::Snapshot(snapshot) => conflicts(snapshot.meta.index, snapshot.meta.term),
             _ => false,
         }

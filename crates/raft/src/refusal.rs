@@ -4,6 +4,7 @@
 //! So each message is compared with what this member knows by itself, and refused if no correct member can have sent
 //! it. Behind these checks the invariants of [`crate::Raft`] rest on this member's own decisions alone.
 
+use crate::history::read_echo;
 use crate::message::{Body, Message};
 use crate::raft::Raft;
 use crate::role::{Follower, Role};
@@ -94,7 +95,7 @@ impl Raft {
             }
             Body::HeartbeatResponse { context } if *term == self.term => {
                 let Role::Leader(leader) = &self.role else { return None };
-                let round = <[u8; 8]>::try_from(&context[..]).map_or(0, u64::from_be_bytes);
+                let round = read_echo(context).map_or(0, |(round, _)| round);
                 (round > leader.reads.newest()).then_some(Refusal::NeverSent)
             }
             _ => None,

@@ -1,7 +1,9 @@
 //! A member whose disk was rolled back does not vote until it has its entries again.
 
 use crate::support::{Cluster, Disk};
-use raft::{Body, Index, Message, NodeId, Raft, ReadId, Recovery, RoleKind, Status, Term};
+use raft::{
+    Body, History, Index, Message, NodeId, Raft, ReadId, ReadOutcome, Recovery, RoleKind, Status, Term,
+};
 
 fn run(cluster: &mut Cluster, ids: &[u64], ticks: u64) {
     for _ in 0..ticks {
@@ -196,4 +198,65 @@ fn a_conflict_with_an_unknown_sender_or_an_earlier_term_stops_no_member() {
         cluster.receive(from, to, term, body);
         assert_eq!(cluster.raft(to).recovery(), None);
     }
+}
+
+/// Member 2 is elected twice in term 2, and is rolled back in between. Member 1 has `before` entries of term 1 and `old`
+/// entries of term 2 from the first time, and is down. The others have `new` entries from the second time.
+fn two_leaders_of_a_term(before: usize, old: usize, new: usize) -> Cluster {
+    let mut cluster = Cluster::voters(3);
+    (1..=3).for_each(|id| cluster.restart_comparing(id));
+    cluster.elect(1);
+    let first = image(&cluster, 2);
+    cluster.crash(3);
+    (0..before).for_each(|_| cluster.propose(1, "old"));
+    cluster.with(1, |raft| raft.transfer_leader(NodeId(2)));
+    cluster.deliver();
+    (0..old).for_each(|_| cluster.propose(2, "old"));
+    run(&mut cluster, &[2, 1], 2);
+    assert_eq!(cluster.texts(1).len(), before + old);
+    cluster.crash(1);
+    restore(&mut cluster, 2, first);
+    (2..=3).for_each(|id| cluster.restart_comparing(id));
+    cluster.elect(2);
+    assert_eq!([1, 2].map(|id| cluster.raft(id).hard_state().term), [Term(2); 2]);
+    (0..new).for_each(|_| cluster.propose(2, "new"));
+    run(&mut cluster, &[2], 2);
+    cluster
+}
+
+#[test]
+fn a_member_that_followed_the_other_leader_of_a_term_serves_no_read() {
+    let counts = [0, 1, 2, 20];
+    let cases = counts.iter().flat_map(|a| counts.iter().flat_map(move |b| counts.map(|c| (*a, *b, c))));
+    for (before, old, new) in cases {
+        for leader in [2, 3] {
+            let mut cluster = two_leaders_of_a_term(before, old, new);
+            cluster.with(2, |raft| raft.transfer_leader(NodeId(leader)));
+            cluster.deliver();
+            cluster.restart_comparing(1);
+            for id in 0..5 {
+                run(&mut cluster, &[leader, 1], 1);
+                cluster.with(1, |raft| raft.read_index(ReadId(id)));
+                cluster.deliver();
+            }
+            let has_read = cluster.reads.iter().any(|(_, read)| matches!(read, ReadOutcome::Ready { .. }));
+            let expected = if before + old == 0 { (true, None) } else { (false, Some(Recovery::Diverged)) };
+            let case = format!("{before} before, {old} old, {new} new, leader {leader}");
+            assert_eq!((has_read, cluster.raft(1).recovery()), expected, "{case}");
+            assert_eq!([2, 3].map(|id| cluster.raft(id).recovery()), [None, None], "{case}");
+        }
+    }
+}
+
+#[test]
+fn an_entry_with_a_known_index_and_term_and_other_data_is_not_acknowledged() {
+    let mut cluster = two_leaders_of_a_term(0, 1, 0);
+    let mut entry = image(&cluster, 1).entries.pop().unwrap();
+    entry.data = b"new".as_slice().into();
+    let (prev_index, commit) = (entry.index.prev(), entry.index);
+    let disk = image(&cluster, 1);
+    restore(&mut cluster, 1, disk);
+    cluster.with(1, |raft| raft.compare_logs(History::default()));
+    cluster.receive(2, 1, 2, Body::Append { prev_index, prev_term: Term(2), entries: vec![entry], commit });
+    assert_eq!(cluster.raft(1).recovery(), Some(Recovery::Diverged));
 }

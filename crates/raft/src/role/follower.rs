@@ -23,6 +23,8 @@ pub(crate) struct ForwardedRead {
     id: ReadId,
     number: u64,
     ticks: u64,
+    /// This member's commit index when the read began.
+    commit: Index,
 }
 
 impl Raft {
@@ -208,7 +210,12 @@ impl Raft {
         }
         self.last_forwarded += 1;
         let leader = *leader;
-        forwarded.push(ForwardedRead { id, number: self.last_forwarded, ticks: 0 });
+        forwarded.push(ForwardedRead {
+            id,
+            number: self.last_forwarded,
+            ticks: 0,
+            commit: self.log.commit(),
+        });
         let context = [self.incarnation.to_be_bytes(), self.last_forwarded.to_be_bytes()].concat();
         self.forward(leader, Body::ReadIndex { context: context.into() });
         true
@@ -228,6 +235,10 @@ impl Raft {
         }
         let asked = forwarded.iter().position(|read| read.number.to_be_bytes() == *number);
         if let Some(asked) = asked {
+            // The read index covers all that was committed when the read began, unless the leader lacks some of it.
+            if index < forwarded[asked].commit && self.log.history().is_some() {
+                return self.diverge();
+            }
             let id = forwarded.swap_remove(asked).id;
             self.out.reads.push(ReadOutcome::Ready { id, index });
         }

@@ -4,6 +4,7 @@
 //! which also has the commit index.
 
 use super::Role;
+use crate::history::read_echo;
 use crate::message::{Body, Rejection};
 use crate::planted;
 use crate::progress::{Flow, Progress, WindowLimit};
@@ -79,7 +80,10 @@ impl Raft {
             let known = if planted::is("commit-beyond-match") { self.log.last() } else { progress.matched };
             let commit = self.log.commit().min(known);
             progress.commit_sent = progress.commit_sent.max(commit);
-            let body = Body::Heartbeat { commit, context: std::sync::Arc::clone(&context) };
+            let round = leader.reads.context().unwrap_or(0);
+            let history = self.log.history().and_then(|history| history.context(round, progress.compared));
+            let context = history.map_or_else(|| std::sync::Arc::clone(&context), Into::into);
+            let body = Body::Heartbeat { commit, context };
             self.out.messages.push(crate::Message { to: *id, from: me, term, body });
         }
     }
@@ -111,8 +115,8 @@ impl Raft {
             }
             Body::HeartbeatResponse { context } => {
                 progress.heartbeat_echoed(self.log.last());
-                if let Ok(round) = <[u8; 8]>::try_from(&context[..]) {
-                    let round = u64::from_be_bytes(round);
+                if let Some((round, version)) = read_echo(&context) {
+                    progress.compared = version.unwrap_or(progress.compared);
                     // Planted: late-echo-confirms.
                     let round = if planted::is("late-echo-confirms") { leader.reads.newest() } else { round };
                     progress.round = progress.round.max(round);

@@ -277,6 +277,17 @@ impl Cluster {
         self.pump(NodeId(id));
     }
 
+    /// Restarts a member as a server does: its applied entries are only on disk, and it compares logs.
+    pub fn restart_comparing(&mut self, id: u64) {
+        let member = self.members.get_mut(&NodeId(id)).unwrap();
+        let mut history = History::default();
+        member.disk.entries.iter().for_each(|entry| history.push(entry));
+        member.config.limits.catch_up_entries = 0;
+        self.long_log = true;
+        self.restart(id);
+        self.with(id, |raft| raft.compare_logs(history));
+    }
+
     /// Executes everything that was held back.
     pub fn release(&mut self, id: u64) {
         let member = self.members.get_mut(&NodeId(id)).unwrap();
