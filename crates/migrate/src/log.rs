@@ -51,6 +51,7 @@ pub(crate) fn write<'a>(
         }
     }
     wal.append(Some(&hard_state), &[])?;
+    wal.allow_truncation()?;
     wal.sync()
 }
 

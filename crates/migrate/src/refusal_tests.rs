@@ -52,7 +52,7 @@ fn invalid_files_are_named_and_not_changed() {
         ),
         (
             "a byte of the log",
-            |dirs| change(&only(&dirs.wal_dir, ".wal"), |bytes| bytes[20] ^= 1),
+            |dirs| change(&only(&dirs.wal_dir, ".wal"), |bytes| bytes[28] ^= 1),
             &[".wal is damaged at byte", "Nothing was changed", "restore a snapshot"],
         ),
         (

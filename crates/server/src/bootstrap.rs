@@ -239,8 +239,9 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
         Index(0) => SnapshotMeta { conf_state, ..SnapshotMeta::default() },
         index => SnapshotMeta { conf_state, index, term },
     };
-    let Recovered { hard_state, entries, .. } = recovered;
-    let node = restore_node(config, id, seed, Restored { hard_state, snapshot, entries, applied })?;
+    let Recovered { hard_state, entries, history, .. } = recovered;
+    let mut node = restore_node(config, id, seed, Restored { hard_state, snapshot, entries, applied })?;
+    node.compare_logs(history);
     Ok(Parts { id, cluster_id, backend, machine, shared, wal, node, new, remotes, lock })
 }
 

@@ -118,7 +118,7 @@ fn written(script: &mut Script<'_>, (damage, place): (u8, u8)) -> BTreeMap<PathB
 }
 
 fn head(encoder: &mut Encoder) {
-    encoder.crc();
+    encoder.record(Kind::Crc, None);
     encoder.metadata(b"metadata");
 }
 

@@ -13,7 +13,7 @@
 //!
 //! | record | when | data |
 //! |---|---|---|
-//! | crc | first of every segment | none: its checksum field continues the chain |
+//! | crc | first of every segment | the length that is reserved for the file; its checksum field continues the chain |
 //! | metadata | second of every segment | the caller's bytes: node and cluster id |
 //! | state | third, and whenever it changes | `raftpb.HardState`: term, vote, commit |
 //! | snapshot | after a flush of the database | `walpb.Snapshot`: index, term, configuration |
@@ -41,6 +41,9 @@
 //! ```
 //!
 //! A cut is also refused if it would remove entries up to the database's index or the commit index.
+//!
+//! A crash does not make a file shorter than its synced length. So a last segment that ends before the length in its
+//! first record was truncated, and is refused. A segment of an earlier release gets that record with its next batch.
 //!
 //! A batch may have sectors of zeros of its own, and one flipped bit would then make it look torn. Behind such a
 //! batch the next mark is written at once. A sector that cannot be read is damage. A [`LogScrub`] finds damage while

@@ -55,9 +55,11 @@ impl Encoder {
         self.record(Kind::Metadata, Some([metadata, &[]]));
     }
 
-    /// The first record of a segment, which continues the checksum chain of the previous one.
-    pub(crate) fn crc(&mut self) {
-        self.record(Kind::Crc, None);
+    /// A checksum record, which continues the chain as the first record of a segment. It states that the file has at least
+    /// `length` bytes for as long as it is the last segment. etcd and earlier releases ignore the data of such a record.
+    pub(crate) fn reservation(&mut self, length: u64) {
+        let length = u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes();
+        self.record(Kind::Crc, Some([&length, &reservation_check(length)]));
     }
 
     /// The first record of a batch, which proves that everything before it in this segment was synced. etcd
@@ -125,7 +127,18 @@ pub(crate) fn mark_proof(crc: u32, seq: u64, offset: u64) -> [u8; 8] {
     proof
 }
 
+/// The checksum chain does not cover checksum records, so a reservation has its own.
+fn reservation_check(length: [u8; 4]) -> [u8; 4] {
+    crc32c::crc32c_append(crc32c::crc32c(b"cairn reservation"), &length).to_le_bytes()
+}
+
 // ---------------------------------------------------------------- reading
+
+/// The length in a reservation; `None` for any other record.
+pub(crate) fn decode_reservation(kind: Kind, data: &[u8]) -> Option<u64> {
+    let (length, check) = data.split_first_chunk().filter(|_| kind == Kind::Crc)?;
+    (check == reservation_check(*length)).then(|| u32::from_le_bytes(*length).into())
+}
 
 /// The lengths of the message and of its padding. `None` if the frame is invalid; a zero frame has length
 /// zero.

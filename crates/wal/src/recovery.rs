@@ -9,11 +9,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use raft::{Entry, HardState, Index, SnapshotMeta};
+use raft::{Entry, HardState, History, Index, SnapshotMeta};
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::WalError;
-use crate::record::{self, Kind};
+use crate::record::{self, FRAME, Kind};
 use crate::replay::Replay;
 use crate::segment::{Reader, SegmentName, Step};
 use crate::torn::{self, Verdict};
@@ -34,6 +34,8 @@ pub struct Recovered {
     pub begins_after: Index,
     /// The log after `begins_after`: contiguous, with terms that never decrease.
     pub entries: Vec<Entry>,
+    /// The terms of all entries in the segments that were read, for [`raft::Raft::compare_logs`].
+    pub history: History,
     /// The torn tail that was cut, if there was one.
     pub repaired: Option<Repair>,
 }
@@ -55,6 +57,8 @@ pub(crate) struct Tail {
     pub(crate) offset: u64,
     pub(crate) crc: u32,
     pub(crate) last: Index,
+    /// The length of the file, unless the segment records one already.
+    pub(crate) unrecorded: Option<u64>,
 }
 
 /// The segments in `dir`, oldest first. Other files are ignored.
@@ -101,7 +105,7 @@ pub(crate) fn recover(
             disk.open(&path).map_err(|source| WalError::Io { doing: "open", path: path.clone(), source })?;
         let mut reader = Reader::new(&*file, &path, crc)?;
         let damaged = |offset, reason| WalError::Damaged { file: path.clone(), offset, reason };
-        if let End::Bad { reason, .. } = read_segment(&mut reader, name.seq, &mut replay, &damaged)? {
+        if let Some(reason) = read_segment(&mut reader, name.seq, &mut replay, &damaged)?.bad {
             return Err(damaged(reader.at, reason));
         }
         crc = reader.crc;
@@ -129,12 +133,18 @@ fn recover_last(
         _ => WalError::Io { doing: "lock", path: path.clone(), source },
     })?;
     let mut reader = Reader::new(&*file, &path, crc)?;
-    let end = read_segment(&mut reader, name.seq, &mut replay, &damaged)?;
+    let End { bad, last_mark, reserved } = read_segment(&mut reader, name.seq, &mut replay, &damaged)?;
 
-    let offset = reader.at;
+    let (offset, size) = (reader.at, reader.size);
+    // A crash does not shorten a file. If the zeros behind the last record are still there, only zeros were lost.
+    if size < reserved && (bad.is_some() || size - offset < FRAME as u64) {
+        let reason = format!(
+            "the file was truncated: it has {size} of the {reserved} bytes that were reserved for it"
+        );
+        return Err(damaged(offset, reason));
+    }
     let mut repaired = None;
-    let (End::Bad { last_mark, .. } | End::Clean { last_mark }) = end;
-    if let End::Bad { reason, .. } = end {
+    if let Some(reason) = bad {
         if let Verdict::Damaged(reason) = torn::judge(&mut reader, name.seq, last_mark.is_some())? {
             return Err(damaged(offset, reason));
         }
@@ -145,11 +155,15 @@ fn recover_last(
     }
     replay.check_end().map_err(|reason| damaged(offset, reason))?;
     rewrite(&mut reader, &*file, last_mark.unwrap_or(0), offset).map_err(io("rewrite the last batch of"))?;
+    if size < reserved {
+        file.set_len(reserved).map_err(io("restore the length of"))?;
+    }
     file.sync_data().map_err(io("sync"))?;
     file.expect_small_writes();
     disk.sync_dir(dir).map_err(|source| WalError::Io { doing: "sync", path: dir.into(), source })?;
 
-    let tail = Tail { crc: reader.crc.unwrap_or(0), file, offset, last: replay.last };
+    let unrecorded = (reserved == 0).then_some(size);
+    let tail = Tail { crc: reader.crc.unwrap_or(0), file, offset, last: replay.last, unrecorded };
     let recovered = Recovered {
         hard_state: replay.final_state(),
         metadata: replay.metadata.unwrap_or_default(),
@@ -157,21 +171,21 @@ fn recover_last(
         install: replay.installed.filter(|meta| meta.index > replay.from),
         begins_after: replay.base,
         entries: replay.entries,
+        history: replay.history,
         repaired,
     };
     Ok((recovered, tail))
 }
 
-/// The end of a segment, with the offset of its last mark, if it has one.
-enum End {
-    Clean {
-        last_mark: Option<u64>,
-    },
-    /// The segment ends with a bad record.
-    Bad {
-        reason: String,
-        last_mark: Option<u64>,
-    },
+/// What is known of a segment at its end.
+#[derive(Default)]
+struct End {
+    /// The reason why it ends with a bad record, if it does.
+    bad: Option<String>,
+    /// The offset of its last mark.
+    last_mark: Option<u64>,
+    /// The length that was recorded for its file, or zero.
+    reserved: u64,
 }
 
 fn read_segment(
@@ -180,11 +194,12 @@ fn read_segment(
     replay: &mut Replay,
     damaged: &dyn Fn(u64, String) -> WalError,
 ) -> Result<End, WalError> {
-    let mut last_mark = None;
+    let mut end = End::default();
     // A crash cannot tear the head, which was synced before the segment got its name.
     for expected in [Kind::Crc, Kind::Metadata] {
         match reader.step()? {
             Step::Record { header, at } if header.kind == expected => {
+                end.reserved = record::decode_reservation(header.kind, reader.data()).unwrap_or(end.reserved);
                 replay.apply(header.kind, reader.data()).map_err(|reason| damaged(at, reason))?;
             }
             Step::Record { at, .. } => return Err(damaged(at, "a segment does not open like this".into())),
@@ -201,12 +216,14 @@ fn read_segment(
         match reader.step()? {
             Step::Record { header, at } => {
                 if header.kind == Kind::Crc && reader.data() == record::mark_proof(header.crc, seq, at) {
-                    last_mark = Some(at);
+                    end.last_mark = Some(at);
+                } else if let Some(reserved) = record::decode_reservation(header.kind, reader.data()) {
+                    end.reserved = reserved;
                 }
                 replay.apply(header.kind, reader.data()).map_err(|reason| damaged(at, reason))?;
             }
-            Step::End => return Ok(End::Clean { last_mark }),
-            Step::Bad(reason) => return Ok(End::Bad { reason, last_mark }),
+            Step::End => return Ok(end),
+            Step::Bad(reason) => return Ok(End { bad: Some(reason), ..end }),
         }
     }
 }

@@ -11,7 +11,7 @@
 
 use std::collections::VecDeque;
 
-use raft::{Entry, HardState, Index, SnapshotMeta, Term};
+use raft::{Entry, HardState, History, Index, SnapshotMeta, Term};
 
 use crate::record::{self, Kind};
 
@@ -40,6 +40,7 @@ pub(crate) struct Replay {
     pub(crate) overwrote: bool,
     /// Runs of equal terms, as (first index, term).
     terms: VecDeque<(Index, Term)>,
+    pub(crate) history: History,
 }
 
 impl Replay {
@@ -58,6 +59,7 @@ impl Replay {
             keep: true,
             overwrote: false,
             terms: VecDeque::new(),
+            history: History::default(),
         }
     }
 
@@ -129,6 +131,7 @@ impl Replay {
             self.terms.push_back((index, term));
         }
         self.last = index;
+        self.history.push(&entry);
         if index > self.from && self.keep {
             self.entries.push(entry);
         }
@@ -174,6 +177,7 @@ impl Replay {
         self.entries.clear();
         self.terms.clear();
         self.terms.push_back((meta.index, meta.term));
+        self.history.restore(meta.index, meta.term);
         self.last = meta.index;
         self.base = self.from.max(meta.index);
         self.snapshot = meta.clone();

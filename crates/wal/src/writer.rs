@@ -62,6 +62,8 @@ pub struct Wal {
     marked_at: u64,
     /// Whether the last batch needs a mark behind it, because damage to it could look like a torn write.
     needs_mark: bool,
+    /// The length of the last segment's file, if the next batch has to record it: an earlier release began that segment.
+    unrecorded: Option<u64>,
     /// The index of the entry appended last.
     last: Index,
     encoder: Encoder,
@@ -123,7 +125,7 @@ impl Wal {
         let file = make_next(&*disk, dir, options.segment_bytes)?;
         let name = SegmentName { seq: 0, first: 0 };
         let mut encoder = Encoder::default();
-        encoder.crc();
+        encoder.reservation(file.size().map_err(io_error("read the size of", &dir.join(NEXT)))?);
         encoder.metadata(metadata);
         // etcd's reader requires the snapshot marker that it starts from, even one of index 0.
         encoder.snapshot(&SnapshotMeta::default());
@@ -152,6 +154,7 @@ impl Wal {
             zeros: ZerosAhead::default(),
             marked_at: offset,
             needs_mark: false,
+            unrecorded: None,
             last: entries.last().map_or(Index(0), |entry| entry.index),
             encoder,
             next: None,
@@ -184,6 +187,7 @@ impl Wal {
         let wal = Wal {
             disk,
             dir: dir.into(),
+            unrecorded: tail.unrecorded.filter(|length| *length >= options.segment_bytes),
             options,
             kept: 0,
             metadata: recovered.metadata.clone(),
@@ -263,6 +267,14 @@ impl Wal {
         self.begin()?;
         self.encoder.snapshot(meta);
         self.last = self.last.max(meta.index);
+        Ok(())
+    }
+
+    /// Records that the last segment may become shorter, for a log that etcd continues: etcd repairs a torn tail by
+    /// truncating the file. The next [`Wal::open`] protects the segment again.
+    pub fn allow_truncation(&mut self) -> Result<(), WalError> {
+        self.begin()?;
+        self.encoder.reservation(0);
         Ok(())
     }
 
@@ -408,6 +420,9 @@ impl Wal {
         if self.marked_at != self.offset {
             self.encoder.mark(self.tail_name().seq, self.offset);
         }
+        if let Some(length) = self.unrecorded.take() {
+            self.encoder.reservation(length);
+        }
         Ok(())
     }
 
@@ -431,7 +446,7 @@ impl Wal {
             },
         };
         let name = SegmentName { seq: old.seq + 1, first: self.last.0 + 1 };
-        self.encoder.crc();
+        self.encoder.reservation(file.size().map_err(io_error("read the size of", &self.dir.join(NEXT)))?);
         self.encoder.metadata(&self.metadata);
         if self.state.term.0 > 0 {
             self.encoder.state(&self.state);
@@ -451,6 +466,7 @@ impl Wal {
         self.zeros = ZerosAhead::default();
         Frontier::lock(&self.frontier).cut(name, Arc::clone(&self.tail), offset);
         self.marked_at = offset;
+        self.unrecorded = None;
         Ok(())
     }
 

@@ -141,6 +141,7 @@ fn a_flipped_bit_in_the_last_batch_never_cuts_it() {
 #[test]
 fn a_flipped_bit_in_the_last_frame_is_not_taken_for_a_short_file() {
     let disk: Arc<MemoryDisk> = Arc::default();
+    disk.make_scarce();
     let mut wal = create(&disk, 4096);
     wal.append(Some(&state(3, 2, 1)), &[entry(1, 1, b"a")]).unwrap();
     wal.sync().unwrap();
@@ -252,4 +253,59 @@ fn what_an_installed_snapshot_covers_is_not_written_again() {
     wal.sync().unwrap();
     drop(wal);
     assert!(matches!(open(&disk, SEGMENT, 0), Err(WalError::Damaged { .. })));
+}
+
+/// No entry is known to be committed, so only the length of the file shows the loss.
+#[test]
+fn a_truncated_last_segment_is_refused_unless_only_zeros_are_missing() {
+    const SEGMENT: u64 = 2048;
+    for (entries, is_upgraded) in [(4, false), (14, false), (4, true)] {
+        let disk: Arc<MemoryDisk> = Arc::default();
+        let mut wal = create(&disk, SEGMENT);
+        let mut protected_from = 0;
+        if is_upgraded {
+            // Like a segment of an earlier release, it has no recorded length when it is opened.
+            wal.allow_truncation().unwrap();
+            wal.sync().unwrap();
+            drop(wal);
+            wal = open(&disk, SEGMENT, 0).unwrap().0;
+        }
+        for index in 1..=entries {
+            wal.append(Some(&state(1, 1, 0)), &[entry(1, index, &[7; 150])]).unwrap();
+            wal.sync().unwrap();
+            if is_upgraded && index == 1 {
+                protected_from =
+                    disk.image().pop_last().unwrap().1.windows(4).position(|four| four == [7; 4]).unwrap();
+            }
+        }
+        let (path, data) = disk.image().pop_last().unwrap();
+        let end = (data.iter().rposition(|byte| *byte != 0).unwrap() + 1).next_multiple_of(8);
+        for keep in protected_from..end + 20 {
+            let mut image = disk.image();
+            image.insert(path.clone(), data[..keep].to_vec());
+            let short = MemoryDisk::from_image(&image);
+            match open(&short, SEGMENT, 0) {
+                Ok((_, found)) => {
+                    assert_eq!(found.entries.len() as u64, entries, "{keep} of {end} bytes");
+                    assert_eq!(short.image(), disk.image(), "the file has its length again");
+                }
+                Err(WalError::Damaged { file, .. }) => {
+                    assert!(file == path && keep < end + 8 && short.image() == image)
+                }
+                Err(error) => panic!("{keep} of {end} bytes: {error}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn a_log_that_etcd_continues_may_be_truncated() {
+    let disk: Arc<MemoryDisk> = Arc::default();
+    let mut wal = create(&disk, 4096);
+    wal.allow_truncation().unwrap();
+    wal.append(Some(&state(1, 1, 0)), &[entry(1, 1, b"a"), entry(1, 2, &[7; 900])]).unwrap();
+    wal.sync().unwrap();
+    let mut image = disk.image();
+    image.values_mut().for_each(|data| data.truncate(512));
+    assert_eq!(open(&MemoryDisk::from_image(&image), 4096, 0).unwrap().1.entries, [entry(1, 1, b"a")]);
 }

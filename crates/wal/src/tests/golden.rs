@@ -241,6 +241,6 @@ fn describe(kind: Kind, data: &[u8], crc: u32, seq: u64, at: u64) -> String {
             format!("snapshot {}@{}", m.term, m.index)
         }
         Kind::Crc if data == record::mark_proof(crc, seq, at) => "mark".into(),
-        Kind::Crc => "crc".into(),
+        Kind::Crc => format!("crc, {} reserved", record::decode_reservation(kind, data).unwrap()),
     }
 }

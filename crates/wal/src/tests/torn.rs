@@ -21,15 +21,23 @@ fn any_subset_of_the_last_batch_recovers_to_a_prefix_of_it() {
 
 fn every_subset(payload: usize, lead: usize, segment: u64) {
     let disk: Arc<MemoryDisk> = Arc::default();
-    let mut wal = create(&disk, segment.max(8192));
+    if segment == 1 {
+        disk.make_scarce();
+    }
+    let mut wal = create(&disk, 8192);
     wal.append(Some(&state(1, 1, 0)), &[entry(1, 1, &vec![1; lead])]).unwrap();
     wal.sync().unwrap();
-    let before = disk.image();
+    let padded = || {
+        let mut image = disk.image();
+        image.values_mut().for_each(|data| data.resize(8192, 0));
+        image
+    };
+    let before = padded();
     let count = (2500 / (payload + 30)).clamp(2, 12) as u64;
     let batch: Vec<_> = (2..2 + count).map(|i| entry(2, i, &vec![i as u8; payload])).collect();
     wal.append(Some(&state(2, 1, 1)), &batch).unwrap();
     wal.sync().unwrap();
-    let after = disk.image();
+    let after = padded();
     drop(wal);
 
     let (path, new) = after.iter().next().unwrap();
