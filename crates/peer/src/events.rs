@@ -72,6 +72,12 @@ pub trait Events: Send + Sync + 'static {
     /// A peer says that this member has been removed from the cluster.
     fn removed_here(&self);
 
+    /// With `true`: a peer has refused this process, because another one runs at the member's peer URL. It sends nothing
+    /// until a peer connects to it, which `false` reports. Store this for [`crate::Settings::is_copy`].
+    fn counts_as_copy(&self, is_copy: bool) {
+        let _ = is_copy;
+    }
+
     /// The thread has panicked, most likely in one of these methods. The member should stop.
     fn failed(&self, cause: &str) {
         tracing::error!(cause, "the peers thread failed");

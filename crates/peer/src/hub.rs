@@ -24,6 +24,7 @@ use crate::framing::Kind;
 use crate::link::{Link, is_append};
 use crate::settings::Settings;
 use crate::snapshot::Sending;
+use crate::standing::Standing;
 use crate::{pipeline, probe, reader};
 
 /// The most peers outside of the cluster that are kept: any request can add one.
@@ -37,6 +38,7 @@ pub(crate) struct Hub {
     pub(crate) bodies: Budget,
     /// The databases that this member is sending.
     pub(crate) sending: Sending,
+    pub(crate) standing: Standing,
     links: RwLock<BTreeMap<u64, Arc<Link>>>,
     /// Wakes the task that reports losses.
     losses: Notify,
@@ -61,6 +63,7 @@ pub(crate) struct Hub {
 impl Hub {
     pub(crate) fn new(settings: Settings, events: Arc<dyn Events>, runtime: Handle) -> Hub {
         Hub {
+            standing: Standing::new(settings.is_copy),
             settings,
             events,
             runtime,
@@ -216,9 +219,15 @@ impl Hub {
     /// Queues messages; [`Hub::flush`] follows. New entries may be delayed for members that `can_defer_append` names.
     pub(crate) fn queue(&self, messages: Vec<Message>, can_defer_append: impl Fn(NodeId) -> bool) {
         let (mut lost, mut waits) = (false, false);
+        let is_copy = self.standing.is_copy();
         let links = self.links.read();
         for message in messages {
             let Some(link) = links.get(&message.to.0) else { continue };
+            if is_copy {
+                link.lose();
+                lost = true;
+                continue;
+            }
             if matches!(message.body, Body::Snapshot(_)) {
                 tracing::error!("a snapshot message without a database cannot be sent");
                 link.lose();

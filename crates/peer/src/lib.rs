@@ -94,6 +94,7 @@ mod serve;
 mod settings;
 mod signature;
 mod snapshot;
+mod standing;
 mod verdict;
 mod waiting;
 mod writer;

@@ -101,6 +101,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
     let mut delay = FIRST_DELAY;
     let mut last_error = String::new();
     loop {
+        hub.standing.wait_while_copy().await;
         let redialled = link.redial.notified();
         let Some(address) = link.address() else { return };
         let failure = match dial(&hub, &link, kind, &address).await {
@@ -186,7 +187,14 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
             }
             StatusCode::OK => Ok(response),
             StatusCode::GONE => Err(Failure::RemovedHere),
-            _ => Err(declined(response).await),
+            status => {
+                let failure = declined(response).await;
+                let is_copy = matches!(&failure, Failure::Declined(why) if why.ends_with(identity::COPY));
+                if status == StatusCode::CONFLICT && is_copy && hub.standing.refused() {
+                    hub.events.counts_as_copy(true);
+                }
+                Err(failure)
+            }
         }
     };
     let answer = timeout(settings.read_timeout, drive_with(connection.as_mut(), answer));

@@ -266,6 +266,9 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> Answer {
     if let Err((code, why)) = refuse_copy(hub, from, headers) {
         return refuse(code, &why);
     }
+    if hub.standing.reached() {
+        hub.events.counts_as_copy(false);
+    }
     link.is_etcd.store(!headers.contains_key(&identity::CAIRN), Ordering::Relaxed);
     match StreamBody::attach(Arc::clone(hub), link, kind) {
         Some(body) => {

@@ -8,6 +8,7 @@
 //! The two are compared after every change and at every start. `--max-learners` is checked by the member that is asked and by the
 //! leader, not where the entry is applied, or members with other flags would diverge. A repair may exceed it by one.
 
+mod copy_note;
 pub(crate) mod downgrade;
 pub(crate) mod peer_events;
 pub(crate) mod shared_secret;

@@ -100,3 +100,40 @@ fn leases_are_renewed_although_a_member_with_a_stale_peer_url_is_elected() {
     }
     stop_all(members);
 }
+
+#[test]
+fn a_refused_clone_stays_out_until_the_member_is_moved_to_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let setup = members.remove(2).stop();
+    let (place, listener) = MemberSetup::new(directory.path(), "clone");
+    copy_directory(&setup.data_dir, &place.data_dir);
+    let original = restart(&setup);
+    let id = original.id();
+    for running in &members {
+        wait_until("it reads from the original", || {
+            original.member().peers().status().iter().all(|peer| peer.listening == 2)
+        });
+        wait_until("its stream is open", || running.member().peers().active_since(id).is_some());
+    }
+    let config = || Config { data_dir: place.data_dir.clone(), ..setup.config(&[]) };
+    let record = place.data_dir.join("member/refused-as-copy");
+    let clone = RunningMember::start(&place, listener.try_clone().unwrap(), config()).unwrap();
+    wait_until("the clone is refused", || record.exists());
+    clone.stop();
+    original.stop();
+    let _old_port = setup.listen();
+
+    let clone = RunningMember::start(&place, listener, config()).unwrap();
+    let dropped = || clone.member().peers().status().iter().map(|peer| peer.sent_failures).sum::<u64>();
+    wait_until("it has tried to campaign", || dropped() >= 4);
+    assert!(clone.member().peers().status().iter().all(|peer| peer.active_since.is_none()));
+    wait_until("the member is moved", || {
+        let urls = vec![place.url.clone()];
+        members[0].run(move |member| async move { member.update_member(id, &urls).await.is_ok() })
+            || !record.exists()
+    });
+    wait_until("the clone is the member", || !record.exists() && clone.put("k", "v").is_ok());
+    members.push(clone);
+    stop_all(members);
+}

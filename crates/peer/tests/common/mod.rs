@@ -33,6 +33,7 @@ pub struct Seen {
     pub gone: Vec<(u64, Instant)>,
     pub sent: Vec<(u64, bool)>,
     pub removed_here: usize,
+    pub counts_as_copy: Vec<bool>,
     pub failed: Vec<String>,
     pub round_trips: Vec<u64>,
     /// True if the next message causes a panic.
@@ -104,6 +105,9 @@ impl Events for Record {
     }
     fn removed_here(&self) {
         self.note(|seen| seen.removed_here += 1);
+    }
+    fn counts_as_copy(&self, is_copy: bool) {
+        self.note(|seen| seen.counts_as_copy.push(is_copy));
     }
     fn failed(&self, cause: &str) {
         self.note(|seen| seen.failed.push(cause.to_owned()));

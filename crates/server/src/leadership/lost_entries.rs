@@ -82,7 +82,8 @@ pub(crate) fn record(member: &Member, recovery: Option<Recovery>) {
     member.leadership().recovery_failure.send_replace(Some(failure));
 }
 
-fn set_record(path: &Path, exists: bool) -> io::Result<()> {
+/// Creates or removes an empty file durably.
+pub(crate) fn set_record(path: &Path, exists: bool) -> io::Result<()> {
     if exists {
         File::create(path)?.sync_all()?;
     } else {

@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::calls;
 use crate::member::Member;
+use crate::membership::copy_note;
 use crate::metrics::ETCD_VERSION;
 use crate::run::ThreadFailure;
 
@@ -108,6 +109,13 @@ impl Events for PeerEvents {
         }
     }
 
+    /// This blocks the thread for a sync, twice in the life of a process at most.
+    fn counts_as_copy(&self, is_copy: bool) {
+        if let Some(member) = self.member() {
+            copy_note::record(member.config(), is_copy);
+        }
+    }
+
     /// The thread may have panicked in raft, without which the member must not go on.
     fn failed(&self, cause: &str) {
         // The receiver is gone once the process is ending.
@@ -150,6 +158,7 @@ pub(crate) fn start(
         secret: config.secret.clone(),
         open_paths: calls::OPEN,
         restored_state: member.first_state.name(),
+        is_copy: copy_note::resume(config)?,
         ..Settings::new(
             member.id(),
             member.cluster_id(),

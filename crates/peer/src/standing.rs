@@ -1,0 +1,51 @@
+//! Whether this process is the member that it claims to be, or runs on a copy of that member's data.
+//!
+//! The member is the process at the member's peer URL. A peer that has a stream from there refuses any other process. But
+//! once the original stops, no peer can tell a copy from a member that has moved, and entries that the copy acknowledged
+//! would be missing from the original. So a process that was refused sends nothing and opens no stream, also after a
+//! restart, until a peer connects to it, which proves that it has the peer URL.
+
+use tokio::sync::watch;
+
+/// What this process knows about itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Unproven,
+    Copy,
+    /// A peer has connected to it. A later refusal comes from a peer that has not noticed the end of the last process.
+    Original,
+}
+
+pub(crate) struct Standing(watch::Sender<State>);
+
+impl Standing {
+    pub(crate) fn new(is_copy: bool) -> Standing {
+        Standing(watch::Sender::new(if is_copy { State::Copy } else { State::Unproven }))
+    }
+
+    pub(crate) fn is_copy(&self) -> bool {
+        *self.0.borrow() == State::Copy
+    }
+
+    /// Notes that a peer has refused this process as a copy. True if that makes it one.
+    pub(crate) fn refused(&self) -> bool {
+        self.0.send_if_modified(|state| {
+            let is_news = *state == State::Unproven;
+            if is_news {
+                *state = State::Copy;
+            }
+            is_news
+        })
+    }
+
+    /// Notes that a peer has connected. True if this process counted as a copy until now.
+    pub(crate) fn reached(&self) -> bool {
+        self.0.send_replace(State::Original) == State::Copy
+    }
+
+    /// Waits while this process counts as a copy.
+    pub(crate) async fn wait_while_copy(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.0.subscribe().wait_for(|state| *state != State::Copy).await;
+    }
+}
