@@ -66,6 +66,8 @@ pub(crate) struct Shared {
     /// How long flushes waited for the last defragmentation, in nanoseconds.
     pub(crate) defragment_blocked: AtomicU64,
     written: AtomicU64,
+    /// Counts the starts and the ends of the commits of flushes, so it is odd during one.
+    commit_steps: AtomicU64,
     /// Bytes written to the disk, by cause.
     pub(crate) disk: Written,
     pub(crate) throttle: Throttle,
@@ -154,6 +156,7 @@ impl Backend {
             density: crate::copy::unknown_density(),
             defragment_blocked: AtomicU64::new(0),
             written: AtomicU64::new(0),
+            commit_steps: AtomicU64::new(0),
             disk: Written::default(),
             throttle: Throttle::default(),
             flush_signal: FlushSignal::default(),
@@ -291,6 +294,11 @@ impl Backend {
         }
     }
 
+    /// A number that identifies the commit for which a flush is waiting, if there is one. If it stays the same, the disk hangs.
+    pub fn commit_in_progress(&self) -> Option<u64> {
+        Some(self.shared.commit_steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
+    }
+
     fn flush_under(&self, writer: &mut Writer) -> Result<Flushed, Error> {
         let shared = &*self.shared;
         shared.health.check()?;
@@ -324,7 +332,10 @@ impl Backend {
         })?;
         let (rows, bytes) = (commit.rows, commit.bytes);
         failpoints::hit("beforeCommit");
-        writer.live = shared.health.guard(|| commit.finish())?;
+        shared.commit_steps.fetch_add(1, Ordering::Relaxed);
+        let finished = shared.health.guard(|| commit.finish());
+        shared.commit_steps.fetch_add(1, Ordering::Relaxed);
+        writer.live = finished?;
         let cause = if work.removals.is_empty() { Cause::Flush } else { Cause::Compaction };
         shared.disk.add(cause, writer.take_written());
         failpoints::hit("afterCommit");

@@ -1,4 +1,5 @@
-//! Checks at each tick whether this member can be reached by its peers, and whether it keeps up with its leader.
+//! Checks at each tick whether this member can be reached by its peers, whether its database's disk responds, and whether it keeps
+//! up with its leader.
 
 use crate::member::Member;
 
@@ -16,24 +17,53 @@ const UNREACHABLE_WARNING: u64 = 15;
 #[derive(Default)]
 pub(crate) struct Fitness {
     unreachable_ticks: u64,
+    commit: CommitWait,
+    declines: bool,
+}
+
+/// The commit of the database that is in progress, and the ticks for which it has been.
+#[derive(Default)]
+struct CommitWait {
+    commit: Option<u64>,
+    ticks: u64,
+}
+
+impl CommitWait {
+    /// Returns the ticks for which this commit has been in progress.
+    fn tick(&mut self, commit: Option<u64>) -> u64 {
+        let is_same = std::mem::replace(&mut self.commit, commit) == commit && commit.is_some();
+        self.ticks = if is_same { self.ticks + 1 } else { 0 };
+        self.ticks
+    }
 }
 
 impl Fitness {
     pub(crate) fn tick(&mut self, member: &Member) {
-        self.check_reachability(member);
+        let (is_unreachable, disk_hangs) = (self.check_reachability(member), self.check_commit(member));
+        let declines = is_unreachable || disk_hangs;
+        if std::mem::replace(&mut self.declines, declines) != declines {
+            member.inbox().set_unreachable(declines);
+        }
         check_stall(member);
+    }
+
+    /// True if the database's disk hangs in a sync. Entries are still applied to the write buffer, but a leader would stop
+    /// renewing leases once that is full.
+    fn check_commit(&mut self, member: &Member) -> bool {
+        let limit = DISK_STALL * member.config().election_ticks();
+        let ticks = self.commit.tick(member.backend().commit_in_progress());
+        if ticks == limit {
+            tracing::error!("the disk of the database does not answer; the member declines the leadership");
+        }
+        ticks >= limit
     }
 
     /// A member with a stale peer URL works through the connections that it opens itself. But followers could not forward
     /// lease renewals to it, so it must not lead.
-    fn check_reachability(&mut self, member: &Member) {
+    fn check_reachability(&mut self, member: &Member) -> bool {
         let limit = member.config().election_ticks();
         let before = self.unreachable_ticks;
         self.unreachable_ticks = if member.peers().is_unreachable() { before + 1 } else { 0 };
-        let is_unreachable = self.unreachable_ticks >= limit;
-        if is_unreachable != (before >= limit) {
-            member.inbox().set_unreachable(is_unreachable);
-        }
         if self.unreachable_ticks == UNREACHABLE_WARNING * limit {
             let urls = member.cluster().members.get(&member.id()).map(|own| own.peer_urls.join(","));
             tracing::warn!(
@@ -43,6 +73,7 @@ impl Fitness {
                  `etcdctl member update`"
             );
         }
+        self.unreachable_ticks >= limit
     }
 }
 
@@ -84,6 +115,13 @@ impl Member {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_long_commit_is_a_wait_and_a_series_of_short_ones_is_not() {
+        let mut wait = CommitWait::default();
+        let commits = [None, None, Some(1), Some(3), Some(5), Some(5), Some(5), None];
+        assert_eq!(commits.map(|commit| wait.tick(commit)), [0, 0, 0, 0, 0, 1, 2, 0]);
+    }
 
     #[test]
     fn a_hanging_disk_is_a_stall_and_a_slow_disk_or_a_large_request_is_not() {
