@@ -4,11 +4,15 @@
 //! index late, and nobody is left who could tell whether a client was answered. As in etcd, entries that remove all
 //! other members are appended as committed too, without asking anybody. The other members must never run again.
 //!
+//! An alarm `CORRUPT` for a difference between members ends with their removal, unless it names this member.
+//!
 //! A repair does not stand in the way: a member that was removed for one becomes a member again, and the place that is kept
 //! for another member is given up.
 
 use std::time::Duration;
 
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use api::raftpb::{ConfChange, ConfChangeType};
 use apply::{ChangeContext, Cluster, Machine, Member as Other, Shared};
 use backend::Backend;
@@ -59,14 +63,17 @@ pub(crate) fn alone(
         .last()
         .map_or(recovered.hard_state.term, |last| last.term.max(recovered.hard_state.term));
     let changes = changes(config, id, &cluster);
+    let changes = changes.iter().map(|change| (EntryKind::ConfChange, change.encode_to_vec()));
+    let alarms = shared.alarms.get();
+    let has_others = members.iter().any(|other| other.id != id);
+    let ended = alarms.get(AlarmType::Corrupt.into()).filter(|alarm| has_others && alarm.member_id != id);
+    let disarms = ended.map(|AlarmMember { member_id, alarm }| {
+        let request = AlarmRequest { member_id, alarm, action: AlarmAction::Deactivate.into() };
+        (EntryKind::Normal, api::raft_request::encode(0, &request))
+    });
     let entries: Vec<Entry> = (committed.0 + 1..)
-        .zip(&changes)
-        .map(|(index, change)| Entry {
-            term,
-            index: Index(index),
-            kind: EntryKind::ConfChange,
-            data: change.encode_to_vec().into(),
-        })
+        .zip(changes.chain(disarms))
+        .map(|(index, (kind, data))| Entry { term, index: Index(index), kind, data: data.into() })
         .collect();
     let last = entries.last().map_or(committed, |entry| entry.index);
     let hard_state = HardState { term, commit: last, ..recovered.hard_state };
