@@ -524,3 +524,26 @@ async fn a_member_repairs_itself_once_it_has_the_secret_that_it_asks_for_also_fr
     }
     repaired(&cluster, 2).await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_restored_from_another_backup_than_the_majority_is_repaired() -> Result<()> {
+    let old = Cluster::start(Plan { systems: vec![System::Cairn], ..Plan::of(0) }).await?;
+    let saved = |name: &str| old.directory().join(name);
+    for name in ["older", "newer"] {
+        old.client(&[0]).await?.put("state", name, None).await?;
+        let mut save = Command::new(tests::binary());
+        save.args(["snapshot", "save", "--endpoints", &old.endpoint(0)]).arg(saved(name));
+        ensure!(save.output()?.status.success(), "no backup");
+    }
+    let plan = Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) };
+    let mut cluster = Cluster::prepare(plan.flags(&["--auto-repair"]))?;
+    for (index, name) in ["newer", "newer", "older"].into_iter().enumerate() {
+        cluster.restore(index, &saved(name), &[])?;
+        cluster.start_member(index)?;
+    }
+    repaired(&cluster, 2).await?;
+    let read = async || cluster.client(&[2]).await.ok()?.get("state", None).await.ok();
+    assert_eq!(wait_for("it serves", read).await?.kvs()[0].value(), b"newer");
+    assert_eq!(evidence(cluster.data_directory(2))?.len(), 1);
+    Ok(())
+}

@@ -5,6 +5,7 @@
 //! secret, and answers are made by [`go::page`].
 
 mod authors;
+pub(crate) mod first_state;
 pub(crate) mod hashes;
 pub(crate) mod join;
 pub(crate) mod leases;
@@ -81,7 +82,10 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
         }
         // The data of such a member differs without being corrupt.
         HASH_KV | SUMS if has_other_first_state(member, &request) => {
-            error(StatusCode::PRECONDITION_FAILED, "the members were restored from different states")
+            let mut refusal =
+                error(StatusCode::PRECONDITION_FAILED, "the members were restored from different states");
+            refusal.headers_mut().extend(first_state(member).map(|state| (FIRST_STATE, state)));
+            with_cluster_id(member, refusal)
         }
         VERSION => versions::answer(member),
         MEMBERS => {
@@ -123,6 +127,12 @@ pub(crate) fn first_state(member: &Member) -> Option<HeaderValue> {
 fn has_other_first_state(member: &Member, request: &Request<Bytes>) -> bool {
     let theirs = request.headers().get(FIRST_STATE);
     theirs.is_some_and(|theirs| first_state(member).is_some_and(|ours| ours != *theirs))
+}
+
+/// Marks a request as meant for the member `id`. If the members share a secret, it is sent to no other one.
+fn addressed(id: u64, mut request: Request<Bytes>) -> Request<Bytes> {
+    request.extensions_mut().insert(peer::client::To(id));
+    request
 }
 
 /// Adds the cluster's id, which a joining member checks.

@@ -110,6 +110,9 @@ impl Monitor<'_> {
             }
             let mut findings = compare_sums(member).await;
             self.end_alarms(&findings).await;
+            for id in findings.self_reported() {
+                repair::leader::report_unrepaired(member, *id).await;
+            }
             if !raised(member).is_empty() || damaged(member, &findings).contains(&UNKNOWN_MEMBER) {
                 let began = Instant::now();
                 if began < pause_ends {

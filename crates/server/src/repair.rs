@@ -44,6 +44,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use self::record::{Record, Repair, Stage};
 pub use self::rejoin::{begin_repair, is_repairing, rejoin};
 use self::rejoin::{lacks_room, log_refusal, log_waiting, record_damage, sockets};
+use crate::calls::first_state;
 use crate::calls::repair::{ask_for_vote, tell_suspicion};
 use crate::corruption;
 use crate::member::Member;
@@ -202,6 +203,9 @@ async fn wait_for_damage(member: &Arc<Member>) -> String {
                 member.note_damage("its data differ from those of a majority of the members".to_owned());
             }
         }
+        if !is_ready && member.raft().leader() == 0 && first_state::is_outvoted(member).await {
+            member.note_damage("a majority of the members was restored from another state".to_owned());
+        }
         if let Some(damage) = member.damage() {
             return damage;
         }
@@ -313,8 +317,9 @@ async fn finish(member: &Arc<Member>) {
         tokio::time::sleep(RETRY).await;
         let (cluster, limit) = (member.cluster(), member.request_timeout());
         let leader = cluster.members.get(&member.raft().leader()).filter(|_| member.is_learner());
-        for url in leader.into_iter().flat_map(|leader| &leader.peer_urls) {
-            if let Err(error) = ask_for_vote(member.credentials(), url, member.id(), limit).await
+        let urls = leader.into_iter().flat_map(|leader| leader.peer_urls.iter().map(|url| (leader.id, url)));
+        for (id, url) in urls.collect::<Vec<_>>() {
+            if let Err(error) = ask_for_vote(member.credentials(), (id, url), member.id(), limit).await
                 && error != logged
             {
                 tracing::info!(error, "the repaired member has no vote yet");

@@ -2,7 +2,8 @@
 //!
 //! Every read checks what it reads, but data that is not read can stay damaged until the other members' copies are damaged
 //! too. Damage that the scrub finds has caused no wrong response, so it stops neither the member nor the cluster's writes:
-//! it is logged, shown by `cairn status` and a metric, and repaired with `--auto-repair`.
+//! it is logged, shown by `cairn status` and a metric, and repaired with `--auto-repair`. Without a repair the leader raises the
+//! alarm `REPAIR_BLOCKED`.
 
 use std::convert::Infallible;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};

@@ -203,6 +203,23 @@ fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_w
 }
 
 #[test]
+fn a_forced_new_cluster_ends_the_alarm_of_member_0() {
+    let directory = tempfile::tempdir().unwrap();
+    let setups = stopped_cluster(directory.path());
+    change_store(&setups[1], lose_newest_row);
+    let members: Vec<RunningMember> = setups[..2].iter().map(start).collect();
+    wait_for_alarms(&members, &[0]);
+    members.into_iter().for_each(|running| _ = running.stop());
+    change_store(&setups[0], |_| {});
+    let config = Config { force_new_cluster: true, ..quiet(setups[0].config(&[])) };
+    let alone = RunningMember::start(&setups[0], setups[0].listen(), config).unwrap();
+    ready(std::slice::from_ref(&alone));
+    assert_eq!(alarms(&alone), [0_u64; 0]);
+    wait_until("it writes", || alone.put("key", "3").is_ok());
+    alone.stop();
+}
+
+#[test]
 fn the_alarm_returns_after_a_disarm_and_ends_when_the_member_has_the_right_data() {
     let directory = tempfile::tempdir().unwrap();
     let setups = stopped_cluster(directory.path());
@@ -257,7 +274,7 @@ fn the_scrub_finds_damage_in_the_store_and_in_the_wal_that_no_request_reads() {
     use std::os::unix::fs::FileExt as _;
     for name in ["member/cairn.redb", "member/wal/0000000000000000-0000000000000000.wal"] {
         let directory = tempfile::tempdir().unwrap();
-        let settings = |config| Config { scrub_interval: Duration::from_millis(2), ..config };
+        let settings = |config| Config { scrub_interval: Duration::from_millis(2), ..checks_sums(config) };
         let running = start_cluster_with(directory.path(), &["a"], settings).remove(0);
         let member = running.member();
         running.put("cold", &"frozen ".repeat(200)).unwrap();
@@ -275,6 +292,9 @@ fn the_scrub_finds_damage_in_the_store_and_in_the_wal_that_no_request_reads() {
         }
         wait_until("the damage is found", || member.damage().is_some());
         assert!(member.damage().unwrap().contains(name), "{:?}", member.damage());
+        let blocked =
+            || member.alarms().get(apply::REPAIR_BLOCKED).map(|alarm| alarm.member_id).collect::<Vec<_>>();
+        wait_until("an alarm names the member", || blocked() == [member.id()]);
         running.put("warm", "1").unwrap();
         assert_eq!((running.get("warm").unwrap().as_deref(), alarms(&running)), (Some("1"), vec![]));
         running.stop();

@@ -55,7 +55,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
                 "{who} has other data than the rest, and writes are refused. Start all members with --auto-repair; or remove it from the cluster, which ends the alarm, and add it anew."
             ),
             AlarmType::None if alarm.alarm == apply::REPAIR_BLOCKED => format!(
-                "{who} is damaged, and its repair is blocked. Its log and the leader's have the reason."
+                "{who} is damaged, and its repair is blocked or --auto-repair is not set. Its log and the leader's have the reason."
             ),
             AlarmType::None => continue,
         });

@@ -17,7 +17,7 @@ use peer::client::{self, ClientError, Credentials};
 use prost::Message;
 use tokio::time::timeout;
 
-use super::PROTOBUF;
+use super::{PROTOBUF, addressed};
 use crate::leadership::forward::LeaseError;
 use crate::leadership::renewals::Renewed;
 use crate::member::Member;
@@ -111,12 +111,18 @@ type Asked<T> = Result<Option<T>, LeaseError>;
 /// Asks a leader for the remaining time of a lease.
 pub(crate) async fn ask_time_to_live(
     credentials: Credentials<'_>,
-    url: &str,
+    (leader, url): (u64, &str),
     request: LeaseTimeToLiveRequest,
     limit: Duration,
 ) -> Asked<LeaseTimeToLiveResponse> {
     let body = LeaseInternalRequest { lease_time_to_live_request: Some(request) }.encode_to_vec();
-    let answer = client::send(credentials, url, client::post(LEASES_INTERNAL, PROTOBUF, body), limit).await;
+    let answer = client::send(
+        credentials,
+        url,
+        addressed(leader, client::post(LEASES_INTERNAL, PROTOBUF, body)),
+        limit,
+    )
+    .await;
     Ok(good_body(answer)?.and_then(|body| read_time(body, request.id)))
 }
 
@@ -129,19 +135,22 @@ fn read_time(body: Bytes, id: i64) -> Option<LeaseTimeToLiveResponse> {
 /// Asks a leader to renew leases, [`MAX_BATCH`] at most.
 pub(crate) async fn ask_to_renew(
     credentials: Credentials<'_>,
-    url: &str,
+    (leader, url): (u64, &str),
     ids: &[i64],
     limit: Duration,
 ) -> Asked<Vec<Renewed>> {
     assert!(ids.len() <= MAX_BATCH, "{} leases in a request for {MAX_BATCH}", ids.len());
     if let [id] = ids {
-        return Ok(ask_to_renew_one(credentials, url, *id, limit).await?.map(|renewed| vec![renewed]));
+        return Ok(ask_to_renew_one(credentials, (leader, url), *id, limit)
+            .await?
+            .map(|renewed| vec![renewed]));
     }
-    let request = client::post(LEASES_BATCH, PROTOBUF, write_ids(ids));
+    let request = addressed(leader, client::post(LEASES_BATCH, PROTOBUF, write_ids(ids)));
     let answer = client::send(credentials, url, request, limit).await;
     if answer.as_ref().is_ok_and(|answer| answer.status() == StatusCode::NOT_FOUND) {
         // An etcd member, or a Cairn before this path.
-        let singles = stream::iter(ids.to_vec()).map(|id| ask_to_renew_one(credentials, url, id, limit));
+        let singles =
+            stream::iter(ids.to_vec()).map(|id| ask_to_renew_one(credentials, (leader, url), id, limit));
         let mut singles = singles.buffered(SINGLES_AT_ONCE);
         let mut renewed = Vec::with_capacity(ids.len());
         while let Some(one) = singles.next().await {
@@ -156,11 +165,12 @@ pub(crate) async fn ask_to_renew(
 
 async fn ask_to_renew_one(
     credentials: Credentials<'_>,
-    url: &str,
+    (leader, url): (u64, &str),
     id: i64,
     limit: Duration,
 ) -> Asked<Renewed> {
-    let request = client::post(LEASES, PROTOBUF, LeaseKeepAliveRequest { id }.encode_to_vec());
+    let request =
+        addressed(leader, client::post(LEASES, PROTOBUF, LeaseKeepAliveRequest { id }.encode_to_vec()));
     let body = match good_body(client::send(credentials, url, request, limit).await) {
         Ok(Some(body)) => body,
         Ok(None) => return Ok(None),

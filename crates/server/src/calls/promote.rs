@@ -12,7 +12,7 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use peer::client;
 
-use super::{JSON, members};
+use super::{JSON, addressed, members};
 use crate::access::Credentials;
 use crate::member::Member;
 use crate::membership::{ChangeError, Changed};
@@ -60,12 +60,12 @@ pub(super) async fn answer(member: &Arc<Member>, id: &str, headers: &HeaderMap) 
 /// Asks the leader at `url` to promote a learner.
 pub(crate) async fn ask(
     credentials: client::Credentials<'_>,
-    url: &str,
+    (leader, url): (u64, &str),
     id: u64,
     token: Option<&str>,
     limit: Duration,
 ) -> Changed {
-    let mut request = client::post(&format!("{PROMOTE}{id}"), "text/plain", "");
+    let mut request = addressed(leader, client::post(&format!("{PROMOTE}{id}"), "text/plain", ""));
     // The leader checks the caller itself.
     if let Some(token) = token.and_then(|token| HeaderValue::from_str(token).ok()) {
         request.headers_mut().insert(AUTHORIZATION, token);

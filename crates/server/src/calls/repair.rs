@@ -11,7 +11,7 @@ use joining::{
 };
 use peer::client::{self, Credentials};
 
-use super::{JSON, join, members};
+use super::{JSON, addressed, join, members};
 use crate::joining::Sockets;
 use crate::member::Member;
 use crate::repair::leader;
@@ -131,8 +131,7 @@ pub(crate) async fn tell_suspicion(
     id: u64,
     limit: Duration,
 ) -> Option<bool> {
-    let mut request = client::post(SUSPECTED, TEXT, "");
-    request.extensions_mut().insert(client::To(id));
+    let request = addressed(id, client::post(SUSPECTED, TEXT, ""));
     let response = client::send(credentials, url, request, limit).await.ok()?;
     (response.status() != StatusCode::SERVICE_UNAVAILABLE).then(|| &response.body()[..] == b"true")
 }
@@ -161,11 +160,11 @@ pub(super) async fn answer_repaired(member: &Arc<Member>, request: &Request<Byte
 /// The reason why there is no vote yet.
 pub(crate) async fn ask_for_vote(
     credentials: Credentials<'_>,
-    url: &str,
+    (leader, url): (u64, &str),
     id: u64,
     limit: Duration,
 ) -> Result<(), String> {
-    let request = client::post(REPAIRED, TEXT, id.to_string());
+    let request = addressed(leader, client::post(REPAIRED, TEXT, id.to_string()));
     let response = client::send(credentials, url, request, limit).await.map_err(|error| error.to_string())?;
     match response.status() {
         StatusCode::OK => Ok(()),

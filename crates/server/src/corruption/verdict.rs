@@ -197,6 +197,11 @@ impl Findings {
         self.relation(one, other).map_or(one == other, |relation| relation == Relation::Equal)
     }
 
+    /// The members that have found damage on their own disks.
+    pub(crate) fn self_reported(&self) -> &Ids {
+        &self.self_reported
+    }
+
     /// Whether this member has found damage on its own disk.
     pub(crate) fn reports_damage(&self, id: u64) -> bool {
         self.self_reported.contains(&id)

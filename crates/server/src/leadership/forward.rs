@@ -74,7 +74,9 @@ impl Member {
             if leader.id != self.id() {
                 for url in &self.urls_of(&leader) {
                     let limit = self.attempt_timeout(until);
-                    let asked = leases::ask_time_to_live(self.credentials(), url, request, limit).await?;
+                    let asked =
+                        leases::ask_time_to_live(self.credentials(), (leader.id, url), request, limit)
+                            .await?;
                     if let Some(response) = asked {
                         return Ok(response);
                     }
@@ -129,7 +131,7 @@ impl Member {
                 }
             } else {
                 for url in &self.urls_of(&leader) {
-                    match promote::ask(self.credentials(), url, id, token, left(until)).await {
+                    match promote::ask(self.credentials(), (leader.id, url), id, token, left(until)).await {
                         Err(ChangeError::Unforeseen(words)) => {
                             tracing::warn!(error = words, "failed to forward a member promote request");
                         }

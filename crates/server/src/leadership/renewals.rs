@@ -95,7 +95,7 @@ impl Member {
         for url in &self.urls_of(&leader) {
             // After an election timeout there may be another leader: a paused one must not keep a short lease from being
             // renewed at its successor.
-            if let Ok(Some(renewed)) = ask_to_renew(self.credentials(), url, ids, limit).await {
+            if let Ok(Some(renewed)) = ask_to_renew(self.credentials(), (leader.id, url), ids, limit).await {
                 return Some(renewed);
             }
         }

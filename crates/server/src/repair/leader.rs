@@ -45,6 +45,20 @@ pub(super) async fn continue_repairs(member: &Arc<Member>) {
     }
 }
 
+/// Raises the alarm for a member that has found damage on its disk, unless its repair is under way. Without `--auto-repair` it
+/// asks for none. The alarm ends when the member is removed, or reports no damage any more.
+pub(crate) async fn report_unrepaired(member: &Arc<Member>, id: u64) {
+    let leader = ThisMember(member);
+    if leader.blocked().contains(&id) || super::is_left_to_itself(member, id).await {
+        return;
+    }
+    leader.set_blocked(id, true).await;
+    if leader.blocked().contains(&id) {
+        let reason = "it reports damaged data, and is not being repaired; replace it, or use --auto-repair";
+        tracing::error!("member-id" = format!("{id:x}"), reason, "the repair of a member is blocked");
+    }
+}
+
 /// Transfers the leadership of a damaged member, which must neither send its state to others nor decide on its own repair.
 /// Returns true if it has done so.
 pub(super) async fn hand_over(member: &Arc<Member>) -> bool {
