@@ -30,4 +30,5 @@ mod takeover;
 mod tls;
 mod trial;
 mod undo;
+mod upgrade;
 mod watches;

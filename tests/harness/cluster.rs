@@ -26,6 +26,8 @@ use crate::wait::wait_for;
 #[derive(Debug)]
 struct Member {
     system: System,
+    /// Replaces the executable of the system.
+    binary: Option<PathBuf>,
     name: String,
     directory: PathBuf,
     client: Port,
@@ -159,6 +161,7 @@ impl Cluster {
         }
         self.members.push(Member {
             system,
+            binary: None,
             directory: self.directory().join(&name),
             name,
             client: Port::reserve()?,
@@ -238,6 +241,11 @@ impl Cluster {
         self.members[index].system = system;
     }
 
+    /// Sets an executable that a member runs from its next start on, instead of that of its system.
+    pub fn set_binary(&mut self, index: usize, binary: Option<PathBuf>) {
+        self.members[index].binary = binary;
+    }
+
     /// The flags that every member gets at its next start. `{name}` in them stands for its name.
     pub fn flags_mut(&mut self) -> &mut Vec<String> {
         &mut self.flags
@@ -275,7 +283,7 @@ impl Cluster {
         let flags = flags.into_iter().map(|flag| flag.replace("{name}", &member.name));
         let log = File::options().create(true).append(true).open(member.log())?;
         let start = Start {
-            program: member.system.binary()?,
+            program: member.binary.clone().map_or_else(|| member.system.binary(), Ok)?,
             arguments: usual.chain(member.security()).chain(flags).collect(),
             environment: Vec::new(),
             log: Stdio::from(log),
