@@ -174,18 +174,18 @@ fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_w
         let directory = tempfile::tempdir().unwrap();
         let setups = stopped_cluster(directory.path());
         change_store(&setups[1], lose_newest_row);
-        // The other member waits too long to be elected.
-        let start_follower = |setup: &MemberSetup| {
-            let config =
-                Config { election_timeout: Duration::from_secs(50), ..checks_sums(setup.config(&[])) };
+        // The other member waits too long to be elected. It refuses votes for as long, so the leader must not step down
+        // when a busy machine delays a heartbeat.
+        let start_with = |setup: &MemberSetup, seconds| {
+            let election_timeout = Duration::from_secs(seconds);
+            let config = Config { election_timeout, ..checks_sums(setup.config(&[])) };
             RunningMember::start(setup, setup.listen(), config).unwrap()
         };
-        let mut members: Vec<RunningMember> = (0..2)
-            .map(|at| if at == leads { start(&setups[at]) } else { start_follower(&setups[at]) })
-            .collect();
+        let mut members: Vec<RunningMember> =
+            (0..2).map(|at| start_with(&setups[at], if at == leads { 3 } else { 50 })).collect();
         wait_for_alarms(&members, &[0]);
 
-        members.push(start(&setups[2]));
+        members.push(start_with(&setups[2], 3));
         let id = members[1].id();
         wait_for_alarms(&members, &[id]);
 
