@@ -44,6 +44,35 @@ fn responses(server: &Server, name: &str) -> f64 {
     metric(server, &format!("cairn_budget_{name}{{resource=\"response_bytes\"}}"))
 }
 
+/// The waiting and the refused requests of each client that `cairn top` lists. `cairn status` must list clients, too.
+fn listed_clients(server: &Server) -> Result<Vec<(usize, usize)>> {
+    let mut rows = Vec::new();
+    for command in [&["status"][..], &["top", "--once"]] {
+        let flags = ["--endpoints", &server.endpoint(), "--command-timeout", "1m", "--dial-timeout", "1m"];
+        let output = std::process::Command::new(tests::binary()).args(command).args(flags).output()?;
+        let page = String::from_utf8(output.stdout)?;
+        anyhow::ensure!(page.contains("32.0 MiB") && page.contains("REFUSED  CLIENT\n"), "{page}");
+        let table = page.lines().skip_while(|line| !line.ends_with("CLIENT")).skip(1);
+        let counts = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [_, waiting, refused, client] if client.starts_with("127.0.0.1:") => {
+                Some((waiting.parse().ok()?, refused.parse().ok()?))
+            }
+            _ => None,
+        };
+        rows = table.map_while(counts).collect();
+    }
+    Ok(rows)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_and_top_name_the_client_that_waits() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = start(directory.path()).await?;
+    let _connection = never_read(&server, "/etcdserverpb.KV/Range", &all_pods().encode_to_vec(), 1, 200)?;
+    let waits = async || matches!(listed_clients(&server).ok()?[..], [(10.., _)]).then_some(());
+    wait_for("the client is listed", waits).await
+}
+
 /// Sends the same request `calls` times on each of `connections`, and reads nothing.
 fn never_read(
     server: &Server,
@@ -184,6 +213,7 @@ async fn large_puts_wait_or_are_refused_before_the_log() -> Result<()> {
         futures_util::future::join_all((0..100).map(put)).await.into_iter().partition(Result::is_ok);
     other.end("large puts", 128 * MIB).await?;
     assert!(done.len() > 10 && !refused.is_empty(), "{} done", done.len());
+    assert_eq!(listed_clients(&server)?, [(0, refused.len())]);
     for result in refused {
         assert_eq!(refusal(result), (8, "etcdserver: too many requests".to_owned()));
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use serde::Deserialize;
 
 use crate::pool::{Demand, Grant, Pool, Usage, Waiting};
+use crate::refusals::Refusals;
 
 /// The bytes that a connection may hold without a reservation in a pool, and the most for one permit.
 const ALLOWANCE: usize = 128 << 10;
@@ -175,13 +176,14 @@ impl Drop for Permit {
 pub struct Budget {
     mode: Mode,
     pools: Arc<[Arc<Pool>; 5]>,
+    refusals: Arc<Refusals>,
 }
 
 impl Budget {
     /// A budget of `bytes` for the work in flight, with so many threads for long reads.
     pub fn new(mode: Mode, bytes: usize, readers: usize) -> Budget {
-        let budget =
-            Budget { mode, pools: Arc::new(Resource::ALL.map(|_| Pool::new(mode == Mode::Enforce))) };
+        let pools = Arc::new(Resource::ALL.map(|_| Pool::new(mode == Mode::Enforce)));
+        let budget = Budget { mode, pools, refusals: Arc::default() };
         budget.set_bytes(bytes);
         budget.pool(Resource::Reads).set_capacity(readers.max(1));
         budget.pool(Resource::Writes).set_capacity(1);
@@ -203,6 +205,11 @@ impl Budget {
     /// The connections that wait for a resource.
     pub fn waiting(&self, resource: Resource) -> Vec<Waiting> {
         self.pool(resource).waiting()
+    }
+
+    /// The connections whose requests were refused recently.
+    pub fn refusals(&self) -> &Refusals {
+        &self.refusals
     }
 
     /// Reserves bytes if that needs no waiting.
@@ -265,6 +272,7 @@ impl Budget {
             bytes => match self.try_reserve(Resource::Queue, &client.connection, client.class, bytes) {
                 None => {
                     pool.count_refusal();
+                    self.refusals.record(client);
                     return Err(Overloaded);
                 }
                 place => place,

@@ -34,9 +34,11 @@
 mod budget;
 mod limit;
 mod pool;
+mod refusals;
 #[cfg(test)]
 mod tests;
 
 pub use budget::{Budget, Class, Client, Connection, Mode, Overloaded, Permit, Resource};
 pub use limit::{MemoryLimit, Shares, system_limit};
 pub use pool::{Usage, Waiting};
+pub use refusals::{Refusals, Refused};

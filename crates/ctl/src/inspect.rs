@@ -9,6 +9,7 @@
 //! | `overview` | `status`: all members on one screen |
 //! | `backup_now` | `backup now`: a full backup by the leader |
 //! | `top` | `top`: the busiest keys, clients and methods |
+//! | `budget` | the memory budgets, for `status` and `top` |
 //! | `usage` | `du` and `find`: keys by size and by name |
 //! | `log` | `log`: who changed what |
 //! | `versions` | `history` and `get` |
@@ -17,6 +18,7 @@
 //! | `trial` | `check cluster`: tests a running cluster |
 
 pub(crate) mod backup_now;
+mod budget;
 mod cluster;
 mod differences;
 mod log;
@@ -51,7 +53,7 @@ const RAW: Flag = switch("raw", "show the bytes of Kubernetes objects instead of
 const SHOW_SECRETS: Flag = switch("show-secrets", "do not mask the data of Kubernetes Secrets");
 
 const STATUS: &str = r#"Shows all members of the cluster: the leader, how far the others are behind, the
-sizes of the stores, and problems, the worst first.
+sizes of the stores, the memory budgets, and problems, the worst first.
 
 One endpoint is enough, because every member knows the others. The exit code is
 1 if the cluster cannot serve reads and writes."#;
@@ -61,7 +63,10 @@ page is refreshed every second until you press q.
 
 Rates cover the last 5 to 10 seconds. EVENTS are those sent to watchers. BYTES
 are those of keys and values. With more than 2,000 different names a row can be
-too low, by at most the number under MISSING."#;
+too low, by at most the number under MISSING.
+
+Above the rows is the memory budget, with the clients that wait for it or were
+refused in the last ten minutes."#;
 
 const DU: &str = r#"Shows the number of keys and bytes in each folder.
 

@@ -9,6 +9,7 @@
 //! revisions in transactions, and needs nothing from the server that others do not have.
 
 mod advice;
+mod budget;
 mod cluster;
 mod locks;
 mod log;

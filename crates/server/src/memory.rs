@@ -12,6 +12,9 @@ use crate::waiting::next_look;
 /// The interval at which the limit of the cgroup, and the budget's refusals, are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// For how many intervals a refused client is shown to operators: ten minutes.
+const REFUSALS_KEPT: u32 = 60;
+
 /// The most threads for long reads. One connection gets half of them.
 const MAX_READERS: usize = 16;
 
@@ -98,6 +101,7 @@ impl Memory {
         let mut logged = (0, 0);
         loop {
             next_look(CHECK_INTERVAL).await;
+            self.budget.refusals().tick(REFUSALS_KEPT);
             let limit = self.setting.bytes(read);
             if limit != self.limit() {
                 self.limit.store(limit.unwrap_or(0), Ordering::Relaxed);

@@ -1,6 +1,7 @@
 // The whole cluster: its members and their lag, its store, and its backups. The member fetches the reports of its peers.
 
 import { call, Refusal, session } from './api.js';
+import { budgets } from './budget.js';
 import { curve } from './chart.js';
 import { ago, bar, empty, h, table } from './dom.js';
 import { address, brief, count, counted, duration, id, often, size } from './text.js';
@@ -47,6 +48,7 @@ function whole(reports, self, points) {
     warnings(members),
     memberTable(members, self, leader),
     facts(own, members),
+    budgets(members),
     h('h2', {}, 'Backups'),
     backups(leader),
     h('h2', {}, `The last hour on ${own.name}`),

@@ -43,6 +43,26 @@ export interface Overview {
   peers?: { id: string; is_connected?: boolean; matched_index?: string }[];
   advice?: string[];
   clock?: string;
+  budget?: MemoryBudget;
+}
+
+export interface MemoryBudget {
+  mode?: string;
+  limit?: string;
+  capacity?: string;
+  reserved?: string;
+  waiting?: string;
+  delayed?: string;
+  refused?: string;
+  canceled?: string;
+  clients?: BudgetClient[];
+}
+
+export interface BudgetClient {
+  address?: string;
+  user?: string;
+  waiting?: string;
+  refused?: string;
 }
 
 export interface MemberReport {

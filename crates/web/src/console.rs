@@ -28,11 +28,12 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The files by their names, with their types.
 #[rustfmt::skip]
-const FILES: [(&str, &str, &str); 21] = [
+const FILES: [(&str, &str, &str); 22] = [
     ("", HTML, include_str!("../console/index.html")),
     ("icon.svg", "image/svg+xml", include_str!("../console/icon.svg")),
     ("style.css", "text/css; charset=utf-8", include_str!("../console/style.css")),
     ("api.js", SCRIPT, include_str!("../console/api.js")),
+    ("budget.js", SCRIPT, include_str!("../console/budget.js")),
     ("chart.js", SCRIPT, include_str!("../console/chart.js")),
     ("cluster.js", SCRIPT, include_str!("../console/cluster.js")),
     ("command.js", SCRIPT, include_str!("../console/command.js")),

@@ -6,6 +6,7 @@ use futures_util::future::{join, join_all};
 use go::json_string;
 use when::Time;
 
+use super::budget::Budgets;
 use super::cluster::{Cluster, Reached, failure, reason};
 use super::sheet::{self, Sheet};
 use crate::command::Call;
@@ -40,6 +41,9 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     } else {
         text(&head(&asked))?;
         table(&asked).show(&cluster.output, String::new)?;
+        let budget = |one: &Asked| Some((one.name.clone(), one.said.as_ref().ok()?.budget.clone()?));
+        let budgets = Budgets(asked.iter().filter_map(budget).collect());
+        text(&(budgets.members() + &budgets.clients()))?;
         text(&(backups(&asked) + &problems(&asked, outage.as_deref())))?;
     }
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))

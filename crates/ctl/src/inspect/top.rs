@@ -11,6 +11,7 @@ use rustix::termios::{LocalModes, tcgetpgrp};
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::budget::Budgets;
 use super::cluster::{Cluster, Reached, failure, reason};
 use super::moment;
 use super::sheet::{self, Sheet};
@@ -65,6 +66,7 @@ struct Merged {
     seconds: f64,
     total: Rates,
     rows: Vec<(String, Rates)>,
+    budgets: Budgets,
 }
 
 impl Merged {
@@ -92,10 +94,12 @@ impl Merged {
     fn head(&self) -> String {
         let members = sheet::count(self.members, "member", "members");
         format!(
-            "{}  {members}, the last {:.0} s: {} calls and events a second\n\n",
+            "{}  {members}, the last {:.0} s: {} calls and events a second\n{}{}\n",
             when::Time::local(moment::now()),
             self.seconds,
-            rate(self.total.calls())
+            rate(self.total.calls()),
+            self.budgets.summary(),
+            self.budgets.clients()
         )
     }
 
@@ -129,13 +133,14 @@ impl Merged {
         };
         let rows: Vec<String> = self.rows.iter().map(|(name, row)| rates(Some(name), row)).collect();
         format!(
-            "{{\"time\":{},\"members\":{},\"missing_members\":{},\"seconds\":{:.1},\"total_per_second\":{},\"per_second\":[{}]}}",
+            "{{\"time\":{},\"members\":{},\"missing_members\":{},\"seconds\":{:.1},\"total_per_second\":{},\"per_second\":[{}],\"budgets\":{}}}",
             moment::now(),
             self.members,
             self.missing.len(),
             self.seconds,
             rates(None, &self.total),
-            rows.join(",")
+            rows.join(","),
+            self.budgets.json()
         )
     }
 }
@@ -213,10 +218,13 @@ impl Page<'_> {
     async fn read(&self, members: &mut [Reached]) -> Result<Merged, Failure> {
         let links = members.iter().filter_map(|member| member.link.as_ref().ok());
         let results = self.cluster.gather(links.map(|link| link.ask(self.request))).await;
-        let (mut responses, mut refusal) = (Vec::new(), None);
+        let (mut responses, mut budgets, mut refusal) = (Vec::new(), Budgets::default(), None);
         for (member, result) in members.iter_mut().filter(|member| member.link.is_ok()).zip(results) {
             match result.unwrap_or(Err(crate::client::Error::Late)) {
-                Ok(response) => responses.push(response),
+                Ok(mut response) => {
+                    budgets.0.extend(response.budget.take().map(|budget| (member.name.clone(), budget)));
+                    responses.push(response);
+                }
                 Err(error) => member.link = Err(reason(refusal.insert(error).clone())),
             }
         }
@@ -225,7 +233,7 @@ impl Page<'_> {
         }
         let missing =
             members.iter().filter_map(|one| Some(format!("{} ({})", one.name, one.link.as_ref().err()?)));
-        Ok(Merged { missing: missing.collect(), ..Merged::of(&responses, self.limit) })
+        Ok(Merged { missing: missing.collect(), budgets, ..Merged::of(&responses, self.limit) })
     }
 
     fn print(&self, merged: &Merged, arrange: impl Fn(&str) -> String) -> Result<(), Failure> {

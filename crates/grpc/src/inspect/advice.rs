@@ -1,6 +1,5 @@
 //! What an operator should look at.
 
-use admission::Resource;
 use api::binary_size;
 use api::cairnpb::{OverviewResponse, Peer};
 use api::etcdserverpb::AlarmType;
@@ -18,23 +17,6 @@ const SPARE: i64 = 1 << 30;
 
 /// Old versions below this size are not worth a word.
 const OLD: u64 = 64 << 20;
-
-/// A few requests wait whenever there are more long reads than threads for them.
-const MANY_WAITING: usize = 10;
-
-/// Who waits for the memory budget, if many requests do.
-fn about_budget(member: &Member) -> Option<String> {
-    let waiting: Vec<_> =
-        Resource::ALL.iter().flat_map(|&resource| member.memory().budget().waiting(resource)).collect();
-    let requests: usize = waiting.iter().map(|connection| connection.requests).sum();
-    let heaviest =
-        waiting.iter().max_by_key(|connection| connection.requests).filter(|_| requests >= MANY_WAITING)?;
-    let user = if heaviest.user.is_empty() { String::new() } else { format!(" (user {})", heaviest.user) };
-    Some(format!(
-        "{requests} long requests wait for memory or for their turn, {} of them from {}{user}.",
-        heaviest.requests, heaviest.address
-    ))
-}
 
 /// A sentence for each thing that is wrong, or will be: the worst first.
 pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String> {
@@ -68,7 +50,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         advice.push(format!("The disk of the log has not answered for {} s.", silent.as_secs()));
     }
     advice.extend(overview.peers.iter().filter_map(|peer| about_peer(member, overview, peer)));
-    advice.extend(about_budget(member));
+    advice.extend(overview.budget.iter().flat_map(super::budget::advice));
     let used = member.backend().size_in_use();
     if overview.quota > 0
         && used.saturating_mul(100) / overview.quota.unsigned_abs() >= NEARLY_FULL.unsigned_abs()

@@ -39,6 +39,7 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
         advice: Vec::new(),
         clock: i64::try_from(now.as_millis()).unwrap_or(i64::MAX),
         log_sync_p99: member.metrics().log_sync_p99(),
+        budget: Some(super::budget::of(member)),
     };
     overview.advice = advice::about(member, &overview);
     overview

@@ -29,6 +29,7 @@ pub(super) fn top(member: &Member, load: &Load, request: TopRequest) -> Result<T
         seconds,
         rows: rows.into_iter().map(named).collect(),
         total: Some(row(String::new(), total)),
+        budget: Some(super::budget::of(member)),
         ..TopResponse::default()
     })
 }
