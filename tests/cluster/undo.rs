@@ -61,7 +61,7 @@ async fn a_prefix_is_put_back_and_later_writes_stay() -> Result<()> {
     client.lease_revoke(ends).await?;
 
     let to = wanted_revision.to_string();
-    let dry = printed(&cluster, &["undo", "/shop/", "--to", &to])?;
+    let dry = printed(&cluster, &["undo", "/shop/", "--to", &to, "--include-leased"])?;
     ensure!(dry.contains("leave out    /shop/session  (its lease "), "{dry}");
     let line = printed_after(&dry, "To write it: ")?;
     assert!(!shop(client, 0).await?.contains_key(&b"/shop/0"[..]), "a dry run writes nothing");
@@ -85,7 +85,10 @@ async fn a_prefix_is_put_back_and_later_writes_stay() -> Result<()> {
         beside.insert(key.to_vec(), wanted[&key[..]].clone());
     }
     assert_eq!(shop(client, 0).await?, beside);
-    let again = run(&format!("cairn undo /shop/ --to {to} --yes --endpoints {}", cluster.endpoint(0)))?;
+    let again = run(&format!(
+        "cairn undo /shop/ --to {to} --yes --include-leased --endpoints {}",
+        cluster.endpoint(0)
+    ))?;
     again.fails_with("1 key is left out because the lease is gone")?;
     assert_eq!(shop(client, 0).await?, wanted);
     printed(&cluster, &["undo", "/shop/", "--to", &to, "--yes", "--without-lease"])?;
@@ -119,7 +122,7 @@ async fn locks_keep_their_holders_and_named_keys_stay_inside_the_prefix() -> Res
     let step: Value = serde_json::from_str(step.lines().next().context("a step")?)?;
     assert_eq!((&step["seen"], &step["reason"]), (&seen.into(), &"written later".into()));
     run(&format!("{undo} --yes --overwrite /shop/x,b"))?.fails_with("b is outside of /shop/")?;
-    run(&format!("{undo} --yes --overwrite /shop/a,b"))?.fails_with("1 key is held by a live lease")?;
+    run(&format!("{undo} --yes --overwrite /shop/a,b"))?.fails_with("1 key with a live lease is left")?;
     assert_eq!(keys(client).await?, ["/shop/a,b", &held, "/shop/leader"]);
     assert_eq!(shop(client, 0).await?[&b"/shop/a,b"[..]].0, b"good");
     assert_eq!(count(client, "b").await?, 1);
@@ -140,7 +143,14 @@ async fn a_command_from_the_log_spares_live_leases_and_later_deletions() -> Resu
         || printed_after(&run(&format!("cairn log --endpoints {}", server.endpoint()))?.ok()?, "undo: ");
     let lease = client.lease_grant(600, None).await?.id();
     client.put("/leader", "node 1", Some(PutOptions::new().with_lease(lease))).await?;
-    run(&newest()?)?.fails_with("1 key is held by a live lease")?;
+    run(&newest()?)?.fails_with("1 key with a live lease is left")?;
+    assert_eq!(count(client, "/leader").await?, 1);
+    // The lock is released, and its lease lives on.
+    client.delete("/leader", None).await?;
+    let line = newest()?;
+    run(&line)?.fails_with("1 key with a live lease is left")?;
+    assert_eq!(count(client, "/leader").await?, 0);
+    run(&format!("{line} --overwrite /leader"))?.ok()?;
     assert_eq!(count(client, "/leader").await?, 1);
 
     for key in ["/jobs/1", "/jobs/2"] {

@@ -104,7 +104,7 @@ the command that resumes it, and a finished one the command that reverses it.
 
 These keys are not written:
   - keys of locks and elections, unless --overwrite or --exact names them
-  - keys that would be taken from a live lease, without --include-leased
+  - keys that have or would get a live lease, without --include-leased
   - keys whose lease is gone, without --without-lease
   - keys that were written after the plan was made, without --overwrite
   - keys that are too large for a transaction, without --overwrite
@@ -255,7 +255,10 @@ static COMMANDS: &[Command] = &[
             text("plan", "the checksum of the plan in a printed command; refuses another history"),
             text("overwrite", "a key to put back even if it was written later or is a lock; can be repeated"),
             switch("without-lease", "put back keys whose lease is gone; they will not expire"),
-            switch("include-leased", "also delete or reassign keys that have a live lease"),
+            switch(
+                "include-leased",
+                "also write keys that have or would get a live lease; they may be locks",
+            ),
             switch("from-backup", "read that moment from scheduled backups; their URL can follow"),
             text("url", "location of the backups (default $ETCD_BACKUP_URL)"),
             text("key-file", "encryption key of the backups (default $ETCD_BACKUP_KEY_FILE)"),

@@ -383,7 +383,7 @@ impl<'a> Undo<'a> {
                 let Difference { before: now, after: was } = difference;
                 let step = plan::position(&self.steps, difference).map(|at| &self.steps[at]);
                 if step.is_some_and(|step| step.is_reached_by(now.as_ref())) {
-                    has_leases |= now.as_ref().is_some_and(|now| now.lease != 0);
+                    has_leases |= now.iter().chain(was).any(|pair| pair.lease != 0);
                 } else if !now.iter().chain(was).any(|pair| is_lock(&pair.key, pair.lease)) {
                     foreign += 1;
                 }

@@ -17,7 +17,7 @@ pub(super) enum Action {
     Delete,
     /// It belongs to a lock or an election. Deleting it would let in a second holder, and putting it back would block the lock.
     Lock,
-    /// It would be taken from a live lease. Some clients build their locks from such keys, under any name.
+    /// It has a live lease, or would get one. Some clients build locks and elections from such keys, under any name.
     Leased,
     /// Its lease is gone, so it would never expire.
     Expired,
@@ -86,11 +86,11 @@ impl Rules {
         }
         let is_lock = is_lock(&key, held_by) || is_lock(&key, wanted_lease);
         let is_protected = !(self.named.contains(&key) || self.is_exact && is_lock);
-        let loses_lease = self.leases.contains(&held_by) && held_by != wanted_lease;
+        let is_leased = self.leases.contains(&held_by) || self.leases.contains(&wanted_lease);
         let action = match (&now, &wanted) {
             (Some(now), Some(wanted)) if is_same(now, wanted) => return None,
             _ if is_protected && is_lock => Action::Lock,
-            _ if is_protected && loses_lease && !self.include_leased => Action::Leased,
+            _ if is_protected && is_leased && !self.include_leased => Action::Leased,
             _ if is_gone && !self.without_lease => Action::Expired,
             (None, _) => Action::PutBack,
             (Some(_), Some(_)) => Action::Change,
@@ -161,9 +161,8 @@ mod tests {
     fn each_difference_has_its_action() {
         for (now, was, flag, expected) in [
             (None, Some(("a", 0)), "", Some(Action::PutBack)),
-            (None, Some(("a", 7)), "", Some(Action::PutBack)),
+            (None, Some(("a", 7)), "include-leased", Some(Action::PutBack)),
             (Some(("b", 0)), Some(("a", 0)), "", Some(Action::Change)),
-            (Some(("b", 7)), Some(("a", 7)), "", Some(Action::Change)),
             (Some(("a", 7)), Some(("a", 7)), "", None),
             (Some(("b", 0)), None, "", Some(Action::Delete)),
             (None, Some(("a", 8)), "", Some(Action::Expired)),
@@ -177,6 +176,23 @@ mod tests {
             (Some(("a", 7)), None, "exact", Some(Action::Leased)),
         ] {
             assert_eq!(action("k", now, was, flag), expected, "{now:?} to {was:?} with {flag:?}");
+        }
+    }
+
+    /// Any key with a live lease can be a lock that is taken by a put if the key is absent.
+    #[test]
+    fn a_key_that_has_or_would_get_a_live_lease_is_only_written_on_request() {
+        let states = |value| [None, Some((value, 0)), Some((value, 7)), Some((value, 8)), Some((value, 9))];
+        let is_live = |state: Option<(&str, i64)>| matches!(state, Some((_, 7 | 9)));
+        for (now, was) in states("new").into_iter().flat_map(|now| states("old").map(|was| (now, was))) {
+            if is_live(now) || is_live(was) {
+                for flag in ["", "exact", "without-lease", "exact without-lease"] {
+                    assert_eq!(action("k", now, was, flag), Some(Action::Leased), "{now:?} {was:?} {flag}");
+                }
+                for flag in ["named without-lease", "include-leased without-lease"] {
+                    assert!(action("k", now, was, flag).is_some_and(Action::writes));
+                }
+            }
         }
     }
 

@@ -22,7 +22,7 @@ fn reason(step: &Step) -> Option<String> {
     Some(match step.action {
         Action::PutBack | Action::Change | Action::Delete | Action::AlreadyDone => return None,
         Action::Lock => "lock or election".to_owned(),
-        Action::Leased => "held by a live lease".to_owned(),
+        Action::Leased => "has or had a live lease; may be a lock".to_owned(),
         Action::Expired => {
             format!("its lease {:016x} is gone", step.wanted.as_ref().map_or(0, |was| was.lease))
         }
@@ -82,8 +82,8 @@ pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
         ),
         (
             Action::Leased,
-            ["key is", "keys are"],
-            "held by a live lease and left as is (--include-leased undoes them, too)",
+            ["key with a live lease is", "keys with live leases are"],
+            "left as is, because clients use such keys as locks (--include-leased undoes all, --overwrite KEY one)",
         ),
         (Action::WrittenLater, ["key was", "keys were"], &later),
         (
