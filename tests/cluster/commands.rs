@@ -112,23 +112,30 @@ async fn a_printed_command_works_on_its_own_cluster_and_on_no_other() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_printed_command_destroys_no_other_value_than_that_of_its_plan() -> Result<()> {
+async fn a_printed_command_destroys_and_writes_no_other_values_than_those_of_its_plan() -> Result<()> {
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let meant = Server::start(directories[0].path(), &[])?;
     let peer = format!("http://127.0.0.1:{}", meant.peer_port());
     let flags =
         [format!("--initial-advertise-peer-urls={peer}"), format!("--initial-cluster=default={peer}")];
     let twin = Server::start(directories[1].path(), &[&flags[0], &flags[1]])?;
-    for (server, value) in [(&meant, "bad"), (&twin, "new")] {
-        let client = &mut server.client().await?;
-        put(client, "/db", "old").await?;
-        put(client, "/db", value).await?;
-    }
-    for (command, label) in [("undo /db --to 2", "To write it: "), ("log", "undo: ")] {
-        let line = run(&format!("cairn {command} --endpoints {}", meant.endpoint()))?.ok()?;
-        let line = printed_after(&line, label)?;
-        run(&line.replace(&meant.endpoint(), &twin.endpoint()))?.fails_with("do not match --plan")?;
-        run(&line.replace(" --yes", ""))?.ok()?;
+    // The twin differs in the value that would be overwritten, then in the one that would be put back.
+    for (key, in_twin) in [("/new", ["old", "other"]), ("/old", ["other", "bad"])] {
+        let mut seen = 0;
+        for (server, values) in [(&meant, ["old", "bad"]), (&twin, in_twin)] {
+            let client = &mut server.client().await?;
+            for value in values {
+                seen = put(client, key, value).await?;
+            }
+        }
+        for (command, label) in
+            [(&*format!("undo {key} --to {}", seen - 1), "To write it: "), ("log", "undo: ")]
+        {
+            let line = run(&format!("cairn {command} --endpoints {}", meant.endpoint()))?.ok()?;
+            let line = printed_after(&line, label)?;
+            run(&line.replace(&meant.endpoint(), &twin.endpoint()))?.fails_with("do not match --plan")?;
+            run(&line.replace(" --yes", ""))?.ok()?;
+        }
     }
     Ok(())
 }

@@ -12,18 +12,88 @@ pub fn lock_suffix(lease: i64) -> String {
     format!("/{sign}{:x}", lease.unsigned_abs())
 }
 
-/// The checksum of the keys that differ between two revisions. It tells clusters apart that have the same ID but another history,
-/// as clusters with default settings and restored copies do.
+/// The most keys of one revision whose previous values the `Log` RPC reads.
+pub const MAX_LOGGED_VALUES: usize = 10_000;
+
+/// A value with its `mod_revision`; none if the key does not exist.
+pub type Version<'a> = Option<(&'a [u8], i64)>;
+
+/// The checksum of what an undo would overwrite and of what it would write. It tells clusters apart that have the same ID but
+/// another history, as clusters with default settings and restored copies do.
+///
+/// Printed commands contain the result, so it must stay the same in later releases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PlanSum(pub u32);
+pub struct PlanSum {
+    keys: usize,
+    seen: u32,
+    wanted: u32,
+}
 
 impl PlanSum {
-    /// Adds a key with its `mod_revision` at the later revision, or 0 if it does not exist there. The order does not matter.
-    pub fn add(&mut self, key: &[u8], mod_revision: i64) {
-        // FNV-1a. Printed commands contain the result, so it must stay the same in later releases.
-        let bytes = key.iter().copied().chain(mod_revision.to_le_bytes());
-        let hash =
-            bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
-        self.0 = self.0.wrapping_add(hash);
+    /// Adds a key with the version that is undone and the one that is wanted. The order of the keys does not matter.
+    pub fn add(&mut self, key: &[u8], seen: Version<'_>, wanted: Version<'_>) {
+        self.keys += 1;
+        self.seen = self.seen.wrapping_add(hash(b's', key, seen));
+        self.wanted = self.wanted.wrapping_add(hash(b'w', key, wanted));
+    }
+
+    /// The checksum.
+    pub fn value(&self) -> u32 {
+        self.seen.wrapping_add(self.wanted)
+    }
+
+    /// Whether [`PlanSum::logged`] leaves out the wanted versions, because there are too many to read for a list of changes.
+    pub fn is_large(&self) -> bool {
+        self.keys > MAX_LOGGED_VALUES
+    }
+
+    /// The checksum in the commands that `cairn log` prints.
+    pub fn logged(&self) -> u32 {
+        if self.is_large() { self.seen } else { self.value() }
+    }
+
+    /// Whether a printed checksum is that of this plan.
+    pub fn matches(&self, printed: u32) -> bool {
+        printed == self.value() || printed == self.logged()
+    }
+}
+
+/// FNV-1a of one side of a change.
+fn hash(side: u8, key: &[u8], version: Version<'_>) -> u32 {
+    let (value, revision) = version.unwrap_or_default();
+    let parts: [&[u8]; 5] = [&[side], &(key.len() as u64).to_le_bytes(), key, value, &revision.to_le_bytes()];
+    let bytes = parts.into_iter().flatten();
+    bytes.fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plans_that_differ_in_any_value_do_not_match() {
+        let versions: [Version<'_>; 4] = [None, Some((b"", 2)), Some((b"x", 2)), Some((b"x", 3))];
+        let plan = |number: usize| {
+            let (mut sum, version) =
+                (PlanSum::default(), |place: usize| versions[(number >> (2 * place)) % 4]);
+            sum.add(b"a", version(0), version(1));
+            sum.add(b"b", version(2), version(3));
+            sum
+        };
+        let plans: Vec<PlanSum> = (0..256).map(plan).collect();
+        for (number, printed) in plans.iter().enumerate() {
+            assert_eq!(plans.iter().filter(|plan| plan.matches(printed.logged())).count(), 1, "{number}");
+        }
+    }
+
+    #[test]
+    fn the_log_needs_no_old_values_of_a_large_revision() {
+        let (mut logged, mut planned) = (PlanSum::default(), PlanSum::default());
+        for key in 0..=MAX_LOGGED_VALUES {
+            assert!(key == 0 || !planned.matches(logged.logged()));
+            logged.add(&key.to_le_bytes(), None, None);
+            planned.add(&key.to_le_bytes(), None, Some((b"old", 2)));
+        }
+        assert!(planned.matches(logged.logged()) && !planned.matches(logged.value()));
     }
 }

@@ -380,8 +380,11 @@ fn the_log_lists_every_revision_of_a_range_in_pages() {
                 for (revision, pair) in versions.iter().filter(|(revision, _)| *revision > 20) {
                     let (counts, plan) = expected.entry(*revision).or_default();
                     counts[pair.as_ref().map_or(2, |pair| usize::from(pair.version > 1))] += 1;
-                    plan.add(key, pair.as_ref().map_or(0, |pair| pair.mod_revision));
-                    pair.iter().for_each(|pair| plan.add(&pair.value, pair.mod_revision));
+                    let old =
+                        versions.iter().rfind(|(at, _)| at < revision).and_then(|(_, old)| old.as_ref());
+                    let [seen, wanted] = [pair.as_ref(), old]
+                        .map(|pair| pair.map(|pair| (&pair.value[..], pair.mod_revision)));
+                    plan.add(key, seen, wanted);
                 }
             }
             let range_end = api::key_range::prefix_end(prefix.as_bytes());
@@ -405,12 +408,11 @@ fn the_log_lists_every_revision_of_a_range_in_pages() {
                 assert!(entry.prefix.starts_with(prefix.as_bytes()), "{entry:?}");
                 assert!(entry.keys.iter().all(|one| one.key.starts_with(&entry.prefix)), "{entry:?}");
             }
-            let found = entries.iter().map(|entry| {
-                (
-                    entry.revision,
-                    ([entry.created, entry.changed, entry.deleted], api::undo::PlanSum(entry.plan)),
-                )
-            });
+            let found = entries
+                .iter()
+                .map(|entry| (entry.revision, ([entry.created, entry.changed, entry.deleted], entry.plan)));
+            let expected =
+                expected.into_iter().map(|(revision, (counts, plan))| (revision, (counts, plan.value())));
             assert_eq!(found.collect::<Vec<_>>(), Vec::from_iter(expected), "{prefix}");
         }
         for revision in [i64::MIN, -1, i64::MAX] {

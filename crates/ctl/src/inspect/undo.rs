@@ -158,8 +158,6 @@ impl<'a> Undo<'a> {
             let live = RangeRequest { key, range_end, revision: self.seen, ..RangeRequest::default() };
             for difference in backup.differences(self.cluster, live).await? {
                 plan::add_to_sum(&mut self.sum, &difference);
-                // The backups can change between two runs, unlike the history.
-                difference.after.iter().for_each(|wanted| self.sum.add(&wanted.value, wanted.mod_revision));
                 self.steps.extend(self.rules.step(difference));
             }
             return Ok(());
@@ -175,7 +173,7 @@ impl<'a> Undo<'a> {
     /// Refuses a printed command that was made for another history.
     fn check_sum(&self) -> Result<(), Failure> {
         let given = self.call.flags.text("plan");
-        if given.is_empty() || u32::from_str_radix(given, 16) == Ok(self.sum.0) {
+        if given.is_empty() || u32::from_str_radix(given, 16).is_ok_and(|printed| self.sum.matches(printed)) {
             return Ok(());
         }
         let why = "this is another cluster with the same ID, or the command was edited; without --plan and --yes it shows its plan";
@@ -334,7 +332,7 @@ impl<'a> Undo<'a> {
             given.is_given("max-txn-ops").then(|| format!("--max-txn-ops {}", given.uint("max-txn-ops"))),
         );
         let (prefix, is_exact) = (&self.prefix, given.is_set("exact"));
-        UndoLine { prefix, is_exact, to, seen, plan: sum.0, flags, is_confirmed }.text(self.cluster)
+        UndoLine { prefix, is_exact, to, seen, plan: sum.value(), flags, is_confirmed }.text(self.cluster)
     }
 
     /// Writes the plan, and reports what was done, with at most `listed` keys.

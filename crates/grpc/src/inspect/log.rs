@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use api::cairnpb::{LogEntry, LogKey, LogRequest, LogResponse};
 use api::error::Error as Etcd;
+use api::mvccpb::KeyValue;
 use api::undo::{PlanSum, is_lock};
 use bytes::Bytes;
-use mvcc::{Change, KeyRange, ReadError, Store, VersionsQuery};
+use mvcc::{Change, KeyRange, RangeQuery, ReadError, Store, VersionsQuery};
 use server::Member;
 use tonic::Status;
 
@@ -77,10 +78,10 @@ fn read(store: &Store, request: &LogRequest, current: i64) -> Result<LogResponse
         store.visit_changes(window, &mut |change| {
             read += change.length;
             if range.contains(change.key) {
-                match summaries.last_mut().filter(|last| last.entry.revision == change.revision) {
-                    Some(last) => last.add(store, change),
-                    None => summaries.push(Summary::new(store, change)),
+                if summaries.last().is_none_or(|last| last.entry.revision != change.revision) {
+                    summaries.push(Summary::new(change));
                 }
+                read += summaries.last_mut().map_or(0, |last| last.add(store, change));
             }
         })?;
         if request.oldest_first {
@@ -110,15 +111,14 @@ struct Summary {
 }
 
 impl Summary {
-    fn new(store: &Store, first: Change<'_>) -> Summary {
+    fn new(first: Change<'_>) -> Summary {
         let prefix = Bytes::copy_from_slice(first.key);
         let entry = LogEntry { revision: first.revision, prefix, only_locks: true, ..LogEntry::default() };
-        let mut summary = Summary { entry, plan: PlanSum::default(), key_bytes: 0 };
-        summary.add(store, first);
-        summary
+        Summary { entry, plan: PlanSum::default(), key_bytes: 0 }
     }
 
-    fn add(&mut self, store: &Store, change: Change<'_>) {
+    /// Adds a change, and returns the bytes that were read for it.
+    fn add(&mut self, store: &Store, change: Change<'_>) -> usize {
         let entry = &mut self.entry;
         match change.version {
             0 => entry.deleted += 1,
@@ -132,12 +132,10 @@ impl Summary {
             self.key_bytes += change.key.len();
             entry.keys.push(LogKey { key: Bytes::copy_from_slice(change.key), version: change.version });
         }
-        if change.version == 0 {
-            self.plan.add(change.key, 0);
-        } else {
-            self.plan.add(change.key, change.revision);
-            self.plan.add(change.value, change.revision);
-        }
+        let old = (change.version != 1 && !self.plan.is_large()).then(|| previous(store, change)).flatten();
+        let seen = (change.version > 0).then_some((change.value, change.revision));
+        self.plan.add(change.key, seen, old.as_ref().map(|old| (&old.value[..], old.mod_revision)));
+        old.map_or(0, |old| old.value.len() + MIN_COST)
     }
 
     /// Shortens the prefix of several keys to a whole folder, unless that has keys outside the requested range.
@@ -149,8 +147,15 @@ impl Summary {
                 entry.prefix.truncate(end);
             }
         }
-        LogEntry { plan: plan.0, ..entry }
+        LogEntry { plan: plan.logged(), ..entry }
     }
+}
+
+/// The version that a change replaced. None if it cannot be read, as after a compaction; an undo cannot read it either then.
+fn previous(store: &Store, change: Change<'_>) -> Option<KeyValue> {
+    let key = KeyRange::Key(Bytes::copy_from_slice(change.key));
+    let found = store.range(&RangeQuery { revision: change.revision - 1, ..RangeQuery::new(key) }).ok()?;
+    found.records.first().map(|record| record.decode())
 }
 
 /// The lease that a key has after a put, or had before a deletion.

@@ -112,15 +112,12 @@ impl Rules {
     }
 }
 
-/// Adds a difference from the revision that was seen to the checksum of a plan. It covers each value that the plan would destroy.
-pub(super) fn add_to_sum(sum: &mut PlanSum, difference: &Difference) {
-    match (&difference.before, &difference.after) {
-        (Some(seen), _) => {
-            sum.add(&seen.key, seen.mod_revision);
-            sum.add(&seen.value, seen.mod_revision);
-        }
-        (None, Some(wanted)) => sum.add(&wanted.key, 0),
-        (None, None) => {}
+/// Adds a difference from the revision that was seen to the checksum of a plan.
+pub(super) fn add_to_sum(sum: &mut PlanSum, Difference { before, after }: &Difference) {
+    let [seen, wanted] =
+        [before, after].map(|pair| pair.as_ref().map(|pair| (&pair.value[..], pair.mod_revision)));
+    if let Some(pair) = before.as_ref().or(after.as_ref()) {
+        sum.add(&pair.key, seen, wanted);
     }
 }
 
