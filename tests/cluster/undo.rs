@@ -1,12 +1,17 @@
 //! What a prefix was comes back: after puts, deletions and ended leases, and beside writes that nobody may lose.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::{Client, DeleteOptions, GetOptions, LockOptions, PutOptions, Txn, TxnOp};
 use serde_json::Value;
 use tests::{Cluster, Plan, Server, System, wait_for};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Barrier;
 
 use crate::commands::{Ran, count, on_terminal, printed_after, put, run, shell};
 
@@ -168,6 +173,68 @@ async fn a_command_from_the_log_spares_live_leases_and_later_deletions() -> Resu
     assert_eq!(count(client, "/jobs/").await?, 0);
     run(&format!("{line} --overwrite /jobs/1,/jobs/2"))?.ok()?;
     assert_eq!(count(client, "/jobs/").await?, 2);
+    Ok(())
+}
+
+/// Forwards connections to `port`. The first data from a client that contains `marker` waits for the test at the barrier, twice.
+async fn delaying_proxy(port: u16, marker: &'static [u8], barrier: Arc<Barrier>) -> Result<SocketAddr> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let (address, barrier) = (listener.local_addr()?, Arc::new(Mutex::new(Some(barrier))));
+    tokio::spawn(async move {
+        while let Ok((near, _)) = listener.accept().await {
+            let far = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+            let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+                (near.into_split(), far.into_split());
+            tokio::spawn(async move { tokio::io::copy(&mut from_server, &mut to_client).await });
+            let barrier = Arc::clone(&barrier);
+            tokio::spawn(async move {
+                let mut sent = Vec::new();
+                while let Ok(length @ 1..) = from_client.read_buf(&mut sent).await {
+                    let has_marker = sent.windows(marker.len()).any(|window| window == marker);
+                    let barrier = barrier.lock().unwrap().take_if(|_| has_marker);
+                    if let Some(barrier) = barrier {
+                        barrier.wait().await;
+                        barrier.wait().await;
+                    }
+                    to_server.write_all(&sent[sent.len() - length..]).await?;
+                }
+                std::io::Result::Ok(())
+            });
+        }
+    });
+    Ok(address)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_that_is_created_and_deleted_while_an_undo_writes_stays_deleted() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    let mut good = 0;
+    for key in ["/shop/1", "/shop/2", "/shop/3"] {
+        good = put(client, key, "old value").await?;
+    }
+    client.delete("/shop/", Some(DeleteOptions::new().with_prefix())).await?;
+    let barrier = Arc::new(Barrier::new(2));
+    let proxy = delaying_proxy(server.client_port(), b"old value", Arc::clone(&barrier)).await?;
+    // One key in each request.
+    let flags = format!("--max-txn-ops 2 --command-timeout 1m --dial-timeout 1m --endpoints {proxy}");
+    let line = format!("cairn undo /shop/ --to {good} --yes {flags}");
+    let mut undo = tokio::task::spawn_blocking(move || run(&line));
+    tokio::select! {
+        _ = barrier.wait() => {}
+        ran = &mut undo => anyhow::bail!("nothing was written: {ran:?}"),
+    }
+    // The request for the first key is under way.
+    for key in ["/shop/1", "/shop/2"] {
+        put(client, key, "new").await?;
+        client.delete(key, None).await?;
+    }
+    barrier.wait().await;
+    undo.await??.fails_with("2 keys were written after revision")?;
+    assert_eq!(Vec::from_iter(shop(client, 0).await?.into_keys()), [b"/shop/3"]);
+    let history = run(&format!("cairn history /shop/2 --endpoints {}", server.endpoint()))?.ok()?;
+    assert_eq!(history.matches("created").count(), 2, "it was never put back: {history}");
     Ok(())
 }
 

@@ -5,6 +5,7 @@
 //! dry run prints, and for the command that resumes an interrupted run.
 
 mod backup;
+mod deletions;
 mod plan;
 mod report;
 mod write;
@@ -13,11 +14,10 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal as _};
 
 use api::KeyRange;
-use api::cairnpb::{DiffRequest, Difference, HistoryRequest};
+use api::cairnpb::{DiffRequest, Difference};
 use api::etcdserverpb::RangeRequest;
 use api::undo::{PlanSum, is_lock};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use go::text;
 
 use super::cluster::{Cluster, failure};
@@ -29,14 +29,12 @@ use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output;
 use backup::Backup;
+use deletions::Deletions;
 use plan::{Action, Rules, Step};
 use write::Progress;
 
 /// The keys that are listed before the question on a terminal, and after the answer.
 const LISTED: usize = 20;
-
-/// The keys whose history is requested at once.
-const CONCURRENT: usize = 64;
 
 pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     let [prefix] = &call.args[..] else {
@@ -68,14 +66,13 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         sheet::name(&Vec::from_iter(names).join(", ")),
         cluster.link().endpoint
     );
-    let mut undo = Undo::plan(&call, &cluster, prefix, is_json).await?;
+    let undo = Undo::plan(&call, &cluster, prefix, is_json).await?;
     let has_writes = undo.steps.iter().any(|step| step.action.writes());
     let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
     if call.flags.is_set("yes") {
         undo.run(usize::MAX).await
     } else if can_ask && has_writes && !call.flags.is_set("dry-run") {
         undo.confirm()?;
-        undo.mark_later_deletions().await?;
         undo.run(0).await
     } else {
         undo.show(usize::MAX)?;
@@ -198,30 +195,11 @@ impl<'a> Undo<'a> {
             Ok(())
         })
         .await?;
-        self.mark_later_deletions().await
+        self.deletions().mark(&mut self.steps, self.cluster.revision).await.map(drop)
     }
 
-    /// Finds the keys that were absent at the revision that was seen, and have been written and deleted again since. Neither a diff
-    /// nor the comparison of a transaction shows those.
-    async fn mark_later_deletions(&mut self) -> Result<(), Failure> {
-        let (cluster, seen) = (self.cluster, self.seen);
-        // A linearizable read, so that the member has every deletion that was acknowledged.
-        let read =
-            RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
-        if cluster.ask(read).await.map_err(failure)?.header.is_some_and(|header| header.revision == seen) {
-            return Ok(());
-        }
-        let is_absent =
-            |step: &&mut Step| step.action == Action::PutBack && !self.overwritten.contains(&step.key);
-        let checks = self.steps.iter_mut().filter(is_absent).map(|step| async move {
-            let request = HistoryRequest { key: step.key.clone(), limit: 1, ..HistoryRequest::default() };
-            let newest = cluster.ask(request).await.map_err(failure)?.versions.pop();
-            if newest.is_some_and(|newest| newest.deleted && newest.revision > seen) {
-                step.overtaken_by(None);
-            }
-            Ok::<_, Failure>(())
-        });
-        stream::iter(checks).buffer_unordered(CONCURRENT).try_collect().await
+    fn deletions(&self) -> Deletions<'a> {
+        Deletions { cluster: self.cluster, seen: self.seen, named: self.overwritten.clone() }
     }
 
     /// Plans the keys of `--overwrite` from what they are now.
@@ -343,7 +321,7 @@ impl<'a> Undo<'a> {
             // Printed first, because a process that is killed prints nothing.
             eprintln!("If it is interrupted, this resumes it: {resume}");
         }
-        let progress = write::write(self.cluster, &mut self.steps, &mut self.rules, batch).await?;
+        let progress = write::write(&self.deletions(), &mut self.steps, &mut self.rules, batch).await?;
         let done = &self.steps[..progress.steps];
         self.list(done, listed)?;
         if progress.stop.is_none() || progress.revisions.is_some() {

@@ -2,6 +2,10 @@
 //!
 //! Each key has a small transaction that compares its revision with the one that was seen, and many of these are sent in one request.
 //! So a key that was written meanwhile stays, the others are still put back, and repeating a request or the whole command is safe.
+//!
+//! The comparison cannot see that a key was created and deleted again. So whenever other clients write, the histories of a request's
+//! keys are read before it is sent. If a write came between that and the request, they are read again, and a key that was put back
+//! over a deletion is deleted again.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -16,6 +20,7 @@ use api::etcdserverpb::{
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 
+use super::deletions::Deletions;
 use super::plan::{Action, Rules, Step};
 use crate::client::Error;
 use crate::failure::{ERROR, Failure, INTERRUPTED, takes_escapes};
@@ -48,7 +53,7 @@ pub(super) async fn leases(cluster: &Cluster) -> Result<BTreeSet<i64>, Failure> 
 
 /// Writes the steps, at most `batch` in a request. After a signal it finishes the request that is under way, and stops.
 pub(super) async fn write(
-    cluster: &Cluster,
+    deletions: &Deletions<'_>,
     steps: &mut [Step],
     rules: &mut Rules,
     mut batch: usize,
@@ -57,6 +62,7 @@ pub(super) async fn write(
     let mut progress = Progress::default();
     let total = steps.len();
     let mut is_interrupted = false;
+    let mut writer = Writer { deletions, checked: deletions.cluster.revision, revisions: None };
     while progress.steps < total && progress.stop.is_none() {
         if is_interrupted {
             progress.stop = Some(Failure::new(INTERRUPTED, "interrupted"));
@@ -64,7 +70,7 @@ pub(super) async fn write(
         }
         let rest = &mut steps[progress.steps..];
         let count = batch_length(rest, batch);
-        let mut writing = pin!(write_batch(cluster, &mut rest[..count], rules));
+        let mut writing = pin!(writer.write(&mut rest[..count], rules));
         let written = tokio::select! {
             written = &mut writing => written,
             () = signals.come() => {
@@ -75,13 +81,7 @@ pub(super) async fn write(
         match written {
             // The members have a low `--max-request-bytes`.
             Ok(Written::TooLarge) => batch = count / 2,
-            Ok(Written::Done(revision)) => {
-                progress.steps += count;
-                if let Some(last) = revision {
-                    progress.revisions =
-                        Some(progress.revisions.map_or(last, |so_far| *so_far.start())..=last);
-                }
-            }
+            Ok(Written::Done(_)) => progress.steps += count,
             Err(failure) => progress.stop = Some(failure),
         }
         if takes_escapes() {
@@ -95,7 +95,54 @@ pub(super) async fn write(
     if takes_escapes() {
         eprint!("\r\x1b[K");
     }
-    Ok(progress)
+    Ok(Progress { revisions: writer.revisions, ..progress })
+}
+
+/// Writes one request after the other, and keeps the deletions that other clients make meanwhile.
+struct Writer<'a> {
+    deletions: &'a Deletions<'a>,
+    /// Up to this revision, the deletions of all remaining keys are known.
+    checked: i64,
+    /// As in [`Progress`].
+    revisions: Option<RangeInclusive<i64>>,
+}
+
+impl Writer<'_> {
+    async fn write(&mut self, steps: &mut [Step], rules: &mut Rules) -> Result<Written, Failure> {
+        if !steps.iter().any(|step| step.action.writes()) {
+            return Ok(Written::Done(None));
+        }
+        let before = self.deletions.revision().await?;
+        if before != self.checked {
+            self.deletions.mark(steps, before).await?;
+        }
+        let written = write_batch(self.deletions.cluster, steps, rules).await?;
+        let Written::Done(Some(revision)) = written else { return Ok(written) };
+        self.note(revision);
+        if revision > before + 1 {
+            let keys = self.deletions.mark(steps, revision - 1).await?;
+            self.delete_again(keys, revision).await?;
+        } else if before == self.checked {
+            self.checked = revision;
+        }
+        Ok(written)
+    }
+
+    /// Deletes the keys that were put back at `revision`, unless they were written since.
+    async fn delete_again(&mut self, keys: Vec<Bytes>, revision: i64) -> Result<(), Failure> {
+        for key in keys {
+            let step = Step { key, action: Action::Delete, wanted: None, seen: revision };
+            let response = self.deletions.cluster.ask(request(&step)).await.map_err(failure)?;
+            if let Some(header) = response.header.filter(|_| response.succeeded) {
+                self.note(header.revision);
+            }
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, revision: i64) {
+        self.revisions = Some(self.revisions.as_ref().map_or(revision, |so_far| *so_far.start())..=revision);
+    }
 }
 
 /// How many of the first steps fit into one request; at least one.
