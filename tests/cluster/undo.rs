@@ -343,7 +343,7 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     let plan = wait_for("the increment", async || run(&undo).ok()?.ok().ok()).await?;
     ensure!(plan.contains("200 would be put back, 1 changed, 1 deleted"), "{plan}");
     run(&format!("{undo} --backup-cluster 123 --yes"))?.fails_with("nothing was done")?;
-    run(&printed_after(&plan, "To write it: ")?)?.ok()?;
+    run(&format!("TMPDIR=/nonexistent {}", printed_after(&plan, "To write it: ")?))?.ok()?;
     assert_eq!(shop(client, 0).await?, wanted);
     assert_eq!(client.get("/shopping", None).await?.kvs()[0].value(), b"new");
     Ok(())

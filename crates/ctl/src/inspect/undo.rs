@@ -20,6 +20,7 @@ use api::undo::{PlanSum, is_lock};
 use bytes::Bytes;
 use go::text;
 
+use self::backup::Backup;
 use super::cluster::{Cluster, failure};
 use super::differences::{self, range};
 use super::moment::Typed;
@@ -28,7 +29,6 @@ use super::shell::{self, UndoLine};
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output;
-use backup::Backup;
 use deletions::Deletions;
 use plan::{Action, Rules, Step};
 use write::Progress;
@@ -51,7 +51,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("--yes and --dry-run contradict each other"));
     }
     let for_backups =
-        ["url", "key-file", "backup-cluster"].into_iter().find(|flag| call.flags.is_given(flag));
+        ["url", "key-file", "backup-cluster", "life"].into_iter().find(|flag| call.flags.is_given(flag));
     if let Some(flag) = for_backups.filter(|_| !call.flags.is_set("from-backup")) {
         return Err(Failure::args(format!("--{flag} needs --from-backup")));
     }

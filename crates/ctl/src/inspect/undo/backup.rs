@@ -1,27 +1,23 @@
 //! `undo --from-backup`: reads the wanted state from scheduled backups instead of the cluster's history.
-//!
-//! `cairn backup save` reconstructs the moment as a snapshot file, so the rules for choosing and verifying backups stay in one place.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io;
-use std::path::Path;
-use std::process::Stdio;
+use std::error::Error;
 
+use ::backup::{Archive, Found, Id, Keys, Objects, Until, Wanted};
 use api::KeyRange;
 use api::cairnpb::Difference;
 use api::etcdserverpb::RangeRequest;
+use api::limits::TXN_STACK_BYTES;
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use go::text;
-use prost::Message as _;
+use tokio::sync::oneshot;
 
 use crate::command::Call;
-use crate::failure::{ERROR, Failure, INTERRUPTED};
+use crate::failure::{ERROR, Failure};
 use crate::inspect::cluster::Cluster;
 use crate::inspect::moment::{self, Moment, Typed};
 use crate::inspect::shell;
-use crate::signals::Signals;
 
 /// The live keys in one response.
 const PAGE: i64 = 500;
@@ -55,16 +51,22 @@ impl Backup {
         }
         // The backups of another cluster are only used if it is named.
         let named = call.flags.text("backup-cluster");
-        let id = if named.is_empty() { format!("{:x}", cluster.id) } else { named.to_owned() };
+        let id = match named {
+            "" => cluster.id,
+            named => u64::from_str_radix(named, 16)
+                .map_err(|_| Failure::args(format!("--backup-cluster: {named:?} is not a cluster ID")))?,
+        };
+        let life = Some(call.flags.text("life")).filter(|life| !life.is_empty());
+        let life: Option<Id> = life.map(str::parse).transpose().map_err(Failure::args)?;
         let moment = to.parse(cluster).await?;
-        let mut arguments =
-            vec![format!("--url={url}"), format!("--key-file={key_file}"), format!("--cluster={id}")];
-        arguments.push(match moment {
-            Moment::Revision(revision) => format!("--revision={revision}"),
-            Moment::Time(time) => format!("--time={time}"),
-        });
-        eprintln!("Reading the backups of cluster {id} at {url}");
-        let (revision, pairs) = reconstruct(&arguments, range).await?;
+        let until = match moment {
+            Moment::Revision(revision) => Until::Revision(revision),
+            Moment::Time(time) => Until::Time(time.seconds),
+        };
+        eprintln!("Reading the backups of cluster {id:x} at {url}");
+        let source = Source { url: url.clone(), key_file: key_file.clone(), cluster: id };
+        let (found, pairs) = source.read_on_thread(Wanted { life, until }, range.clone()).await?;
+        let (revision, life) = (found.moment.revision, found.life.to_string());
         match moment {
             Moment::Time(time) => to.echo(time, &format!("revision {revision}")),
             Moment::Revision(wanted) if wanted == revision => {}
@@ -74,12 +76,13 @@ impl Backup {
                 return Err(Failure::new(ERROR, message));
             }
         }
-        let given = [("url", url.as_str()), ("key-file", &key_file), ("backup-cluster", named)];
+        let given =
+            [("url", url.as_str()), ("key-file", &key_file), ("backup-cluster", named), ("life", &life)];
         let given = given.into_iter().filter(|(_, value)| !value.is_empty());
         let given = given.map(|(flag, value)| format!("--{flag} {}", shell::word(&text::bytes(value))));
         Ok(Backup {
             revision,
-            pairs,
+            pairs: pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect(),
             flags: std::iter::once("--from-backup".to_owned()).chain(given).collect(),
         })
     }
@@ -115,72 +118,48 @@ impl Backup {
     }
 }
 
-/// Runs `cairn backup save` into a temporary folder, and reads the file.
-async fn reconstruct(
-    arguments: &[String],
-    range: &KeyRange,
-) -> Result<(i64, BTreeMap<Bytes, KeyValue>), Failure> {
-    // A signal must not leave a copy of all data behind.
-    let mut signals = Signals::catch()?;
-    let scratch = tempfile::Builder::new().prefix("cairn-undo-").tempdir().map_err(|error| {
-        Failure::new(
-            ERROR,
-            format!("{}: {error}; set TMPDIR to another folder", std::env::temp_dir().display()),
-        )
-    })?;
-    let file = scratch.path().join("snapshot.db");
-    let mut command = tokio::process::Command::new(std::env::current_exe()?);
-    command.args(["backup", "save"]).arg(&file).args(arguments).stdin(Stdio::null()).stdout(Stdio::null());
-    let mut child = command.spawn()?;
-    let status = tokio::select! {
-        status = child.wait() => status?,
-        () = signals.come() => {
-            child.kill().await?;
-            return Err(Failure::new(INTERRUPTED, "interrupted; nothing was done"));
-        }
-    };
-    if !status.success() {
-        return Err(Failure::new(ERROR, "nothing was done: that moment cannot be read from the backups"));
-    }
-    let state = read_snapshot(&file, range);
-    drop(scratch);
-    crate::default_signals::restore();
-    state.map_err(|error| {
-        Failure::new(ERROR, format!("nothing was done: the reconstructed snapshot is invalid: {error}"))
-    })
+/// Where the backups of a cluster are.
+struct Source {
+    url: String,
+    key_file: String,
+    cluster: u64,
 }
 
-/// The revision of a snapshot file, and the keys of `range` that exist at it.
-fn read_snapshot(
-    path: &Path,
-    range: &KeyRange,
-) -> Result<(i64, BTreeMap<Bytes, KeyValue>), Box<dyn std::error::Error>> {
-    // A row's key is its main revision, `_`, its sub revision and, for a deletion, `t`.
-    let revision_of = |row: &[u8]| {
-        row.first_chunk()
-            .map(|main| i64::from_be_bytes(*main))
-            .ok_or(io::ErrorKind::InvalidData)
-            .map_err(io::Error::from)
-    };
-    const TOMBSTONE_LENGTH: usize = 18;
-    let mut reader = bolt::Reader::open(File::open(path)?)?;
-    let (mut revision, mut pairs) = (1, BTreeMap::new());
-    reader.for_each::<Box<dyn std::error::Error>>(b"key", |row, record| {
-        revision = revision_of(row)?;
-        let pair = KeyValue::decode(record)?;
-        if row.len() == TOMBSTONE_LENGTH {
-            pairs.remove(&pair.key);
-        } else if !pair.key.is_empty() && range.contains(&pair.key) {
-            pairs.insert(pair.key.clone(), pair);
+impl Source {
+    /// Runs [`Source::read`] on a thread with the stack that the replay of deeply nested transactions needs.
+    async fn read_on_thread(
+        self,
+        wanted: Wanted,
+        range: KeyRange,
+    ) -> Result<(Found, Vec<KeyValue>), Failure> {
+        let (sender, result) = oneshot::channel();
+        std::thread::Builder::new().stack_size(TXN_STACK_BYTES).spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let read =
+                runtime.map_err(Box::from).and_then(|runtime| runtime.block_on(self.read(wanted, &range)));
+            let _ = sender.send(read.map_err(|error| error.to_string()));
+        })?;
+        let result = result.await.unwrap_or_else(|_| Err("reading the backups has failed".to_owned()));
+        result.map_err(|why| Failure::new(ERROR, format!("nothing was done: {why}")))
+    }
+
+    /// The keys of `range` in the wanted state. What the operator may not expect about that state is printed.
+    async fn read(&self, wanted: Wanted, range: &KeyRange) -> Result<(Found, Vec<KeyValue>), Box<dyn Error>> {
+        let (root, keys) = (Objects::open(&self.url, &tls::Client::default())?, Keys::read(&self.key_file)?);
+        let archive =
+            Archive::all(&root, &keys).await?.into_iter().find(|archive| archive.cluster == self.cluster);
+        let archive = archive.ok_or_else(|| {
+            format!("there are no backups of cluster {:x}; --backup-cluster selects another", self.cluster)
+        })?;
+        let (found, pairs) = ::backup::get(&archive, wanted, range).await?;
+        found.avoided.iter().for_each(|damage| eprintln!("{damage}; other objects lead to the same state"));
+        if !found.is_latest_life {
+            eprintln!("This state is of the earlier life {} of the cluster.", found.life);
         }
-        Ok(())
-    })?;
-    // A compaction can have removed the rows of the last revision.
-    reader.for_each::<Box<dyn std::error::Error>>(b"meta", |name, value| {
-        if name == b"finishedCompactRev" || name == b"scheduledCompactRev" {
-            revision = revision.max(revision_of(value)?);
+        let full = &found.route.full;
+        if archive.has_keys() && full.stored.as_ref().is_some_and(|stored| stored.key.is_none()) {
+            eprintln!("{} is not encrypted, so the key does not authenticate it.", full.name);
         }
-        Ok(())
-    })?;
-    Ok((revision, pairs))
+        Ok((found, pairs))
+    }
 }
