@@ -6,6 +6,7 @@
 
 mod backup;
 mod commands;
+mod commands_secured;
 mod downgrade;
 mod etcdctl;
 mod failover;

@@ -11,8 +11,10 @@ use std::cell::RefCell;
 use std::pin::pin;
 use std::time::Duration;
 
-use api::cairnpb::{LogRequest, OverviewRequest, OverviewResponse};
-use api::etcdserverpb::{Member, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse};
+use api::cairnpb::{LogRequest, MemberReport, MembersRequest, OverviewRequest, OverviewResponse};
+use api::etcdserverpb::{
+    AuthenticateRequest, Member, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse,
+};
 use client::FailedAttempt;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -22,7 +24,6 @@ use super::shell;
 use crate::client::calls::Question;
 use crate::client::{Client, Error, Settings};
 use crate::command::Call;
-use crate::connected::connect;
 use crate::failure::{BAD_CONNECTION, ERROR, Failure};
 use crate::output::Output;
 
@@ -42,10 +43,23 @@ pub(super) struct Link {
 }
 
 impl Link {
-    async fn open(settings: &Settings, endpoint: &str, timeout: Duration) -> Result<Link, Failure> {
+    /// A learner refuses logins. It is sent `token` instead, if a voting member has issued one.
+    async fn open(
+        settings: &Settings,
+        endpoint: &str,
+        timeout: Duration,
+        token: Option<&str>,
+    ) -> Result<Link, Failure> {
         let settings = Settings { single_connection: true, ..settings.at(endpoint) };
         let greet = async {
-            let client = connect(&settings).await?;
+            let connected = match (Client::connect(&settings).await, token) {
+                (Err(error), Some(token)) if error.is(api::Error::NotSupportedForLearner) => {
+                    let (user, password, token) = (String::new(), String::new(), token.to_owned());
+                    Client::connect(&Settings { user, password, token, ..settings.clone() }).await
+                }
+                (connected, _) => connected,
+            };
+            let client = connected.map_err(|error| login_failure(endpoint, &error))?;
             match client.ask(StatusRequest {}, Some(Instant::now() + timeout)).await {
                 Ok(status) => Ok(Link { endpoint: endpoint.to_owned(), client, status, timeout }),
                 Err(Error::Late) => Err(Failure::new(ERROR, silence(endpoint))),
@@ -78,13 +92,17 @@ impl Link {
     }
 
     /// Waits until the member has applied everything that was committed before. False if it cannot reach a quorum.
-    async fn catch_up(&mut self) -> bool {
-        let is_current = match self.is_learner() {
+    async fn catch_up(&mut self) -> Result<bool, Failure> {
+        let confirmed = match self.is_learner() {
             // A learner refuses etcd's linearizable requests.
-            true => self.ask(empty_log()).await.is_ok(),
-            false => self.ask(MemberListRequest { linearizable: true }).await.is_ok(),
+            true => self.ask(empty_log()).await.map(drop),
+            false => self.ask(MemberListRequest { linearizable: true }).await.map(drop),
         };
-        self.ask(StatusRequest {}).await.map(|status| self.status = status).is_ok() && is_current
+        let is_current = match confirmed {
+            Err(error) if error.is(api::Error::PermissionDenied) => return Err(failure(error)),
+            confirmed => confirmed.is_ok(),
+        };
+        Ok(self.ask(StatusRequest {}).await.map(|status| self.status = status).is_ok() && is_current)
     }
 
     /// How many of Cairn's own RPCs the member has: 0 for etcd, 1 for a release without `Log`, and 2 for all.
@@ -117,6 +135,32 @@ impl Link {
     }
 }
 
+fn login_failure(endpoint: &str, error: &Error) -> Failure {
+    let message = match error {
+        _ if error.is(api::Error::NotSupportedForLearner) => learner_refusal(endpoint, "check a password"),
+        _ if error.is_unavailable() => format!(
+            "the login at {endpoint} did not complete ({error}): a password needs a quorum, a client certificate does not"
+        ),
+        _ => error.to_string(),
+    };
+    Failure::new(BAD_CONNECTION, message)
+}
+
+fn learner_refusal(endpoint: &str, task: &str) -> String {
+    format!("{endpoint} is a learner, which cannot {task}: add a voting member to --endpoints")
+}
+
+/// What a command needs from the member that it uses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Needs {
+    /// Any data, however old.
+    Response,
+    /// Current data.
+    Quorum,
+    /// Writes, which a learner refuses.
+    Voter,
+}
+
 /// A request that lists nothing.
 fn empty_log() -> LogRequest {
     LogRequest { from_revision: i64::MAX, ..LogRequest::default() }
@@ -142,6 +186,7 @@ pub(super) struct Cluster {
     pub(super) timeout: Duration,
     /// Whether the user chose the timeout, so that slow members get all of it.
     is_patient: bool,
+    needs: Needs,
     link: RefCell<Link>,
     /// The IDs of the members behind the named endpoints, as far as they responded.
     named: Vec<(String, u64)>,
@@ -152,6 +197,17 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Connects with the flags and the environment of a command.
     pub(super) async fn connect(call: &mut Call) -> Result<Cluster, Failure> {
+        // `get --consistency s` asks for an answer without a quorum.
+        let needs_quorum = call.flags.text("consistency") != "s" || call.flags.is_given("at");
+        Cluster::connect_for(call, if needs_quorum { Needs::Quorum } else { Needs::Response }).await
+    }
+
+    /// As [`Cluster::connect`], for a command that writes.
+    pub(super) async fn connect_to_voter(call: &mut Call) -> Result<Cluster, Failure> {
+        Cluster::connect_for(call, Needs::Voter).await
+    }
+
+    async fn connect_for(call: &mut Call, needs: Needs) -> Result<Cluster, Failure> {
         let wanted = match call.flags.text("cluster-id") {
             "" => None,
             text => Some(u64::from_str_radix(text, 16).map_err(|_| {
@@ -168,9 +224,7 @@ impl Cluster {
         let user_agent = format!("cairn-{}/{}", call.name, env!("CARGO_PKG_VERSION"));
         let settings = Settings { report, user_agent, ..settings };
         let timeout = call.timeout();
-        // `get --consistency s` asks for an answer without a quorum.
-        let needs_quorum = call.flags.text("consistency") != "s" || call.flags.is_given("at");
-        let Chosen { link, is_current, named } = choose(&settings, timeout, wanted, needs_quorum).await?;
+        let Chosen { link, is_current, named } = choose(&settings, timeout, wanted, needs).await?;
         let ResponseHeader { cluster_id: id, revision, .. } = link.header();
         let endpoints = shell::word(settings.endpoints.join(",").as_bytes());
         Ok(Cluster {
@@ -181,6 +235,7 @@ impl Cluster {
             settings,
             timeout,
             is_patient: call.flags.is_given("command-timeout"),
+            needs,
             link: RefCell::new(link),
             named,
             flags: format!("--cluster-id {id:x} --endpoints {endpoints}{given}"),
@@ -201,7 +256,7 @@ impl Cluster {
         if !error.is_unavailable() || !self.is_current {
             return Err(error);
         }
-        match choose(&self.settings, self.timeout, Some(self.id), true).await {
+        match choose(&self.settings, self.timeout, Some(self.id), self.needs).await {
             // A cluster with the same ID and an older revision is another one, or has been restored.
             Ok(Chosen { link, is_current: true, .. }) if link.header().revision >= self.revision => {
                 self.link.replace(link.clone());
@@ -227,14 +282,32 @@ impl Cluster {
         if self.is_current { Ok(()) } else { Err(Failure::new(ERROR, message())) }
     }
 
-    /// The member list of the member in use. A learner only reports itself.
+    /// The member list of the member in use.
     pub(super) async fn members(&self) -> Result<Vec<Member>, Error> {
-        let link = self.link();
-        if link.is_learner() {
-            let (id, name) = (link.header().member_id, link.overview().await?.name);
-            return Ok(vec![Member { id, name, client_ur_ls: vec![link.endpoint], ..Member::default() }]);
+        if !self.link().is_learner() {
+            return Ok(self.ask(MemberListRequest { linearizable: false }).await?.members);
         }
-        Ok(self.ask(MemberListRequest { linearizable: false }).await?.members)
+        // A learner refuses etcd's request for it.
+        let member = |MemberReport { id, name, client_urls, is_learner, .. }| Member {
+            id,
+            name,
+            client_ur_ls: client_urls,
+            is_learner,
+            ..Member::default()
+        };
+        Ok(self.ask(MembersRequest {}).await?.members.into_iter().map(member).collect())
+    }
+
+    /// A token for the user's password, which all members accept. It is empty while authentication is off.
+    async fn token(&self) -> Option<String> {
+        let Settings { user, password, .. } = &self.settings;
+        if user.is_empty() || password.is_empty() {
+            return None;
+        }
+        match self.link().ask(AuthenticateRequest { name: user.clone(), password: password.clone() }).await {
+            Ok(response) => Some(response.token),
+            Err(error) => error.is(api::Error::AuthNotEnabled).then(String::new),
+        }
     }
 
     /// Connects to every member, sorted by name: at a named endpoint if there is one, otherwise where it advertises. An advertised
@@ -251,7 +324,10 @@ impl Cluster {
                 endpoints.push(address);
             }
         }
-        let opening = endpoints.iter().map(|endpoint| Link::open(&self.settings, endpoint, self.timeout));
+        let token = if members.iter().any(|member| member.is_learner) { self.token().await } else { None };
+        let opening = endpoints
+            .iter()
+            .map(|endpoint| Link::open(&self.settings, endpoint, self.timeout, token.as_deref()));
         let opened = self.gather(opening).await;
         let reach = |member: &Member| {
             let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
@@ -303,13 +379,17 @@ async fn choose(
     settings: &Settings,
     timeout: Duration,
     wanted: Option<u64>,
-    needs_quorum: bool,
+    needs: Needs,
 ) -> Result<Chosen, Failure> {
+    let needs_quorum = needs != Needs::Response;
     let identities = &RefCell::new(Vec::new());
     let attempts = settings.endpoints.iter().map(|endpoint| async move {
-        let mut link = Link::open(settings, endpoint, timeout).await?;
+        let mut link = Link::open(settings, endpoint, timeout, None).await?;
         identities.borrow_mut().push((endpoint.clone(), link.header()));
-        let is_current = !needs_quorum || link.catch_up().await;
+        if needs == Needs::Voter && link.is_learner() {
+            return Err(Failure::new(ERROR, learner_refusal(endpoint, "write")));
+        }
+        let is_current = !needs_quorum || link.catch_up().await?;
         let has_choice = needs_quorum && is_current && settings.endpoints.len() > 1;
         let abilities = if has_choice { link.abilities().await } else { 0 };
         Ok::<_, Failure>((link, is_current, abilities))

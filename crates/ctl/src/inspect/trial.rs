@@ -60,7 +60,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
         return Err(Failure::args(format!("check cluster accepts only flags, not {word:?}")));
     }
-    let cluster = Cluster::connect(&mut call).await?;
+    let cluster = Cluster::connect_to_voter(&mut call).await?;
     let output = cluster.output;
     if !matches!(output.format, Format::Simple | Format::Json) {
         return Err(Failure::args("check cluster writes the formats simple and json"));
@@ -90,7 +90,12 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
             },
         }),
     }
-    findings.push(trial.data(&members, !findings[0].wrong.is_empty()).await);
+    let mut data = trial.data(&voters, !findings[0].wrong.is_empty()).await;
+    // A learner refuses to hash its data.
+    if voters.len() < members.len() && data.wrong.is_empty() {
+        data.seen += "; learners are not compared";
+    }
+    findings.push(data);
     // etcd reports neither its syncs nor its clock.
     let (measured, others): (Vec<&Member>, Vec<&Member>) =
         members.iter().partition(|member| !member.overview.cairn_version.is_empty());
@@ -259,7 +264,7 @@ impl Trial<'_> {
     }
 
     /// Compares the hashes of all members at one revision.
-    async fn data(&self, members: &[Member], lacks_members: bool) -> Finding {
+    async fn data(&self, members: &[&Member], lacks_members: bool) -> Finding {
         let mut finding = Finding {
             check: "data",
             seen: String::new(),
@@ -272,7 +277,7 @@ impl Trial<'_> {
             return finding;
         }
         if members.len() < 2 {
-            "there is no other member to compare with".clone_into(&mut finding.seen);
+            "there is no other voting member to compare with".clone_into(&mut finding.seen);
             return finding;
         }
         // Up to where all members are by now.

@@ -55,7 +55,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     if let Some(flag) = for_backups.filter(|_| !call.flags.is_set("from-backup")) {
         return Err(Failure::args(format!("--{flag} needs --from-backup")));
     }
-    let cluster = Cluster::connect(&mut call).await?;
+    let cluster = Cluster::connect_to_voter(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "undo")?;
     cluster.require_quorum()?;
     let names: BTreeSet<String> =

@@ -166,6 +166,8 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
     }
     if !request.serializable {
         cluster.require_quorum()?;
+        // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to date.
+        request.serializable = cluster.link().is_learner();
     }
     let (client, until) = (cluster.link().client, Some(Instant::now() + cluster.timeout));
     let connected = Connected { client, output: cluster.output, settings: cluster.settings.clone(), until };
