@@ -322,6 +322,8 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
         client.txn(Txn::new().and_then(puts)).await?;
     }
     client.delete("/shop/5-5", None).await?;
+    let secret = r#"{"apiVersion":"v1","kind":"Secret","metadata":{"name":"a"},"data":{"pw":"b2xk"}}"#;
+    put(client, "secret", secret).await?;
     let good = put(client, "/shopping", "old").await?;
     let wanted = shop(client, good).await?;
     for prefix in ["/shop/0-", "/shop/9-"] {
@@ -346,6 +348,12 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     run(&format!("TMPDIR=/nonexistent {}", printed_after(&plan, "To write it: ")?))?.ok()?;
     assert_eq!(shop(client, 0).await?, wanted);
     assert_eq!(client.get("/shopping", None).await?.kvs()[0].value(), b"new");
+
+    let get = format!("cairn backup get secret --print-value-only --revision {good} --url {url}");
+    assert_eq!(run(&get)?.ok()?.trim_end(), secret);
+    let masked = on_terminal(&get, "")?.ok()?;
+    ensure!(masked.contains("kind: Secret") && !masked.contains("b2xk"), "{masked}");
+    ensure!(run(&format!("{get} --yaml --show-secrets"))?.ok()?.contains("pw: b2xk"));
     Ok(())
 }
 

@@ -24,7 +24,7 @@ mod differences;
 mod log;
 mod moment;
 mod overview;
-mod sheet;
+pub(crate) mod sheet;
 mod shell;
 mod top;
 mod trial;

@@ -62,6 +62,7 @@ use failure::{ERROR, Failure};
 
 pub use completion::described;
 pub use failure::takes_escapes;
+pub use inspect::sheet::readable;
 pub use output::table;
 
 /// Runs a command line, without the program's name, and returns the exit code.

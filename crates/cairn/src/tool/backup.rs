@@ -5,7 +5,7 @@
 mod list;
 mod relatives;
 
-use std::io::{self, BufWriter, ErrorKind, Write as _};
+use std::io::{self, BufWriter, ErrorKind, IsTerminal as _, Write as _};
 use std::path::Path;
 
 use api::human_size;
@@ -65,6 +65,8 @@ pub(super) static COMMANDS: [Command; 8] = [
             switch("prefix", "get all keys with this prefix"),
             switch("keys-only", "print only the keys"),
             switch("print-value-only", "print only the values"),
+            switch("yaml", "show Kubernetes objects as YAML in a pipe too, as on a terminal"),
+            switch("show-secrets", "do not mask the data of Kubernetes Secrets in YAML"),
         ],
         run: Some(get),
         ..Command::NONE
@@ -226,12 +228,18 @@ fn get(call: &Call) -> Result<String, Failure> {
     if pairs.is_empty() {
         return Err(Failure::from(format!("there was no key {key:?}")));
     }
-    // Keys and values are bytes, as in etcdctl.
+    // A pipe gets the stored bytes, as from etcdctl.
+    let is_for_people = call.flags.is_set("yaml") || io::stdout().is_terminal();
+    let shown = |bytes: &Bytes| match is_for_people {
+        true => Bytes::from(ctl::readable(bytes, call.flags.is_set("show-secrets"))),
+        false => bytes.clone(),
+    };
     let (keys, values) = (!call.flags.is_set("print-value-only"), !call.flags.is_set("keys-only"));
     let mut lines =
         pairs.iter().flat_map(|pair| [keys.then_some(&pair.key), values.then_some(&pair.value)]).flatten();
     let mut stdout = BufWriter::new(io::stdout().lock());
-    let written = lines.try_for_each(|line| stdout.write_all(line).and_then(|()| stdout.write_all(b"\n")));
+    let written =
+        lines.try_for_each(|line| stdout.write_all(&shown(line)).and_then(|()| stdout.write_all(b"\n")));
     match written.and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
             Err(Failure::from(format!("write standard output: {}", go::system_words(&error))))

@@ -129,6 +129,14 @@ pub(super) fn printable(bytes: &[u8]) -> String {
     text
 }
 
+/// A stored value for people: a Kubernetes object as YAML, anything else without control characters.
+pub fn readable(value: &[u8], show_secrets: bool) -> String {
+    match kubernetes::render(value, kubernetes::Show { secrets: show_secrets, managed_fields: false }) {
+        Some(object) => object.yaml.trim_end_matches('\n').to_owned(),
+        None => printable(value),
+    }
+}
+
 /// A name that a client has chosen, made safe for one line of a terminal.
 pub(super) fn name(name: &str) -> String {
     printable(name.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")
