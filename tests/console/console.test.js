@@ -5,6 +5,7 @@ import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdtemp, rm } from 'node:fs/promises';
 import { createServer, request } from 'node:http';
+import { connect } from 'node:http2';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
@@ -200,6 +201,11 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await sees(page, '0 keys');
     assert.deepEqual(await names(page), ['a deleted', 'b deleted']);
     assert.doesNotMatch((await page.locator('main').textContent()) ?? '', /NaN/);
+    await leading.put('cairn-check/1/reads', 'x');
+    await leading.call('kv/deleterange', { key: base64('cairn-check/1/reads') });
+    await page.goto(`${console}#keys`);
+    await sees(page, '/old/');
+    assert.doesNotMatch((await names(page)).join(), /cairn-check/);
   });
 
   await t.test('the log names the author of a deletion, and the command that undoes it', async () => {
@@ -385,6 +391,28 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await sees(page, /All 3 members are up. The leader/);
     await page.locator('#notice').waitFor({ state: 'hidden' });
   });
+});
+
+test('the memory budget names a client that was refused', async (t) => {
+  const [member] = await cluster(t, 1, ['--memory-limit=128MiB', '--unsafe-no-fsync']);
+  const page = await visit(t);
+  await page.goto(`${member.url}/console/#cluster`);
+  await page.getByRole('table', { name: 'Memory budget' }).getByText('32 MiB').waitFor();
+  await sees(page, 'No request waits');
+  // Puts of 1 MB that never arrive: the first ones hold the budget, the next ones fill the queue, and the rest are refused.
+  const session = connect(member.url).on('error', () => {});
+  t.after(() => session.destroy());
+  const headers = { ':method': 'POST', ':path': '/etcdserverpb.KV/Put', 'content-type': 'application/grpc' };
+  for (let call = 0; call < 100; call++) {
+    const put = session.request(headers).on('error', () => {});
+    put.write(Buffer.from([0, 0, 0x10, 0, 0]));
+  }
+  await sees(page, /requests of 127.0.0.1:\d+ were refused/);
+  const clients = page.getByRole('table', { name: 'Clients over the budget' });
+  await clients.getByText(/127.0.0.1:\d+/).waitFor();
+  await page.setViewportSize(NARROW);
+  await clients.scrollIntoViewIfNeeded();
+  await pictures(page, 'budget');
 });
 
 test('printed commands work when they are pasted', async (t) => {

@@ -57,6 +57,10 @@ export function budgets(reports) {
         : 'No request waits, and none was refused in the last ten minutes.',
     ),
     clients.length > 0 &&
-      table('Clients over the budget', [['Client', 'name'], ['On'], ['Waiting', 'number'], ['Refused', 'number']], clients),
+      table(
+        'Clients over the budget',
+        [['Client', 'name'], ['On'], ['Waiting', 'number'], ['Refused', 'number']],
+        clients,
+      ),
   );
 }

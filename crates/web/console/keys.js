@@ -151,7 +151,9 @@ async function search({ at, set }, text, signal) {
  * @param {Usage} total
  */
 function usageTable(at, parts, total) {
-  const rows = parts.map((part) => {
+  // The deleted keys of `cairn check cluster` are of no use to an operator.
+  const listed = parts.filter((part) => Number(part.keys) || atob(part.name ?? '') !== 'cairn-check/');
+  const rows = listed.map((part) => {
     const key = atob(part.name ?? '');
     const label = name(key.slice(at.lastIndexOf('/') + 1) || key) + (part.is_key || /[/:]$/.test(key) ? '' : '…');
     const link = h(
