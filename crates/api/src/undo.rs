@@ -58,12 +58,15 @@ impl PlanSum {
     }
 }
 
-/// FNV-1a of one side of a change.
+/// FNV-1a of one side of a change, with the final mix of MurmurHash3. Without that, sums often stay equal when keys swap values.
 fn hash(side: u8, key: &[u8], version: Version<'_>) -> u32 {
     let (value, revision) = version.unwrap_or_default();
     let parts: [&[u8]; 5] = [&[side], &(key.len() as u64).to_le_bytes(), key, value, &revision.to_le_bytes()];
     let bytes = parts.into_iter().flatten();
-    bytes.fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
+    let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+    let hash = (hash ^ (hash >> 16)).wrapping_mul(0x85eb_ca6b);
+    let hash = (hash ^ (hash >> 13)).wrapping_mul(0xc2b2_ae35);
+    hash ^ (hash >> 16)
 }
 
 #[cfg(test)]
