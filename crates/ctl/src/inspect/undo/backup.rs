@@ -151,12 +151,6 @@ impl Source {
         let archive = archive.ok_or_else(|| {
             format!("there are no backups of cluster {:x}; --backup-cluster selects another", self.cluster)
         })?;
-        if wanted.life.is_none() {
-            let on_wait = |seconds| {
-                eprintln!("Waiting up to {seconds} s to see whether two clusters write these backups.")
-            };
-            ::backup::settle(&archive, on_wait).await?;
-        }
         let (found, pairs) = ::backup::get(&archive, wanted, range).await?;
         found.avoided.iter().for_each(|damage| eprintln!("{damage}; other objects lead to the same state"));
         if !found.is_latest_life {
