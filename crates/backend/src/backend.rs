@@ -28,9 +28,9 @@ use redb::{Database, ReadableTable};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 /// A handle to the store, which clones share. Dropping the last one does not flush.
 #[derive(Clone)]
@@ -44,7 +44,6 @@ pub(crate) struct Shared {
     /// The file that was opened, until its rows have been read. If it were kept, the space of a replaced file
     /// could not be freed.
     opened: Mutex<Option<File>>,
-    pub(crate) health: Arc<Health>,
     pub(crate) copying: Mutex<()>,
     /// Number of received states, for the names of their files.
     pub(crate) received: AtomicUsize,
@@ -72,6 +71,22 @@ pub(crate) struct Shared {
     pub(crate) disk: Written,
     pub(crate) throttle: Throttle,
     pub(crate) flush_signal: FlushSignal,
+    /// Views and exports hold it too. It is the last field in each, so it outlives the database: see [`Closing`].
+    pub(crate) health: Arc<Health>,
+}
+
+/// Waits for the last handle of a store to be dropped, without being one.
+pub struct Closing(Weak<Health>);
+
+impl Closing {
+    /// Waits until the file is closed and can be opened again. False if a handle is left after `timeout`.
+    pub fn wait(&self, timeout: Duration) -> bool {
+        let began = Instant::now();
+        while self.0.strong_count() > 0 && began.elapsed() < timeout {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        self.0.strong_count() == 0
+    }
 }
 
 /// The write side of redb.
@@ -256,6 +271,11 @@ impl Backend {
     pub fn ask_for_flush(&self) {
         *self.shared.flush_signal.asked.lock() = true;
         self.shared.flush_signal.work.notify_all();
+    }
+
+    /// A way to wait until all clones of this handle, and all views, are dropped.
+    pub fn closing(&self) -> Closing {
+        Closing(Arc::downgrade(&self.shared.health))
     }
 
     /// Memory that is freed by a flush, in bytes.

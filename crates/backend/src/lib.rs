@@ -90,7 +90,7 @@ mod view;
 mod written;
 
 pub use advice::RandomReads;
-pub use backend::Backend;
+pub use backend::{Backend, Closing};
 pub use error::Error;
 pub use export::Export;
 pub use install::{Incoming, Installed, Target};

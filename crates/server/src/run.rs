@@ -216,8 +216,11 @@ impl Server {
     }
 
     /// Stops the member, in limited time: the leadership is transferred, connections end, committed entries are applied
-    /// and flushed, and the files are closed.
-    pub fn stop(mut self) {
+    /// and flushed, and the WAL is closed.
+    ///
+    /// A background job, such as a hash, may hold the database a little longer. To open it again in this process, drop
+    /// all references to the member, and wait on the result.
+    pub fn stop(mut self) -> backend::Closing {
         let member = Arc::clone(&self.member);
         scheduled::flush(&member);
         member.hand_over();
@@ -249,6 +252,7 @@ impl Server {
         self.stop_flushing.store(true, Ordering::Release);
         member.backend().ask_for_flush();
         join(self.flusher.take());
+        member.backend().closing()
     }
 
     fn spawn<E: fmt::Display>(

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use api::etcdserverpb::{LeaseGrantRequest, PutRequest};
-use backend::{Backend, Storage};
 use mvcc::{KeyRange, RangeQuery};
 use server::{Config, Error, Member, Server, StartError};
 use tokio::sync::mpsc::unbounded_channel;
@@ -49,7 +48,7 @@ where
             break;
         }
     }
-    server.stop();
+    assert!(server.stop().wait(testkit::TIMEOUT), "the database stays open");
     if let Ok(failure) = failed.try_recv() {
         panic!("{failure}");
     }
@@ -412,10 +411,5 @@ fn the_data_of_an_earlier_version_is_read_and_rewritten() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
-        // The thread that has rewritten the store closes it a moment later.
-        let open = || Backend::open(Storage::File(settings.backend_path()), backend::Options::default());
-        while matches!(open(), Err(backend::Error::InUse(_))) {
-            std::thread::sleep(Duration::from_millis(5));
-        }
     }
 }

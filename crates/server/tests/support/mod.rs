@@ -164,12 +164,12 @@ impl RunningMember {
 
     /// Stops a member that has failed.
     pub fn stop_failed(self) {
-        self.server.stop();
+        assert!(self.server.stop().wait(TIMEOUT), "the database stays open");
     }
 
     pub fn stop(mut self) -> MemberSetup {
         let setup = self.setup.clone();
-        self.server.stop();
+        assert!(self.server.stop().wait(TIMEOUT), "the database stays open");
         if let Ok(failure) = self.failures.try_recv() {
             panic!("{}: {failure}", setup.name);
         }
