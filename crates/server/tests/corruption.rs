@@ -106,13 +106,7 @@ fn start(setup: &MemberSetup) -> RunningMember {
 /// Changes the store of a stopped member so that all checksums hold, as a restore from another backup does.
 fn change_store(setup: &MemberSetup, change: impl FnOnce(&Backend)) {
     let path = setup.config(&[]).backend_path();
-    let mut store = None;
-    // A thread that hashes may close the store a moment after the member has stopped.
-    wait_until("the store is closed", || {
-        store = Backend::open(Storage::File(path.clone()), backend::Options::default()).ok();
-        store.is_some()
-    });
-    let store = store.unwrap();
+    let store = Backend::open(Storage::File(path), backend::Options::default()).unwrap();
     change(&store);
     store.flush_all().unwrap();
 }
@@ -122,7 +116,7 @@ fn lose_newest_row(store: &Backend) {
 }
 
 fn wait_for_alarms(members: &[RunningMember], ids: &[u64]) {
-    wait_until("the alarms are the expected ones", || members.iter().all(|running| alarms(running) == ids));
+    wait_until(&format!("the alarms are {ids:x?}"), || members.iter().all(|running| alarms(running) == ids));
 }
 
 /// No entry has to be applied for that.
@@ -174,18 +168,15 @@ fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_w
         let directory = tempfile::tempdir().unwrap();
         let setups = stopped_cluster(directory.path());
         change_store(&setups[1], lose_newest_row);
-        // The other member waits too long to be elected. It refuses votes for as long, so the leader must not step down
-        // when a busy machine delays a heartbeat.
-        let start_with = |setup: &MemberSetup, seconds| {
-            let election_timeout = Duration::from_secs(seconds);
-            let config = Config { election_timeout, ..checks_sums(setup.config(&[])) };
+        let start = |setup: &MemberSetup| {
+            let preferred_leaders = vec![setups[leads].name.clone()];
+            let config = Config { preferred_leaders, ..checks_sums(setup.config(&[])) };
             RunningMember::start(setup, setup.listen(), config).unwrap()
         };
-        let mut members: Vec<RunningMember> =
-            (0..2).map(|at| start_with(&setups[at], if at == leads { 3 } else { 50 })).collect();
+        let mut members: Vec<RunningMember> = setups[..2].iter().map(start).collect();
         wait_for_alarms(&members, &[0]);
 
-        members.push(start_with(&setups[2], 3));
+        members.push(start(&setups[2]));
         let id = members[1].id();
         wait_for_alarms(&members, &[id]);
 
