@@ -176,6 +176,10 @@ fn log_unused_proxies() {
     }
 }
 
+/// The most threads that serve connections. Each has four open files and a mailbox that every write is posted to, and
+/// this many already deliver more writes than the one thread that applies them can take.
+const MAX_SHARDS: usize = 32;
+
 /// The settings of the member, and the host name in all peers' certificates if they share one.
 fn member_config(
     config: &Config,
@@ -188,7 +192,7 @@ fn member_config(
         peer_urls: url::strings(&config.advertise_peer_urls),
         client_urls: url::strings(&config.advertise_client_urls),
         auth_token: server::AuthToken::parse(&config.auth_token)?,
-        shards: available_parallelism().map_or(1, usize::from).min(server::MAX_SHARDS),
+        shards: available_parallelism().map_or(1, usize::from).min(MAX_SHARDS),
         ..config.member.clone()
     };
     if settings.holds_member() {
