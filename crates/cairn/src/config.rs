@@ -165,6 +165,7 @@ impl Config {
         let member = server::Config {
             auto_compaction,
             initial_corrupt_check: gates::is_on(&gates, "InitialCorruptCheck"),
+            progress_bursts: gates::is_on(&gates, "WatchProgressBursts"),
             compact_hash_check: gates::is_on(&gates, "CompactHashCheck"),
             not_serving_on_defrag: gates::is_on(&gates, "StopGRPCServiceOnDefrag"),
             features: gates::list(&gates),

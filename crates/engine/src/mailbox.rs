@@ -1,7 +1,7 @@
 //! The queue from the member's other threads to a shard: answers, confirmed reads and events.
 //!
-//! Whole batches are posted, and only a post to an empty mailbox wakes the shard: under load one wake-up brings
-//! hundreds of answers.
+//! Whole batches are posted, and only the first post after the shard has emptied the mailbox wakes it: under load one
+//! wake-up brings hundreds of answers. Events that none of its watchers wants wait for the next wake-up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,13 +9,16 @@ use std::task::Waker;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use watch::Batch;
+use watch::{Batch, Hub, Interest};
 
 use crate::error::Error;
 use crate::proposal::{Answer, RequestId};
 
 /// The size of an event without its record.
 pub(crate) const EVENT_OVERHEAD: usize = 128;
+
+/// So many batches wake a shard even if it wants none of them.
+const MAX_UNWANTED_BATCHES: usize = 256;
 
 /// The queue between the member's threads and one shard.
 pub struct Mailbox {
@@ -31,8 +34,8 @@ pub struct Mailbox {
 struct Inner {
     mail: Mail,
     waker: Option<Waker>,
-    /// True if the shard has watch streams. Without them it is not woken for events.
-    watched: bool,
+    /// What the shard's watch streams wait for. Without streams it gets no events.
+    watched: Option<Arc<Interest>>,
     /// The revision of the last events that were not posted for that reason.
     untold: Option<i64>,
 }
@@ -60,6 +63,15 @@ pub struct Mail {
 }
 
 impl Mail {
+    /// Moves the events to the hub.
+    pub(crate) fn publish_to(&mut self, hub: &mut Hub) {
+        self.events.drain(..).for_each(|batch| hub.publish(&batch));
+        if let Some(revision) = self.skipped_to.take() {
+            hub.skip_to(revision);
+        }
+        self.waiting_bytes = 0;
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.answers.is_empty()
             && self.reads.is_empty()
@@ -99,26 +111,24 @@ impl Mailbox {
     fn post(&self, put: impl FnOnce(&mut Mail)) {
         let waker = {
             let mut inner = self.inner.lock();
-            let was_empty = inner.mail.is_empty();
             put(&mut inner.mail);
-            if was_empty { inner.waker.take() } else { None }
+            inner.waker.take()
         };
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 
-    /// Posts something for watch streams alone, with events up to `revision`.
-    fn post_watched(&self, revision: i64, put: impl FnOnce(&mut Mail)) {
+    /// Posts something for watch streams alone, with events up to `revision`. `put` returns whether to wake the shard.
+    fn post_watched(&self, revision: i64, put: impl FnOnce(&mut Mail, &Interest) -> bool) {
         let waker = {
-            let mut inner = self.inner.lock();
-            if !inner.watched {
+            let inner = &mut *self.inner.lock();
+            let Some(interest) = &inner.watched else {
                 inner.untold = Some(revision);
                 return;
-            }
-            let was_empty = inner.mail.is_empty();
-            put(&mut inner.mail);
-            if was_empty { inner.waker.take() } else { None }
+            };
+            let is_wanted = put(&mut inner.mail, interest);
+            inner.waker.take_if(|_| is_wanted)
         };
         if let Some(waker) = waker {
             waker.wake();
@@ -127,13 +137,24 @@ impl Mailbox {
 
     /// Notes whether the shard has watch streams. Events from the time without streams are read from history: the next
     /// mail says up to which revision.
-    pub(crate) fn set_watched(&self, watched: bool) {
+    pub(crate) fn set_watched(&self, watched: Option<Arc<Interest>>) {
         let inner = &mut *self.inner.lock();
-        inner.watched = watched;
-        if let Some(revision) = inner.untold.take_if(|_| watched) {
+        if let Some(revision) = inner.untold.take_if(|_| watched.is_some()) {
             inner.mail.events.clear();
             inner.mail.skipped_to = Some(revision);
         }
+        inner.watched = watched;
+    }
+
+    /// Publishes the events that wait, wanted or not.
+    pub(crate) fn publish_to(&self, hub: &mut Hub) {
+        let mut events = Mail::default();
+        {
+            let mail = &mut self.inner.lock().mail;
+            std::mem::swap(&mut events.events, &mut mail.events);
+            (events.skipped_to, mail.waiting_bytes) = (mail.skipped_to.take(), 0);
+        }
+        events.publish_to(hub);
     }
 
     /// Posts the outcomes of a run of entries.
@@ -150,7 +171,7 @@ impl Mailbox {
 
     /// Posts a batch of events with so many bytes. If too much waits, the shard gets only their revision.
     pub(crate) fn post_events(&self, batch: &Arc<Batch>, bytes: usize) {
-        self.post_watched(batch.last, |mail| {
+        self.post_watched(batch.last, |mail, interest| {
             mail.waiting_bytes += bytes;
             if mail.skipped_to.is_some() || mail.waiting_bytes > self.max_bytes {
                 mail.events.clear();
@@ -163,14 +184,18 @@ impl Mailbox {
                 assert!(before < first, "events of revision {first} follow those of {before}");
                 mail.events.push(Arc::clone(batch));
             }
+            let is_filling =
+                mail.events.len() >= MAX_UNWANTED_BATCHES || mail.waiting_bytes > self.max_bytes / 16;
+            is_filling || mail.skipped_to.is_some() || interest.wants(batch)
         });
     }
 
     /// Makes the shard read all events up to `revision` from history: a snapshot has replaced their entries.
     pub(crate) fn post_skip(&self, revision: i64) {
-        self.post_watched(revision, |mail| {
+        self.post_watched(revision, |mail, _| {
             mail.events.clear();
             mail.skipped_to = Some(revision);
+            true
         });
     }
 
@@ -267,7 +292,7 @@ mod tests {
     #[test]
     fn too_many_events_are_replaced_by_their_last_revision() {
         let (mailbox, mut mail) = (Mailbox::new(MAX_BYTES), Mail::default());
-        mailbox.set_watched(true);
+        mailbox.set_watched(Some(Arc::default()));
         let waker = Waker::noop();
         mailbox.post_events(&batch(2), MAX_BYTES);
         mailbox.post_events(&batch(3), 1);
@@ -294,21 +319,48 @@ mod tests {
         assert!(mailbox.take(&mut mail, &waker));
         assert_eq!((mail.events.len(), mail.skipped_to), (0, None));
         mail = Mail::default();
-        mailbox.set_watched(true);
+        mailbox.set_watched(Some(Arc::default()));
         mailbox.post_events(&batch(4), 1);
         assert!(mailbox.take(&mut mail, &waker));
         assert_eq!((mail.events.len(), mail.skipped_to), (0, Some(4)), "a gap must not be handed over");
         mail = Mail::default();
         mailbox.post_events(&batch(5), 1);
-        mailbox.set_watched(false);
+        mailbox.set_watched(None);
         mailbox.post_events(&batch(6), 1);
-        mailbox.set_watched(true);
+        mailbox.set_watched(Some(Arc::default()));
         assert!(mailbox.take(&mut mail, &waker));
         assert_eq!((mail.events.len(), mail.skipped_to), (0, Some(6)));
         mail = Mail::default();
         mailbox.post_events(&batch(7), 1);
         assert!(mailbox.take(&mut mail, &waker));
         assert_eq!((mail.events.len(), mail.skipped_to), (1, None));
+    }
+
+    #[test]
+    fn a_shard_is_woken_only_for_events_that_it_wants() {
+        let (mailbox, woken) = (Mailbox::new(MAX_BYTES), Arc::new(Count::default()));
+        let waker = Waker::from(Arc::clone(&woken));
+        let mut hub = Hub::new(1);
+        let stream = hub.open_stream();
+        let watch = |hub: &mut Hub, key: &'static str| {
+            hub.create(stream, watch::WatchRequest::new(mvcc::KeyRange::Key(key.into())), 1);
+        };
+        watch(&mut hub, "other");
+        mailbox.set_watched(Some(Arc::clone(hub.interest())));
+        let wakes = |hub: &mut Hub| {
+            assert!(!mailbox.take(&mut Mail::default(), &waker));
+            let revision = hub.revision() + 1;
+            mailbox.post_events(&batch(revision), 1);
+            mailbox.publish_to(hub);
+            assert_eq!(hub.revision(), revision, "unwanted events are delivered too");
+            woken.0.swap(0, Ordering::SeqCst)
+        };
+        assert_eq!(wakes(&mut hub), 0);
+        hub.request_progress(stream, 3);
+        assert_eq!(wakes(&mut hub), 1, "the request waits for revision 3");
+        assert_eq!(wakes(&mut hub), 0);
+        watch(&mut hub, "k");
+        assert_eq!(wakes(&mut hub), 1);
     }
 
     struct Unpark(Thread);

@@ -10,6 +10,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -132,6 +133,16 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
     }
 
+    /// Sends the notifications that follow a progress request. To be called after [`Shard::poll`], and again after the
+    /// time that it returns.
+    pub fn send_bursts<H: Host>(&self, host: &H) -> Option<Duration> {
+        let local = &mut *self.local.borrow_mut();
+        let now = local.hub.has_bursts().then(|| host.now())?;
+        let next = local.hub.send_bursts(now);
+        local.wake_streams();
+        Some(next?.saturating_sub(now))
+    }
+
     /// Distributes the mail to the requests and watchers of this thread.
     fn open(&self, mail: &mut Mail, now: impl FnOnce() -> Duration) {
         let local = &mut *self.local.borrow_mut();
@@ -149,13 +160,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         for (id, result) in mail.reads.drain(..) {
             local.reads.finish(ReadId(id), result);
         }
-        for batch in mail.events.drain(..) {
-            local.hub.publish(&batch);
-        }
-        if let Some(revision) = mail.skipped_to.take() {
-            local.hub.skip_to(revision);
-        }
-        mail.waiting_bytes = 0;
+        mail.publish_to(&mut local.hub);
         if std::mem::take(&mut mail.leader) {
             local.ask_again(now(), true, Duration::ZERO);
         }
@@ -227,6 +232,8 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             None => (Duration::MAX, 4 * limit),
         };
         local.ask_again(now, false, lost);
+        // Progress notifications have the current revision.
+        host.engine().mailboxes[self.number].publish_to(&mut local.hub);
         local.hub.tick(now);
         self.count_watchers(host, local);
         local.wake_streams();
@@ -291,7 +298,13 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             // Nobody needed its clock until now.
             local.hub.tick(host.now());
         }
+        let waits_for = |hub: &Hub| (hub.counts().watchers, hub.interest().wants_every_revision());
+        let before = waits_for(&local.hub);
         let result = f(&mut local.hub);
+        if waits_for(&local.hub) != before {
+            // The mailbox may hold events that were not wanted until now.
+            local.schedule();
+        }
         self.count_watchers(host, local);
         local.wake_streams();
         result
@@ -304,7 +317,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         host.watchers_changed(before, counts);
         let (had, has) = (before.streams > 0, counts.streams > 0);
         if had != has {
-            host.engine().mailboxes[self.number].set_watched(has);
+            host.engine().mailboxes[self.number].set_watched(has.then(|| Arc::clone(local.hub.interest())));
             // The shard learns what it has missed before the first watcher gets an event.
             local.schedule();
         }

@@ -167,6 +167,10 @@ pub struct Config {
     /// The feature gate `InitialCorruptCheck`: compare the data with other members' before clients are served.
     #[serde(skip)]
     pub initial_corrupt_check: bool,
+    /// The feature gate `WatchProgressBursts`: a progress request is followed by notifications for a short time.
+    #[serde(skip)]
+    #[default(true)]
+    pub progress_bursts: bool,
     /// The feature gate `CompactHashCheck`: hash the history at each compaction, and let the leader compare the hashes.
     #[serde(skip)]
     #[default(true)]

@@ -77,6 +77,7 @@ impl Shard {
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Ends once all tasks and sockets of this thread that are ready were served.
         let mut turn = FuturesUnordered::new();
+        let mut burst = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         std::future::poll_fn(|context| {
             // An idle thread sleeps until this task is woken for a request or a stream.
             while !shard.pipeline.is_idle() && sweep.poll_tick(context).is_ready() {
@@ -88,6 +89,12 @@ impl Shard {
                 shard.end_revoked_watches();
             }
             let is_due = shard.pipeline.poll(&*shard.member, &mut mail, context.waker());
+            while let Some(pause) = shard.pipeline.send_bursts(&*shard.member) {
+                burst.as_mut().reset(tokio::time::Instant::now() + pause);
+                if burst.as_mut().poll(context).is_pending() {
+                    break;
+                }
+            }
             if (is_due || shard.watch_rights.borrow().has_more()) && turn.is_empty() {
                 turn.push(tokio::task::yield_now());
                 let _: Poll<Option<()>> = turn.poll_next_unpin(context);
@@ -161,6 +168,7 @@ fn hub_options(member: &Member, seed: u64) -> watch::Options {
     watch::Options {
         fragment_bytes: member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD),
         progress_interval: member.config().progress_interval,
+        progress_bursts: member.config().progress_bursts,
         hub_bytes: crate::memory::shares(member.config()).events / member.config().shards,
         seed,
         ..watch::Options::default()

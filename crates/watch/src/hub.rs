@@ -1,13 +1,15 @@
 //! The hub: opens and closes streams, creates and cancels watchers.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::key_range::KeyRange;
 
 use crate::arena::{Arena, Key};
+use crate::burst::Burst;
 use crate::frame::Identity;
+use crate::interest::Interest;
 use crate::mix::mix;
 use crate::options::Options;
 use crate::registry::{Registry, Slot};
@@ -60,6 +62,8 @@ pub struct Hub {
     pub(crate) awaiting_progress: BTreeSet<Key>,
     /// Streams with watchers that receive progress notifications, by the time of the next one.
     pub(crate) deadlines: BTreeSet<(Duration, Key)>,
+    pub(crate) bursts: BTreeMap<Key, Burst>,
+    interest: Arc<Interest>,
     pub(crate) woken: Vec<StreamId>,
     pub(crate) counts: Counts,
 }
@@ -83,6 +87,8 @@ impl Hub {
             synced: Registry::default(),
             awaiting_progress: BTreeSet::new(),
             deadlines: BTreeSet::new(),
+            bursts: BTreeMap::new(),
+            interest: Arc::default(),
             woken: Vec::new(),
             counts: Counts::default(),
         }
@@ -96,6 +102,16 @@ impl Hub {
     /// The last revision that was published here.
     pub fn revision(&self) -> i64 {
         self.revision
+    }
+
+    /// What this hub waits for, for the thread that makes the batches.
+    pub fn interest(&self) -> &Arc<Interest> {
+        &self.interest
+    }
+
+    /// To be called when streams begin or cease to wait for progress.
+    pub(crate) fn update_interest(&self) {
+        self.interest.set_wants_every_revision(self.has_bursts() || !self.awaiting_progress.is_empty());
     }
 
     /// Numbers for metrics.
@@ -122,6 +138,8 @@ impl Hub {
         let watchers: Vec<Key> = open.watchers.values().copied().flatten().collect();
         watchers.into_iter().for_each(|watcher| self.remove_watcher(watcher));
         self.awaiting_progress.remove(&stream.0);
+        self.bursts.remove(&stream.0);
+        self.update_interest();
         self.streams.remove(stream.0);
     }
 
@@ -147,6 +165,7 @@ impl Hub {
                 self.schedule_notification(stream.0);
             }
         }
+        self.interest.add(&request.range);
         let watcher = self.watchers.insert(Watcher {
             stream: stream.0,
             id,
@@ -304,6 +323,7 @@ impl Hub {
     pub(crate) fn remove_watcher(&mut self, key: Key) {
         self.unregister(key);
         let Some(watcher) = self.watchers.remove(key) else { return };
+        self.interest.remove(&watcher.request.range);
         let stream = &mut self.streams[watcher.stream];
         stream.active -= 1;
         for queued in watcher.queue {

@@ -65,12 +65,14 @@
 
 mod arena;
 mod batch;
+mod burst;
 mod catch_up;
 mod delivery;
 mod fan_out;
 mod frame;
 mod history;
 mod hub;
+mod interest;
 mod intervals;
 mod long;
 mod mix;
@@ -90,6 +92,7 @@ pub use batch::Batch;
 pub use frame::{Frame, Identity, Pieces};
 pub use history::{Chunk, History, HistoryError, Previous};
 pub use hub::{Counts, Hub, StreamId};
+pub use interest::Interest;
 pub use mvcc::Event;
 pub use options::Options;
 pub use request::{Filters, WatchRequest};

@@ -37,6 +37,8 @@ pub struct Options {
     /// The time between two progress notifications to an idle watcher. Every stream adds up to a tenth of it,
     /// so that streams opened together do not notify together.
     pub progress_interval: Duration,
+    /// Whether a progress request begins a burst of notifications: see [`Hub::send_bursts`](crate::Hub::send_bursts).
+    pub progress_bursts: bool,
     /// The seed for the streams' additions to the interval.
     pub seed: u64,
 }
@@ -56,6 +58,7 @@ impl Default for Options {
             frames_per_step: 64,
             control_backlog: 16,
             progress_interval: Duration::from_secs(600),
+            progress_bursts: false,
             seed: 0,
         }
     }

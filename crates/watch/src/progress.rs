@@ -9,7 +9,6 @@ use std::time::Duration;
 use crate::arena::Key;
 use crate::hub::{Hub, StreamId};
 use crate::stream::Item;
-use crate::watcher::SyncState;
 
 impl Hub {
     /// Requests one response with id -1 for all watchers of the stream, sent once all are synced. A stream
@@ -18,7 +17,9 @@ impl Hub {
     /// `current_revision` is that of the store. The answer waits until the hub has reached it.
     pub fn request_progress(&mut self, stream: StreamId, current_revision: i64) {
         let Some(open) = self.streams.get_mut(stream.0) else { return };
-        open.progress_requests.add(current_revision.max(self.revision));
+        let revision = current_revision.max(self.revision);
+        open.progress_requests.add(revision);
+        self.begin_burst(stream.0, revision);
         self.answer_progress(stream.0);
     }
 
@@ -50,16 +51,15 @@ impl Hub {
 
     fn notify(&mut self, key: Key) {
         let stream = &mut self.streams[key];
-        // A client that does not read gets no more notifications.
-        let stuck = stream.queue.len() > 2 * stream.watchers.len();
+        let takes_notifications = stream.takes_notifications(self.revision);
         let mut idle = Vec::new();
         for &watcher in stream.watchers.values().flatten() {
             let state = &mut self.watchers[watcher];
             if !state.request.progress_notify {
                 continue;
             }
-            let in_sync = matches!(state.sync, SyncState::Synced(_)) && state.floor <= self.revision;
-            if state.idle && in_sync && state.queue.is_empty() && !stuck {
+            if takes_notifications && state.idle && state.has_reached(self.revision) && state.queue.is_empty()
+            {
                 idle.push(watcher);
             }
             state.idle = true;
@@ -87,6 +87,7 @@ impl Hub {
         } else {
             self.awaiting_progress.insert(key);
         }
+        self.update_interest();
         if times > 0 {
             self.push(key, Item::Progress { revision: self.revision, times });
         }

@@ -169,6 +169,12 @@ impl Stream {
         self.barriers += u64::from(!planted::is("events-join-ahead-of-progress"));
     }
 
+    /// Whether progress notifications at `revision` may be queued: the client reads its responses, and none of them has
+    /// a higher revision.
+    pub(crate) fn takes_notifications(&self, revision: i64) -> bool {
+        self.queue.len() <= 2 * self.watchers.len() && self.control_revision <= revision
+    }
+
     /// Drops the frames of a canceled watcher, except those that complete a response that has begun.
     pub(crate) fn drop_fragments(&mut self, watch_id: i64) {
         if self.fragments.front().is_some_and(|frame| frame.watch_id() == watch_id) {

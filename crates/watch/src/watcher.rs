@@ -28,6 +28,13 @@ pub(crate) struct Watcher {
     pub(crate) idle: bool,
 }
 
+impl Watcher {
+    /// Whether a progress notification at the hub's `revision` would be true.
+    pub(crate) fn has_reached(&self, revision: i64) -> bool {
+        matches!(self.sync, SyncState::Synced(_)) && self.floor <= revision
+    }
+}
+
 /// The source of a watcher's events.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SyncState {

@@ -78,6 +78,7 @@ impl Run {
             step_rows: 1 + rng.below(12) as usize,
             step_bytes: 40 + rng.below(600) as usize,
             frames_per_step: 1 + rng.below(10) as usize,
+            progress_bursts: seed.is_multiple_of(2),
             seed,
             ..Options::default()
         };
@@ -113,6 +114,8 @@ impl Run {
 
     fn act(&mut self) {
         let peer = self.rng.below(self.peers.len() as u64) as usize;
+        self.now += Duration::from_millis(1);
+        self.hub.send_bursts(self.now);
         match self.rng.below(100) {
             0..35 => self.commit(),
             35..50 => self.publish(),

@@ -15,6 +15,7 @@
 //! | `cancel s id`, `progress s`, `refuse s reason` | requests on a stream                               |
 //! | `pull s`, `next s`        | all responses; or one call of `next`                                    |
 //! | `tick seconds`, `counts`, `woken` | the clock; metrics; woken streams                               |
+//! | `bursts milliseconds`     | the notifications that follow a progress request, at this time         |
 //! | `break on`, `break off`   | whether reads of history fail                                           |
 
 use std::collections::BTreeMap;
@@ -78,6 +79,11 @@ impl World {
             "progress" => self.hub.request_progress(stream(self), current),
             "refuse" => self.hub.refuse(stream(self), &words[1..].join(" "), current),
             "tick" => self.hub.tick(Duration::from_secs(words[0].parse().unwrap())),
+            "bursts" => {
+                if let Some(next) = self.hub.send_bursts(Duration::from_millis(words[0].parse().unwrap())) {
+                    writeln!(out, "again at {next:?}").unwrap();
+                }
+            }
             "break" => self.store.broken.set(words[0] == "on"),
             "next" => match self.hub.next(stream(self), &self.store) {
                 Ok(Some(frame)) => writeln!(out, "{}", show(&frame.to_message())).unwrap(),
@@ -154,6 +160,7 @@ fn options(words: &[&str]) -> Options {
             "fragment_bytes" => options.fragment_bytes = number,
             "frames_per_step" => options.frames_per_step = number,
             "step_rows" => options.step_rows = number,
+            "progress_bursts" => options.progress_bursts = number > 0,
             _ => panic!("no such bound: {word}"),
         }
     }

@@ -1,4 +1,4 @@
-//! etcd's feature gates.
+//! etcd's feature gates, and one of Cairn's.
 //!
 //! Cairn accepts all of them, so that it starts with etcd's command lines. Many concern internals of etcd or describe
 //! what Cairn always does, and have no effect.
@@ -9,7 +9,7 @@ use crate::flags::number;
 
 /// The gates with their stages and defaults. The defaults are those of etcd 3.7.5, except for `CompactHashCheck`,
 /// which costs next to nothing here.
-const GATES: [(&str, &str, bool); 12] = [
+const GATES: [(&str, &str, bool); 13] = [
     ("AllAlpha", ALPHA, false),
     ("AllBeta", BETA, false),
     ("CompactHashCheck", ALPHA, true),
@@ -28,12 +28,15 @@ const GATES: [(&str, &str, bool); 12] = [
     ("StopGRPCServiceOnDefrag", ALPHA, false),
     // Concerns etcd's read buffer.
     ("TxnModeWriteWithSharedBuffer", BETA, true),
+    ("WatchProgressBursts", OWN, true),
 ];
 
 const ALPHA: &str = "ALPHA";
 const BETA: &str = "BETA";
 /// Added after etcd 3.7.
 const LATER: &str = "";
+/// Not a gate of etcd. Only its name switches it.
+const OWN: &str = "CAIRN";
 
 /// Parses a list of gates. The last value of a gate counts.
 ///
@@ -86,13 +89,14 @@ pub(crate) fn list(text: &str) -> Vec<Feature> {
         stage: row.1,
         is_on: state(&switched, *row),
     };
-    GATES.iter().filter(|row| row.1 != LATER).map(feature).collect()
+    GATES.iter().filter(|row| [ALPHA, BETA].contains(&row.1)).map(feature).collect()
 }
 
 fn state(switched: &[(&str, bool)], (name, stage, default): (&str, &str, bool)) -> bool {
     let switch = |name: &str| switched.iter().find(|(other, _)| *other == name).map(|(_, on)| *on);
     let of_stage = match stage {
         BETA => switch("AllBeta"),
+        OWN => None,
         _ => switch("AllAlpha"),
     };
     switch(name).or(of_stage).unwrap_or(default)

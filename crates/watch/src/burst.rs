@@ -1,0 +1,80 @@
+//! Bursts of progress notifications after a progress request.
+//!
+//! Kubernetes serves a GET from its watch cache once the watch has reached the current revision, and requests progress at
+//! most every 100 ms. So for a short time after a request, the stream's watchers with `progress_notify` get a notification
+//! whenever the revision has moved. The rules of all notifications hold: see `progress`.
+
+use std::time::Duration;
+
+use crate::arena::Key;
+use crate::hub::Hub;
+use crate::stream::Item;
+
+/// How long a burst lasts after the last request.
+const LENGTH: Duration = Duration::from_millis(150);
+/// The shortest time between two rounds of notifications of a stream.
+const PAUSE: Duration = Duration::from_millis(2);
+/// The pause for each watcher, so that a stream with very many cannot keep its thread busy.
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(10);
+
+/// The burst of one stream.
+#[derive(Debug)]
+pub(crate) struct Burst {
+    /// `None` until the first [`Hub::send_bursts`] after a request, which knows the time.
+    ends: Option<Duration>,
+    /// No round begins before this time.
+    pause_ends: Duration,
+    /// The revision of the last round, or of the response to the last request.
+    revision: i64,
+}
+
+impl Hub {
+    /// Begins or extends the burst of a stream whose progress request is answered at `revision` or later.
+    pub(crate) fn begin_burst(&mut self, stream: Key, revision: i64) {
+        if self.options.progress_bursts && self.streams[stream].notified > 0 {
+            let pause_ends = self.bursts.get(&stream).map_or(Duration::ZERO, |burst| burst.pause_ends);
+            self.bursts.insert(stream, Burst { ends: None, pause_ends, revision });
+        }
+    }
+
+    /// Whether [`Hub::send_bursts`] has anything to do.
+    pub fn has_bursts(&self) -> bool {
+        !self.bursts.is_empty()
+    }
+
+    /// Queues the notifications that are due. Call it after requests and batches, and at the time that it returns.
+    pub fn send_bursts(&mut self, now: Duration) -> Option<Duration> {
+        let mut bursts = std::mem::take(&mut self.bursts);
+        bursts.retain(|_, burst| now < *burst.ends.get_or_insert(now + LENGTH));
+        for (&stream, burst) in &mut bursts {
+            if burst.revision < self.revision && burst.pause_ends <= now {
+                let watchers = u32::try_from(self.streams[stream].watchers.len()).unwrap_or(u32::MAX);
+                burst.pause_ends = now + PAUSE.max(PAUSE_PER_WATCHER * watchers);
+                if self.send_round(stream) {
+                    burst.revision = self.revision;
+                }
+            }
+        }
+        let next = bursts.values().filter(|burst| burst.revision < self.revision);
+        let next = next.map(|burst| burst.pause_ends).min();
+        self.bursts = bursts;
+        self.update_interest();
+        next
+    }
+
+    /// Notifies the watchers of a stream. False if the round must be repeated, because one of them is behind.
+    fn send_round(&mut self, stream: Key) -> bool {
+        let open = &self.streams[stream];
+        if !open.takes_notifications(self.revision) {
+            return false;
+        }
+        let watchers = open.watchers.values().flatten().copied();
+        let (ready, behind): (Vec<Key>, Vec<Key>) = watchers
+            .filter(|&watcher| self.watchers[watcher].request.progress_notify)
+            .partition(|&watcher| self.watchers[watcher].has_reached(self.revision));
+        for watcher in ready {
+            self.push(stream, Item::Notify { watcher, revision: self.revision });
+        }
+        behind.is_empty()
+    }
+}
