@@ -47,6 +47,7 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     // Bound to this term: if another member leads by then, it knows of renewals that this one does not, and this one's
     // knowledge must not end a lease.
     let term = engine.primary_term();
+    lessor.note_backlog(now, engine.status.committed(), engine.status.applied());
     let mut proposals: Vec<Proposal> = lessor
         .expired(now, limit)
         .into_iter()

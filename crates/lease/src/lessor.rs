@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
+use crate::backlog::Backlog;
 use crate::clock::Clock;
 use crate::key_lists::Changes;
 use crate::lease::{Error, Lease, LeaseId, Stored, TimeToLive};
@@ -98,10 +99,21 @@ impl Keys {
     }
 }
 
+impl IntoIterator for Keys {
+    type Item = Box<[u8]>;
+    type IntoIter = std::collections::btree_set::IntoIter<Box<[u8]>>;
+
+    /// The keys in byte order. Their memory is freed as they are consumed.
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.into_iter()
+    }
+}
+
 /// The state that only a primary has.
 #[derive(Debug)]
 struct Primary {
     clock: Clock,
+    backlog: Backlog,
     expiries: Schedule,
     checkpoints: Schedule,
 }
@@ -273,6 +285,7 @@ impl Lessor {
         let mut spread = Spread::new(self.leases.values().map(Lease::span), each_second);
         let mut primary = Primary {
             clock: Clock::new(self.config.longest_gap, now),
+            backlog: Backlog::default(),
             expiries: Schedule::default(),
             checkpoints: Schedule::default(),
         };
@@ -320,7 +333,7 @@ impl Lessor {
         let primary = self.primary.as_mut().filter(|_| same).ok_or(Error::NotPrimary)?;
         let lease = self.leases.get_mut(&id).ok_or(Error::NotFound)?;
         let now = primary.clock.read(now);
-        if lease.deadline <= now {
+        if lease.deadline <= primary.backlog.horizon(now) {
             return Err(Error::Expired);
         }
         // Also if the checkpoint has to be cleared first, which may take longer than the lease has left. A promotion may
@@ -341,6 +354,14 @@ impl Lessor {
         Ok(Renewal::Renewed(lease.ttl))
     }
 
+    /// Records the commit index and the applied index. Call it at every tick, before [`Lessor::expired`]: no lease
+    /// expires while a renewal that arrived in time may be waiting for entries to be applied.
+    pub fn note_backlog(&mut self, now: Duration, committed: u64, applied: u64) {
+        if let Some(primary) = &mut self.primary {
+            primary.backlog.tick(primary.clock.tick(now), committed, applied);
+        }
+    }
+
     /// Up to `limit` expired leases, to be revoked through the log. Each is returned again after the retry
     /// interval, in case the proposal was lost.
     ///
@@ -349,7 +370,7 @@ impl Lessor {
     pub fn expired(&mut self, now: Duration, limit: usize) -> Vec<LeaseId> {
         let mut expired = Vec::new();
         let Some(primary) = &mut self.primary else { return expired };
-        let now = primary.clock.tick(now);
+        let now = primary.backlog.horizon(primary.clock.tick(now));
         while expired.len() < limit {
             let Some(Slot { id, generation, .. }) = primary.expiries.pop_due(now) else { break };
             let Some(lease) = self.leases.get(&id).filter(|lease| lease.generation == generation) else {

@@ -29,7 +29,8 @@
 //!
 //! A primary can be paused: its process is stopped, or its machine is suspended or migrated. The pause does not count
 //! against leases, because no client could renew one ([`Config::longest_gap`]). If another member has become the leader
-//! meanwhile, that member's deadlines apply.
+//! meanwhile, that member's deadlines apply. Nor does a lease expire while its renewal may be waiting for a long entry
+//! to be applied ([`Lessor::note_backlog`]).
 //!
 //! ```text
 //!   ttl 900 s                       state in the log         a new primary gives it
@@ -53,6 +54,7 @@
 //! Start reading at [`Lessor`].
 #![forbid(unsafe_code)]
 
+mod backlog;
 mod clock;
 mod key_lists;
 mod lease;
