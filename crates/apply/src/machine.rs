@@ -168,7 +168,7 @@ impl Machine {
             }
         };
         self.applied = (entry.index, entry.term);
-        let events = applied.events.as_ref().map_or(&[][..], |(_, events)| events);
+        let events = applied.events.as_ref().map(|(_, events)| events);
         let ops = &self.ops[ops_before..];
         self.state_sum.change(ops);
         self.sums.add(entry.index, events, ops, self.state_sum.at(self.writer.current_revision()));

@@ -133,7 +133,7 @@ pub struct Applied {
     /// The outcome for the client.
     pub outcome: Outcome,
     /// The new revision and its events, if the entry wrote keys.
-    pub events: Option<(i64, Vec<mvcc::Event>)>,
+    pub events: Option<(i64, mvcc::Events)>,
     /// For a configuration entry, the change for raft. A rejected change is replaced by one of node zero,
     /// which has no effect, so that raft accepts the next one.
     pub conf_change: Option<raft::ConfChange>,

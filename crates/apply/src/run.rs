@@ -10,7 +10,7 @@ use api::etcdserverpb::{
 use backend::{Table, TableOp};
 use bytes::Bytes;
 use lease::{LeaseId, Stored};
-use mvcc::{Committed, CompactError, KeyRange};
+use mvcc::{Committed, CompactError};
 use prost::Message;
 
 use crate::check;
@@ -130,17 +130,15 @@ impl Machine {
     }
 
     /// Deletes the keys in byte order, in one revision, and then the lease, so that no keys are left once the
-    /// lease is gone. Sorting and deleting hold no lock.
+    /// lease is gone. Deleting holds no lock.
     fn revoke(&mut self, request: &LeaseRevokeRequest) -> Attempt {
         let id = LeaseId(request.id);
-        let mut keys = self.lessor.lock().take_keys(id).map_err(Rejection::from)?.into_sorted();
-        // Planted: the outcome depends on this member's role.
-        if planted::is("replay-differs") && self.lessor.lock().is_primary() {
-            keys.reverse();
-        }
+        let keys = self.lessor.lock().take_keys(id).map_err(Rejection::from)?.into_iter();
         let mut txn = self.writer.begin();
-        for key in keys {
-            txn.delete_range(&KeyRange::Key(Bytes::from(key)));
+        // Planted: the outcome depends on this member's role.
+        match planted::is("replay-differs") && self.lessor.lock().is_primary() {
+            true => txn.delete_keys(keys.rev()),
+            false => txn.delete_keys(keys),
         }
         let committed = txn.commit();
         self.lessor.lock().revoke(id).map_err(Rejection::from)?;

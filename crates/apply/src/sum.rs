@@ -102,8 +102,9 @@ impl Sums {
     }
 
     /// Adds the rows of the next entry, and the checksum of the state after it.
-    pub(crate) fn add(&self, index: Index, events: &[Event], ops: &[TableOp], state: u64) {
-        let rows = events.iter().map(event_checksum).chain(ops.iter().map(op_checksum));
+    pub(crate) fn add(&self, index: Index, events: Option<&mvcc::Events>, ops: &[TableOp], state: u64) {
+        let events = events.into_iter().flat_map(mvcc::Events::iter);
+        let rows = events.map(|event| event_checksum(&event)).chain(ops.iter().map(op_checksum));
         let written = (0u64..).zip(rows).fold(0u64, |sum, (place, checksum)| {
             sum.wrapping_add(mix(index.0, place << 32 | u64::from(checksum)))
         });
@@ -225,7 +226,7 @@ mod tests {
         let sums = Sums::default();
         sums.begin(Index(from), 0);
         for index in from + 1..=to {
-            sums.add(Index(index), &[], &[TableOp::put(Table::Cluster, "k", rows(index))], 0);
+            sums.add(Index(index), None, &[TableOp::put(Table::Cluster, "k", rows(index))], 0);
         }
         sums.marks()
     }

@@ -19,7 +19,7 @@ use api::etcdserverpb::{
 use bytes::Bytes;
 use lease::{LeaseId, Lessor};
 use mvcc::{Committed, KeyRange, RangeQuery, Store, WriteTxn};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::check;
 use crate::compare;
@@ -97,8 +97,20 @@ fn read_only_at(reader: &Pinned<'_>, request: &TxnRequest) -> Result<Reply, Read
     }
 }
 
-/// Keys that move from one lease to another, either of which may be none.
-type Moves = Vec<(Bytes, LeaseId, LeaseId)>;
+/// The keys that move under one lock of the lessor, which renewals need too.
+const MOVES_PER_STEP: usize = 1_024;
+
+/// Keys that move from one lease to another, either of which may be none, by the positions of their changes.
+type Moves = Vec<(std::ops::Range<usize>, LeaseId, LeaseId)>;
+
+/// Notes that the change at position `at` moves its key.
+fn note_move(moves: &mut Moves, at: usize, from: LeaseId, to: LeaseId) {
+    match moves.last_mut() {
+        _ if from == to => {}
+        Some((changes, a, b)) if (changes.end, *a, *b) == (at, from, to) => changes.end += 1,
+        _ => moves.push((at..at + 1, from, to)),
+    }
+}
 
 /// The uncommitted writes of a command, and the changes of leases that follow from them.
 pub(crate) struct Writing<'a> {
@@ -140,9 +152,7 @@ impl<'a> Writing<'a> {
         };
         let before = self.txn.put(request.key.clone(), value, lease);
         let (from, to) = (LeaseId(before.map_or(0, |info| info.lease)), LeaseId(lease));
-        if from != to {
-            self.moves.push((request.key.clone(), from, to));
-        }
+        note_move(&mut self.moves, self.txn.changes() - 1, from, to);
         Ok(PutResponse { header: header(self.txn.revision()), prev_kv: None })
     }
 
@@ -166,10 +176,11 @@ impl<'a> Writing<'a> {
     fn delete_range(&mut self, request: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Failure> {
         let range = KeyRange::from_request(&request.key, &request.range_end);
         self.list_previous(request.prev_kv.then(|| range.clone()))?;
-        let gone = self.txn.delete_range(&range);
-        let deleted = gone.len() as i64;
-        let leased = gone.into_iter().filter(|(_, info)| info.lease != 0);
-        self.moves.extend(leased.map(|(key, info)| (key, LeaseId(info.lease), LeaseId::NONE)));
+        let mut at = self.txn.changes();
+        let deleted = self.txn.delete_range(&range, |info| {
+            note_move(&mut self.moves, at, LeaseId(info.lease), LeaseId::NONE);
+            at += 1;
+        }) as i64;
         Ok(DeleteRangeResponse { header: header(self.txn.revision()), deleted, prev_kvs: Vec::new() })
     }
 
@@ -188,12 +199,17 @@ impl<'a> Writing<'a> {
         body: Body,
     ) -> Result<(Body, Option<Committed>), ReadFailure> {
         let committed = self.txn.commit();
-        if !self.moves.is_empty() {
+        if let Some(Committed { events, .. }) = committed.as_ref().filter(|_| !self.moves.is_empty()) {
             let mut lessor = lessor.lock();
-            for (key, from, to) in self.moves {
+            let moves =
+                self.moves.into_iter().flat_map(|(changes, from, to)| changes.map(move |at| (at, from, to)));
+            for (number, (at, from, to)) in (1usize..).zip(moves) {
                 lessor
-                    .move_key(&key, from, to)
+                    .move_key(events.key(at), from, to)
                     .expect("a put's lease was checked, and only entries end leases");
+                if number % MOVES_PER_STEP == 0 {
+                    MutexGuard::bump(&mut lessor);
+                }
             }
         }
         Ok((self.lists.complete(body)?, committed))

@@ -13,7 +13,7 @@ use lease::LeaseId;
 use prost::Message;
 
 fn events(applied: &Applied) -> Vec<Change> {
-    let events = applied.events.iter().flat_map(|(_, events)| events);
+    let events = applied.events.iter().flat_map(|(_, events)| events.iter());
     let changes = events.enumerate().map(|(sub, event)| {
         assert_eq!(event.revision.sub, sub as i64);
         let record = KeyValue::decode(event.record.clone()).unwrap();

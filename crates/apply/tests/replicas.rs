@@ -191,7 +191,7 @@ fn apply_with_faults(
 #[derive(Debug, PartialEq)]
 struct EntryResult {
     outcome: Outcome,
-    events: Option<(i64, Vec<mvcc::Event>)>,
+    events: Option<(i64, mvcc::Events)>,
     conf_change: Option<raft::ConfChange>,
 }
 

@@ -19,6 +19,7 @@ use crate::health::Health;
 use crate::open::{self, Opened};
 use crate::tables::{Consistent, Row, RowKey, Seal, Table, TableOp, row_bytes};
 use crate::throttle::Throttle;
+use crate::tombstones::Tombstones;
 use crate::view::{Durable, Snapshot, View};
 use crate::written::{Cause, Written};
 use crate::{Flushed, Options, Storage};
@@ -184,6 +185,14 @@ impl Backend {
     /// Adds a row to the open batch. Readers see it at once. A key may be inserted only once.
     pub fn insert_row(&self, key: RowKey, row: Row) {
         let (memory, disk) = self.shared.queue.lock().insert(key, row);
+        self.shared.buffered.fetch_add(memory, Ordering::Relaxed);
+        self.shared.promised.fetch_add(disk, Ordering::Relaxed);
+    }
+
+    /// As [`Backend::insert_row`], for each row of a long deletion.
+    pub fn insert_tombstones(&self, rows: Arc<Tombstones>) {
+        let disk = (0..rows.count()).map(|at| row_bytes(rows.record(at).len())).sum();
+        let (memory, disk) = self.shared.queue.lock().insert_packed(rows, disk);
         self.shared.buffered.fetch_add(memory, Ordering::Relaxed);
         self.shared.promised.fetch_add(disk, Ordering::Relaxed);
     }
@@ -604,12 +613,8 @@ impl Writer {
 
 impl Touched {
     fn add(&mut self, generations: &[Arc<Generation>], work: &crate::buffer::Work) {
-        for entry in generations.iter().flat_map(|generation| generation.rows.iter()) {
-            let batch = entry.value().batch;
-            if work.after < batch && batch <= work.through {
-                self.rows.push(*entry.key());
-            }
-        }
+        self.rows
+            .extend(generations.iter().flat_map(|generation| generation.rows_of(work)).map(|(key, _)| key));
         self.rows.extend_from_slice(&work.removals);
         self.entries.extend(work.ops.iter().map(|op| (op.table, op.key.clone())));
         if work.consistent.is_some() {

@@ -6,6 +6,7 @@
 //! Rows are never removed from a list, so a reader's snapshot (see `view`) does not change.
 
 use crate::tables::{Consistent, Row, RowKey, Seal, Table, TableOp};
+use crate::tombstones::Tombstones;
 use bytes::Bytes;
 use crossbeam_skiplist::SkipMap;
 use std::collections::{BTreeMap, VecDeque};
@@ -28,14 +29,26 @@ fn weight(rows: usize, disk: u64) -> usize {
 pub(crate) type Batch = u64;
 
 /// A row with its batch. A flush ignores rows of the open batch.
-pub(crate) struct BatchRow {
-    pub(crate) batch: Batch,
-    pub(crate) row: Row,
+struct BatchRow {
+    batch: Batch,
+    row: Row,
+    /// The packed tombstones of which `row` is the last, and which have no other entry.
+    packed: Option<Arc<Tombstones>>,
+}
+
+impl BatchRow {
+    /// The rows of the entry at `key`, from `start` on, which is not behind `key`.
+    fn rows(&self, key: RowKey, start: Bound<RowKey>) -> impl Iterator<Item = (RowKey, Row)> + use<> {
+        let single = self.packed.is_none().then(|| (key, self.row.clone()));
+        single
+            .into_iter()
+            .chain(self.packed.clone().into_iter().flat_map(move |packed| packed.rows_from(start)))
+    }
 }
 
 /// One skip list of rows.
 pub(crate) struct Generation {
-    pub(crate) rows: SkipMap<RowKey, BatchRow>,
+    rows: SkipMap<RowKey, BatchRow>,
     // The range of main revisions, so that reads of other rows need no search. It is extended before
     // a row is inserted, so readers may see it wider than the rows.
     lowest: AtomicU64,
@@ -68,7 +81,41 @@ impl Generation {
         self.rows.insert(key, batch_row);
     }
 
-    pub(crate) fn may_hold(&self, key: &RowKey) -> bool {
+    pub(crate) fn get(&self, key: &RowKey) -> Option<Row> {
+        let entry = self.may_hold(key).then(|| self.rows.lower_bound(Bound::Included(key)))??;
+        if entry.key() == key {
+            return Some(entry.value().row.clone());
+        }
+        let (found, row) = entry.value().packed.clone()?.rows_from(Bound::Included(*key)).next()?;
+        (found == *key).then_some(row)
+    }
+
+    /// The rows of a range, in order.
+    pub(crate) fn range(&self, range: (Bound<RowKey>, Bound<RowKey>)) -> impl Iterator<Item = (RowKey, Row)> {
+        let entries = self.rows.range((range.0, Bound::Unbounded));
+        let rows = entries.flat_map(move |entry| entry.value().rows(*entry.key(), range.0));
+        rows.take_while(move |(key, _)| range.contains(key))
+    }
+
+    /// The rows that a flush writes, in order.
+    pub(crate) fn rows_of(&self, work: &Work) -> impl Iterator<Item = (RowKey, Row)> {
+        let batches = work.after + 1..=work.through;
+        let entries = self.rows.iter().filter(move |entry| batches.contains(&entry.value().batch));
+        entries.flat_map(|entry| entry.value().rows(*entry.key(), Bound::Unbounded))
+    }
+
+    /// The keys of the first and the last row, if there are any.
+    pub(crate) fn ends(&self) -> impl Iterator<Item = RowKey> {
+        let first = self.range((Bound::Unbounded, Bound::Unbounded)).next().map(|(key, _)| key);
+        first.into_iter().chain(self.rows.back().map(|entry| *entry.key()))
+    }
+
+    /// The number of rows.
+    pub(crate) fn count(&self) -> usize {
+        self.rows.iter().map(|entry| entry.value().packed.as_ref().map_or(1, |packed| packed.count())).sum()
+    }
+
+    fn may_hold(&self, key: &RowKey) -> bool {
         let main = main_of(key);
         self.lowest.load(Ordering::Acquire) <= main && main <= self.highest.load(Ordering::Acquire)
     }
@@ -176,10 +223,22 @@ impl Queue {
     pub(crate) fn insert(&mut self, key: RowKey, row: Row) -> (usize, u64) {
         let memory = row.record.len() + ROW_OVERHEAD;
         let disk = crate::tables::row_bytes(row.record.len());
-        self.young.insert(key, BatchRow { batch: self.open, row });
-        self.young_rows += 1;
+        self.young.insert(key, BatchRow { batch: self.open, row, packed: None });
+        self.count(1, memory, disk)
+    }
+
+    /// The same for packed tombstones, which need `disk` bytes.
+    pub(crate) fn insert_packed(&mut self, packed: Arc<Tombstones>, disk: u64) -> (usize, u64) {
+        let (rows, memory) = (packed.count(), packed.memory() + ROW_OVERHEAD);
+        let (key, row) = packed.row(rows - 1);
+        self.young.insert(key, BatchRow { batch: self.open, row, packed: Some(packed) });
+        self.count(rows, memory, disk)
+    }
+
+    fn count(&mut self, rows: usize, memory: usize, disk: u64) -> (usize, u64) {
+        self.young_rows += rows;
         self.young_disk += disk;
-        self.open_rows += 1;
+        self.open_rows += rows;
         self.open_memory += memory;
         self.open_disk += disk;
         (memory, disk)

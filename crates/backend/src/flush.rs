@@ -217,11 +217,7 @@ pub(crate) fn write(
     failpoints::hit("beforeStartDBTxn");
     let mut commit = Commit::begin(database, live)?;
     failpoints::hit("afterStartDBTxn");
-    let rows = generations.iter().flat_map(|generation| generation.rows.iter()).filter_map(|entry| {
-        let batch_row = entry.value();
-        let due = work.after < batch_row.batch && batch_row.batch <= work.through;
-        due.then(|| (*entry.key(), batch_row.row.clone()))
-    });
+    let rows = generations.iter().flat_map(|generation| generation.rows_of(work));
     commit.put_rows(rows, apart)?;
     assert!(commit.rows <= work.rows, "{} rows flushed of {} sealed", commit.rows, work.rows);
     commit.change_tables(&work.ops)?;

@@ -85,6 +85,7 @@ mod page;
 mod scrub;
 mod tables;
 mod throttle;
+mod tombstones;
 mod values;
 mod view;
 mod written;
@@ -98,6 +99,7 @@ pub use redb::StorageBackend;
 pub use scrub::ScrubCursor;
 pub use tables::{Consistent, Row, RowKey, Seal, Table, TableOp, row_key};
 pub use throttle::{free_space, pause};
+pub use tombstones::Tombstones;
 pub use view::View;
 
 use bytes::Bytes;

@@ -4,13 +4,12 @@
 //! a reader never misses a row that is moved from the buffer to redb. A row may be in both places if it was
 //! flushed while its generation was still growing.
 
-use crate::buffer::{BatchRow, Generation};
+use crate::buffer::Generation;
 use crate::error::{Error, failed};
 use crate::health::Health;
 use crate::tables::{ROWS, Row, RowKey, Stored, Table, decode_row, row_damaged};
 use crate::values::{self, VALUES};
 use bytes::Bytes;
-use crossbeam_skiplist::map;
 use redb::{
     Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
 };
@@ -105,8 +104,7 @@ impl Snapshot {
         key: &RowKey,
         read: impl FnOnce(bool, &[u8]) -> T,
     ) -> Result<Option<T>, Error> {
-        if let Some(entry) = self.buffered(key) {
-            let row = &entry.value().row;
+        if let Some(row) = self.buffered(key) {
             return Ok(Some(read(row.tombstone, &row.record)));
         }
         let Some(stored) = self.durable.rows.get(key).map_err(failed)? else {
@@ -119,8 +117,8 @@ impl Snapshot {
 
     /// The record of one row: shared with the buffer, or a copy of the stored one.
     pub(crate) fn get(&self, key: &RowKey) -> Result<Option<Bytes>, Error> {
-        if let Some(entry) = self.buffered(key) {
-            return Ok(Some(entry.value().row.record.clone()));
+        if let Some(row) = self.buffered(key) {
+            return Ok(Some(row.record));
         }
         let Some(stored) = self.durable.rows.get(key).map_err(failed)? else {
             return Ok(None);
@@ -130,9 +128,8 @@ impl Snapshot {
         Ok(Some(record.into()))
     }
 
-    fn buffered(&self, key: &RowKey) -> Option<map::Entry<'_, RowKey, BatchRow>> {
-        let mut candidates = self.generations.iter().filter(|generation| generation.may_hold(key));
-        candidates.find_map(|generation| generation.rows.get(key))
+    fn buffered(&self, key: &RowKey) -> Option<Row> {
+        self.generations.iter().find_map(|generation| generation.get(key))
     }
 
     /// Visits the rows of a range in order, each once: `(key, tombstone, record)`.
@@ -177,7 +174,8 @@ impl Snapshot {
         if is_empty(&range) {
             return Ok(());
         }
-        let mut buffered = Buffered::new(&self.generations, range);
+        let generations = self.generations.iter().filter(|generation| generation.overlaps(&range));
+        let mut buffered = Buffered::new(generations.map(|generation| generation.range(range)));
         let stored = self.durable.rows.range::<&RowKey>((range.0.as_ref(), range.1.as_ref()));
         for entry in stored.map_err(failed)? {
             let (key, value) = entry.map_err(failed)?;
@@ -205,10 +203,7 @@ impl Snapshot {
         let first = self.durable.rows.first().map_err(failed)?.map(|(key, _)| *key.value());
         let last = self.durable.rows.last().map_err(failed)?.map(|(key, _)| *key.value());
         let mut keys: Vec<RowKey> = first.into_iter().chain(last).collect();
-        for generation in &self.generations {
-            keys.extend(generation.rows.front().map(|entry| *entry.key()));
-            keys.extend(generation.rows.back().map(|entry| *entry.key()));
-        }
+        keys.extend(self.generations.iter().flat_map(|generation| generation.ends()));
         Ok(keys.iter().min().zip(keys.iter().max()).map(|(first, last)| *first..=*last))
     }
 }
@@ -230,26 +225,18 @@ fn is_empty(range: &(Bound<RowKey>, Bound<RowKey>)) -> bool {
     }
 }
 
-type Rows<'a> = map::Range<'a, RowKey, (Bound<RowKey>, Bound<RowKey>), RowKey, BatchRow>;
-
 /// Merges the rows of all generations. Of rows with the same key, the newest generation's counts.
-struct Buffered<'a> {
-    sources: Vec<(Option<map::Entry<'a, RowKey, BatchRow>>, Rows<'a>)>,
+struct Buffered<I> {
+    sources: Vec<(Option<(RowKey, Row)>, I)>,
 }
 
-impl<'a> Buffered<'a> {
-    fn new(generations: &'a [Arc<Generation>], range: (Bound<RowKey>, Bound<RowKey>)) -> Buffered<'a> {
-        let mut sources = Vec::new();
-        for generation in generations.iter().filter(|generation| generation.overlaps(&range)) {
-            let mut rows = generation.rows.range(range);
-            let head = rows.next();
-            sources.push((head, rows));
-        }
-        Buffered { sources }
+impl<I: Iterator<Item = (RowKey, Row)>> Buffered<I> {
+    fn new(generations: impl Iterator<Item = I>) -> Buffered<I> {
+        Buffered { sources: generations.map(|mut rows| (rows.next(), rows)).collect() }
     }
 
     fn lowest(&self) -> Option<RowKey> {
-        self.sources.iter().filter_map(|(head, _)| head.as_ref().map(|entry| *entry.key())).min()
+        self.sources.iter().filter_map(|(head, _)| head.as_ref().map(|(key, _)| *key)).min()
     }
 
     fn next_up_to(&mut self, limit: &RowKey) -> Option<(RowKey, Row)> {
@@ -267,10 +254,8 @@ impl<'a> Buffered<'a> {
     fn take(&mut self, key: RowKey) -> Option<(RowKey, Row)> {
         let mut taken = None;
         for (head, rows) in &mut self.sources {
-            if let Some(entry) = head
-                && *entry.key() == key
-            {
-                taken.get_or_insert_with(|| entry.value().row.clone());
+            if let Some((_, row)) = head.take_if(|(at, _)| *at == key) {
+                taken.get_or_insert(row);
                 *head = rows.next();
             }
         }
@@ -346,7 +331,7 @@ impl View {
     /// # Errors
     /// If the disk fails.
     pub fn approximate_rows(&self) -> Result<u64, Error> {
-        let buffered: usize = self.snapshot.generations.iter().map(|g| g.rows.len()).sum();
+        let buffered: usize = self.snapshot.generations.iter().map(|g| g.count()).sum();
         let durable = self.health.guard(|| self.snapshot.durable.rows.len().map_err(failed))?;
         Ok(durable + buffered as u64)
     }

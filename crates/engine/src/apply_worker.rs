@@ -16,7 +16,6 @@ use crate::drive::drive;
 use crate::host::{AppliedEntry, Host, Pause};
 use crate::leases;
 use crate::lost_leader;
-use crate::mailbox::EVENT_OVERHEAD;
 use crate::proposal::{Answer, Applying, RequestId, internal_proposal};
 
 /// The only writer of the replicated state, and the results of the present run.
@@ -24,7 +23,7 @@ pub(crate) struct ApplyWorker {
     machine: Machine,
     /// By shard.
     answers: Vec<Vec<(RequestId, Answer)>>,
-    events: Vec<mvcc::Event>,
+    events: mvcc::Events,
     conf_changes: Vec<ConfChangeV2>,
     /// Answers to writes that exceeded the quota. They wait until the alarm is in force, so that a client finds it once
     /// it has the answer (etcd does the same).
@@ -39,7 +38,7 @@ impl ApplyWorker {
         ApplyWorker {
             machine,
             answers: (0..shards).map(|_| Vec::new()).collect(),
-            events: Vec::new(),
+            events: mvcc::Events::default(),
             conf_changes: Vec::new(),
             over_quota: Vec::new(),
             compacts: false,
@@ -126,8 +125,8 @@ impl ApplyWorker {
             self.begins = Some(entry.term);
         }
         self.compacts |= matches!(&applied.outcome, Ok(reply) if matches!(reply.body, Body::Compaction(_)));
-        if let Some(committed) = applied.events {
-            self.events.extend(committed.1);
+        if let Some((_, mut events)) = applied.events {
+            self.events.append(&mut events);
         }
         self.conf_changes.extend(applied.conf_change.map(ConfChangeV2::from));
         let id = RequestId(applied.id);
@@ -174,7 +173,7 @@ impl ApplyWorker {
 
     /// Sends answers and events to the shards.
     fn send_results<H: Host>(&mut self, host: &H) {
-        let bytes = self.events.iter().map(|event| event.record.len() + EVENT_OVERHEAD).sum();
+        let bytes = crate::mailbox::weight(&self.events);
         let batch = Batch::new(std::mem::take(&mut self.events)).map(Arc::new);
         for (mailbox, answers) in host.engine().mailboxes.iter().zip(&mut self.answers) {
             mailbox.post_answers(answers);

@@ -15,7 +15,17 @@ use crate::error::Error;
 use crate::proposal::{Answer, RequestId};
 
 /// The size of an event without its record.
-pub(crate) const EVENT_OVERHEAD: usize = 128;
+const EVENT_OVERHEAD: usize = 128;
+
+/// The most that one long deletion counts. The write buffer holds its keys anyway, and without it each stream would have to
+/// read them from history.
+const DELETIONS_WEIGHT: usize = 1 << 20;
+
+/// The bytes that events count while they wait in a mailbox.
+pub(crate) fn weight(events: &mvcc::Events) -> usize {
+    let listed = events.listed().iter().map(|event| event.record.len() + EVENT_OVERHEAD);
+    listed.chain(events.packed().map(|deletions| deletions.bytes().min(DELETIONS_WEIGHT))).sum()
+}
 
 /// So many batches wake a shard even if it wants none of them.
 const MAX_UNWANTED_BATCHES: usize = 256;

@@ -45,7 +45,10 @@ impl Store {
         }
         let (sizes, is_past) = {
             let state = self.shared.state.read();
-            (state.index.sizes(&query.range), (1..state.current).contains(&query.revision))
+            (
+                state.index.sizes(&query.range),
+                state.is_committing || (1..state.current).contains(&query.revision),
+            )
         };
         let (live, versions) = (sizes.keys as usize, sizes.versions as usize);
         let record = (sizes.version_bytes / sizes.versions.max(1)) as usize;
@@ -61,7 +64,7 @@ impl Store {
         let sorted = listed.saturating_mul(2).min(existing);
         let (read, memory) = if query.target() == SortTarget::Value {
             // Reading a KiB takes about as long as visiting ten keys.
-            (existing * (1 + record / 100), existing * KEY_BYTES + sorted * record)
+            (existing * (1 + record / 100), existing * KEY_BYTES + 2 * record)
         } else if query.keys_only || !query.is_key_order() {
             (0, sorted * KEY_BYTES)
         } else {

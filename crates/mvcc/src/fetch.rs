@@ -2,18 +2,16 @@
 
 use std::ops::ControlFlow;
 
-use api::etcdserverpb::range_request::SortOrder;
 use backend::View;
 use bytes::Bytes;
 
-use crate::best::Best;
 use crate::chunks::Chunks;
 use crate::error::{ReadError, missing_row};
 use crate::overlay::Overlay;
-use crate::query::{RangeQuery, Records};
-use crate::record::{self, Header, Record};
+use crate::query::Records;
+use crate::record::Record;
 use crate::revision::Revision;
-use crate::select::{Pick, Stored};
+use crate::select::Stored;
 
 /// Fetches the records that a selection picked.
 pub(crate) struct Fetch<'a> {
@@ -26,41 +24,20 @@ impl<'a> Fetch<'a> {
         Fetch { view, overlay }
     }
 
-    /// Sorts records by their values and applies the limit. Returns whether that left any out. With a limit, only about
-    /// twice as many records are in memory at a time.
-    pub(crate) fn sort_by_value(
+    /// Visits records in any order, each with its position in `stored`.
+    pub(crate) fn visit_stored(
         &self,
-        query: &RangeQuery,
         stored: &[Stored],
-    ) -> Result<(Pick, bool), ReadError> {
-        fn value(record: &[u8]) -> &[u8] {
-            record::value_of(record).expect("a record of the store is an encoded KeyValue")
-        }
-        let descend = query.order() == SortOrder::Descend;
-        // Records are visited in any order, so their position decides between equal values.
-        let mut best = Best::new(query.most(), |a: &(Box<[u8]>, usize), b: &(Box<[u8]>, usize)| {
-            let order = value(&a.0).cmp(value(&b.0));
-            if descend { order.reverse() } else { order }.then(a.1.cmp(&b.1))
-        });
+        mut take: impl FnMut(usize, &[u8]),
+    ) -> Result<(), ReadError> {
         let mut committed = Vec::with_capacity(stored.len());
         for (place, revision) in stored.iter().map(Stored::revision).enumerate() {
             match self.own(revision) {
-                Some(bytes) => best.push((bytes[..].into(), place)),
+                Some(bytes) => take(place, &bytes),
                 None => committed.push((revision, place)),
             }
         }
-        self.visit(committed, |place, bytes| best.push((bytes.into(), place)))?;
-        let (sorted, more) = best.finish();
-        if !query.keys_only {
-            return Ok((Pick::Stored(sorted.iter().map(|(_, place)| stored[*place]).collect()), more));
-        }
-        let mut chunks = Chunks::default();
-        let headers = sorted.iter().map(|(record, _)| {
-            Record(
-                chunks.encode(&Header::parse(record).expect("a record of the store is an encoded KeyValue")),
-            )
-        });
-        Ok((Pick::Records(headers.collect()), more))
+        self.visit(committed, take)
     }
 
     pub(crate) fn fetch(&self, picked: &[Stored]) -> Result<Records, ReadError> {
@@ -129,9 +106,8 @@ impl<'a> Fetch<'a> {
 
     /// The record at a revision that the reading transaction itself wrote.
     fn own(&self, revision: Revision) -> Option<Bytes> {
-        let overlay = self.overlay?;
-        let base = overlay.changes().first()?.revision.main;
-        (revision.main == base).then(|| overlay.changes()[revision.sub as usize].record.clone())
+        let changes = self.overlay.filter(|overlay| !overlay.is_empty())?.changes();
+        (revision.main == changes.revision(0).main).then(|| changes.get(revision.sub as usize).record.clone())
     }
 }
 

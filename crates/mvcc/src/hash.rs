@@ -105,6 +105,7 @@ impl Store {
     }
 
     fn snapshot(&self) -> Result<Snapshot, ReadError> {
+        let _complete = self.shared.long_commit.lock();
         let state = self.shared.state.read();
         Ok(Snapshot {
             index: state.index.clone(),

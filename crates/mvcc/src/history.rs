@@ -106,10 +106,14 @@ pub(crate) struct History {
 }
 
 /// The versions before the latest, in ascending order: first the full chunks, then the tail.
-#[derive(Clone, Debug, Default)]
-struct Older {
-    full: Vec<Chunk>,
-    tail: Vec<Version>,
+#[derive(Clone, Debug)]
+enum Older {
+    /// Without a second allocation, since every deleted key has an older version.
+    One(Version),
+    Many {
+        full: Vec<Chunk>,
+        tail: Vec<Version>,
+    },
 }
 
 /// Versions that never change, and the bytes of their records: so the size of a key takes no look at each.
@@ -154,7 +158,7 @@ impl History {
         );
         let before = replace(&mut self.latest, version);
         match &mut self.older {
-            None => self.older = Some(Arc::new(Older { full: Vec::new(), tail: vec![before] })),
+            None => self.older = Some(Arc::new(Older::One(before))),
             Some(older) => Arc::make_mut(older).push(before),
         }
     }
@@ -177,8 +181,8 @@ impl History {
     pub(crate) fn sizes(&self) -> Sizes {
         let mut sizes = self.latest.sizes();
         if let Some(older) = &self.older {
-            let full = older.full.iter().map(|chunk| (chunk.versions.len(), chunk.bytes));
-            for (versions, bytes) in full.chain([(older.tail.len(), bytes(&older.tail))]) {
+            let full = older.full().iter().map(|chunk| (chunk.versions.len(), chunk.bytes));
+            for (versions, bytes) in full.chain([(older.tail().len(), bytes(older.tail()))]) {
                 sizes.versions += versions as u64;
                 sizes.version_bytes += bytes;
             }
@@ -262,31 +266,50 @@ pub(crate) struct Removed {
 
 impl Older {
     fn push(&mut self, version: Version) {
-        if self.tail.len() == CHUNK {
-            self.full.push(Chunk::new(&std::mem::take(&mut self.tail)));
+        match self {
+            Older::One(first) => *self = Older::Many { full: Vec::new(), tail: vec![*first, version] },
+            Older::Many { full, tail } => {
+                if tail.len() == CHUNK {
+                    full.push(Chunk::new(&std::mem::take(tail)));
+                }
+                tail.push(version);
+            }
         }
-        self.tail.push(version);
+    }
+
+    fn full(&self) -> &[Chunk] {
+        match self {
+            Older::One(_) => &[],
+            Older::Many { full, .. } => full,
+        }
+    }
+
+    fn tail(&self) -> &[Version] {
+        match self {
+            Older::One(only) => std::slice::from_ref(only),
+            Older::Many { tail, .. } => tail,
+        }
     }
 
     fn is_empty(&self) -> bool {
-        self.tail.is_empty()
+        self.tail().is_empty()
     }
 
     fn first(&self) -> &Version {
-        let chunk: &[Version] = self.full.first().map_or(&self.tail, |chunk| &chunk.versions);
+        let chunk: &[Version] = self.full().first().map_or(self.tail(), |chunk| &chunk.versions);
         chunk.first().expect("a list of older versions is never empty")
     }
 
     fn iter(&self) -> impl DoubleEndedIterator<Item = &Version> {
-        self.full.iter().flat_map(|chunk| chunk.versions.iter()).chain(&self.tail)
+        self.full().iter().flat_map(|chunk| chunk.versions.iter()).chain(self.tail())
     }
 
     fn last_until(&self, at: i64) -> Option<&Version> {
-        let chunk: &[Version] = if self.tail.first().is_some_and(|first| first.main <= at) {
-            &self.tail
+        let chunk: &[Version] = if self.tail().first().is_some_and(|first| first.main <= at) {
+            self.tail()
         } else {
-            let after = self.full.partition_point(|chunk| chunk.versions[0].main <= at);
-            &self.full.get(after.checked_sub(1)?)?.versions
+            let after = self.full().partition_point(|chunk| chunk.versions[0].main <= at);
+            &self.full().get(after.checked_sub(1)?)?.versions
         };
         chunk[..chunk.partition_point(|version| version.main <= at)].last()
     }
@@ -295,15 +318,15 @@ impl Older {
     fn since(&self, keep: Revision) -> Older {
         let cut = |chunk: &[Version]| chunk.partition_point(|version| version.revision() < keep);
         let mut full = Vec::new();
-        for chunk in &self.full {
+        for chunk in self.full() {
             match cut(&chunk.versions) {
                 0 => full.push(chunk.clone()),
                 from if from < chunk.versions.len() => full.push(Chunk::new(&chunk.versions[from..])),
                 _ => {}
             }
         }
-        let tail = self.tail[cut(&self.tail)..].to_vec();
-        Older { full, tail }
+        let tail = self.tail()[cut(self.tail())..].to_vec();
+        Older::Many { full, tail }
     }
 }
 

@@ -19,12 +19,13 @@
 //!
 //! The rows and their `HashKV` are byte for byte etcd's; `backend` stores them. The parts of this crate:
 //!
-//! - `revision`, `record`, `event`: the key of a row, its contents, and a change as watchers receive it.
+//! - `revision`, `record`, `event`: the key of a row, its contents, and a change as watchers receive it. `events`
+//!   is a sequence of changes, in which long `deletions` are packed.
 //! - `history` holds the versions of one key, `index` is the ordered map of all keys: a copy-on-write B-tree
 //!   with counts. Snapshots of it are free, so ranges are walked without a lock, and counting a range at the
 //!   present walks no keys.
-//! - `write`: a transaction keeps its changes apart (`overlay`) and installs them together with the revision
-//!   under one lock. `read`, `select` and `fetch` answer a `query`: they first choose versions by the index
+//! - `write`: a transaction keeps its changes apart (`overlay`) and installs them before it publishes the
+//!   revision. `read`, `select` and `fetch` answer a `query`: they first choose versions by the index
 //!   alone, then read their records into few large buffers (`chunks`). A `list` reads them on demand, so that a long
 //!   response is never in memory as a whole, and `cost` estimates a query before it runs.
 //! - `replay` reads history in order of revisions, for watchers that are behind; `changes` visits it without copying.
@@ -48,13 +49,16 @@
 //! sending events (`watch`). Nothing here reads a clock.
 
 mod best;
+mod by_value;
 mod changes;
 mod chunks;
 mod compaction;
 mod cost;
+mod deletions;
 mod differences;
 mod error;
 mod event;
+mod events;
 mod fetch;
 mod hash;
 mod history;
@@ -82,9 +86,11 @@ pub use api::key_range::KeyRange;
 pub use changes::Change;
 pub use compaction::{CompactError, Progress, ProgressState, compact_revision, compacted_to};
 pub use cost::Cost;
+pub use deletions::Deletions;
 pub use differences::{Difference, Differences, DifferencesQuery};
 pub use error::ReadError;
 pub use event::Event;
+pub use events::{Events, Segment};
 pub use hash::HashKv;
 pub use history::KeyInfo;
 pub use list::RecordList;

@@ -1,5 +1,6 @@
 //! The changes of an uncommitted transaction, visible only to itself.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -7,14 +8,17 @@ use api::key_range::KeyRange;
 use bytes::Bytes;
 
 use crate::event::Event;
+use crate::events::Events;
+use crate::revision::Revision;
 
 /// Changes in order; the position of a change is its sub revision.
 ///
 /// Most transactions make few changes, which are searched one by one. With more than [`FEW`], a map holds the
-/// last change of each key.
+/// last listed change of each key. Packed deletions are sorted by key, and need no map.
 #[derive(Default)]
 pub(crate) struct Overlay {
-    changes: Vec<Event>,
+    changes: Events,
+    /// Positions in [`Events::listed`].
     last: BTreeMap<Bytes, usize>,
 }
 
@@ -32,42 +36,64 @@ impl Overlay {
     pub(crate) fn push(&mut self, event: Event) {
         debug_assert_eq!(event.revision.sub, self.changes.len() as i64);
         self.changes.push(event);
-        let from = match self.changes.len() {
-            ..=FEW => return,
-            len if self.last.is_empty() => len - FEW - 1,
-            len => len - 1,
-        };
-        for (i, event) in self.changes.iter().enumerate().skip(from) {
-            self.last.insert(event.key.clone(), i);
+        self.map_from(self.changes.listed().len() - 1);
+    }
+
+    pub(crate) fn append(&mut self, mut events: Events) {
+        let listed = self.changes.listed().len();
+        self.changes.append(&mut events);
+        self.map_from(listed);
+    }
+
+    /// Adds the listed changes from a position on to the map, if one is needed.
+    fn map_from(&mut self, from: usize) {
+        let listed = self.changes.listed();
+        if listed.len() > FEW {
+            let from = if self.last.is_empty() { 0 } else { from };
+            self.last.extend(listed.iter().enumerate().skip(from).map(|(at, event)| (event.key.clone(), at)));
         }
     }
 
     /// The last change of a key.
-    pub(crate) fn latest(&self, key: &[u8]) -> Option<&Event> {
-        if self.last.is_empty() {
-            self.changes.iter().rev().find(|event| event.key == key)
-        } else {
-            self.last.get(key).map(|&i| &self.changes[i])
+    pub(crate) fn latest(&self, key: &[u8]) -> Option<Cow<'_, Event>> {
+        let listed = match self.last.is_empty() {
+            true => self.changes.listed().iter().rev().find(|event| event.key == key),
+            false => self.last.get(key).map(|&at| &self.changes.listed()[at]),
+        };
+        match self.packed_deletion(key) {
+            Some(at) if listed.is_none_or(|event| event.revision < at) => {
+                Some(Cow::Owned(Event::tombstone(key, at)))
+            }
+            _ => listed.map(Cow::Borrowed),
         }
     }
 
-    /// The last change of each key of a range, in the order of keys.
+    /// The revision of the last packed deletion of a key.
+    pub(crate) fn packed_deletion(&self, key: &[u8]) -> Option<Revision> {
+        self.changes.packed().filter_map(|deletions| Some(deletions.revision(deletions.find(key)?))).last()
+    }
+
+    /// The last change of each key of a range, in the order of keys, unless that is a packed deletion.
     pub(crate) fn latest_in(&self, range: &KeyRange) -> Vec<&Event> {
-        if !self.last.is_empty() {
+        let listed = self.changes.listed();
+        let mut found: Vec<&Event>;
+        if self.last.is_empty() {
+            found = listed.iter().filter(|e| range.contains(&e.key)).collect();
+            found.sort_by(|a, b| a.key.cmp(&b.key).then(b.revision.cmp(&a.revision)));
+            found.dedup_by(|later, first| later.key == first.key);
+        } else {
             let bounds = (Bound::Included(range.start()), range.end());
-            return self.last.range::<[u8], _>(bounds).map(|(_, &i)| &self.changes[i]).collect();
+            found = self.last.range::<[u8], _>(bounds).map(|(_, &at)| &listed[at]).collect();
         }
-        let mut found: Vec<&Event> = self.changes.iter().filter(|e| range.contains(&e.key)).collect();
-        found.sort_by(|a, b| a.key.cmp(&b.key).then(b.revision.cmp(&a.revision)));
-        found.dedup_by(|later, first| later.key == first.key);
+        found.retain(|event| self.packed_deletion(&event.key).is_none_or(|at| at < event.revision));
         found
     }
 
-    pub(crate) fn into_changes(self) -> Vec<Event> {
+    pub(crate) fn into_changes(self) -> Events {
         self.changes
     }
 
-    pub(crate) fn changes(&self) -> &[Event] {
+    pub(crate) fn changes(&self) -> &Events {
         &self.changes
     }
 }
@@ -76,7 +102,6 @@ impl Overlay {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::revision::Revision;
 
     #[test]
     fn small_and_large_overlays_return_the_same() {

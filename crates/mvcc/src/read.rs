@@ -44,8 +44,7 @@ impl Store {
             (state.current, state.index.clone())
         };
         index.walk(range, |key, history| {
-            let latest = history.latest();
-            if latest.lease != 0 {
+            if let Some(latest) = history.visible(current).filter(|latest| latest.lease != 0) {
                 visit(key, latest.info());
             }
             ControlFlow::Continue(())

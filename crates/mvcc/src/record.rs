@@ -5,7 +5,7 @@
 //! checksum over these bytes; and [`Header::parse`] reads the numbers of a record without its value.
 
 use api::mvccpb::KeyValue;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message;
 
 /// The tags of the fields of `mvccpb.KeyValue`: field number and wire type.
@@ -106,7 +106,7 @@ pub(crate) fn encode(header: &Header<'_>, value: &[u8]) -> Bytes {
 }
 
 /// Encodes a record without its value at the end of `out`, for answers without values.
-pub(crate) fn encode_into(out: &mut BytesMut, header: &Header<'_>) {
+pub(crate) fn encode_into(out: &mut impl bytes::BufMut, header: &Header<'_>) {
     put_record(out, header, &[]);
 }
 

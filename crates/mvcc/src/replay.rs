@@ -3,10 +3,12 @@
 use std::ops::ControlFlow;
 
 use crate::chunks::Chunks;
+use crate::deletions::Packer;
 use crate::error::{ReadError, malformed_row};
 use crate::event::Event;
+use crate::events::Events;
 use crate::history::Version;
-use crate::record::{Header, Malformed, is_bump};
+use crate::record::{Header, Malformed, encoded_len, is_bump};
 use crate::revision::Revision;
 use crate::store::Store;
 
@@ -14,7 +16,7 @@ use crate::store::Store;
 #[derive(Clone, Debug)]
 pub struct History {
     /// The events that passed the filter, in order; whole revisions only.
-    pub events: Vec<Event>,
+    pub events: Events,
     /// The first revision that was not read.
     pub next: i64,
 }
@@ -52,7 +54,7 @@ impl Store {
         let from = from.max(0);
         let to = to.min(current);
         if from > to {
-            return Ok(History { events: Vec::new(), next: from });
+            return Ok(History { events: Events::default(), next: from });
         }
         let mut piece = Piece { next: to + 1, max_bytes, ..Piece::default() };
         let bounds = (Revision::new(from, 0).to_row_key(), Revision::new(to + 1, 0).to_row_key());
@@ -62,13 +64,16 @@ impl Store {
         if piece.malformed {
             return Err(malformed_row(piece.last));
         }
+        piece.deletions.finish(&mut piece.events);
         Ok(History { events: piece.events, next: piece.next })
     }
 }
 
 #[derive(Default)]
 struct Piece {
-    events: Vec<Event>,
+    events: Events,
+    /// The deletions after `events`.
+    deletions: Packer,
     chunks: Chunks,
     bytes: usize,
     rows: usize,
@@ -97,41 +102,35 @@ impl Piece {
         self.rows += 1;
         self.read += record.len();
         self.last = at;
-        match self.event(at, tombstone, record, filter) {
-            Ok(Some(event)) => {
-                self.bytes += event.record.len();
-                self.events.push(event);
-                ControlFlow::Continue(())
-            }
-            Ok(None) => ControlFlow::Continue(()),
-            Err(Malformed) => {
-                self.malformed = true;
-                ControlFlow::Break(())
-            }
-        }
+        self.malformed = self.add(at, tombstone, record, filter).is_err();
+        if self.malformed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    fn event(
+    fn add(
         &mut self,
         at: Revision,
         tombstone: bool,
         record: &[u8],
         filter: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<Option<Event>, Malformed> {
+    ) -> Result<(), Malformed> {
         if is_bump(tombstone, record) {
-            return Ok(None);
+            return Ok(());
         }
         let header = Header::parse(record)?;
         if !filter(header.key) {
-            return Ok(None);
+            return Ok(());
         }
-        let (version, bytes) = if tombstone {
-            let header = Header { key: header.key, mod_revision: at.main, ..Header::default() };
-            (Version::tombstone(at, record.len()), self.chunks.encode(&header))
+        if tombstone {
+            self.bytes +=
+                encoded_len(&Header { key: header.key, mod_revision: at.main, ..Header::default() }, &[]);
+            self.deletions.push(header.key, at, &mut self.events);
         } else {
-            (Version::from_row(at, &header, record.len())?, self.chunks.copy(record))
-        };
-        Ok(Some(Event::of(&version, header.key.len(), bytes)))
+            let version = Version::from_row(at, &header, record.len())?;
+            self.bytes += record.len();
+            self.deletions.finish(&mut self.events);
+            self.events.push(Event::of(&version, header.key.len(), self.chunks.copy(record)));
+        }
+        Ok(())
     }
 }
 

@@ -110,7 +110,8 @@ impl<'a> Source<'a> {
                 return ControlFlow::Break(());
             }
             let mut step = || {
-                let hidden = own_before(Some(key), visit)?;
+                let hidden = own_before(Some(key), visit)?
+                    || self.overlay.is_some_and(|overlay| overlay.packed_deletion(key).is_some());
                 match history.visible(self.at) {
                     Some(version) if !hidden => visit(key, version),
                     _ => ControlFlow::Continue(()),
@@ -131,6 +132,14 @@ impl<'a> Source<'a> {
 
     /// The number of keys that exist in the range; `None` if this takes visiting more than `budget` keys.
     fn count(&self, range: &KeyRange, budget: usize) -> Option<i64> {
+        if self.overlay.is_some_and(|overlay| overlay.changes().has_packed()) {
+            let mut count = 0;
+            let mut visit = |_: &[u8], _: &Version| {
+                count += 1;
+                ControlFlow::Continue(())
+            };
+            return self.visit_bounded(range, budget, &mut visit).then_some(count);
+        }
         let base = self.index.count(range, self.at, budget / KEYS_PER_NODE)? as i64;
         let own = self.overlay.map(|overlay| overlay.latest_in(range)).unwrap_or_default();
         let change = |event: &&Event| {

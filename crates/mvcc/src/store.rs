@@ -31,6 +31,8 @@ pub struct Writer {
 pub(crate) struct Shared {
     pub(crate) backend: Backend,
     pub(crate) state: RwLock<State>,
+    /// Held while a long transaction enters the index. Readers of the index's sums lock it before `state`.
+    pub(crate) long_commit: Mutex<()>,
     pub(crate) sweep: Mutex<Sweep>,
     /// The hashes taken before the latest compactions, ascending by revision.
     pub(crate) compacted_hashes: Mutex<Vec<HashKv>>,
@@ -39,11 +41,13 @@ pub(crate) struct Shared {
 /// The state that changes atomically. A reader takes its revision and a snapshot of the index under one lock,
 /// so it never sees half a transaction.
 ///
-/// Invariants: every version in `index` has `main <= current`; `compact <= current`; every version that a
-/// read at `compact` or later can see is in `index`, and its row is in the backend.
+/// Invariants: every version in `index` has `main <= current`, unless `is_committing`; `compact <= current`; every
+/// version that a read at `compact` or later can see is in `index`, and its row is in the backend.
 pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) current: i64,
+    /// Whether `index` has a part of the versions of the next revision.
+    pub(crate) is_committing: bool,
     pub(crate) compact: i64,
     /// The last row without a key.
     pub(crate) bump: Option<Revision>,
@@ -65,6 +69,7 @@ impl Store {
         let shared = Arc::new(Shared {
             backend,
             state: RwLock::new(state),
+            long_commit: Mutex::default(),
             sweep: Mutex::new(sweep),
             compacted_hashes: Mutex::default(),
         });

@@ -76,6 +76,7 @@ impl Store {
 
     /// The current revision, and a snapshot of the index at it.
     pub(crate) fn current_index(&self) -> (i64, Index) {
+        let _complete = self.shared.long_commit.lock();
         let state = self.shared.state.read();
         (state.current, state.index.clone())
     }

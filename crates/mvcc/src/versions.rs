@@ -59,7 +59,7 @@ impl Store {
             Versions { revision: current, compact_revision: compact, versions: Vec::new(), more: false };
         let Some(history) = history else { return Ok(answer) };
         let mut bytes = 0;
-        let wanted = |main: i64| query.before <= 0 || main < query.before;
+        let wanted = |main: i64| main <= current && (query.before <= 0 || main < query.before);
         for version in history.kept(compact).rev().filter(|version| wanted(version.main)) {
             let is_full =
                 answer.versions.len() >= query.limit || query.records.is_some_and(|most| bytes >= most);

@@ -2,9 +2,12 @@
 
 use api::key_range::KeyRange;
 use bytes::Bytes;
+use parking_lot::RwLockWriteGuard;
 
+use crate::deletions::Packer;
 use crate::error::{ReadError, missing_row};
 use crate::event::Event;
+use crate::events::Events;
 use crate::history::KeyInfo;
 use crate::overlay::Overlay;
 use crate::query::{RangeQuery, RangeResult};
@@ -20,7 +23,7 @@ pub struct Committed {
     /// Its revision, which is the current one now.
     pub revision: i64,
     /// Its changes in order; the position of a change is its sub revision.
-    pub events: Vec<Event>,
+    pub events: Events,
 }
 
 /// An open transaction. Its changes become visible with [`commit`](Self::commit); dropping it discards them.
@@ -41,9 +44,8 @@ impl Writer {
     }
 }
 
-/// A transaction with more changes inserts them into a copy of the index, so that readers only wait for the
-/// exchange of a pointer.
-const MAX_CHANGES_IN_PLACE: usize = 256;
+/// The changes that enter the index under one lock, so that readers never wait for more.
+const CHANGES_PER_STEP: usize = 256;
 
 impl WriteTxn<'_> {
     /// The revision that the transaction began at.
@@ -54,6 +56,11 @@ impl WriteTxn<'_> {
     /// The revision at which the transaction reads: the base revision, or one more once it has written.
     pub fn revision(&self) -> i64 {
         self.writer.current + i64::from(!self.overlay.is_empty())
+    }
+
+    /// The number of changes so far, which is the position of the next one in [`Committed::events`].
+    pub fn changes(&self) -> usize {
+        self.overlay.len()
     }
 
     /// Reads a range, including the transaction's own changes.
@@ -125,22 +132,43 @@ impl WriteTxn<'_> {
         before
     }
 
-    /// Deletes the existing keys of a range and returns their metadata, in key order. Deleting nothing is not
-    /// a change.
-    pub fn delete_range(&mut self, range: &KeyRange) -> Vec<(Bytes, KeyInfo)> {
+    /// Deletes the existing keys of a range in key order, and returns their number. `deleted` gets the last metadata of each.
+    /// Deleting nothing is not a change.
+    pub fn delete_range(&mut self, range: &KeyRange, mut deleted: impl FnMut(KeyInfo)) -> usize {
         if let KeyRange::Key(key) = range {
-            let Some(info) = self.lookup(key) else { return Vec::new() };
-            return vec![(self.delete(key), info)];
+            let Some(info) = self.lookup(key) else { return 0 };
+            deleted(info);
+            self.overlay.push(Event::tombstone(key, self.next_change()));
+            return 1;
         }
-        let mut found: Vec<(Box<[u8]>, KeyInfo)> = Vec::new();
-        let index = self.writer.shared.state.read().index.clone();
-        let source = Source::latest(&index, self.revision(), Some(&self.overlay));
-        source.visit(range, |key, version| {
-            found.push((key.into(), version.info()));
-            std::ops::ControlFlow::Continue(())
+        self.delete_all(|txn, delete| {
+            let index = txn.writer.shared.state.read().index.clone();
+            Source::latest(&index, txn.revision(), Some(&txn.overlay)).visit(range, |key, version| {
+                deleted(version.info());
+                delete(key);
+                std::ops::ControlFlow::Continue(())
+            });
+        })
+    }
+
+    /// Deletes those of `keys` that exist, in this order. No key may occur twice. Ascending keys need the least memory.
+    pub fn delete_keys(&mut self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
+        self.delete_all(|txn, delete| {
+            keys.filter(|key| txn.lookup(key.as_ref()).is_some()).for_each(|key| delete(key.as_ref()));
         });
-        drop(index);
-        found.into_iter().map(|(key, info)| (self.delete(&key), info)).collect()
+    }
+
+    /// Deletes the keys that `find` passes to its second argument, and returns their number.
+    fn delete_all(&mut self, find: impl FnOnce(&Self, &mut dyn FnMut(&[u8]))) -> usize {
+        let (mut events, mut packer, mut at) = (Events::default(), Packer::default(), self.next_change());
+        find(self, &mut |key| {
+            packer.push(key, at, &mut events);
+            at.sub += 1;
+        });
+        packer.finish(&mut events);
+        let count = events.len();
+        self.overlay.append(events);
+        count
     }
 
     /// Publishes the changes under the next revision. Returns `None` if there are none.
@@ -148,40 +176,31 @@ impl WriteTxn<'_> {
         if self.overlay.is_empty() {
             return None;
         }
-        let shared = &self.writer.shared;
+        let (shared, events) = (&self.writer.shared, self.overlay.into_changes());
         // Rows are inserted first, since every version in the index must have its row.
-        for event in self.overlay.changes() {
+        for event in events.listed() {
             shared.backend.insert_row(event.revision.to_row_key(), event.row());
         }
-        let revision = self.writer.current + 1;
-        let changes = self.overlay.into_changes();
-        if changes.len() <= MAX_CHANGES_IN_PLACE {
-            let mut state = shared.state.write();
-            changes.iter().for_each(|event| state.index.push(&event.key, event.version()));
-            state.current = revision;
-        } else {
-            // This lock excludes compaction, which changes the index too, and admits readers.
-            let state = shared.state.upgradable_read();
-            let mut index = state.index.clone();
-            changes.iter().for_each(|event| index.push(&event.key, event.version()));
-            let mut state = parking_lot::RwLockUpgradableReadGuard::upgrade(state);
-            let before = std::mem::replace(&mut state.index, index);
-            state.current = revision;
-            drop(state);
-            drop(before);
+        for deletions in events.packed() {
+            shared.backend.insert_tombstones(std::sync::Arc::clone(&deletions.rows));
         }
+        let (revision, count) = (self.writer.current + 1, events.len());
+        let _long = (count > CHANGES_PER_STEP).then(|| shared.long_commit.lock());
+        let mut state = shared.state.write();
+        state.is_committing = true;
+        for at in 0..count {
+            if at > 0 && at % CHANGES_PER_STEP == 0 {
+                // Readers are at the revision before, and ignore the new versions.
+                RwLockWriteGuard::bump(&mut state);
+            }
+            state.index.push(events.key(at), events.version(at));
+        }
+        (state.current, state.is_committing) = (revision, false);
         self.writer.current = revision;
-        Some(Committed { revision, events: changes })
+        Some(Committed { revision, events })
     }
 
     fn next_change(&self) -> Revision {
         Revision { main: self.writer.current + 1, sub: self.overlay.len() as i64 }
-    }
-
-    fn delete(&mut self, key: &[u8]) -> Bytes {
-        let event = Event::tombstone(key, self.next_change());
-        let key = event.key.clone();
-        self.overlay.push(event);
-        key
     }
 }

@@ -25,6 +25,8 @@ struct World {
     /// The hashes of the latest compactions since the start, by etcd's rules.
     begun_from: Vec<HashKv>,
     letters: u64,
+    /// The keys that some transactions put at once, so that deleting them makes packed rows.
+    bulk: usize,
 }
 
 fn small_flushes() -> Options {
@@ -39,7 +41,7 @@ impl World {
         let (store, writer, _) = Store::open(backend.clone()).unwrap();
         let letters = rng.pick(&[2, 5, 12]);
         let (model, sealed) = (Model::new(), vec![Model::new()]);
-        World { rng, disk, backend, store, writer, model, sealed, begun_from: Vec::new(), letters }
+        World { rng, disk, backend, store, writer, model, sealed, begun_from: Vec::new(), letters, bulk: 0 }
     }
 
     fn seal(&mut self, ops: Vec<backend::TableOp>) {
@@ -63,7 +65,17 @@ impl World {
         let mut model = self.model.clone();
         let mut txn = self.writer.begin();
         assert_eq!(txn.base_revision(), model.current);
-        let many = if self.rng.one_in(30) { self.rng.pick(&[40, 400]) } else { 4 };
+        if self.bulk > 0 && self.rng.one_in(3) {
+            for key in (0..self.bulk).map(|number| Bytes::from(format!("a{number:04}"))) {
+                txn.put(key.clone(), Bytes::new(), 0);
+                model.put(&key, &Bytes::new(), 0);
+            }
+        }
+        if self.bulk > 0 && self.rng.one_in(2) {
+            let range = KeyRange::prefix(&"a".into());
+            assert_eq!(txn.delete_range(&range, drop), model.delete_range(&range).len());
+        }
+        let many = if self.bulk == 0 && self.rng.one_in(30) { self.rng.pick(&[40, 400]) } else { 4 };
         for _ in 0..=self.rng.below(many) {
             let key = random_key(&mut self.rng, self.letters);
             match self.rng.below(8) {
@@ -81,9 +93,7 @@ impl World {
                 }
                 4 => {
                     let range = random_range(&mut self.rng, self.letters);
-                    let output: Vec<Vec<u8>> =
-                        txn.delete_range(&range).into_iter().map(|(key, _)| key.to_vec()).collect();
-                    assert_eq!(output, model.delete_range(&range), "{range:?}");
+                    assert_eq!(txn.delete_range(&range, drop), model.delete_range(&range).len(), "{range:?}");
                 }
                 5 => {
                     let found = txn.value(&key).unwrap().map(|record| record.decode().value.to_vec());
@@ -103,7 +113,7 @@ impl World {
         assert_eq!(committed.is_some(), model.commit());
         if let Some(committed) = committed {
             assert_eq!(committed.revision, revision);
-            let output: Vec<_> = committed.events.iter().map(flat).collect();
+            let output: Vec<_> = committed.events.iter().map(|event| flat(&event)).collect();
             assert_eq!(output, model.events(revision, revision));
         }
         self.model = model;
@@ -230,11 +240,11 @@ impl World {
             let all_but_last: usize = piece
                 .events
                 .iter()
-                .filter(|e| e.revision.main < piece.events.last().unwrap().revision.main)
+                .filter(|e| e.revision.main < piece.events.revision(piece.events.len() - 1).main)
                 .map(|e| e.record.len())
                 .sum();
             assert!(all_but_last < max_bytes, "at most one revision passes the bound");
-            output.extend(piece.events.iter().map(flat));
+            output.extend(piece.events.iter().map(|event| flat(&event)));
             next = piece.next;
         }
         let mut expected = self.model.events(from.max(0), to.min(self.model.current));
@@ -300,7 +310,11 @@ fn random_key(rng: &mut Random, letters: u64) -> Bytes {
 }
 
 fn random_value(rng: &mut Random) -> Bytes {
-    vec![b'0' + rng.below(4) as u8; rng.below(4) as usize].into()
+    // Sorting by value needs several passes for long values that differ late.
+    let runs = if rng.one_in(3) { 4 } else { 1 };
+    let run =
+        |_| vec![rng.below(3) as u8; rng.pick(&[0, 1, 2, if runs > 1 { 23 } else { 3 }, 23 * (runs - 1)])];
+    (0..runs).flat_map(run).collect()
 }
 
 fn random_range(rng: &mut Random, letters: u64) -> KeyRange {
@@ -377,4 +391,18 @@ fn the_store_agrees_with_the_model() {
         let mut world = World::new(seed);
         (0..150).for_each(|_| world.step());
     });
+}
+
+#[test]
+fn packed_deletions_agree_with_the_model() {
+    let mut packed = 0;
+    let all = testkit::seeds::each(0..4, |seed| {
+        let mut world = World { bulk: 1_030, letters: 2, ..World::new(seed) };
+        for _ in 0..25 {
+            world.step();
+            let last = world.store.history(world.model.current, i64::MAX, 1, &mut |_| true);
+            packed += usize::from(last.unwrap().events.has_packed());
+        }
+    });
+    assert!(!all || packed > 5, "only {packed} steps had packed deletions");
 }

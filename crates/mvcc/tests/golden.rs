@@ -78,7 +78,7 @@ impl Machine {
                 );
                 match output {
                     Ok(history) => {
-                        for event in history.events {
+                        for event in history.events.iter() {
                             let kind = if event.tombstone { "delete" } else { "put" };
                             let key = String::from_utf8_lossy(&event.key);
                             writeln!(self.output, "{} {kind} {key}", event.revision).unwrap();
@@ -158,7 +158,7 @@ fn change(txn: &mut WriteTxn<'_>, command: &str, output: &mut String) {
             txn.put(bytes(key), bytes(value), lease);
         }
         ["delete", keys] => {
-            if txn.delete_range(&range(keys)).is_empty() {
+            if txn.delete_range(&range(keys), drop) == 0 {
                 *output += "nothing to delete\n";
             }
         }

@@ -69,7 +69,8 @@ fn a_tombstone_without_other_rows_is_not_a_key() {
     let (store, mut writer, opened) = Store::open(with_rows(rows, ops)).unwrap();
     assert_eq!((opened.keys, opened.rows), (1, 2));
     let output = store.history(5, 9, usize::MAX, &mut |_| true).unwrap();
-    let output: Vec<_> = output.events.iter().map(|e| (e.revision.main, e.tombstone, &e.key[..])).collect();
+    let output: Vec<_> =
+        output.events.listed().iter().map(|e| (e.revision.main, e.tombstone, &e.key[..])).collect();
     assert_eq!(output, [(5, true, &b"a"[..]), (6, false, b"b")]);
     let mut txn = writer.begin();
     assert!(txn.put(Bytes::from_static(b"a"), Bytes::new(), 0).is_none());
@@ -119,7 +120,7 @@ fn the_index_of_a_large_store_is_rebuilt() {
         let key = KeyRange::Key(name(i).into());
         let mut txn = writer.begin();
         if rng.one_in(5) {
-            txn.delete_range(&key);
+            txn.delete_range(&key, drop);
         }
         txn.put(name(rng.below(30_000)).into(), Bytes::from(i.to_string()), i as i64 % 3);
         txn.commit();

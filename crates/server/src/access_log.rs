@@ -132,6 +132,9 @@ impl KeyOperation {
 /// Stands in the place of a method where a lease has expired.
 pub const EXPIRED: &str = "lease-expired";
 
+/// The most keys of an expired lease in one entry of the access log.
+const EXPIRED_KEYS_PER_ENTRY: usize = 10_000;
+
 impl AccessLog {
     /// Tells which keys an applied entry has deleted, if it ends a lease that nobody has renewed. `data` is the entry's payload.
     pub(crate) fn expired(&self, data: &[u8], applied: &Applied, took: Duration) {
@@ -143,20 +146,22 @@ impl AccessLog {
         else {
             return;
         };
-        let operation = |event: &mvcc::Event| KeyOperation {
+        let request = InternalRaftRequest::decode(data).ok().and_then(|request| request.lease_revoke);
+        let mut operations = events.iter().map(|event| KeyOperation {
             deleted: 1,
             ..KeyOperation::on(OperationKind::Delete, event.key.clone())
-        };
-        let operations: Vec<KeyOperation> = events.iter().map(operation).collect();
-        let request = InternalRaftRequest::decode(data).ok().and_then(|request| request.lease_revoke);
-        (self.write)(&AccessEntry {
-            method: EXPIRED,
-            took,
-            operations: &operations,
-            lease: request.map_or(0, |revoke| revoke.id),
-            revision: *revision,
-            code: "OK",
-            ..AccessEntry::default()
         });
+        // In parts, since a lease may have millions of keys.
+        for _ in 0..events.len().div_ceil(EXPIRED_KEYS_PER_ENTRY) {
+            (self.write)(&AccessEntry {
+                method: EXPIRED,
+                took,
+                operations: &operations.by_ref().take(EXPIRED_KEYS_PER_ENTRY).collect::<Vec<_>>(),
+                lease: request.map_or(0, |revoke| revoke.id),
+                revision: *revision,
+                code: "OK",
+                ..AccessEntry::default()
+            });
+        }
     }
 }

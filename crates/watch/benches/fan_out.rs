@@ -44,17 +44,17 @@ impl History for Past {
         let (mut events, mut bytes) = (Vec::new(), 0);
         for event in &self.0[from as usize - 2..to as usize - 1] {
             if bytes > max_bytes {
-                return Ok(Chunk { events, next: event.revision.main });
+                return Ok(Chunk { events: events.into(), next: event.revision.main });
             }
             if filter(&event.key) {
                 bytes += event.record.len();
                 events.push(event.clone());
             }
         }
-        Ok(Chunk { events, next: to + 1 })
+        Ok(Chunk { events: events.into(), next: to + 1 })
     }
 
-    fn previous(&self, events: &[Event]) -> Result<Box<dyn watch::Previous>, HistoryError> {
+    fn previous(&self, events: &watch::Events) -> Result<Box<dyn watch::Previous>, HistoryError> {
         Ok(Box::new(vec![None; events.len()]))
     }
 
@@ -118,7 +118,7 @@ fn fan_out(watchers: usize, streams: usize, per_batch: i64) {
     let (mut publishing, mut pulling) = (Duration::ZERO, Duration::ZERO);
     let mut frames = 0;
     for _ in 0..batches {
-        let events = (revision + 1..=revision + per_batch).map(|at| put("key", at)).collect();
+        let events: Vec<Event> = (revision + 1..=revision + per_batch).map(|at| put("key", at)).collect();
         revision += per_batch;
         let batch = Arc::new(Batch::new(events).unwrap());
         let start = Instant::now();

@@ -1,12 +1,12 @@
 //! The events of some consecutive revisions.
 
-use crate::Event;
+use mvcc::Events;
 
 /// All events of the revisions `first..=last`, from one batch of applied entries. All hubs share it.
 #[derive(Clone, Debug)]
 pub struct Batch {
     /// Complete revisions in ascending order.
-    pub events: Vec<Event>,
+    pub events: Events,
     /// The first revision in the batch.
     pub first: i64,
     /// The last revision in the batch.
@@ -20,9 +20,11 @@ impl Batch {
     ///
     /// # Panics
     /// When the events are not in ascending order.
-    pub fn new(events: Vec<Event>) -> Option<Batch> {
-        let (first, last) = (events.first()?.revision.main, events.last()?.revision.main);
-        for pair in events.windows(2) {
+    pub fn new(events: impl Into<Events>) -> Option<Batch> {
+        let events = events.into();
+        let last = events.revision(events.len().checked_sub(1)?).main;
+        let first = events.revision(0).main;
+        for pair in events.listed().windows(2) {
             let (a, b) = (pair[0].revision, pair[1].revision);
             assert!(a < b, "events out of order: {a:?} before {b:?}");
         }

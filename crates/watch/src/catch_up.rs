@@ -79,7 +79,7 @@ impl Hub {
         let mut members = std::mem::take(&mut unsynced.groups[key].members);
         let Hub { watchers, streams, options, counts, woken, revision, .. } = self;
         let mut distributor = Distributor { watchers, streams, options, counts, woken };
-        distributor.deliver(&mut members, &chunk.events, Some(*revision), &mut |_, _| {
+        distributor.deliver(&mut members, &chunk.events, 0, Some(*revision), &mut |_, _| {
             unreachable!("the events of one step always fit into a queue")
         });
         self.streams[stream].unsynced.groups[key].members = members;

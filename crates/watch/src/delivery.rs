@@ -3,10 +3,13 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use mvcc::{Events, Segment};
 
-use crate::Event;
 use crate::frame::{Body, element_len};
 use crate::history::{History, HistoryError, Previous};
+
+/// The most bytes that the encoding of a deletion has beside its stored record.
+const PACKED_OVERHEAD: usize = 24;
 
 /// The events of some complete revisions for one group of watchers.
 #[derive(Debug)]
@@ -19,7 +22,7 @@ pub(crate) struct Delivery {
     /// events, the hub's revision for events from history.
     pub(crate) header: i64,
     /// The events, in order. Long responses share them, and not the delivery: its references count its queues.
-    pub(crate) events: Arc<[Event]>,
+    pub(crate) events: Arc<Events>,
     /// Memory use, in bytes.
     pub(crate) weight: usize,
     plain: OnceLock<Body>,
@@ -41,19 +44,18 @@ enum WithPrevious {
 pub(crate) enum Encoded<'a> {
     /// The encoded events, and their previous pairs if the watcher wants them.
     Body(&'a Body, Option<&'a [Option<Bytes>]>),
-    /// The previous pairs are long, and were not read.
-    Long(&'a Arc<dyn Previous>),
+    /// The events or their previous pairs are long, and are encoded while they are sent.
+    Long(Option<&'a Arc<dyn Previous>>),
 }
 
 impl Delivery {
-    fn new(events: Vec<Event>, header: Option<i64>) -> Arc<Delivery> {
-        let (first, last) = match (events.first(), events.last()) {
-            (Some(first), Some(last)) => (first.revision.main, last.revision.main),
-            _ => unreachable!("a delivery has events"),
-        };
+    fn new(events: Events, header: Option<i64>) -> Arc<Delivery> {
+        assert!(!events.is_empty(), "a delivery has events");
+        let (first, last) = (events.revision(0).main, events.revision(events.len() - 1).main);
         // Records count twice because the encoded body holds a copy. The rest is the event itself with
         // its allocations.
-        let weight = events.iter().map(|event| 2 * event.record.len() + event.key.len() + 192).sum();
+        let listed = events.listed().iter().map(|event| 2 * event.record.len() + event.key.len() + 192);
+        let weight = listed.chain(events.packed().map(mvcc::Deletions::bytes)).sum();
         Arc::new(Delivery {
             first,
             last,
@@ -68,15 +70,15 @@ impl Delivery {
     /// Splits `events` into deliveries of complete revisions, each of at most `max_bytes` and `max_events`
     /// unless a single revision has more.
     pub(crate) fn cut<'a>(
-        events: impl Iterator<Item = &'a Event>,
+        events: impl Iterator<Item = Segment<'a>>,
         header: Option<i64>,
         max_bytes: usize,
         max_events: usize,
     ) -> Vec<Arc<Delivery>> {
         let mut deliveries = Vec::new();
-        let (mut whole, mut whole_bytes) = (Vec::new(), 0);
-        let (mut revision, mut revision_bytes) = (Vec::<Event>::new(), 0);
-        let mut close = |revision: &mut Vec<Event>, revision_bytes: &mut usize| {
+        let (mut whole, mut whole_bytes) = (Events::default(), 0);
+        let (mut revision, mut revision_bytes) = (Events::default(), 0);
+        let mut close = |revision: &mut Events, revision_bytes: &mut usize| {
             let full = whole_bytes + *revision_bytes > max_bytes || whole.len() + revision.len() > max_events;
             if full && !whole.is_empty() {
                 deliveries.push(Delivery::new(std::mem::take(&mut whole), header));
@@ -85,14 +87,19 @@ impl Delivery {
             whole.append(revision);
             whole_bytes += std::mem::take(revision_bytes);
         };
-        for event in events {
+        for segment in events {
+            let (main, bytes) = match &segment {
+                Segment::One(event) => (event.revision.main, element_len(event, None)),
+                Segment::Packed(deletions) => {
+                    (deletions.revision(0).main, deletions.bytes() + PACKED_OVERHEAD * deletions.count())
+                }
+            };
             // Planted: one revision in several responses.
-            let split = planted::is("events-split");
-            if revision.last().is_some_and(|last| last.revision.main != event.revision.main || split) {
+            if !revision.is_empty() && (revision.revision(0).main != main || planted::is("events-split")) {
                 close(&mut revision, &mut revision_bytes);
             }
-            revision_bytes += element_len(event, None);
-            revision.push(event.clone());
+            revision_bytes += bytes;
+            revision.push_segment(segment);
         }
         close(&mut revision, &mut revision_bytes);
         if !whole.is_empty() {
@@ -104,11 +111,14 @@ impl Delivery {
     /// The events from `revision` on, for a watcher that starts there.
     pub(crate) fn trimmed(&self, revision: i64) -> Arc<Delivery> {
         let header = Some(self.header);
-        let kept = self.events.iter().filter(|event| event.revision.main >= revision).cloned().collect();
+        let mut kept = Events::default();
+        for segment in self.events.segments(self.events.before(revision)..self.events.len()) {
+            kept.push_segment(segment);
+        }
         Delivery::new(kept, header)
     }
 
-    /// Encodes the events, unless they have more than `max_bytes` with their previous pairs.
+    /// Encodes the events, unless they are packed or have more than `max_bytes` with their previous pairs.
     ///
     /// # Errors
     /// When previous pairs are needed and cannot be read.
@@ -118,12 +128,18 @@ impl Delivery {
         max_bytes: usize,
         history: &dyn History,
     ) -> Result<Encoded<'_>, HistoryError> {
+        if !prev_kv && self.events.has_packed() {
+            return Ok(Encoded::Long(None));
+        }
         if !prev_kv {
-            return Ok(Encoded::Body(self.plain.get_or_init(|| Body::of_events(&self.events, None)), None));
+            return Ok(Encoded::Body(
+                self.plain.get_or_init(|| Body::of_events(self.events.listed(), None)),
+                None,
+            ));
         }
         Ok(match self.with_previous(max_bytes, history)? {
             WithPrevious::Read { pairs, body } => Encoded::Body(body, Some(pairs)),
-            WithPrevious::Long(previous) => Encoded::Long(previous),
+            WithPrevious::Long(previous) => Encoded::Long(Some(previous)),
         })
     }
 
@@ -132,13 +148,17 @@ impl Delivery {
             return Ok(known);
         }
         let previous = history.previous(&self.events)?;
-        let lengths =
-            self.events.iter().enumerate().map(|(at, event)| element_len(event, previous.length(at)));
-        let found = if lengths.sum::<usize>() > max_bytes {
+        let lengths = self
+            .events
+            .listed()
+            .iter()
+            .enumerate()
+            .map(|(at, event)| element_len(event, previous.length(at)));
+        let found = if self.events.has_packed() || lengths.sum::<usize>() > max_bytes {
             WithPrevious::Long(previous.into())
         } else {
             let pairs = previous.read(0..self.events.len())?;
-            WithPrevious::Read { body: Body::of_events(&self.events, Some(&pairs)), pairs }
+            WithPrevious::Read { body: Body::of_events(self.events.listed(), Some(&pairs)), pairs }
         };
         Ok(self.with_previous.get_or_init(|| found))
     }

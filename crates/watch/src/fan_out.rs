@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::Event;
+use mvcc::Events;
+
 use crate::arena::{Arena, Key};
 use crate::batch::Batch;
 use crate::delivery::Delivery;
@@ -22,11 +23,11 @@ impl Hub {
             return;
         }
         self.skip_to(batch.first - 1);
-        let news = batch.events.partition_point(|event| event.revision.main <= self.revision);
+        let news = batch.events.before(self.revision + 1);
         let mut evicted = Vec::new();
         let Hub { synced, watchers, streams, options, counts, woken, .. } = self;
         let mut distributor = Distributor { watchers, streams, options, counts, woken };
-        distributor.deliver(synced, &batch.events[news..], None, &mut |key, at| evicted.push((key, at)));
+        distributor.deliver(synced, &batch.events, news, None, &mut |key, at| evicted.push((key, at)));
         for (watcher, position) in evicted {
             self.unregister(watcher);
             self.watchers[watcher].min_revision = position;
@@ -65,19 +66,20 @@ pub(crate) struct Distributor<'a> {
 }
 
 impl Distributor<'_> {
-    /// Adds `events` to the queues of the watchers in `registry` that match them. `header` is the revision in
+    /// Adds `events` from position `from` on to the queues of the watchers in `registry` that match them. `header` is the revision in
     /// the responses' headers, by default that of the last event. If a watcher's stream has no room for a
     /// delivery, the watcher gets neither that nor later ones, and `evicted` is called once with its first
     /// missing revision.
     pub(crate) fn deliver(
         &mut self,
         registry: &mut Registry,
-        events: &[Event],
+        events: &Events,
+        from: usize,
         header: Option<i64>,
         evicted: &mut dyn FnMut(Key, i64),
     ) {
-        for (group, hits) in registry.match_events(events) {
-            let chosen = hits.iter().map(|&at| &events[at as usize]);
+        for (group, hits) in registry.match_events(events, from) {
+            let chosen = hits.into_iter().flat_map(|positions| events.segments(positions));
             let (bytes, count) = (self.options.response_bytes, self.options.response_events);
             for delivery in Delivery::cut(chosen, header, bytes, count) {
                 for &key in registry.members(group) {

@@ -31,8 +31,8 @@ pub struct Identity {
 pub struct Frame {
     prefix: Prefix,
     body: Body,
-    /// Events behind the body that are encoded while the frame is sent.
-    long: Option<Box<LongEvents>>,
+    /// Events behind the body that are encoded while the frame is sent, and the length of their encoding.
+    long: Option<Box<(LongEvents, usize)>>,
     watch_id: i64,
     events: usize,
 }
@@ -43,12 +43,19 @@ impl Frame {
     }
 
     pub(crate) fn long(prefix: Prefix, watch_id: i64, long: LongEvents) -> Frame {
-        Frame { prefix, body: Body::Empty, watch_id, events: long.events(), long: Some(Box::new(long)) }
+        let length = long.encoded_len();
+        Frame {
+            prefix,
+            body: Body::Empty,
+            watch_id,
+            events: long.events(),
+            long: Some(Box::new((long, length))),
+        }
     }
 
     /// The size of the encoded message in bytes.
     pub fn encoded_len(&self) -> usize {
-        self.prefix.as_ref().len() + self.body.len() + self.long.as_ref().map_or(0, |long| long.encoded_len())
+        self.prefix.as_ref().len() + self.body.len() + self.long.as_ref().map_or(0, |long| long.1)
     }
 
     /// Appends the encoded message to `out`.
@@ -61,7 +68,7 @@ impl Frame {
             out.put_slice(piece);
         }
         if let Some(long) = &self.long {
-            for piece in LongEvents::clone(long) {
+            for piece in long.0.clone() {
                 out.put_slice(&piece?);
             }
         }
@@ -72,7 +79,7 @@ impl Frame {
     pub fn into_pieces(self) -> Pieces {
         let mut encoded = vec![Bytes::copy_from_slice(self.prefix.as_ref())];
         encoded.extend_from_slice(self.body.pieces());
-        Pieces { encoded: encoded.into_iter(), long: self.long }
+        Pieces { encoded: encoded.into_iter(), long: self.long.map(|long| Box::new(long.0)) }
     }
 
     /// The encoded message in one piece.
@@ -292,7 +299,10 @@ impl BodyWriter {
     /// Appends one element of the `events` field.
     pub(crate) fn event(&mut self, event: &Event, prev: Option<&Bytes>) {
         self.open.put_u8(Self::EVENTS);
-        encode_varint(event_len(event, prev.map(Bytes::len)) as u64, &mut self.open);
+        encode_varint(
+            event_len(event.tombstone, event.record.len(), prev.map(Bytes::len)) as u64,
+            &mut self.open,
+        );
         if event.tombstone {
             self.open.put_slice(&Self::TYPE_DELETE);
         }
@@ -330,13 +340,18 @@ fn field_len(len: usize) -> usize {
     1 + encoded_len_varint(len as u64) + len
 }
 
-/// The size of an encoded `mvccpb.Event` whose previous pair has `prev` bytes.
-fn event_len(event: &Event, prev: Option<usize>) -> usize {
-    let kind = if event.tombstone { BodyWriter::TYPE_DELETE.len() } else { 0 };
-    kind + field_len(event.record.len()) + prev.map_or(0, field_len)
+/// The size of an encoded `mvccpb.Event` whose record and previous pair have so many bytes.
+fn event_len(tombstone: bool, record: usize, prev: Option<usize>) -> usize {
+    let kind = if tombstone { BodyWriter::TYPE_DELETE.len() } else { 0 };
+    kind + field_len(record) + prev.map_or(0, field_len)
 }
 
 /// The size of an event as an element of a response's `events` field.
 pub(crate) fn element_len(event: &Event, prev: Option<usize>) -> usize {
-    field_len(event_len(event, prev))
+    element_len_of(event.tombstone, event.record.len(), prev)
+}
+
+/// The same by the kind of the event and the length of its record.
+pub(crate) fn element_len_of(tombstone: bool, record: usize, prev: Option<usize>) -> usize {
+    field_len(event_len(tombstone, record, prev))
 }

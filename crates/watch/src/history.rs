@@ -4,8 +4,7 @@ use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
-
-use crate::Event;
+use mvcc::Events;
 
 /// A source of past events: [`mvcc::Store`], or a list in tests.
 pub trait History {
@@ -29,7 +28,7 @@ pub trait History {
     ///
     /// # Errors
     /// [`HistoryError::Failed`] when the storage cannot be read.
-    fn previous(&self, events: &[Event]) -> Result<Box<dyn Previous>, HistoryError>;
+    fn previous(&self, events: &Events) -> Result<Box<dyn Previous>, HistoryError>;
 
     /// Events below this revision were compacted.
     fn compact_revision(&self) -> i64;
@@ -62,7 +61,7 @@ impl Previous for Vec<Option<Bytes>> {
 #[derive(Clone, Debug)]
 pub struct Chunk {
     /// The events, in order.
-    pub events: Vec<Event>,
+    pub events: Events,
     /// The first revision that was not read.
     pub next: i64,
 }

@@ -159,6 +159,7 @@ impl Hub {
         if floor > self.revision {
             open.progress_requests.add_floor(floor);
         }
+        open.watcher_bytes += request.memory();
         if request.progress_notify {
             open.notified += 1;
             if open.notified == 1 {
@@ -237,6 +238,11 @@ impl Hub {
         }
         self.answer_progress(stream.0);
         next
+    }
+
+    /// The [memory](WatchRequest::memory) of a stream's watchers.
+    pub fn watcher_bytes(&self, stream: StreamId) -> usize {
+        self.streams.get(stream.0).map_or(0, |open| open.watcher_bytes)
     }
 
     /// Whether so many control responses are queued that the caller should read no more requests from the
@@ -326,6 +332,7 @@ impl Hub {
         self.interest.remove(&watcher.request.range);
         let stream = &mut self.streams[watcher.stream];
         stream.active -= 1;
+        stream.watcher_bytes -= watcher.request.memory();
         for queued in watcher.queue {
             self.counts.pending_events -= queued.delivery.events.len();
             self.counts.pending_bytes -= stream.memory.release(queued);

@@ -93,7 +93,7 @@ pub use frame::{Frame, Identity, Pieces};
 pub use history::{Chunk, History, HistoryError, Previous};
 pub use hub::{Counts, Hub, StreamId};
 pub use interest::Interest;
-pub use mvcc::Event;
+pub use mvcc::{Event, Events};
 pub use options::Options;
 pub use request::{Filters, WatchRequest};
 

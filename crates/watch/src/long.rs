@@ -1,12 +1,12 @@
-//! Events whose previous pairs are too long to be read at once, such as those of a deleted prefix.
+//! Events that are too long to be encoded at once, alone or with their previous pairs, such as those of a deleted prefix.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mvcc::{Event, Events};
 
-use crate::Event;
-use crate::frame::{Body, element_len};
+use crate::frame::{Body, element_len_of};
 use crate::history::{HistoryError, Previous};
 
 /// The bytes that are read and encoded at a time, unless one event has more.
@@ -16,8 +16,9 @@ const PIECE: usize = 64 << 10;
 #[derive(Clone, Debug)]
 pub(crate) struct LongEvents {
     /// All events of the delivery.
-    pub(crate) events: Arc<[Event]>,
-    pub(crate) previous: Arc<dyn Previous>,
+    pub(crate) events: Arc<Events>,
+    /// None if the watcher does not want them.
+    pub(crate) previous: Option<Arc<dyn Previous>>,
     /// The positions of the events that are left.
     pub(crate) left: Range<usize>,
 }
@@ -30,7 +31,8 @@ impl LongEvents {
 
     /// The encoded size of the event at a position of the delivery.
     pub(crate) fn element_len(&self, at: usize) -> usize {
-        element_len(&self.events[at], self.previous.length(at))
+        let (tombstone, record) = self.events.shape(at);
+        element_len_of(tombstone, record, self.previous.as_ref().and_then(|previous| previous.length(at)))
     }
 
     /// The encoded size of the events that are left.
@@ -47,11 +49,12 @@ impl LongEvents {
     /// Takes the first whole revisions: as many as have at most `bytes` bytes, but at least one.
     pub(crate) fn take_revisions(&mut self, bytes: usize) -> LongEvents {
         let (events, fits) = (&self.events, self.end_within(bytes));
-        let is_border =
-            |&at: &usize| at == self.left.end || events[at].revision.main != events[at - 1].revision.main;
-        let end = (self.left.start + 1..=fits).rev().find(is_border);
-        let end = end.or_else(|| (self.left.start + 1..=self.left.end).find(is_border));
-        self.take_until(end.unwrap_or(self.left.end))
+        if fits == self.left.end {
+            return self.take_until(fits);
+        }
+        let first = events.revision(self.left.start).main;
+        let end = events.before(events.revision(fits).main.max(first + 1));
+        self.take_until(end.min(self.left.end))
     }
 
     fn end_within(&self, bytes: usize) -> usize {
@@ -77,7 +80,8 @@ impl Iterator for LongEvents {
             return None;
         }
         let events = self.take_events(PIECE).left;
-        let pairs = self.previous.read(events.clone());
-        Some(pairs.map(|pairs| Body::of_events(&self.events[events], Some(&pairs)).pieces().concat().into()))
+        let pairs = self.previous.as_ref().map(|previous| previous.read(events.clone())).transpose();
+        let events: Vec<Event> = events.map(|at| self.events.get(at).into_owned()).collect();
+        Some(pairs.map(|pairs| Body::of_events(&events, pairs.as_deref()).pieces().concat().into()))
     }
 }

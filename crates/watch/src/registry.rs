@@ -7,11 +7,12 @@
 use std::collections::HashMap;
 use std::collections::hash_map::DefaultHasher;
 use std::hash::BuildHasherDefault;
+use std::ops::Range;
 
 use api::key_range::KeyRange;
 use bytes::Bytes;
+use mvcc::{Events, Segment};
 
-use crate::Event;
 use crate::arena::Key;
 use crate::intervals::Intervals;
 use crate::request::Filters;
@@ -31,8 +32,26 @@ pub(crate) struct Group {
     /// The watchers. Their order depends only on the calls.
     pub(crate) members: Vec<Key>,
     /// Positions of matching events in the current batch; empty between batches.
-    hits: Vec<u32>,
+    hits: Vec<Range<usize>>,
 }
+
+impl Group {
+    /// Adds matching events. True if they are the first of the batch.
+    fn hit(&mut self, tombstone: bool, positions: Range<usize>) -> bool {
+        if positions.is_empty() || !self.filters.pass(tombstone) {
+            return false;
+        }
+        let is_first = self.hits.is_empty();
+        match self.hits.last_mut() {
+            Some(last) if last.end == positions.start => last.end = positions.end,
+            _ => self.hits.push(positions),
+        }
+        is_first
+    }
+}
+
+/// Searching packed keys for the range of a group takes about as long as looking up the groups of so many keys.
+const LOOKUPS_PER_SEARCH: usize = 8;
 
 const NO_GROUP: u32 = u32::MAX;
 
@@ -145,28 +164,42 @@ impl Registry {
         self.keys.contains_key(key) || !self.ranges.stab(key, |_| false)
     }
 
-    /// The groups that match at least one of `events`, each with the positions of its events, in the order of
-    /// their first event.
-    pub(crate) fn match_events(&mut self, events: &[Event]) -> Vec<(u32, Vec<u32>)> {
+    /// The groups that match at least one of `events` from position `from` on, each with the positions of its events, in
+    /// the order of their first event.
+    pub(crate) fn match_events(&mut self, events: &Events, from: usize) -> Vec<(u32, Vec<Range<usize>>)> {
         let Registry { keys, ranges, groups, .. } = self;
-        let mut touched = Vec::new();
-        for (position, event) in events.iter().enumerate() {
-            let mut claim = |found: &Groups| {
-                for &group in found.0.iter().filter(|&&group| group != NO_GROUP) {
-                    let Group { filters, hits, .. } = &mut groups[group as usize];
-                    if filters.pass(event.tombstone) {
-                        if hits.is_empty() {
-                            touched.push(group);
-                        }
-                        hits.push(position as u32);
+        let (mut touched, mut position) = (Vec::new(), from);
+        for segment in events.segments(from..events.len()) {
+            let (tombstone, count) = match &segment {
+                Segment::One(event) => (event.tombstone, 1),
+                Segment::Packed(deletions) => (true, deletions.count()),
+            };
+            match segment {
+                // Packed keys are sorted, so a search for each group replaces a lookup for each key.
+                Segment::Packed(deletions) if groups.len() * LOOKUPS_PER_SEARCH < count => {
+                    for (number, group) in (0..).zip(groups.iter_mut()) {
+                        let Range { start, end } = deletions.positions(&group.range);
+                        touched.extend(group.hit(true, position + start..position + end).then_some(number));
                     }
                 }
-                true
-            };
-            if let Some(found) = keys.get(&event.key) {
-                claim(found);
+                _ => (position..position + count).for_each(|at| {
+                    let mut claim = |found: &Groups| {
+                        for &group in found.0.iter().filter(|&&group| group != NO_GROUP) {
+                            touched
+                                .extend(groups[group as usize].hit(tombstone, at..at + 1).then_some(group));
+                        }
+                        true
+                    };
+                    if let Some(found) = keys.get(events.key(at)) {
+                        claim(found);
+                    }
+                    ranges.stab(events.key(at), claim);
+                }),
             }
-            ranges.stab(&event.key, claim);
+            position += count;
+        }
+        if events.has_packed() {
+            touched.sort_by_key(|&group| groups[group as usize].hits[0].start);
         }
         let take = |group: u32| (group, std::mem::take(&mut groups[group as usize].hits));
         touched.into_iter().map(take).collect()

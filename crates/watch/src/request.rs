@@ -61,6 +61,14 @@ impl WatchRequest {
         }
     }
 
+    /// The memory that its watcher occupies in a hub, in bytes.
+    pub fn memory(&self) -> usize {
+        /// Measured with a million watchers of different keys.
+        const WATCHER_BYTES: usize = 600;
+        let end = if let KeyRange::Range { end, .. } = &self.range { end.len() } else { 0 };
+        WATCHER_BYTES + self.range.start().len() + end
+    }
+
     /// Converts a client's message.
     ///
     /// An empty key stands for the smallest one, and unknown filters are ignored. Key and range end are

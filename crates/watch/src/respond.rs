@@ -43,7 +43,7 @@ impl Responder<'_> {
                 _ if taken > 0 => break,
                 Ok(Encoded::Long(previous)) => {
                     let left = 0..delivery.events.len();
-                    let (events, previous) = (Arc::clone(&delivery.events), Arc::clone(previous));
+                    let (events, previous) = (Arc::clone(&delivery.events), previous.cloned());
                     *rest = self.split_long(delivery, LongEvents { events, previous, left });
                     return Ok((rest.pop_front().expect("a delivery has events"), 1));
                 }
@@ -68,7 +68,7 @@ impl Responder<'_> {
         let mut split = Split::new(prefix, self.watch_id, self.options.fragment_bytes);
         for delivery in deliveries.take(taken) {
             let Encoded::Body(_, pairs) = encoded(delivery)? else { unreachable!("it was encoded above") };
-            for (at, event) in delivery.events.iter().enumerate() {
+            for (at, event) in delivery.events.listed().iter().enumerate() {
                 split.add(event, pairs.and_then(|pairs| pairs[at].as_ref()));
             }
         }
@@ -87,7 +87,7 @@ impl Responder<'_> {
         while long.events() > 0 {
             let mut part = long.take_revisions(self.options.response_bytes);
             let is_from_history = delivery.header > delivery.last;
-            let last = delivery.events[part.left.end - 1].revision.main;
+            let last = delivery.events.revision(part.left.end - 1).main;
             let prefix = Prefix::new(
                 self.identity,
                 if is_from_history { delivery.header } else { last },

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use mvcc::{Event, PreviousRecords, ReadError, Store};
+use mvcc::{Events, PreviousRecords, ReadError, Store};
 
 use crate::history::{Chunk, History, HistoryError, Previous};
 
@@ -19,7 +19,7 @@ impl History for Store {
         Ok(Chunk { events: piece.events, next: piece.next })
     }
 
-    fn previous(&self, events: &[Event]) -> Result<Box<dyn Previous>, HistoryError> {
+    fn previous(&self, events: &Events) -> Result<Box<dyn Previous>, HistoryError> {
         Ok(Box::new(Store::previous(self, events)))
     }
 

@@ -21,6 +21,8 @@ pub(crate) struct Stream {
     pub(crate) watchers: BTreeMap<i64, Option<Key>>,
     /// The number of `watchers` that are not `None`.
     pub(crate) active: usize,
+    /// Their [memory](crate::WatchRequest::memory).
+    pub(crate) watcher_bytes: usize,
     /// The first candidate for the next id that the hub chooses.
     pub(crate) next_id: i64,
     pub(crate) queue: VecDeque<Item>,

@@ -68,7 +68,7 @@ impl History for Endless {
         let (mut events, mut bytes) = (Vec::new(), 0);
         for revision in from..=to {
             if bytes > max_bytes {
-                return Ok(Chunk { events, next: revision });
+                return Ok(Chunk { events: events.into(), next: revision });
             }
             let event = self.event(revision);
             if filter(&event.key) {
@@ -76,10 +76,10 @@ impl History for Endless {
                 events.push(event);
             }
         }
-        Ok(Chunk { events, next: to + 1 })
+        Ok(Chunk { events: events.into(), next: to + 1 })
     }
 
-    fn previous(&self, events: &[Event]) -> Result<Box<dyn watch::Previous>, HistoryError> {
+    fn previous(&self, events: &watch::Events) -> Result<Box<dyn watch::Previous>, HistoryError> {
         Ok(Box::new(vec![None; events.len()]))
     }
 

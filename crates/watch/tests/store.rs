@@ -39,16 +39,14 @@ impl State {
                     txn.put(key.clone().into(), value.clone().into(), 0);
                 }
                 Change::Delete(key) => {
-                    txn.delete_range(&KeyRange::Key(key.clone().into()));
+                    txn.delete_range(&KeyRange::Key(key.clone().into()), drop);
                 }
             }
         }
         let committed = txn.commit().unwrap();
         assert_eq!(committed.revision, self.model.revision);
-        let records = |events: &[watch::Event]| -> Vec<Bytes> {
-            events.iter().map(|event| event.record.clone()).collect()
-        };
-        assert_eq!(records(&committed.events), records(&expected));
+        let records = committed.events.iter().map(|event| event.record.clone());
+        assert!(records.eq(expected.iter().map(|event| event.record.clone())));
         self.seal(Vec::new());
     }
 
@@ -325,4 +323,60 @@ fn previous_values_count_for_the_size_of_a_response_and_survive_a_compaction() {
         deleted.extend(previous.map(|kv| (kv.key, kv.value.len())));
     }
     assert_eq!(deleted, keys.into_iter().map(|key| (Bytes::from(key), VALUE)).collect::<Vec<_>>());
+}
+
+#[test]
+fn packed_deletions_give_the_same_responses_as_single_events() {
+    const KEYS: usize = 2_500;
+    let folder = tempfile::tempdir().unwrap();
+    let mut state = State::new(folder.path().join("db"));
+    let key = |number: usize| format!("k{number:04}");
+    state.commit(&(0..KEYS).map(|number| Change::Put(key(number), "old".into())).collect::<Vec<_>>());
+    let mut txn = state.writer.begin();
+    txn.put("a".into(), "before".into(), 0);
+    txn.delete_range(&KeyRange::prefix(&"k".into()), drop);
+    txn.put(key(7).into(), "after".into(), 0);
+    let packed = txn.commit().unwrap().events;
+    let listed: Vec<watch::Event> = packed.iter().map(std::borrow::Cow::into_owned).collect();
+    assert_eq!((packed.listed().len(), listed.len()), (2, KEYS + 2));
+
+    let range = |start, end| KeyRange::range(key(start).into(), key(end).into());
+    let ranges = [
+        KeyRange::all(),
+        range(5, 2_000),
+        range(3, 9),
+        KeyRange::Key(key(KEYS - 1).into()),
+        range(KEYS, 9_999),
+    ];
+    // Without events, the watchers read history. With many others, each key is looked up.
+    let responses = |events: Option<watch::Events>, others: usize| {
+        let mut hub = Hub::with_options(2, Options { fragment_bytes: 9_000, ..Options::default() });
+        let (stream, idle) = (hub.open_stream(), hub.open_stream());
+        (0..others)
+            .for_each(|at| hub.create(idle, WatchRequest::new(KeyRange::Key(format!("z{at}").into())), 2));
+        for (range, kind) in ranges.iter().flat_map(|range| (0..4).map(move |kind| (range.clone(), kind))) {
+            let filters = Filters { no_delete: kind == 3, ..Filters::default() };
+            hub.create(
+                stream,
+                WatchRequest { prev_kv: kind == 1, fragment: kind == 2, filters, ..WatchRequest::new(range) },
+                2,
+            );
+        }
+        match events {
+            Some(events) => hub.publish(&Arc::new(Batch::new(events).unwrap())),
+            None => hub.skip_to(3),
+        }
+        let mut responses: BTreeMap<i64, Vec<Bytes>> = BTreeMap::new();
+        while let Some(frame) = hub.next(stream, &state.store).unwrap() {
+            assert_eq!(frame.to_bytes().len(), frame.encoded_len());
+            responses.entry(frame.watch_id()).or_default().push(frame.to_bytes());
+        }
+        assert_eq!(hub.counts().pending_bytes, 0);
+        responses
+    };
+    let expected = responses(Some(listed.into()), 0);
+    assert!(expected[&2].len() > 4, "fragments");
+    assert!(responses(Some(packed.clone()), 0) == expected);
+    assert!(responses(Some(packed), 400) == expected);
+    assert!(responses(None, 0) == expected);
 }

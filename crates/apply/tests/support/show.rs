@@ -28,7 +28,7 @@ pub fn applied(applied: &Applied) -> String {
         writeln!(out, "  to raft: {:?} {:x}", change.kind, change.node.0).unwrap();
     }
     if let Some((revision, events)) = &applied.events {
-        for event in events {
+        for event in events.iter() {
             assert_eq!(event.revision.main, *revision);
             let record = KeyValue::decode(event.record.clone()).unwrap();
             let what = if event.tombstone {

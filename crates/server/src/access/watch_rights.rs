@@ -233,7 +233,7 @@ mod tests {
         ) -> Result<watch::Chunk, watch::HistoryError> {
             unreachable!("all are synced")
         }
-        fn previous(&self, _: &[watch::Event]) -> Result<Box<dyn watch::Previous>, watch::HistoryError> {
+        fn previous(&self, _: &watch::Events) -> Result<Box<dyn watch::Previous>, watch::HistoryError> {
             unreachable!("no watcher wants previous pairs")
         }
         fn compact_revision(&self) -> i64 {

@@ -333,9 +333,9 @@ impl Checks {
         Ok(())
     }
 
-    fn record_changes(&mut self, revision: i64, events: &[mvcc::Event]) {
+    fn record_changes(&mut self, revision: i64, events: &mvcc::Events) {
         let mut list = Vec::with_capacity(events.len());
-        for event in events {
+        for event in events.iter() {
             let kv = api::mvccpb::KeyValue::decode(event.record.clone()).unwrap_or_default();
             let key = bytes::Bytes::copy_from_slice(&event.key);
             let version = (!event.tombstone).then(|| kv.clone());

@@ -100,7 +100,7 @@ impl Memory {
     /// The events of some revisions as a batch.
     pub fn batch(&self, first: i64, last: i64) -> Batch {
         let within = |event: &&Event| (first..=last).contains(&event.revision.main);
-        Batch { events: self.events.iter().filter(within).cloned().collect(), first, last }
+        Batch { events: self.events.iter().filter(within).cloned().collect::<Vec<_>>().into(), first, last }
     }
 }
 
@@ -138,10 +138,10 @@ impl History for Memory {
         }
         self.rows.set(self.rows.get() + rows);
         self.most_rows.set(self.most_rows.get().max(rows));
-        Ok(Chunk { events, next })
+        Ok(Chunk { events: events.into(), next })
     }
 
-    fn previous(&self, events: &[Event]) -> Result<Box<dyn watch::Previous>, HistoryError> {
+    fn previous(&self, events: &watch::Events) -> Result<Box<dyn watch::Previous>, HistoryError> {
         if self.broken.get() {
             return Err(HistoryError::Failed("the disk is on fire".into()));
         }
@@ -150,7 +150,7 @@ impl History for Memory {
             let is_creation = !event.tombstone && event.create_revision == event.revision.main;
             if is_creation || before < self.compact { None } else { self.record_at(&event.key, before) }
         };
-        Ok(Box::new(events.iter().map(pair).collect::<Vec<_>>()))
+        Ok(Box::new(events.iter().map(|event| pair(&event)).collect::<Vec<_>>()))
     }
 
     fn compact_revision(&self) -> i64 {

@@ -1,0 +1,92 @@
+//! Sorts records by their values, with memory that does not depend on the size of the values.
+//!
+//! A pass reads the values of a group of records, and keeps a short [`Rank`] of each: where it first differs from one of
+//! them, the pivot, and its next bytes. Records of equal rank form the groups of later passes. Values that equal the pivot
+//! or share a long prefix with it need no further pass for that.
+
+use std::cmp::Ordering;
+
+use api::etcdserverpb::range_request::SortOrder;
+use bytes::Bytes;
+
+use crate::chunks::Chunks;
+use crate::error::ReadError;
+use crate::fetch::Fetch;
+use crate::query::RangeQuery;
+use crate::record::{self, Header, Record};
+use crate::select::{Pick, Stored};
+
+/// The bytes of a value that a rank holds.
+const BYTES: usize = 23;
+
+/// The place of a value relative to a pivot. Different ranks are in the order of their values.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Negative below the pivot, 0 for its equals. The longer the common prefix, the closer to 0.
+    distance: i64,
+    /// The bytes after the common prefix, padded with zeros, and their number.
+    next: [u8; BYTES],
+    length: u8,
+}
+
+impl Rank {
+    fn of(value: &[u8], pivot: &[u8]) -> Rank {
+        let common = value.iter().zip(pivot).take_while(|(own, other)| own == other).count();
+        let side = value.get(common).cmp(&pivot.get(common));
+        let rest = &value[common..value.len().min(common + BYTES)];
+        let mut next = [0; BYTES];
+        next[..rest.len()].copy_from_slice(rest);
+        Rank { distance: side as i64 * (i64::MAX - common as i64), next, length: rest.len() as u8 }
+    }
+
+    /// Whether values of this rank may differ from each other.
+    fn is_ambiguous(&self) -> bool {
+        usize::from(self.length) == BYTES
+    }
+}
+
+fn value(record: &[u8]) -> &[u8] {
+    record::value_of(record).expect("a record of the store is an encoded KeyValue")
+}
+
+impl Fetch<'_> {
+    /// Sorts records by their values and applies the limit. Returns whether that left any out. Equal values keep their
+    /// order.
+    pub(crate) fn sort_by_value(
+        &self,
+        query: &RangeQuery,
+        stored: &[Stored],
+    ) -> Result<(Pick, bool), ReadError> {
+        let descend = query.order() == SortOrder::Descend;
+        let order = |a: &Rank, b: &Rank| -> Ordering { if descend { b.cmp(a) } else { a.cmp(b) } };
+        let mut items: Vec<(Rank, Stored)> = stored.iter().map(|&stored| (Rank::default(), stored)).collect();
+        let mut groups = Vec::from_iter((items.len() > 1).then_some(0..items.len()));
+        while let Some(group) = groups.pop() {
+            let mut start = group.start;
+            let items = &mut items[group];
+            let pivot = self.fetch(&[items[items.len() / 2].1])?.remove(0).0;
+            let pivot = value(&pivot);
+            let members: Vec<Stored> = items.iter().map(|item| item.1).collect();
+            self.visit_stored(&members, |at, record| items[at].0 = Rank::of(value(record), pivot))?;
+            items.sort_by(|a, b| order(&a.0, &b.0));
+            for equal in items.chunk_by(|a, b| a.0 == b.0) {
+                if equal.len() > 1 && equal[0].0.is_ambiguous() && start < query.most() {
+                    groups.push(start..start + equal.len());
+                }
+                start += equal.len();
+            }
+        }
+        let more = items.len() > query.most();
+        let sorted: Vec<Stored> = items.iter().take(query.most()).map(|item| item.1).collect();
+        drop(items);
+        if !query.keys_only {
+            return Ok((Pick::Stored(sorted), more));
+        }
+        let (mut headers, mut chunks) = (vec![Record(Bytes::new()); sorted.len()], Chunks::default());
+        self.visit_stored(&sorted, |at, record| {
+            let header = Header::parse(record).expect("a record of the store is an encoded KeyValue");
+            headers[at].0 = chunks.encode(&header);
+        })?;
+        Ok((Pick::Records(headers), more))
+    }
+}

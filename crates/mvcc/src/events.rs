@@ -1,0 +1,173 @@
+//! A sequence of events in which long deletions stay packed.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use crate::deletions::{Deletions, MIN_PACKED};
+use crate::event::Event;
+use crate::history::Version;
+use crate::revision::Revision;
+
+/// Events in the order of their revisions. The event of a packed deletion is created when it is read.
+#[derive(Clone, Debug, Default)]
+pub struct Events {
+    listed: Vec<Event>,
+    /// Long deletions, each with the number of `listed` events before it. There are few, if any.
+    packed: Vec<(usize, Deletions)>,
+}
+
+/// Some events of one revision.
+#[derive(Clone, Debug)]
+pub enum Segment<'a> {
+    /// A single event.
+    One(&'a Event),
+    /// Packed deletions.
+    Packed(Deletions),
+}
+
+enum Place<'a> {
+    Listed(&'a Event),
+    Packed(&'a Deletions, usize),
+}
+
+impl Events {
+    /// The number of events.
+    pub fn len(&self) -> usize {
+        self.listed.len() + self.packed().map(Deletions::count).sum::<usize>()
+    }
+
+    /// Whether there are no events.
+    pub fn is_empty(&self) -> bool {
+        self.listed.is_empty() && self.packed.is_empty()
+    }
+
+    /// The events that are not packed, which include all puts.
+    pub fn listed(&self) -> &[Event] {
+        &self.listed
+    }
+
+    /// The packed deletions.
+    pub fn packed(&self) -> impl Iterator<Item = &Deletions> {
+        self.packed.iter().map(|(_, deletions)| deletions)
+    }
+
+    /// Whether any deletions are packed.
+    pub fn has_packed(&self) -> bool {
+        !self.packed.is_empty()
+    }
+
+    /// The event at a position.
+    pub fn get(&self, at: usize) -> Cow<'_, Event> {
+        match self.place(at) {
+            Place::Listed(event) => Cow::Borrowed(event),
+            Place::Packed(deletions, at) => Cow::Owned(deletions.event(at)),
+        }
+    }
+
+    /// The key of the event at a position.
+    pub fn key(&self, at: usize) -> &[u8] {
+        match self.place(at) {
+            Place::Listed(event) => &event.key,
+            Place::Packed(deletions, at) => deletions.key(at),
+        }
+    }
+
+    /// The revision of the event at a position.
+    pub fn revision(&self, at: usize) -> Revision {
+        match self.place(at) {
+            Place::Listed(event) => event.revision,
+            Place::Packed(deletions, at) => deletions.revision(at),
+        }
+    }
+
+    /// Whether the event at a position is a deletion, and the length of its record.
+    pub fn shape(&self, at: usize) -> (bool, usize) {
+        match self.place(at) {
+            Place::Listed(event) => (event.tombstone, event.record.len()),
+            Place::Packed(deletions, at) => (true, deletions.record_len(at)),
+        }
+    }
+
+    /// The number of events before a main revision.
+    pub fn before(&self, main: i64) -> usize {
+        let packed = self.packed().filter(|deletions| deletions.revision(0).main < main);
+        self.listed.partition_point(|event| event.revision.main < main)
+            + packed.map(Deletions::count).sum::<usize>()
+    }
+
+    /// All events, in order.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = Cow<'_, Event>> + Clone {
+        (0..self.len()).map(|at| self.get(at))
+    }
+
+    /// The events at these positions, in order, without unpacking any.
+    pub fn segments(&self, mut positions: Range<usize>) -> impl Iterator<Item = Segment<'_>> {
+        std::iter::from_fn(move || {
+            Some(match self.place(positions.next()?) {
+                Place::Listed(event) => Segment::One(event),
+                Place::Packed(deletions, at) => {
+                    let more = positions.len().min(deletions.count() - at - 1);
+                    positions.start += more;
+                    Segment::Packed(deletions.slice(at..at + 1 + more))
+                }
+            })
+        })
+    }
+
+    /// Appends an event.
+    pub fn push(&mut self, event: Event) {
+        self.listed.push(event);
+    }
+
+    /// Appends a segment. A short slice of packed deletions is copied, so that it does not keep all their keys in memory.
+    pub fn push_segment(&mut self, segment: Segment<'_>) {
+        match segment {
+            Segment::One(event) => self.push(event.clone()),
+            Segment::Packed(deletions) if deletions.count() >= MIN_PACKED => self.push_deletions(deletions),
+            Segment::Packed(few) => self.listed.extend((0..few.count()).map(|at| few.event(at))),
+        }
+    }
+
+    /// Moves all events of `other` to the end.
+    pub fn append(&mut self, other: &mut Events) {
+        let listed = self.listed.len();
+        self.packed.extend(other.packed.drain(..).map(|(before, deletions)| (listed + before, deletions)));
+        self.listed.append(&mut other.listed);
+    }
+
+    pub(crate) fn push_deletions(&mut self, deletions: Deletions) {
+        self.packed.push((self.listed.len(), deletions));
+    }
+
+    pub(crate) fn version(&self, at: usize) -> Version {
+        match self.place(at) {
+            Place::Listed(event) => event.version(),
+            Place::Packed(deletions, at) => deletions.version(at),
+        }
+    }
+
+    fn place(&self, mut at: usize) -> Place<'_> {
+        for (before, deletions) in &self.packed {
+            match at.checked_sub(*before) {
+                None => break,
+                Some(within) if within < deletions.count() => return Place::Packed(deletions, within),
+                Some(_) => at -= deletions.count(),
+            }
+        }
+        Place::Listed(&self.listed[at])
+    }
+}
+
+impl From<Vec<Event>> for Events {
+    fn from(listed: Vec<Event>) -> Events {
+        Events { listed, packed: Vec::new() }
+    }
+}
+
+impl PartialEq for Events {
+    fn eq(&self, other: &Events) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for Events {}
