@@ -5,7 +5,7 @@ use api::cairnpb::DiffRequest;
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest};
-use etcd_client::{DeleteOptions, GetOptions, Txn, TxnOp, WatchOptions};
+use etcd_client::{DeleteOptions, GetOptions, LeaseTimeToLiveOptions, PutOptions, Txn, TxnOp, WatchOptions};
 use prost::Message as _;
 use tests::{Server, wait_for};
 
@@ -251,4 +251,113 @@ async fn a_deleted_prefix_reaches_its_client_and_its_watchers_with_all_previous_
         assert_eq!(responses == 1, is_whole, "{responses} responses");
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn long_deletions_reach_watchers_and_leases_and_survive_a_restart() -> Result<()> {
+    const KEYS: usize = 6_000;
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let mut client = server.client().await?;
+    let leases = [client.lease_grant(600, None).await?.id(), client.lease_grant(600, None).await?.id()];
+    let key = |number: usize| format!("/k/{number:04}");
+    for first in (0..KEYS).step_by(120) {
+        let put = |at| {
+            TxnOp::put(key(at), "v", Some(PutOptions::new().with_lease(leases[usize::from(at % 5 == 0)])))
+        };
+        client.txn(Txn::new().and_then((first..first + 120).map(put).collect::<Vec<_>>())).await?;
+    }
+    let mut stream = client.watch("/k/", Some(WatchOptions::new().with_prefix().with_prev_key())).await?;
+    assert!(stream.message().await?.unwrap().created());
+    let deleted = client.delete("/k/", Some(DeleteOptions::new().with_range(key(2_000)))).await?;
+    assert_eq!(deleted.deleted(), 2_000);
+    // The key has left its lease, so the revocation must not delete it.
+    client.put(key(1), "again", None).await?;
+    client.lease_revoke(leases[0]).await?;
+    for expected in
+        [(0..2_000).collect(), vec![1], (2_000..KEYS).filter(|at| at % 5 != 0).collect::<Vec<_>>()]
+    {
+        let events = stream.message().await?.unwrap();
+        let keys = events.events().iter().map(|event| event.kv().unwrap().key_str().unwrap());
+        assert!(keys.eq(expected.iter().map(|&at| key(at))));
+        assert!(
+            expected.len() == 1
+                || events.events().iter().all(|event| event.prev_kv().unwrap().value() == b"v")
+        );
+    }
+    let left = client.lease_time_to_live(leases[1], Some(LeaseTimeToLiveOptions::new().with_keys())).await?;
+    assert_eq!(left.keys().len(), 800);
+    let server = server.kill()?.start()?;
+    let count = GetOptions::new().with_prefix().with_count_only();
+    assert_eq!(server.client().await?.get("/k/", Some(count)).await?.count(), 801);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watchers_beyond_the_budget_are_refused_and_other_clients_still_watch() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--memory-limit=64MiB"])?;
+    let used = || metric(&server, "cairn_budget_used{resource=\"watcher_bytes\"}");
+    let (key, mut client) = (vec![b'k'; 100_000], server.client().await?);
+    let mut stream = client.watch(key.clone(), None).await?;
+    let mut created = 0;
+    let refusal = loop {
+        let response = stream.message().await?.unwrap();
+        if response.canceled() {
+            break response;
+        }
+        created += 1;
+        assert!(created < 100, "one connection gets half of 16 MiB at most");
+        stream.watch(key.clone(), None).await?;
+    };
+    assert_eq!((refusal.created(), refusal.cancel_reason()), (true, "etcdserver: too many requests"));
+    assert!(created > 50, "{created}");
+    let mut other = server.client().await?.watch(key.clone(), None).await?;
+    assert!(!other.message().await?.unwrap().canceled());
+    for id in 0..5 {
+        stream.cancel(id).await?;
+        assert!(stream.message().await?.unwrap().canceled());
+    }
+    stream.watch(key, None).await?;
+    assert!(!stream.message().await?.unwrap().canceled(), "canceled watchers make room");
+    drop((stream, other, client));
+    wait_for("the budget is free", async || (used() == 0.0).then_some(())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn json_bodies_are_read_only_within_the_budget() -> Result<()> {
+    use std::io::{Read as _, Write as _};
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
+    let requests = |name| metric(&server, &format!("cairn_budget_{name}{{resource=\"request_bytes\"}}"));
+    let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(200_000));
+    let (first, rest) = body.as_bytes().split_at(10_000);
+    let mut connections = Vec::new();
+    for _ in 0..8 {
+        let mut connection = std::net::TcpStream::connect(("127.0.0.1", server.client_port()))?;
+        write!(
+            connection,
+            "POST /v3/kv/put HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n",
+            body.len()
+        )?;
+        connection.write_all(first)?;
+        connections.push(connection);
+    }
+    wait_for("requests wait", async || (requests("delayed_total") >= 3.0).then_some(())).await?;
+    assert!(requests("used") <= requests("capacity"));
+    let finish = |mut connection: std::net::TcpStream| {
+        let mut status = [0; 12];
+        connection.write_all(rest).and_then(|()| connection.read_exact(&mut status)).ok().map(|()| status)
+    };
+    let served = std::thread::scope(|scope| {
+        let threads: Vec<_> = connections.into_iter().map(|one| scope.spawn(move || finish(one))).collect();
+        threads
+            .into_iter()
+            .filter_map(|thread| thread.join().unwrap())
+            .filter(|status| status.ends_with(b"200"))
+            .count()
+    });
+    // On a slow machine, those that were admitted first may have timed out.
+    assert!(served >= 3, "{served}");
+    wait_for("the budget is free", async || (requests("used") == 0.0).then_some(())).await
 }

@@ -35,12 +35,19 @@ pub enum Resource {
     Queue,
     Reads,
     Writes,
+    Watchers,
 }
 
 impl Resource {
     /// All resources.
-    pub const ALL: [Resource; 5] =
-        [Resource::Requests, Resource::Responses, Resource::Queue, Resource::Reads, Resource::Writes];
+    pub const ALL: [Resource; 6] = [
+        Resource::Requests,
+        Resource::Responses,
+        Resource::Queue,
+        Resource::Reads,
+        Resource::Writes,
+        Resource::Watchers,
+    ];
 
     /// The name in metrics.
     pub fn name(self) -> &'static str {
@@ -50,6 +57,7 @@ impl Resource {
             Resource::Queue => "queue_bytes",
             Resource::Reads => "long_reads",
             Resource::Writes => "long_writes",
+            Resource::Watchers => "watcher_bytes",
         }
     }
 
@@ -175,7 +183,7 @@ impl Drop for Permit {
 #[derive(Clone)]
 pub struct Budget {
     mode: Mode,
-    pools: Arc<[Arc<Pool>; 5]>,
+    pools: Arc<[Arc<Pool>; Resource::ALL.len()]>,
     refusals: Arc<Refusals>,
 }
 
@@ -185,6 +193,7 @@ impl Budget {
         let pools = Arc::new(Resource::ALL.map(|_| Pool::new(mode == Mode::Enforce)));
         let budget = Budget { mode, pools, refusals: Arc::default() };
         budget.set_bytes(bytes);
+        budget.set_watcher_bytes(bytes);
         budget.pool(Resource::Reads).set_capacity(readers.max(1));
         budget.pool(Resource::Writes).set_capacity(1);
         budget
@@ -195,6 +204,38 @@ impl Budget {
         for (resource, share) in [(Resource::Requests, 4), (Resource::Responses, 2), (Resource::Queue, 4)] {
             self.pool(resource).set_capacity(bytes / share);
         }
+    }
+
+    /// Changes the bytes for watchers. At first they have as many as the work in flight.
+    pub fn set_watcher_bytes(&self, bytes: usize) {
+        self.pool(Resource::Watchers).set_capacity(bytes);
+    }
+
+    /// Makes `permit` hold `bytes` of [`Resource::Watchers`]. This never waits, since watchers may stay for days.
+    ///
+    /// # Errors
+    /// There is no room for more. The permit is unchanged.
+    pub fn hold_watchers(
+        &self,
+        client: &Client,
+        permit: &mut Permit,
+        bytes: usize,
+    ) -> Result<(), Overloaded> {
+        let held = if let Held::Pool(grant) = &permit.0 { grant.amount() } else { 0 };
+        if bytes <= held {
+            permit.resize(bytes);
+            return Ok(());
+        }
+        let Some(more) = self.try_reserve(Resource::Watchers, &client.connection, client.class, bytes - held)
+        else {
+            self.pool(Resource::Watchers).count_refusal();
+            return Err(Overloaded);
+        };
+        match permit.0 {
+            Held::Pool(_) => permit.resize(bytes),
+            _ => *permit = more,
+        }
+        Ok(())
     }
 
     /// How much of a resource is in use.

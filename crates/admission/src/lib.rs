@@ -15,6 +15,7 @@
 //! | `Queue` | bytes | a request that waits for any other resource. If this one is full, the request is refused |
 //! | `Reads` | threads | a long walk through the index, or one part of a long list |
 //! | `Writes` | entries | a write that visits many keys, for which all other entries have to wait |
+//! | `Watchers` | bytes | a watcher, until it is canceled. One that does not fit is refused at once |
 //!
 //! A request takes resources in the order `Requests`, `Responses`, then `Reads` or `Writes`, and waits for each at most once
 //! while it holds an earlier one. So requests cannot wait for each other in a circle.

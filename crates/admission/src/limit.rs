@@ -88,7 +88,7 @@ fn limit_files(line: &str) -> Vec<PathBuf> {
     groups.flat_map(|group| names.iter().map(move |name| Path::new(root).join(group).join(name))).collect()
 }
 
-/// The division of a memory limit, in bytes. The rest is for the index, leases, watchers and connections.
+/// The division of a memory limit, in bytes. The rest is for the index, leases and connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
     /// The [`Budget`](crate::Budget) for requests and responses.
@@ -101,10 +101,12 @@ pub struct Shares {
     pub cache: usize,
     /// Events that wait for watchers.
     pub events: usize,
+    /// Watchers. Most members use little of it, so [`Shares::limit_for`] leaves it out.
+    pub watchers: usize,
 }
 
 impl Shares {
-    /// The shares of a limit. Each has a maximum, because more would make nothing faster.
+    /// The shares of a limit. Those for work have a maximum, because more would make nothing faster.
     pub fn of(limit: Option<usize>) -> Shares {
         let share = |part: usize, most: usize| limit.map_or(most, |limit| most.min(limit / part));
         Shares {
@@ -112,6 +114,7 @@ impl Shares {
             write_buffer: share(8, 128 * MIB),
             cache: share(16, 32 * MIB),
             events: share(16, 256 * MIB),
+            watchers: share(4, usize::MAX / 4),
         }
     }
 
@@ -175,7 +178,7 @@ mod tests {
     fn the_limit_that_is_advised_leaves_room_for_the_state() {
         for state in [32 * MIB, 100 * MIB, 900 * MIB, 5_000 * MIB] {
             let limit = Shares::limit_for(state);
-            let Shares { in_flight, write_buffer, cache, events } = Shares::of(Some(limit));
+            let Shares { in_flight, write_buffer, cache, events, .. } = Shares::of(Some(limit));
             assert!(state + in_flight + write_buffer + cache + events <= limit, "{state}");
         }
     }

@@ -291,6 +291,10 @@ impl Drop for Place<'_> {
 }
 
 impl Grant {
+    pub(crate) fn amount(&self) -> usize {
+        self.amount
+    }
+
     pub(crate) fn resize(&mut self, amount: usize) {
         let before = std::mem::replace(&mut self.amount, amount);
         self.pool.change(|state| {

@@ -83,6 +83,11 @@ impl Flow {
         self.budget.try_reserve(Resource::Responses, &self.client.connection, self.client.class, bytes)
     }
 
+    /// Makes `permit` hold the memory of a stream's watchers. False if there is no room for more.
+    pub(crate) fn hold_watchers(&self, permit: &mut Permit, bytes: usize) -> bool {
+        self.budget.hold_watchers(&self.client, permit, bytes).is_ok()
+    }
+
     /// Reserves bytes. `held` is what the call occupies while it waits.
     pub(crate) async fn reserve(
         &self,

@@ -73,6 +73,10 @@ pub(crate) async fn admit(
     request: &mut http::Request<RequestBody>,
     limit: usize,
 ) -> Result<Permit, Status> {
+    // The JSON gateway has reserved the memory before it read the request.
+    if matches!(request.body().rest, Either::Right(_)) {
+        return Ok(Permit::default());
+    }
     // tonic refuses a message that is missing or too long, without reading it.
     let Some(length) =
         request.body_mut().message_length(limit).await.filter(|length| (SHORT..=limit).contains(length))

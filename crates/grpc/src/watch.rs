@@ -35,6 +35,8 @@ pub(crate) struct WatchFrames {
     uncounted: Counts,
     requests: Option<Streaming<WatchRequest>>,
     watchers: WatchStream,
+    /// The memory of the watchers.
+    memory: admission::Permit,
     messages: Messages,
     /// The last response, and when it was returned. It counts as sent when the next one is polled for.
     leaving: Option<(Instant, Kind)>,
@@ -80,6 +82,7 @@ pub(crate) fn frames(
         folder: None,
         uncounted: Counts::default(),
         requests: Some(requests),
+        memory: admission::Permit::default(),
         messages,
         leaving: None,
         handled: 0,
@@ -171,20 +174,30 @@ impl WatchFrames {
         }
     }
 
+    /// Reserves the memory of the stream's watchers, and `more`. False if there is no room.
+    fn hold_watchers(&mut self, more: usize) -> bool {
+        let bytes = self.watchers.with(|hub, stream, _| hub.watcher_bytes(stream));
+        self.flow().hold_watchers(&mut self.memory, bytes + more)
+    }
+
     fn handle(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let identity = self.member.identify(&self.credentials);
                 let user = identity.as_ref().ok().map(|identity| identity.user().to_owned());
-                let refusal = refusal(&self.watchers, identity, &create);
+                let request = Create::from_message(&create);
+                let refusal = refusal(&self.watchers, identity, &create).or_else(|| {
+                    (!self.hold_watchers(request.memory())).then(|| Etcd::RequestTooManyRequests.to_string())
+                });
                 self.created(&create, user, refusal.as_deref());
                 self.watchers.with(|hub, stream, revision| match refusal {
                     Some(reason) => hub.refuse(stream, &reason, revision),
-                    None => hub.create(stream, Create::from_message(&create), revision),
+                    None => hub.create(stream, request, revision),
                 });
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 self.watchers.with(|hub, stream, revision| hub.cancel(stream, cancel.watch_id, revision));
+                self.hold_watchers(0);
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.watchers.with(|hub, stream, revision| hub.request_progress(stream, revision));

@@ -46,14 +46,13 @@ fn anonymous_bytes() -> Option<usize> {
 impl Memory {
     pub(crate) fn new(config: &Config) -> Memory {
         let limit = config.memory_limit.bytes(read);
+        let shares = Shares::of(limit);
+        let budget = Budget::new(config.overload, shares.in_flight, config.shards.clamp(2, MAX_READERS));
+        budget.set_watcher_bytes(shares.watchers);
         Memory {
             setting: config.memory_limit,
             limit: AtomicUsize::new(limit.unwrap_or(0)),
-            budget: Budget::new(
-                config.overload,
-                Shares::of(limit).in_flight,
-                config.shards.clamp(2, MAX_READERS),
-            ),
+            budget,
             stalled_readers: AtomicU64::new(0),
         }
     }
@@ -106,6 +105,7 @@ impl Memory {
             if limit != self.limit() {
                 self.limit.store(limit.unwrap_or(0), Ordering::Relaxed);
                 self.budget.set_bytes(Shares::of(limit).in_flight);
+                self.budget.set_watcher_bytes(Shares::of(limit).watchers);
                 tracing::info!("memory-limit" = limit, "the memory limit has changed");
             }
             let now = (self.refused(), self.stalled_readers());

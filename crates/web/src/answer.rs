@@ -52,7 +52,7 @@ impl MemberAnswer {
             services: Services::new(Arc::clone(member)),
             probe_metrics: ProbeMetrics::new(member.metrics().registry()),
             access: settings.access.clone(),
-            json: settings.json.then(|| Json::new(limit)),
+            json: settings.json.then(|| Json::new(limit, member.memory().budget().clone())),
             has_console: settings.json && settings.console,
             console_writes: settings.console_writes,
         };

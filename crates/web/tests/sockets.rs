@@ -154,3 +154,25 @@ fn only_valid_requests_become_sockets() {
         assert_eq!(watch.answer().await.unwrap()["result"]["created"], true);
     });
 }
+
+#[test]
+fn a_long_response_is_one_message_of_many_fragments() {
+    with_ports(async |client, _peer, _stop| {
+        let value = "QUJD".repeat(50_000);
+        let mut watch = Call::begin(client, "watch", &[]).await;
+        watch.send(json!({"create_request": {"key": "YQ==", "range_end": "eg=="}})).await;
+        watch.answer().await.unwrap();
+        for key in ["YQ==", "Yg==", "Yw=="] {
+            once(client, "kv/put", &[], json!({"key": key, "value": value})).await;
+            watch.0.send(Message::ping("there?")).await.unwrap();
+            assert!(watch.answer().await.unwrap()["result"]["events"][0]["kv"]["value"] == value);
+        }
+        let request = json!({"key": "YQ==", "range_end": "eg=="});
+        let list = once(client, "kv/range", &[], request.clone()).await;
+        assert!((0..3).all(|at| list["kvs"][at]["value"] == value));
+        // The first frame is text, and not the last of its message.
+        let mut raw = Call::begin(client, "kv/range", &[]).await;
+        raw.send(request).await;
+        assert_eq!(tokio::io::AsyncReadExt::read_u8(raw.0.get_mut()).await.unwrap(), 0x01);
+    });
+}

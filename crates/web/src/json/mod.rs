@@ -18,7 +18,9 @@
 //! Errors have the form `{"error", "code", "message"}`, with the HTTP status of the gRPC code. That is the form of etcd 3.5.
 //! Versions 3.6 and 3.7 leave `error` out, and their clients ignore it.
 
+mod admitted;
 mod call;
+mod duplex;
 mod lenient;
 mod long;
 mod refusal;
@@ -37,6 +39,7 @@ use hyper::body::Bytes;
 use tonic::Status;
 use tonic::body::Body;
 
+use crate::json::admitted::Admitted;
 use crate::json::call::{Answers, Piece};
 use crate::json::requests::Requests;
 use crate::json::results::Results;
@@ -89,14 +92,15 @@ pub(crate) struct Json {
     routes: Routes,
     /// The longest JSON value that is read, in bytes.
     limit: usize,
+    budget: admission::Budget,
 }
 
 impl Json {
     /// A gateway to services that take messages of up to `limit` bytes.
-    pub(crate) fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize, budget: admission::Budget) -> Self {
         // Base64 makes a message a third longer, and names and numbers take more than their encoding. Clients that add much
         // white space may exceed the limit.
-        Self { routes: Routes::new(), limit: limit.saturating_mul(2) }
+        Self { routes: Routes::new(), limit: limit.saturating_mul(2), budget }
     }
 
     /// Serves one request to a path below [`PREFIX`]. Takes the body if there is a method at that path.
@@ -120,12 +124,13 @@ impl Json {
         let Some(body) = body.take() else {
             return refusal::whole(&Status::internal("the request has been read"));
         };
-        let requests = Requests::new(body, route.input.clone(), self.limit);
         let answers = if route.takes_stream {
+            let requests = Requests::new(body, route.input.clone(), self.limit);
             call::begin(services, route, request, Body::new(requests)).await
         } else {
+            let (body, _reservation) = Admitted::new(body, request, &self.budget, self.limit);
             // Further values are ignored.
-            match requests.first().await {
+            match Requests::new(body, route.input.clone(), self.limit).first().await {
                 Ok(message) => call::begin(services, route, request, Body::new(Full::new(message))).await,
                 Err(status) => return refusal::whole(&status),
             }

@@ -9,8 +9,6 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
-use futures_util::stream::{SplitSink, SplitStream};
-use futures_util::{SinkExt as _, StreamExt as _};
 use grpc::Services;
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
@@ -19,14 +17,15 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::channel::{Channel, Sender};
 use http_body_util::{BodyExt as _, Full};
-use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
-use tokio_websockets::{Limits, Message, ServerBuilder, WebSocketStream};
+use tokio_websockets::{Limits, ServerBuilder};
 use tonic::body::Body;
 
 use crate::endpoints;
 use crate::json::Json;
+use crate::json::duplex::Duplex;
 
 /// The constant in the proof of a WebSocket server (RFC 6455, section 1.3).
 const ACCEPT_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -37,7 +36,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The subprotocol before a token: pages can set subprotocols and cookies, but no other header.
 const BEARER: &str = "Bearer";
 
-type Stream = WebSocketStream<TokioIo<Upgraded>>;
+/// A longer line is sent in fragments of about so many bytes.
+const FRAGMENT: usize = 64 << 10;
 
 /// Whether a request is for a WebSocket.
 pub(crate) fn is_asked_for(headers: &HeaderMap) -> bool {
@@ -84,6 +84,9 @@ impl WebSocket {
         if let Some(address) = request.extensions().get::<grpc::ClientAddress>().copied() {
             call.extensions_mut().insert(address);
         }
+        if let Some(connection) = request.extensions().get::<admission::Connection>().cloned() {
+            call.extensions_mut().insert(connection);
+        }
         (response, Some(WebSocket { call, upgrade: hyper::upgrade::on(request) }))
     }
 
@@ -94,12 +97,12 @@ impl WebSocket {
             Err(error) => return tracing::debug!(%error, "no WebSocket came of a connection"),
         };
         let limits = Limits::default().max_payload_len(Some(json.limit));
-        let (answers, messages) = ServerBuilder::new().limits(limits).serve(upgraded).split();
+        let socket = Duplex::new(ServerBuilder::new().limits(limits).serve(upgraded));
         let (sender, body) = Channel::new(1);
-        let reading = std::pin::pin!(read(messages, sender));
+        let reading = std::pin::pin!(read(&socket, sender));
         let answering = async {
             let response = json.answer(services, &self.call, &mut Some(body)).await;
-            write(response.into_body(), answers).await;
+            write(response.into_body(), &socket).await;
         };
         match futures_util::future::select(reading, std::pin::pin!(answering)).await {
             futures_util::future::Either::Left(((), _)) => {}
@@ -112,7 +115,7 @@ impl WebSocket {
 }
 
 /// Reads the client's messages until there are no more, and passes them on as long as the call takes them.
-async fn read(mut messages: SplitStream<Stream>, sender: Sender<Bytes, Infallible>) {
+async fn read(messages: &Duplex, sender: Sender<Bytes, Infallible>) {
     let mut sender = Some(sender);
     while let Some(Ok(message)) = messages.next().await {
         if !message.is_text() && !message.is_binary() {
@@ -130,30 +133,28 @@ async fn read(mut messages: SplitStream<Stream>, sender: Sender<Bytes, Infallibl
 }
 
 /// Sends each line of a body as a message, and closes the socket.
-async fn write(mut body: Body, mut answers: SplitSink<Stream, Message>) {
-    let mut buffer = BytesMut::new();
+async fn write(mut body: Body, socket: &Duplex) {
+    // What was not sent of the current line, and whether that is all of it.
+    let (mut rest, mut is_first) = (Vec::new(), true);
     while let Some(frame) = body.frame().await {
-        // An error cuts a line short, which must not be sent.
+        // An error cuts a line short, whose message must not be completed.
         let Ok(frame) = frame else { return };
         let Ok(piece) = frame.into_data() else { continue };
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
-            buffer.extend_from_slice(part);
-            if part.ends_with(b"\n")
-                && !send(std::mem::take(&mut buffer).trim_ascii_end(), &mut answers).await
-            {
-                return;
+            let is_last = part.ends_with(b"\n");
+            rest.extend_from_slice(if is_last { part.trim_ascii_end() } else { part });
+            let is_due = if is_last { !is_first || !rest.is_empty() } else { rest.len() >= FRAGMENT };
+            if is_due {
+                if socket.send(&std::mem::take(&mut rest), is_first, is_last).await.is_err() {
+                    return;
+                }
+                is_first = is_last;
             }
         }
     }
-    if send(&buffer, &mut answers).await {
-        let _ = answers.close().await;
+    if is_first && rest.is_empty() || socket.send(&rest, is_first, true).await.is_ok() {
+        let _ = socket.close().await;
     }
-}
-
-/// Sends a line, unless it is empty. False if the client has gone.
-async fn send(line: &[u8], answers: &mut SplitSink<Stream, Message>) -> bool {
-    let text = String::from_utf8_lossy(line).into_owned();
-    text.is_empty() || answers.send(Message::text(text)).await.is_ok()
 }
 
 fn refusal(status: StatusCode) -> Response<Body> {
