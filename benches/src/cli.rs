@@ -11,6 +11,7 @@ use crate::bare::MemberSettings;
 use crate::compare::{BARE, CAIRN, ETCD, Source, System};
 use crate::endure;
 use crate::failover;
+use crate::overload;
 use crate::process::{Flavor, Program, version};
 use crate::procfs::Probe;
 use crate::quorum;
@@ -33,6 +34,7 @@ Examples:
   benches run --start cairn --gigabytes 10
   benches failover
   benches takeover
+  benches overload --only cairn --loads lists,mix
   benches endure --data DIR --minutes 600
   benches tails --rows txn-1000,grant-1000 --clients 200
   benches run --start cairn --binary target/release/cairn --rows load";
@@ -50,6 +52,8 @@ pub(crate) enum Task {
     Failover(failover::Task, Option<PathBuf>),
     /// Measure a start on the data of the other server.
     Takeover(takeover::Task),
+    /// Measure a member under careless clients.
+    Overload(overload::Task),
     /// Put a steady load on data that stay.
     Endure(endure::Task),
     /// Print the names of the rows.
@@ -210,9 +214,41 @@ fn command() -> Command {
         .subcommand(tails)
         .subcommand(failover)
         .subcommand(takeover)
+        .subcommand(overload_command())
         .subcommand(endure)
         .subcommand(Command::new("rows").about("list the rows"))
         .subcommand(bare)
+}
+
+fn overload_command() -> Command {
+    let path = |name: &'static str, value: &'static str| {
+        Arg::new(name).long(name).value_name(value).value_parser(value_parser!(PathBuf))
+    };
+    let loads: Vec<String> =
+        overload::LOADS.iter().map(|load| format!("  {:<16} {}\n", load.name, load.title)).collect();
+    Command::new("overload")
+        .about(
+            "memory, leases and latency under careless clients, with --memory-limit 256MiB on 200 MB of data",
+        )
+        .after_help(format!(
+            "Loads:\n{}  mix              all that delete nothing at once, on three members\n  \
+             cost             --overload enforce against off, without overload",
+            loads.concat()
+        ))
+        .args([path("etcd", "PATH"), path("cairn", "PATH"), path("scratch", "DIR")])
+        .arg(Arg::new("only").long("only").value_name("SYSTEM").value_parser([ETCD, CAIRN]))
+        .arg(
+            Arg::new("loads")
+                .long("loads")
+                .value_name("A,B")
+                .value_delimiter(',')
+                .value_parser(overload::names())
+                .hide_possible_values(true)
+                .help("run only these loads"),
+        )
+        .arg(count("members", "members of each system [default: 1, for the mix 3]"))
+        .arg(count("seconds", "duration of each load [default: 5]"))
+        .arg(flag("check", "exit with 1 when Cairn misses a target"))
 }
 
 fn comparing(command: Command) -> Command {
@@ -327,6 +363,21 @@ fn task(matches: &ArgMatches) -> Result<Task> {
             };
             let mebibytes = number(matches, "mebibytes").unwrap_or(1024) as u64;
             Ok(Task::Takeover(takeover::Task { etcd: program(ETCD)?, cairn: program(CAIRN)?, mebibytes }))
+        }
+        Some(("overload", matches)) => {
+            let only = matches.get_one::<String>("only").map(String::as_str);
+            let mut systems = Vec::new();
+            for name in [CAIRN, ETCD].into_iter().filter(|name| only.is_none_or(|only| only == *name)) {
+                let Source::Start(program) = started(name, matches, name)?.source else { continue };
+                systems.push((name, program));
+            }
+            Ok(Task::Overload(overload::Task {
+                systems,
+                loads: matches.get_many("loads").map(|names| names.cloned().collect()),
+                window: Duration::from_secs(number(matches, "seconds").unwrap_or(5) as u64),
+                cores: cores(),
+                check: matches.get_flag("check"),
+            }))
         }
         Some(("endure", matches)) => {
             let Source::Start(program) = started(CAIRN, matches, "cairn")?.source else {

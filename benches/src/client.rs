@@ -40,6 +40,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 pub(crate) struct Connection {
     send: SendRequest<Body>,
     origin: Uri,
+    token: Option<http::HeaderValue>,
 }
 
 impl Connection {
@@ -48,16 +49,26 @@ impl Connection {
     /// # Errors
     /// When nobody listens at `address` or the HTTP/2 handshake fails.
     pub(crate) async fn open(address: SocketAddr) -> Result<Connection> {
+        Connection::with_window(address, STREAM_WINDOW).await
+    }
+
+    /// The same with a window of so many bytes for each stream.
+    pub(crate) async fn with_window(address: SocketAddr, window: u32) -> Result<Connection> {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         let (send, frames) = http2::Builder::new(OnThisThread)
-            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_stream_window_size(window)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .handshake(TokioIo::new(socket))
             .await?;
         tokio::task::spawn_local(frames);
         let origin = format!("http://{address}").parse()?;
-        Ok(Connection { send, origin })
+        Ok(Connection { send, origin, token: None })
+    }
+
+    /// Sends this token with every call.
+    pub(crate) fn with_token(self, token: Option<http::HeaderValue>) -> Connection {
+        Connection { token, ..self }
     }
 
     /// A KV client on this connection.
@@ -120,7 +131,10 @@ impl tower::Service<http::Request<Body>> for Connection {
         self.send.poll_ready(cx)
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        if let Some(token) = &self.token {
+            request.headers_mut().insert("token", token.clone());
+        }
         Box::pin(self.send.send_request(request))
     }
 }

@@ -10,6 +10,7 @@
 //! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- compare --members 3 --quick
 //! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- failover           # about 10 minutes
 //! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- takeover           # about 2 minutes
+//! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- overload           # about 6 minutes
 //! cargo run --release -p benches -- run --start cairn --gigabytes 10                   # rows for a large database
 //! cargo run --release -p benches -- endure --data DIR                                  # a one-hour soak test
 //! cargo run --release -p benches -- run --endpoint 127.0.0.1:2379                      # any running server
@@ -57,6 +58,7 @@ mod interrupt;
 mod keys;
 mod load;
 mod metric;
+mod overload;
 mod process;
 mod procfs;
 mod quorum;
@@ -94,6 +96,10 @@ fn main() -> ExitCode {
         Task::Takeover(task) => {
             interrupt::watch()?;
             takeover::run(&task).map(|()| true)
+        }
+        Task::Overload(task) => {
+            interrupt::watch()?;
+            overload::run(&task)
         }
         Task::Endure(task) => {
             interrupt::watch()?;

@@ -43,6 +43,11 @@ impl Probe {
         self.sum("status", |status| status_bytes(status, "VmRSS"))
     }
 
+    /// Resident bytes that no file backs.
+    pub(crate) fn anonymous(&self) -> Option<u64> {
+        self.sum("status", |status| status_bytes(status, "RssAnon"))
+    }
+
     /// Allocated bytes of all files under the data directory.
     pub(crate) fn disk_bytes(&self) -> Option<u64> {
         (!self.data_dirs.is_empty()).then(|| self.data_dirs.iter().map(|dir| allocated(dir)).sum())
