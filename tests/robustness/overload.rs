@@ -333,7 +333,7 @@ async fn json_bodies_are_read_only_within_the_budget() -> Result<()> {
     let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(200_000));
     let (first, rest) = body.as_bytes().split_at(10_000);
     let mut connections = Vec::new();
-    for _ in 0..8 {
+    for _ in 0..12 {
         let mut connection = std::net::TcpStream::connect(("127.0.0.1", server.client_port()))?;
         write!(
             connection,
