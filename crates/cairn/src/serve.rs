@@ -6,12 +6,10 @@ use std::process::ExitCode;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use server::{ClusterState, InitialCluster, Server, StartError, ThreadFailure};
+use embed::Handle;
+use server::{ClusterState, InitialCluster, StartError};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-use tokio::sync::watch;
-use web::MemberPorts;
 
 use crate::bootstrap::{Bootstrap, bootstrap, of_cluster, warn_ignored_discovery};
 use crate::config::Config;
@@ -35,7 +33,7 @@ pub(crate) fn serve(config: &Config) -> ExitCode {
     core_files::forbid();
     repair::restore_process_name();
     match start(config) {
-        Ok(started) => wait(started),
+        Ok(started) => wait(config, started),
         Err(NotStarted::Damaged) => repair::start_anew(),
         Err(NotStarted::Failed(error)) => {
             logging::note(&Note::new(Level::Fatal, "failed to start").text("error", &error));
@@ -46,10 +44,7 @@ pub(crate) fn serve(config: &Config) -> ExitCode {
 
 /// A running member, and the events that end it.
 struct Started {
-    server: Server,
-    failures: UnboundedReceiver<ThreadFailure>,
-    /// True once clients are served.
-    serving: watch::Receiver<bool>,
+    handle: Handle,
     runtime: Runtime,
     interrupt: Signal,
     terminate: Signal,
@@ -81,7 +76,6 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
         ports = Ports::open(config)?;
     }
     let Ports { listeners, peer_tls, client_cert_auth } = ports;
-    let (report, failures) = unbounded_channel();
     let (member, server_name) = member_config(config, &listeners.peer, &peer_tls, rejoined)?;
     let peer_tls = match server_name {
         Some(name) => peer_tls.expecting(name),
@@ -92,40 +86,41 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     // The time that a takeover needs grows with the data.
     let extension = member.takes_over().then(systemd::extend_start_timeout);
     let settings = member.clone();
-    let mut server = Server::start(member, report).map_err(|error| {
+    let embedded = embed::Config { ports: config.ports.clone(), ..embed::Config::new(member, listeners) };
+    let before_serving = || {
+        drop(extension);
+        crate::k0s::leave_marker(&settings.snapshot_dir());
+        // A signal may follow the first response at once.
+        catch_signals()
+    };
+    let (handle, signals) = embed::start_with(embedded, before_serving).map_err(|error| {
         let is_repaired = match &error {
             // The log says whether it was removed for its repair.
-            StartError::Removed(_) => server::is_repairing(&settings),
-            error => error.is_damage() && server::begin_repair(&settings, &error.to_string()),
+            embed::Error::Start(StartError::Removed(_)) => server::is_repairing(&settings),
+            embed::Error::Start(error) => {
+                error.is_damage() && server::begin_repair(&settings, &error.to_string())
+            }
+            embed::Error::Runtime(_) => false,
         };
         if is_repaired { NotStarted::Damaged } else { NotStarted::Failed(error.to_string()) }
     })?;
-    drop(extension);
-    let (serve, serving) = watch::channel(false);
-    let addresses = listeners::client_urls(config);
-    let data_dir = server.member().config().data_dir.clone();
-    let has_console = config.ports.json && config.ports.console;
-    let ports = MemberPorts::new(server.member().clone(), listeners, config.ports.clone(), move || {
-        log_addresses(&addresses);
-        logging::for_people(|| welcome(&addresses, &data_dir, has_console));
-        serve.send_replace(true);
-    });
-    // Before the member reports that it is ready: a signal may follow at once.
-    let unheard = |error| format!("cannot listen for signals: {error}");
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(unheard)?;
-    let (interrupt, terminate) = {
-        let _on = runtime.enter();
-        (signal(SignalKind::interrupt()).map_err(unheard)?, signal(SignalKind::terminate()).map_err(unheard)?)
-    };
-    ctl::default_signals::suspend();
-    crate::k0s::leave_marker(&server.member().config().snapshot_dir());
-    server
-        .serve(move |shard| ports.clone().serve(shard))
-        .map_err(|error| format!("cannot start a runtime: {error}"))?;
+    let (runtime, interrupt, terminate) =
+        signals.map_err(|error| format!("cannot listen for signals: {error}"))?;
     for url in &config.listen_metrics_urls {
         tracing::info!(address = %url, "serving metrics");
     }
-    Ok(Started { server, failures, serving, runtime, interrupt, terminate })
+    Ok(Started { handle, runtime, interrupt, terminate })
+}
+
+/// Catches SIGINT and SIGTERM from now on. Returns the runtime that receives them.
+fn catch_signals() -> std::io::Result<(Runtime, Signal, Signal)> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let (interrupt, terminate) = {
+        let _on = runtime.enter();
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+    };
+    ctl::default_signals::suspend();
+    Ok((runtime, interrupt, terminate))
 }
 
 /// Logs that clients are served, and where: the kind of traffic, the URL, and whether it uses TLS.
@@ -145,9 +140,9 @@ fn log_addresses(addresses: &[(&str, String, bool)]) {
     }
 }
 
-/// What somebody at a terminal wants to know of a member that has started.
+/// The summary that a terminal shows when the member is ready.
 fn welcome(addresses: &[(&str, String, bool)], data_dir: &Path, has_console: bool) -> String {
-    // Nobody can call the address that stands for all.
+    // A client cannot connect to the wildcard address.
     let reachable = |url: &str| url.replace("://0.0.0.0:", "://127.0.0.1:").replace("://[::]:", "://[::1]:");
     let url = addresses.first().map(|(_, url, _)| reachable(url)).unwrap_or_default();
     let is_default = ["http://localhost:2379", "http://127.0.0.1:2379"].contains(&url.as_str());
@@ -235,21 +230,27 @@ fn member_name(config: &Config) -> String {
     }
 }
 
-fn wait(started: Started) -> ExitCode {
-    let Started { server, mut failures, mut serving, runtime, mut interrupt, mut terminate } = started;
+fn wait(config: &Config, started: Started) -> ExitCode {
+    let Started { handle, runtime, mut interrupt, mut terminate } = started;
+    let member = handle.member();
     let removed = async {
-        server.member().removed().await;
+        member.removed().await;
         tokio::time::sleep(REMOVED_DELAY).await;
     };
     let ready = async {
-        let _ = serving.wait_for(|serving| *serving).await;
-        systemd::ready();
+        if handle.ready().await.is_ok() {
+            let addresses = listeners::client_urls(config);
+            log_addresses(&addresses);
+            let has_console = config.ports.json && config.ports.console;
+            logging::for_people(|| welcome(&addresses, &member.config().data_dir, has_console));
+            systemd::ready();
+        }
         std::future::pending::<Infallible>().await
     };
     let failure = runtime.block_on(async {
         let name = tokio::select! {
-            failure = failures.recv() => return failure.map(|failure| failure.to_string()),
-            () = removed => return server.member().awaits_repair().then(|| "it was removed".to_owned()),
+            failure = handle.failed() => return Some(failure.to_string()),
+            () = removed => return member.awaits_repair().then(|| "it was removed".to_owned()),
             never = ready => match never {},
             _ = interrupt.recv() => "interrupt",
             _ = terminate.recv() => "terminated",
@@ -260,18 +261,18 @@ fn wait(started: Started) -> ExitCode {
     if let Some(error) = failure {
         // An orderly stop would acknowledge writes that may not be durable.
         tracing::error!(error, "the member cannot go on");
-        let member = server.member();
-        if member.damage().is_some_and(|damage| server::begin_repair(member.config(), &damage)) {
-            return repair::start_anew();
-        }
-        return ExitCode::FAILURE;
+        let repairs = member.damage().is_some_and(|damage| server::begin_repair(member.config(), &damage));
+        handle.detach();
+        return if repairs { repair::start_anew() } else { ExitCode::FAILURE };
     }
     systemd::stopping();
-    let data_dir = server.member().config().data_dir.display().to_string();
+    let data_dir = member.config().data_dir.display().to_string();
     tracing::info!("data-dir" = data_dir, "closing etcd server");
     let (done, ended) = std::sync::mpsc::channel();
     let stopping = std::thread::Builder::new().name("stop".to_owned()).spawn(move || {
-        server.stop();
+        if let Err(error) = handle.stop() {
+            tracing::warn!(%error, "the member failed while it stopped");
+        }
         let _ = done.send(());
     });
     match stopping {

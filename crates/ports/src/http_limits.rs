@@ -85,6 +85,18 @@ pub struct Http2 {
     pub keepalive_timeout: Duration,
 }
 
+impl Default for Http2 {
+    /// The defaults of the flags.
+    fn default() -> Self {
+        Self {
+            max_concurrent_streams: u32::MAX,
+            keepalive_min_time: Duration::from_secs(5),
+            keepalive_interval: Duration::from_secs(2 * 3600),
+            keepalive_timeout: Duration::from_secs(20),
+        }
+    }
+}
+
 /// The builders of connections, by the versions of HTTP that they accept.
 pub(crate) struct Builders {
     pub(crate) either: Builder<TokioExecutor>,

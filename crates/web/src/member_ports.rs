@@ -42,6 +42,19 @@ pub struct Settings {
     pub console_writes: bool,
 }
 
+impl Default for Settings {
+    /// The defaults of the flags.
+    fn default() -> Self {
+        Self {
+            http2: Http2::default(),
+            access: Access::default(),
+            json: true,
+            console: true,
+            console_writes: false,
+        }
+    }
+}
+
 /// Serves a member's ports on its runtime threads.
 #[derive(Clone)]
 pub struct MemberPorts(Arc<Inner>);

@@ -2,7 +2,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use api::authpb::{Permission, UserAddOptions};
@@ -21,10 +20,9 @@ use tests::authority::{Authority, Subject, replace};
 use tls::{Acceptor, Client, Listener, Server, Settings, Stream};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::mpsc::unbounded_channel;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
-use web::{Access, Listeners, MemberPorts, Names};
+use web::{Access, Listeners, Names};
 
 /// The longest time for a test on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,28 +67,19 @@ impl Ports {
             config.initial_cluster.insert("absent".to_owned(), vec![url.to_owned()]);
             config.ready_timeout = Duration::from_secs(3600);
         }
-        let (failures, _failed) = unbounded_channel();
-        let mut server = server::Server::start(config, failures).unwrap();
         let socket = ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
         let address = socket.local_addr().unwrap();
         let mut client = self.more;
         client.push(Listener::tcp(socket, self.acceptor));
-        let http2 = Http2 {
-            max_concurrent_streams: u32::MAX,
-            keepalive_min_time: Duration::ZERO,
-            keepalive_interval: Duration::ZERO,
-            keepalive_timeout: Duration::from_secs(20),
-        };
-        let settings =
-            web::Settings { http2, access: self.access, json: true, console: true, console_writes: false };
+        let http2 = Http2 { keepalive_min_time: Duration::ZERO, ..Http2::default() };
+        let ports = web::Settings { http2, access: self.access, ..web::Settings::default() };
         let listeners = Listeners { client, http: self.http, metrics: self.metrics, peer: Vec::new() };
-        let ports = MemberPorts::new(Arc::clone(server.member()), listeners, settings, || {});
-        server.serve(move |shard| ports.clone().serve(shard)).unwrap();
+        let member = embed::start(embed::Config { ports, ..embed::Config::new(config, listeners) }).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             tokio::time::timeout(TIMEOUT, work(address)).await.expect("everything has happened in time");
         });
-        server.stop();
+        member.stop().unwrap();
     }
 }
 

@@ -9,12 +9,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ports::Http2;
-use server::{ClusterState, Config, Server, Serving};
+use server::{ClusterState, Config};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::sync::mpsc::unbounded_channel;
 use tonic::transport::{Channel, Endpoint};
-use web::{Access, Listeners, MemberPorts, Settings};
+use web::{Access, Listeners, Settings};
 
 fn config(directory: &Path) -> Config {
     Config { max_request_bytes: 10_000, no_fsync: true, shards: 2, ..Config::new(directory.join("data")) }
@@ -64,20 +62,23 @@ pub(crate) fn with_threads(
     work: impl AsyncFnOnce(SocketAddr, SocketAddr, Box<dyn FnOnce() + Send>),
 ) {
     let directory = tempfile::tempdir().unwrap();
-    let (failures, mut failed) = unbounded_channel();
     let [client, peer] =
         [(); 2].map(|()| ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap());
     let (client_address, peer_address) = (client.local_addr().unwrap(), peer.local_addr().unwrap());
     let mut config = config(directory.path());
     change(&mut config, peer_address);
-    let mut server = Server::start(config, failures).unwrap();
-    serve(&mut server, client, peer, access, json, begin);
+    let member = embed::start(embed::Config {
+        ports: Settings { access, json, ..Settings::default() },
+        on_thread_start: Some(Arc::new(begin)),
+        ..embed::Config::new(config, listeners(client, peer))
+    })
+    .unwrap();
     let (stop, stopped) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         scope.spawn(move || {
             // An error means that `work` has ended.
             let _ = stopped.recv();
-            server.stop();
+            member.stop().unwrap();
         });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
@@ -88,37 +89,10 @@ pub(crate) fn with_threads(
         });
         drop(stop);
     });
-    if let Ok(failure) = failed.try_recv() {
-        panic!("{failure}");
-    }
 }
 
-fn serve(
-    server: &mut Server,
-    client: TcpListener,
-    peer: TcpListener,
-    access: Access,
-    json: bool,
-    begin: impl Fn() + Clone + Send + Sync + 'static,
-) {
-    let listeners =
-        Listeners { client: vec![client.into()], peer: vec![peer.into()], ..Listeners::default() };
-    let http2 = Http2 {
-        max_concurrent_streams: u32::MAX,
-        keepalive_min_time: Duration::from_secs(5),
-        keepalive_interval: Duration::ZERO,
-        keepalive_timeout: Duration::from_secs(20),
-    };
-    let settings = Settings { http2, access, json, console: true, console_writes: false };
-    let ports = MemberPorts::new(Arc::clone(server.member()), listeners, settings, || {});
-    let serve = move |shard| -> Serving {
-        let (ports, begin) = (ports.clone(), begin.clone());
-        Box::pin(async move {
-            begin();
-            ports.serve(shard).await;
-        })
-    };
-    server.serve(serve).unwrap();
+fn listeners(client: TcpListener, peer: TcpListener) -> Listeners {
+    Listeners { client: vec![client.into()], peer: vec![peer.into()], ..Listeners::default() }
 }
 
 /// Runs a second member while `until` does. It was added to the cluster of `founder` with the URL of `peer`.
@@ -135,12 +109,9 @@ pub(crate) fn join(peer: TcpListener, founder: &str, until: impl FnOnce()) {
         ]),
         ..config(directory.path())
     };
-    let (failures, _failed) = unbounded_channel();
-    let mut server = Server::start(config, failures).unwrap();
     let client = ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
-    serve(&mut server, client, peer, Access::default(), true, || ());
+    let _member = embed::start(embed::Config::new(config, listeners(client, peer))).unwrap();
     until();
-    server.stop();
 }
 
 /// Sends a request over HTTP/1.1. Returns the status and the body.
