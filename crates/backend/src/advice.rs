@@ -21,11 +21,6 @@ impl Drop for RandomReads {
 }
 
 /// Turns read-ahead off or on for a handle. Ignores errors, since advice is optional.
-#[cfg(target_os = "linux")]
 pub(crate) fn advise(file: &File, scattered: bool) {
-    use rustix::fs::Advice::{Normal, Random};
-    let _ = rustix::fs::fadvise(file, 0, None, if scattered { Random } else { Normal });
+    platform::advise(file, if scattered { platform::Advice::Random } else { platform::Advice::Normal });
 }
-
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn advise(_: &File, _: bool) {}

@@ -1,7 +1,6 @@
 //! Errors of the store.
 
 use crate::page::Damage;
-use rustix::io::Errno;
 use std::fmt;
 use std::io;
 use std::path::Path;
@@ -78,12 +77,9 @@ pub(crate) fn failed(error: impl Into<redb::Error>) -> Error {
     }
 }
 
-/// Whether a failed read means that the bytes are lost. A bad sector is `EIO` or `ENODATA`; file systems report a
-/// failed checksum as `EIO`, `EILSEQ`, `EBADMSG` or `EUCLEAN`.
+/// Whether a failed read means that the bytes are lost.
 pub(crate) fn is_lost(error: &io::Error) -> bool {
-    let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::BADMSG, Errno::UCLEAN];
-    error.kind() == io::ErrorKind::UnexpectedEof
-        || Errno::from_io_error(error).is_some_and(|errno| lost.contains(&errno))
+    error.kind() == io::ErrorKind::UnexpectedEof || platform::is_data_lost(error)
 }
 
 /// An error of a read at `offset`.

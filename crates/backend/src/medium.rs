@@ -96,7 +96,7 @@ impl StorageBackend for Medium {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.inner.sync_data()
+        platform::sync_data(|| self.inner.sync_data())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
@@ -108,7 +108,7 @@ impl StorageBackend for Medium {
         {
             self.unsynced.store(0, Ordering::Relaxed);
             let throttle = self.throttling.pace.lock().throttle.clone();
-            throttle.step(|| self.inner.sync_data())?;
+            throttle.step(|| self.sync_data())?;
         }
         Ok(())
     }

@@ -116,7 +116,7 @@ fn parent_of(path: &Path) -> &Path {
 /// Makes the name of a renamed file durable.
 pub(crate) fn sync_parent(path: &Path) -> Result<(), Error> {
     let parent = parent_of(path);
-    let synced = File::open(parent).and_then(|directory| directory.sync_all());
+    let synced = File::open(parent).and_then(|directory| platform::sync_all(&directory));
     synced.map_err(|error| io_failed("cannot sync", parent, &error))
 }
 

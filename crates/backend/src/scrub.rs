@@ -8,9 +8,8 @@ use crate::error::{Error, io_failed, read_failed};
 use crate::page::{Damage, Header, Link, PAGE, Page};
 use crate::tables::{FORMAT, OWN};
 use redb::TableHandle as _;
-use rustix::fs::OFlags;
 use std::fs::File;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 /// Where a scrub continues. The default is the beginning of the store.
@@ -73,7 +72,7 @@ impl Backend {
 /// Opens a file so that reads bypass the page cache, where the file system can do that. A cached copy would hide
 /// what the disk holds, and a scrub would evict pages that are in use.
 fn open_uncached(path: &Path) -> std::io::Result<File> {
-    let direct = File::options().read(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path);
+    let direct = platform::open_direct(path);
     match direct {
         // Some file systems accept the flag and refuse the reads.
         Ok(file) if (Reader { file: &file, budget: 0 }).read(0, PAGE, &mut Vec::new()).is_ok() => Ok(file),

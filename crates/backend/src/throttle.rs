@@ -10,13 +10,13 @@
 use crate::advice::advise;
 use crate::error::is_lost;
 use std::fs::File;
-use std::io::{self, IoSliceMut, Read, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use rustix::io::{ReadWriteFlags, preadv2};
+use platform::read_cached;
 
 /// Bytes written per step.
 pub(crate) const STEP: usize = 256 << 10;
@@ -96,15 +96,6 @@ pub(crate) fn read_ahead(mut file: File, throttle: &Throttle) -> io::Result<()> 
             return Ok(());
         }
     }
-}
-
-/// Reads the next bytes of a file as far as they are in the page cache. `None` if the first is not, the file
-/// has ended or the file system does not tell: Linux 5.9 and 5.10 return 0 bytes for what is not cached. The
-/// time that a read takes is no sign of it: on a busy processor all take long.
-fn read_cached(file: &File, buffer: &mut [u8]) -> Option<usize> {
-    /// Stands for the position of the file, which moves on.
-    const NEXT: u64 = u64::MAX;
-    preadv2(file, &mut [IoSliceMut::new(buffer)], NEXT, ReadWriteFlags::NOWAIT).ok().filter(|read| *read > 0)
 }
 
 /// Bytes freed per step. Freeing blocks the disk, and takes far longer in small steps.

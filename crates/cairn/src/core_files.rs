@@ -16,7 +16,6 @@ pub(crate) fn forbid() {
         let _ = setrlimit(Resource::Core, Rlimit { current: maximum, maximum });
     } else if setrlimit(Resource::Core, Rlimit { current: Some(NONE), maximum }).is_err() {
         // The hard limit is 0. This is not the first choice, since it also locks out debuggers and profilers.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+        platform::forbid_dumps();
     }
 }

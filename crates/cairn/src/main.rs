@@ -8,8 +8,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     // Memory is allocated in small pieces on several threads. With huge pages, the kernel would zero two mebibytes
     // for each first touch, which costs single puts time and doubles the memory.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    platform::disable_huge_pages();
     if std::process::id() == 1 {
         ctl::default_signals::restore();
     }

@@ -5,23 +5,19 @@
 //! more than they use.
 
 use rustix::io::Errno;
-use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use rustix::thread::{CapabilitySet, capabilities};
 
 /// Locks the memory of this process, now and later.
 ///
 /// # Errors
 /// The process may not lock enough memory. Later allocations would fail then.
 pub(crate) fn lock() -> Result<(), String> {
-    let has_capability =
-        capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));
-    let is_privileged = has_capability && !is_in_user_namespace();
+    let is_privileged = platform::may_lock_any_memory() && !is_in_user_namespace();
     // The process may raise its limit up to the maximum.
     let Rlimit { maximum, .. } = getrlimit(Resource::Memlock);
     let _ = setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum });
     allow(is_privileged, maximum)?;
-    let error = match mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT) {
+    let error = match platform::lock_memory() {
         Ok(()) => return Ok(()),
         Err(error) => error,
     };

@@ -222,12 +222,8 @@ fn member_config(
 /// `--name`. With `--join`, where all machines share a command line, the default is the host name.
 fn member_name(config: &Config) -> String {
     let is_default = flags::find("name").is_some_and(|flag| flag.default == config.member.name);
-    let machine =
-        std::fs::read_to_string("/proc/sys/kernel/hostname").ok().filter(|name| !name.trim().is_empty());
-    match machine {
-        Some(machine) if is_default && config.join.is_on() => machine.trim().to_owned(),
-        _ => config.member.name.clone(),
-    }
+    let machine = (is_default && config.join.is_on()).then(platform::hostname);
+    machine.filter(|name| !name.is_empty()).unwrap_or_else(|| config.member.name.clone())
 }
 
 fn wait(config: &Config, started: Started) -> ExitCode {

@@ -60,7 +60,7 @@ fn notify(state: &str) -> io::Result<bool> {
 
 fn send(socket: &OsStr, state: &str) -> io::Result<()> {
     let address = match socket.as_bytes() {
-        [b'@', name @ ..] => abstract_address(name)?,
+        [b'@', name @ ..] => platform::abstract_address(name)?,
         [b'/', ..] => SocketAddr::from_pathname(socket)?,
         _ => {
             let message = format!("NOTIFY_SOCKET={} is neither a path nor abstract", socket.display());
@@ -75,17 +75,6 @@ fn send(socket: &OsStr, state: &str) -> io::Result<()> {
             result => return result.map(|_| ()),
         }
     }
-}
-
-#[cfg(target_os = "linux")]
-fn abstract_address(name: &[u8]) -> io::Result<SocketAddr> {
-    use std::os::linux::net::SocketAddrExt;
-    SocketAddr::from_abstract_name(name)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
-    Err(io::Error::new(io::ErrorKind::Unsupported, "abstract sockets are Linux's"))
 }
 
 #[cfg(test)]

@@ -60,9 +60,8 @@ pub(crate) struct Registry {
 
 /// The name of this machine.
 pub(crate) fn hostname() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let name = name.trim();
-    if name.is_empty() { std::env::var("HOSTNAME").unwrap_or_default() } else { name.to_owned() }
+    let name = platform::hostname();
+    if name.is_empty() { std::env::var("HOSTNAME").unwrap_or_default() } else { name }
 }
 
 fn entry(address: &str, name: String) -> String {

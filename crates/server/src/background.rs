@@ -13,15 +13,12 @@ static TURNS: Semaphore = Semaphore::const_new(8);
 
 /// The nice value of this work: it gets a tenth of the time of a core that others need too. With the lowest priority it
 /// might never end on a machine that is always busy.
-#[cfg(target_os = "linux")]
 const RANK: i32 = 10;
 
 /// Lowers the priority of the calling thread. Only for threads that do nothing else, since a process without privileges
 /// cannot raise it again.
 pub fn give_way() {
-    // On Linux this call changes the priority of the thread. If it is refused, the work competes with the rest.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::process::setpriority_process(None, RANK);
+    platform::set_thread_nice(RANK);
 }
 
 /// Frees the space of removed files by dropping them, one after the other, on a thread of its own: for a gibibyte a disk

@@ -111,7 +111,7 @@ fn write_anew(member: &Member) -> io::Result<MomentsFile> {
     let mut bytes = head(member).to_vec();
     notes.iter().for_each(|note| bytes.extend(encode(note)));
     file.write_all(&bytes)?;
-    file.sync_data()?;
+    platform::sync_data(|| file.sync_data())?;
     std::fs::rename(&beside, &to)?;
     Ok(MomentsFile { file, notes: notes.len(), made })
 }

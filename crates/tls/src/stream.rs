@@ -48,10 +48,8 @@ impl Socket {
     }
 
     fn acknowledge_late(&self) {
-        #[cfg(target_os = "linux")]
         if let Socket::Tcp(stream, ..) = self {
-            // Only an optimisation, so errors do not matter.
-            let _ = stream.set_quickack(false);
+            platform::delay_acknowledgments(stream.as_fd());
         }
     }
 

@@ -90,13 +90,7 @@ pub(crate) fn is_temporary(error: &io::Error) -> bool {
     ) || matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::Interrupted)
 }
 
-/// Whether a failed read means that the bytes are lost. A bad sector is `EIO` or `ENODATA`; file systems report a
-/// failed checksum as `EIO`, `EILSEQ`, `EBADMSG` or `EUCLEAN`.
-pub(crate) fn is_lost(error: &io::Error) -> bool {
-    use rustix::io::Errno;
-    let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::BADMSG, Errno::UCLEAN];
-    Errno::from_io_error(error).is_some_and(|errno| lost.contains(&errno))
-}
+pub(crate) use platform::is_data_lost as is_lost;
 
 /// One open file.
 pub trait DiskFile: Send + Sync {
@@ -215,17 +209,7 @@ impl DiskFile for File {
     }
 
     fn allocate(&self, size: u64) -> io::Result<()> {
-        // On some file systems a signal interrupts it; under a profiler signals never stop, so the tries are
-        // limited.
-        const TRIES: usize = 3;
-        let mut done = Ok(());
-        for _ in 0..TRIES {
-            done = rustix::fs::fallocate(self, rustix::fs::FallocateFlags::empty(), 0, size);
-            if done != Err(rustix::io::Errno::INTR) {
-                break;
-            }
-        }
-        Ok(done?)
+        platform::preallocate(self, size)
     }
 
     fn set_len(&self, size: u64) -> io::Result<()> {
@@ -245,12 +229,9 @@ impl DiskFile for File {
         }
     }
 
-    #[cfg(target_os = "linux")]
     fn expect_small_writes(&self) {
-        for advice in [rustix::fs::Advice::DontNeed, rustix::fs::Advice::Random] {
-            // Advice is optional: a file system may refuse it.
-            let _ = rustix::fs::fadvise(self, 0, None, advice);
-        }
+        platform::advise(self, platform::Advice::DontNeed);
+        platform::advise(self, platform::Advice::Random);
     }
 }
 

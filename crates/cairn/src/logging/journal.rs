@@ -7,18 +7,11 @@
 //! No crate stands in for this: `tracing-journald` has its own idea of a message, and `libsystemd` brings a dozen crates
 //! and one fixed socket, which tests cannot replace.
 
-#[cfg(target_os = "linux")]
-use std::{fs::File, mem::MaybeUninit, os::fd::AsFd as _};
-
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
-#[cfg(target_os = "linux")]
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::io::Errno;
-#[cfg(target_os = "linux")]
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 /// The journal's socket.
 const SOCKET: &str = "/run/systemd/journal/socket";
@@ -63,7 +56,7 @@ impl Journal {
             entry.push(b'\n');
         }
         match self.socket.send(&entry) {
-            Err(error) if is_too_long(&error) => send_file(&self.socket, &entry),
+            Err(error) if is_too_long(&error) => platform::send_sealed_file(&self.socket, &entry),
             result => result.map(drop),
         }
     }
@@ -92,26 +85,6 @@ impl Write for Journal {
 /// True if a datagram is larger than the buffer of its socket.
 fn is_too_long(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MSGSIZE | Errno::NOBUFS))
-}
-
-/// Sends an entry as a file in memory. It is sealed, since the journal takes no file that could change while it reads.
-#[cfg(target_os = "linux")]
-fn send_file(socket: &UnixDatagram, entry: &[u8]) -> io::Result<()> {
-    let mut file = File::from(memfd_create("journal", MemfdFlags::ALLOW_SEALING | MemfdFlags::CLOEXEC)?);
-    file.write_all(entry)?;
-    fcntl_add_seals(&file, SealFlags::SEAL | SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE)?;
-    let files = [file.as_fd()];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    let has_room = control.push(SendAncillaryMessage::ScmRights(&files));
-    assert!(has_room, "the buffer is made for one file");
-    sendmsg(socket, &[], &mut control, SendFlags::empty())?;
-    Ok(())
-}
-
-#[cfg(not(target_os = "linux"))]
-fn send_file(_: &UnixDatagram, _: &[u8]) -> io::Result<()> {
-    Err(io::Error::new(io::ErrorKind::Unsupported, "systemd is Linux's"))
 }
 
 /// The fields that the journal needs besides the line.
@@ -204,6 +177,8 @@ mod tests {
     #[test]
     fn a_long_line_arrives_whole() {
         use std::io::{IoSliceMut, Read as _, Seek as _};
+
+        use std::{fs::File, mem::MaybeUninit};
 
         use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 

@@ -92,8 +92,8 @@ fn all_hosts(given: &[String]) -> Result<Vec<String>, Failure> {
             hosts.push(host.to_owned());
         }
     }
-    let own = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    for name in [own.trim(), "localhost", "127.0.0.1", "::1"] {
+    let own = platform::hostname();
+    for name in [own.as_str(), "localhost", "127.0.0.1", "::1"] {
         if !name.is_empty() && !hosts.iter().any(|host| host == name) {
             hosts.push(name.to_owned());
         }

@@ -121,7 +121,7 @@ pub(super) fn record(config: &Config, member_dir: &Path, start: &FirstStart) -> 
         (false, true) => fs::remove_file(path)?,
         _ => return Ok(()),
     }
-    File::open(member_dir)?.sync_all()
+    platform::sync_all(&File::open(member_dir)?)
 }
 
 /// The cluster of the member at `url`, and its origin.

@@ -1,0 +1,91 @@
+//! The system calls that differ between operating systems.
+//!
+//! `linux.rs` has every call that only Linux offers. `portable.rs` has a fallback with the same signature for each, and is
+//! compiled on Linux too, so that it is linted and tested there. No other crate of the server depends on the target system.
+//! Files in `/proc` and `/sys` are read where they are needed; their absence leaves a metric or a limit unset.
+//!
+//! # Syncs
+//!
+//! On macOS, `fsync` does not flush the drive's cache. The standard library's [`File::sync_all`] and [`File::sync_data`]
+//! use `fcntl(F_FULLFSYNC)` there, so Cairn and redb sync only through these two.
+
+#[cfg(target_os = "linux")]
+mod linux;
+#[cfg_attr(target_os = "linux", allow(dead_code, unreachable_pub))]
+mod portable;
+
+use std::fs::File;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+#[cfg(target_os = "linux")]
+pub use linux::*;
+#[cfg(not(target_os = "linux"))]
+pub use portable::*;
+use rustix::io::Errno;
+
+/// How a file will be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Advice {
+    /// With read-ahead.
+    Normal,
+    /// Without read-ahead.
+    Random,
+    /// Not soon: its cached pages can be dropped.
+    DontNeed,
+}
+
+static IS_THROWAWAY: AtomicBool = AtomicBool::new(false);
+
+/// Declares that no file of this process has to outlive it. [`sync_all`], [`sync_data`] and [`preallocate`] do nothing from
+/// then on. Only `cairn dev` calls this, and it cannot be undone.
+pub fn make_files_throwaway() {
+    IS_THROWAWAY.store(true, Ordering::Relaxed);
+}
+
+fn unless_throwaway(call: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    if IS_THROWAWAY.load(Ordering::Relaxed) { Ok(()) } else { call() }
+}
+
+/// [`File::sync_all`], unless files are throwaway.
+pub fn sync_all(file: &File) -> io::Result<()> {
+    unless_throwaway(|| file.sync_all())
+}
+
+/// Runs `sync`, which syncs the data of a file, unless files are throwaway.
+pub fn sync_data(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    unless_throwaway(sync)
+}
+
+/// Makes a file at least `size` bytes long, with zeros, and reserves the space where the system can.
+pub fn preallocate(file: &File, size: u64) -> io::Result<()> {
+    unless_throwaway(|| allocate(file, size))
+}
+
+/// Whether a failed read means that the bytes are lost. A bad sector is `EIO` or `ENODATA`; file systems report a failed
+/// checksum as `EIO`, `EILSEQ`, `EBADMSG` or, on Linux, `EUCLEAN`.
+pub fn is_data_lost(error: &io::Error) -> bool {
+    let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::BADMSG];
+    Errno::from_io_error(error)
+        .is_some_and(|errno| lost.contains(&errno) || Some(errno) == CORRUPT_FILE_SYSTEM)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[test]
+    fn allocation_appends_zeros_and_never_truncates() {
+        for allocate in [allocate, portable::allocate] {
+            let mut file = tempfile::NamedTempFile::new().unwrap();
+            file.write_all(b"abc").unwrap();
+            allocate(file.as_file(), 5).unwrap();
+            allocate(file.as_file(), 1).unwrap();
+            assert_eq!(std::fs::read(file.path()).unwrap(), b"abc\0\0");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The fallback for each call in `linux.rs`.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::path::Path;
+use std::process::Command;
+
+use rustix::io::Errno;
+
+use crate::Advice;
+
+pub(crate) const CORRUPT_FILE_SYSTEM: Option<Errno> = None;
+
+/// Extends the file without reserving space.
+pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
+    if file.metadata()?.len() < size { file.set_len(size) } else { Ok(()) }
+}
+
+/// Does nothing: advice is optional.
+pub fn advise(_: &File, _: Advice) {}
+
+/// Reports that nothing is cached.
+pub fn read_cached(_: &File, _: &mut [u8]) -> Option<usize> {
+    None
+}
+
+/// Fails, so that the caller reads through the page cache.
+pub fn open_direct(_: &Path) -> io::Result<File> {
+    Err(only_on_linux("direct reads"))
+}
+
+/// Does nothing: the nice value would apply to the whole process.
+pub fn set_thread_nice(_: i32) {}
+
+/// Does nothing: there are no transparent huge pages.
+pub fn disable_huge_pages() {}
+
+/// Does nothing: a core file limit of 0 is sufficient.
+pub fn forbid_dumps() {}
+
+/// False: there are no capabilities.
+pub fn may_lock_any_memory() -> bool {
+    false
+}
+
+/// Fails with `EINVAL`: pages cannot be locked when they are first used.
+pub fn lock_memory() -> Result<(), Errno> {
+    Err(Errno::INVAL)
+}
+
+/// Does nothing: the system decides when it acknowledges.
+pub fn delay_acknowledgments(_: BorrowedFd<'_>) {}
+
+/// Fails: there is no abstract namespace.
+pub fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
+    Err(only_on_linux("abstract sockets"))
+}
+
+/// Fails: there are no sealed files.
+pub fn send_sealed_file(_: &UnixDatagram, _: &[u8]) -> io::Result<()> {
+    Err(only_on_linux("sealed files"))
+}
+
+/// The name of this machine; empty if it is not known.
+pub fn hostname() -> String {
+    let output = Command::new("uname").arg("-n").output();
+    output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
+}
+
+fn only_on_linux(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::Unsupported, format!("{what} are supported only on Linux"))
+}
