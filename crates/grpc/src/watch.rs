@@ -37,6 +37,8 @@ pub(crate) struct WatchFrames {
     watchers: WatchStream,
     /// The memory of the watchers.
     memory: admission::Permit,
+    /// Ends the stream on request of `cairn dev`.
+    cut: Option<Arc<server::controls::WatchCut>>,
     messages: Messages,
     /// The last response, and when it was returned. It counts as sent when the next one is polled for.
     leaving: Option<(Instant, Kind)>,
@@ -76,6 +78,7 @@ pub(crate) fn frames(
     let watchers = WatchStream::open(Arc::clone(&member));
     WatchFrames {
         watchers,
+        cut: member.config().switches.as_ref().map(|dev| dev.register_watch()),
         member,
         credentials,
         facts,
@@ -253,6 +256,9 @@ impl WatchFrames {
         context: &mut Context<'_>,
         may_read_history: bool,
     ) -> Poll<Result<Next, Status>> {
+        if self.cut.as_ref().is_some_and(|cut| cut.is_cut(context.waker())) {
+            return Poll::Ready(Err(status::etcd(Etcd::Stopped)));
+        }
         self.take_requests(context)?;
         if self.handled >= MESSAGES_PER_TURN {
             self.handled = 0;

@@ -14,17 +14,24 @@ pub(crate) struct Clock {
     ticked: Duration,
     /// All time that was left out.
     missed: Duration,
+    /// All time that was added by [`Clock::advance`].
+    added: Duration,
 }
 
 impl Clock {
     pub(crate) fn new(longest_gap: Duration, now: Duration) -> Self {
-        Clock { longest_gap, ticked: now, missed: Duration::ZERO }
+        Clock { longest_gap, ticked: now, missed: Duration::ZERO, added: Duration::ZERO }
     }
 
     /// The time by this clock when the caller's says `now`. A caller may have read its own before it slept, and ask
     /// after the tick that follows: then it is the time of that tick.
     pub(crate) fn read(&self, now: Duration) -> Duration {
-        now.clamp(self.ticked, self.latest()).saturating_sub(self.missed)
+        now.clamp(self.ticked, self.latest()).saturating_sub(self.missed).saturating_add(self.added)
+    }
+
+    /// Adds time that has not passed.
+    pub(crate) fn advance(&mut self, by: Duration) {
+        self.added = self.added.saturating_add(by);
     }
 
     /// Notes that the process runs, and returns the time.

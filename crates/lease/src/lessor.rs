@@ -439,6 +439,20 @@ impl Lessor {
         noted.collect()
     }
 
+    /// Advances the primary's clock, for `cairn dev`. Returns the leases that have expired by then.
+    pub fn advance(&mut self, by: Duration, now: Duration) -> Vec<LeaseId> {
+        let Some(primary) = &mut self.primary else { return Vec::new() };
+        primary.clock.advance(by);
+        let now = primary.clock.read(now);
+        self.leases.iter().filter(|(_, lease)| lease.deadline <= now).map(|(&id, _)| id).collect()
+    }
+
+    /// Whether this member is still the primary of `term`, and a lease has expired but is not revoked yet.
+    pub fn is_expired(&self, term: PrimaryTerm, id: LeaseId, now: Duration) -> bool {
+        self.primary_term() == Some(term)
+            && self.leases.get(&id).is_some_and(|lease| lease.deadline <= self.read_clock(now))
+    }
+
     /// The earliest time at which [`Lessor::expired`] or [`Lessor::checkpoints_due`] may return anything, if the process
     /// runs all the time since the promotion.
     /// `None` if this member is not the primary or there are no leases.

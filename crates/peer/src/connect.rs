@@ -118,7 +118,7 @@ impl Address {
 /// Dials, for `limit` at most. A TLS handshake may take [`HANDSHAKE`] more.
 pub(crate) async fn dial(address: &Address, tls: &tls::Client, limit: Duration) -> io::Result<Stream> {
     let dialed = timeout(limit, socket(&address.place, limit)).await;
-    let socket = dialed.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
+    let socket = tls.adopt(dialed.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?);
     if !address.is_secure {
         return Ok(Stream::Plain(socket));
     }

@@ -29,6 +29,10 @@ pub(crate) fn run(member: &Arc<Member>, stop: &AtomicBool) {
             std::thread::park_timeout(tick.saturating_sub(last.elapsed()));
             continue;
         };
+        if member.config().switches.as_ref().is_some_and(|dev| dev.is_paused.load(Ordering::Acquire)) {
+            std::thread::park_timeout(tick);
+            continue;
+        }
         last = Instant::now();
         engine::tick(&**member, late > member.config().election_timeout);
         if young {

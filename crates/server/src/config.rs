@@ -247,6 +247,9 @@ pub struct Config {
     /// `--feature-gates`: all of them, for the metrics.
     #[serde(skip)]
     pub features: Vec<Feature>,
+    /// Set only by `cairn dev`.
+    #[serde(skip)]
+    pub switches: Option<std::sync::Arc<crate::controls::Switches>>,
     /// The number of threads that serve connections.
     #[serde(skip)]
     #[default(1)]

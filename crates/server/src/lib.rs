@@ -24,6 +24,7 @@
 //! | metrics | `metrics` |
 //! | when revisions were written, also before the start | `moments` |
 //! | slow requests, and a disk that does not answer | `slow`, `stall` |
+//! | what `cairn dev` does to a member | `controls` |
 //! | work with low priority | `background` |
 //!
 //! # Locks
@@ -49,6 +50,7 @@ mod calls;
 mod clock_thread;
 mod compaction;
 mod config;
+pub mod controls;
 mod corruption;
 mod flush_thread;
 mod host;

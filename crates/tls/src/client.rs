@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use crate::material;
 use crate::reload::Reloading;
 use crate::verify::{Rules, Servers, Why};
-use crate::{Error, Settings, Socket, Stream};
+use crate::{Error, Gate, Settings, Socket, Stream};
 
 /// Makes TLS connections to servers. Clones share their state. The default client has no certificate and trusts the
 /// system's authorities.
@@ -26,6 +26,7 @@ pub struct Client {
     ready: Arc<Reloading<Ready>>,
     /// The name that servers' certificates must have, instead of the host's.
     expected: Option<String>,
+    gate: Option<Gate>,
 }
 
 impl fmt::Debug for Client {
@@ -68,6 +69,16 @@ impl Client {
         Client { number: next_number(), expected: Some(name), ..self }
     }
 
+    /// Puts the connections that pass through [`Client::adopt`] behind a gate.
+    pub fn gated(self, gate: Gate) -> Client {
+        Client { number: next_number(), gate: Some(gate), ..self }
+    }
+
+    /// Takes a new connection, with or without TLS to follow.
+    pub fn adopt(&self, socket: Socket) -> Socket {
+        Gate::wrap(self.gate.as_ref(), socket)
+    }
+
     fn unread(settings: Settings, protocols: &[&str]) -> Client {
         let files: Vec<PathBuf> = [
             &settings.cert_file,
@@ -85,7 +96,12 @@ impl Client {
             let protocols: Vec<&str> = protocols.iter().map(String::as_str).collect();
             Ready::new(&settings, &protocols)
         };
-        Client { number: next_number(), ready: Arc::new(Reloading::new(files, read)), expected: None }
+        Client {
+            number: next_number(),
+            ready: Arc::new(Reloading::new(files, read)),
+            expected: None,
+            gate: None,
+        }
     }
 
     /// A number that no other client of this process has.

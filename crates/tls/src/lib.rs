@@ -33,6 +33,7 @@
 //! | `server`, `client` | the two sides |
 //! | `connection_limit` | the most open connections, which leaves files for the log and the store |
 //! | `listener`, `stream` | listening sockets, and connections of any kind |
+//! | `gate` | stalls or breaks connections, for `cairn dev` |
 //! | `self_signed` | `--auto-tls` |
 //! | `trial` | `cairn cert` |
 //!
@@ -48,6 +49,7 @@ mod client;
 mod connection_limit;
 mod error;
 mod extensions;
+mod gate;
 mod key;
 mod key_exchange;
 mod listener;
@@ -67,6 +69,7 @@ pub use cipher::Ciphers;
 pub use client::Client;
 pub use connection_limit::ConnectionLimit;
 pub use error::Error;
+pub use gate::{Gate, Gated, Traffic};
 pub use listener::{Incoming, Listener, Listening};
 pub use material::common_names;
 pub use self_signed::self_signed;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 
 use crate::connection_limit::Permit;
-use crate::{Acceptor, ConnectionLimit, Socket};
+use crate::{Acceptor, ConnectionLimit, Gate, Socket};
 
 /// The idle time before TCP's first keep-alive probe, and the time between two probes (etcd's figures). So a connection to a
 /// machine that has vanished ends after some minutes.
@@ -25,6 +25,7 @@ pub struct Listener {
     bound: Bound,
     acceptor: Acceptor,
     limit: Option<ConnectionLimit>,
+    gate: Option<Gate>,
 }
 
 enum Bound {
@@ -51,7 +52,7 @@ impl From<TcpListener> for Listener {
 impl Listener {
     /// Listens on a bound socket.
     pub fn tcp(listener: TcpListener, acceptor: Acceptor) -> Listener {
-        Listener { bound: Bound::Tcp(listener), acceptor, limit: None }
+        Listener { bound: Bound::Tcp(listener), acceptor, limit: None, gate: None }
     }
 
     /// Listens at a path. A file that a crashed process has left there is removed, and the new one when this is dropped. The
@@ -67,13 +68,24 @@ impl Listener {
             fs::remove_file(path)?;
         }
         let listener = UnixListener::bind(path)?;
-        Ok(Listener { bound: Bound::Unix(listener, SocketFile(path.to_owned())), acceptor, limit: None })
+        Ok(Listener {
+            bound: Bound::Unix(listener, SocketFile(path.to_owned())),
+            acceptor,
+            limit: None,
+            gate: None,
+        })
     }
 
     /// Limits the open connections.
     #[must_use]
     pub fn limited(self, limit: ConnectionLimit) -> Listener {
         Listener { limit: Some(limit), ..self }
+    }
+
+    /// Puts the accepted connections behind a gate.
+    #[must_use]
+    pub fn gated(self, gate: Gate) -> Listener {
+        Listener { gate: Some(gate), ..self }
     }
 
     /// A second handle of the socket, to answer there until this one listens. None for a Unix socket.
@@ -110,7 +122,7 @@ impl Listener {
                 On::Unix(tokio::net::UnixListener::from_std(listener)?, file)
             }
         };
-        Ok(Listening { bound, acceptor: self.acceptor, limit: self.limit })
+        Ok(Listening { bound, acceptor: self.acceptor, limit: self.limit, gate: self.gate })
     }
 }
 
@@ -119,6 +131,7 @@ pub struct Listening {
     bound: On,
     acceptor: Acceptor,
     limit: Option<ConnectionLimit>,
+    gate: Option<Gate>,
 }
 
 enum On {
@@ -167,7 +180,7 @@ impl Listening {
             }
             On::Unix(listener, _) => StdStream::Unix(listener.accept().await?.0.into_std()?),
         };
-        Ok(Incoming { stream, acceptor: self.acceptor.clone(), permit })
+        Ok(Incoming { stream, acceptor: self.acceptor.clone(), permit, gate: self.gate.clone() })
     }
 }
 
@@ -176,6 +189,7 @@ pub struct Incoming {
     stream: StdStream,
     acceptor: Acceptor,
     permit: Permit,
+    gate: Option<Gate>,
 }
 
 enum StdStream {
@@ -200,7 +214,7 @@ impl Incoming {
             }
             StdStream::Unix(stream) => Socket::Unix(tokio::net::UnixStream::from_std(stream)?, self.permit),
         };
-        Ok((socket, self.acceptor))
+        Ok((Gate::wrap(self.gate.as_ref(), socket), self.acceptor))
     }
 }
 

@@ -13,6 +13,7 @@ use tokio_rustls::TlsStream;
 
 use crate::certificate::Certificate;
 use crate::connection_limit::Permit;
+use crate::gate::Gated;
 use crate::revocation::Revocation;
 
 /// A connection without TLS.
@@ -22,6 +23,8 @@ pub enum Socket {
     Tcp(TcpStream, Option<SocketAddr>, Permit),
     /// Inside this machine.
     Unix(UnixStream, Permit),
+    /// Either, behind a [`crate::Gate`].
+    Gated(Box<Gated>),
 }
 
 impl From<TcpStream> for Socket {
@@ -44,6 +47,7 @@ impl Socket {
             // On a listener for both address families IPv4 addresses are mapped to IPv6.
             Socket::Tcp(_, remote, _) => remote.map(|at| (at.ip().to_canonical(), at.port()).into()),
             Socket::Unix(..) => None,
+            Socket::Gated(gated) => gated.socket.remote(),
         }
     }
 
@@ -63,6 +67,7 @@ impl Socket {
             Socket::Unix(stream, _) => {
                 stream.async_io(Interest::READABLE, || look(stream.as_fd(), &mut byte)).await?
             }
+            Socket::Gated(gated) => return Box::pin(gated.socket.peek()).await,
         };
         Ok((length > 0).then_some(byte[0]))
     }
@@ -187,5 +192,5 @@ macro_rules! forward {
     };
 }
 
-forward!(Socket { Tcp, Unix });
+forward!(Socket { Tcp, Unix, Gated });
 forward!(Stream { Plain, Tls });

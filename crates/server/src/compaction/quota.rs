@@ -8,6 +8,7 @@
 //! entries, etcd's members too.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use api::etcdserverpb::alarm_request::AlarmAction;
@@ -82,7 +83,9 @@ pub(crate) async fn monitor(member: &Arc<Member>) {
     let mut usage = Usage::default();
     loop {
         next_look(INTERVAL).await;
-        let used = member.backend().size_in_use();
+        let is_full =
+            member.config().switches.as_ref().is_some_and(|dev| dev.is_full.load(Ordering::Acquire));
+        let used = if is_full { quota } else { member.backend().size_in_use() };
         let raised =
             member.alarms().get(AlarmType::Nospace.into()).any(|alarm| alarm.member_id == member.id());
         match usage.check(Instant::now(), percent(used, quota), raised) {

@@ -1,0 +1,167 @@
+//! What `cairn dev` can do to a member from inside its process. No request reaches this code, and no flag enables it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+use std::time::Duration;
+
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::{
+    AlarmRequest, AlarmType, CompactionRequest, LeaseCheckpointRequest, LeaseRevokeRequest,
+};
+use api::raft_request::Command;
+use apply::Rejection;
+use engine::Error;
+use futures_util::task::AtomicWaker;
+use lease::LeaseId;
+use parking_lot::Mutex;
+use raft::{NodeId, Raft};
+
+use crate::member::Member;
+
+/// The switches of one member, which its threads read.
+#[derive(Debug, Default)]
+pub struct Switches {
+    /// The clock thread does not tick, as in a stopped process.
+    pub is_paused: AtomicBool,
+    /// The database counts as full, so that the NOSPACE alarm does not clear itself.
+    pub is_full: AtomicBool,
+    watches: Mutex<Vec<Weak<WatchCut>>>,
+}
+
+/// Ends one client's watch stream.
+#[derive(Debug, Default)]
+pub struct WatchCut {
+    is_cut: AtomicBool,
+    waker: AtomicWaker,
+}
+
+impl WatchCut {
+    /// Whether the stream must end. If not, `waker` is woken when it must.
+    pub fn is_cut(&self, waker: &Waker) -> bool {
+        self.waker.register(waker);
+        self.is_cut.load(Ordering::Acquire)
+    }
+}
+
+impl Switches {
+    /// Registers a watch stream for as long as the result is kept.
+    pub fn register_watch(&self) -> Arc<WatchCut> {
+        let (cut, mut watches) = (Arc::default(), self.watches.lock());
+        if watches.len() == watches.capacity() {
+            watches.retain(|watch| watch.strong_count() > 0);
+        }
+        watches.push(Arc::downgrade(&cut));
+        cut
+    }
+
+    /// Ends all open watch streams, and returns their number. None of them takes another event.
+    pub fn cut_watches(&self) -> usize {
+        let watches = std::mem::take(&mut *self.watches.lock());
+        let cut = |watch: Arc<WatchCut>| {
+            watch.is_cut.store(true, Ordering::Release);
+            watch.waker.wake();
+        };
+        watches.iter().filter_map(Weak::upgrade).map(cut).count()
+    }
+}
+
+/// The outcome of a proposal: it may fail, or be rejected when it is applied.
+pub type Proposed = Result<Result<(), Rejection>, Error>;
+
+/// Operations on a member. The async ones must run on one of its shards.
+#[derive(Clone)]
+pub struct Controls(pub Arc<Member>);
+
+impl Controls {
+    /// Starts an election without waiting for the election timeout.
+    pub fn campaign(&self) {
+        self.0.inbox().call(Raft::campaign);
+        self.0.drive();
+    }
+
+    /// Lets the member notice without an election timeout that its leader is unreachable, or that it leads without a quorum.
+    pub fn suspect_leader(&self) {
+        let member = &self.0;
+        match member.raft().leader() {
+            0 => return,
+            own if own == member.id() => member.inbox().advance_clock(member.config().election_ticks()),
+            leader => member.inbox().call(move |raft| raft.leader_gone(NodeId(leader))),
+        }
+        member.drive();
+    }
+
+    /// Whether this member leads and measures the time of leases.
+    pub fn is_primary(&self) -> bool {
+        self.0.raft().is_leader() && self.0.lessor().lock().is_primary()
+    }
+
+    /// Waits until this member has applied everything that is committed.
+    pub async fn catch_up(self) -> Result<(), Error> {
+        self.0.linearize().await
+    }
+
+    /// Advances the lease clock, and waits until the leases that expire are revoked and the remaining times of the others are
+    /// in the log. Returns the number of expired leases, or `None` if this member is not the primary.
+    pub async fn advance_leases(self, by: Duration) -> Result<Option<usize>, Error> {
+        const POLL: Duration = Duration::from_millis(1);
+        let member = &self.0;
+        let (term, expired) = {
+            let mut lessor = member.lessor().lock();
+            let Some(term) = lessor.primary_term() else { return Ok(None) };
+            (term, lessor.advance(by, member.now()))
+        };
+        // The revocations are proposed as always, only without waiting for the next tick.
+        engine::tick(&**member, false);
+        member.drive();
+        for &id in &expired {
+            while member.lessor().lock().is_expired(term, id, member.now()) {
+                tokio::time::sleep(POLL).await;
+            }
+            let is_left = {
+                let lessor = member.lessor().lock();
+                lessor.primary_term() != Some(term) && lessor.contains(id)
+            };
+            if is_left {
+                // The next primary does not know that the lease has expired. A rejection means that it is gone after all.
+                let LeaseId(id) = id;
+                let _ = self.propose(LeaseRevokeRequest { id }).await?;
+            }
+        }
+        engine::checkpoint_all_leases(&**member);
+        // This empty entry follows the checkpoints in the log.
+        let _ = self.propose(LeaseCheckpointRequest::default()).await?;
+        Ok(Some(expired.len()))
+    }
+
+    /// Compacts the history up to a revision.
+    pub async fn compact(self, revision: i64) -> Proposed {
+        self.propose(CompactionRequest { revision, physical: false }).await
+    }
+
+    /// Raises this member's NOSPACE alarm.
+    pub async fn raise_no_space(self) -> Proposed {
+        self.no_space(AlarmAction::Activate, self.0.id()).await
+    }
+
+    /// Clears the NOSPACE alarms of all members.
+    pub async fn clear_no_space(self) -> Proposed {
+        let raised: Vec<u64> =
+            self.0.alarms().get(AlarmType::Nospace.into()).map(|alarm| alarm.member_id).collect();
+        for member_id in raised {
+            if let Err(rejection) = self.no_space(AlarmAction::Deactivate, member_id).await? {
+                return Ok(Err(rejection));
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    async fn no_space(&self, action: AlarmAction, member_id: u64) -> Proposed {
+        self.propose(AlarmRequest { member_id, action: action.into(), alarm: AlarmType::Nospace.into() })
+            .await
+    }
+
+    async fn propose(&self, command: impl Command) -> Proposed {
+        Ok(self.0.propose_internal(command).await?.map(drop))
+    }
+}
