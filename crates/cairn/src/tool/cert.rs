@@ -1,6 +1,5 @@
 //! `cairn cert`: certificates for trying out TLS, and the flags that use them.
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -160,7 +159,7 @@ mod tests {
         let dir = folder.path().to_str().unwrap();
         call(&["server", "--dir", dir]).unwrap();
         call(&["peer", "--dir", dir]).unwrap();
-        let keys = || ["ca.key", "peer-ca.key"].map(|name| fs::read(folder.path().join(name)).unwrap());
+        let keys = || ["ca.key", "peer-ca.key"].map(|name| std::fs::read(folder.path().join(name)).unwrap());
         let before = keys();
         for line in [&["client", "ca"][..], &["server", "--name", "peer-ca"], &["peer", "--name", "ca"]] {
             let refused = call(&[line, &["--dir", dir, "--force"]].concat()).unwrap_err().message;
