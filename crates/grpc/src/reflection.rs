@@ -3,6 +3,7 @@
 //! The descriptors are public, so no user is required. Both versions are served: v1, and v1alpha for older clients.
 
 use std::convert::Infallible;
+use std::sync::{Arc, LazyLock};
 
 use tonic::body::Body;
 use tonic::codegen::Service as _;
@@ -17,16 +18,17 @@ const LONGEST: usize = 64 * 1024;
 
 type Service = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Infallible>;
 
-/// The service in both versions.
+/// The service. The descriptors are decoded at its first request, so that a member starts sooner.
 #[derive(Clone)]
-pub(crate) struct Reflection {
+pub(crate) struct Reflection(Arc<LazyLock<Versions>>);
+
+struct Versions {
     v1: Service,
     v1alpha: Service,
 }
 
-impl Reflection {
-    /// Describes everything in `proto/`.
-    pub(crate) fn new() -> Self {
+impl Versions {
+    fn new() -> Self {
         let builder = || Builder::configure().register_encoded_file_descriptor_set(api::DESCRIPTORS);
         let v1 = builder().build_v1().expect("descriptors as the build has written them");
         let v1alpha = builder().build_v1alpha().expect("descriptors as the build has written them");
@@ -35,10 +37,18 @@ impl Reflection {
             v1alpha: Service::new(v1alpha.max_decoding_message_size(LONGEST)),
         }
     }
+}
+
+impl Reflection {
+    /// Describes everything in `proto/`.
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(LazyLock::new(Versions::new)))
+    }
 
     /// Serves a call of either version. The generated service refuses unknown versions and methods.
     pub(crate) async fn call(&self, service: &str, request: http::Request<Body>) -> http::Response<Body> {
-        let version = if service.starts_with("grpc.reflection.v1alpha.") { &self.v1alpha } else { &self.v1 };
+        let version =
+            if service.starts_with("grpc.reflection.v1alpha.") { &self.0.v1alpha } else { &self.0.v1 };
         match version.clone().call(request).await {
             Ok(response) => response,
             Err(never) => match never {},
