@@ -6,6 +6,7 @@ mod backup;
 mod cert;
 mod commands;
 mod completion;
+mod dev;
 mod failure;
 mod files;
 mod man_page;

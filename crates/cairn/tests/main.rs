@@ -1,6 +1,7 @@
 //! What the binary does: its output and exit codes, work on files of stopped members, and what earlier releases did.
 
 mod binary;
+mod dev;
 mod hosts;
 mod releases;
 mod restore;

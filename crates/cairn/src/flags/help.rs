@@ -43,6 +43,10 @@ const USAGE: &str = "Usage:
   cairn restore | backup list | backup get | backup verify | backup save
     Restore to a point in time from scheduled backups, or inspect them.
 
+  cairn dev [--members 3]
+    Start a throwaway cluster for tests. cairn dev --help lists the faults that
+    a test can inject.
+
   cairn cert server | cert peer | cert client
     Generate a CA and certificates for testing TLS.
 

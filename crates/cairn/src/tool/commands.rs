@@ -2,7 +2,7 @@
 
 use go::flags::{Flag, Flags, Kind, flag, switch, text};
 
-use super::{Failure, backup, cert, completion, files, man_page, migration, restore, version};
+use super::{Failure, backup, cert, completion, dev, files, man_page, migration, restore, version};
 
 /// A subcommand, or a family of them.
 pub(super) type Command = go::command::Command<Run>;
@@ -57,7 +57,7 @@ const TIMEOUT: &str = "time to wait for a running member to exit";
 const DATA_DIR: Flag = text("data-dir", "data directory of the member");
 const WAL_DIR: Flag = text("wal-dir", "WAL directory of the member, if it is not in the data directory");
 
-static COMMANDS: [Command; 10] = [
+static COMMANDS: [Command; 11] = [
     Command {
         usage: "snapshot",
         short: "Restores or inspects a snapshot file",
@@ -123,6 +123,7 @@ static COMMANDS: [Command; 10] = [
         below: &cert::KINDS,
         ..Command::NONE
     },
+    dev::DEV,
     Command { usage: "version", short: "Prints the version", run: Some(version), ..Command::NONE },
     Command::leaf(
         "completion <bash|zsh|fish|powershell>",

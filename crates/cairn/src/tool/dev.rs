@@ -1,0 +1,154 @@
+//! `cairn dev`: runs a throwaway cluster for as long as its parent needs it, and sends controls to one.
+
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::time::Duration;
+
+use go::flags::{Flag, Kind, flag, switch, text};
+use rustix::fs::{FileType, fstat};
+use rustix::process::{getpgrp, getppid};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+
+use super::commands::{Call, Command};
+use super::failure::Failure;
+use crate::{logging, open_files};
+
+/// The variable that replaces `--control`.
+const CONTROL_VARIABLE: &str = "CAIRN_DEV_CONTROL";
+
+/// The interval at which the parent process, and the foreground of a terminal, are checked.
+const POLL: Duration = Duration::from_millis(50);
+
+const CONTROL: Flag =
+    text("control", "the \"control\" URL that cairn dev printed (default: $CAIRN_DEV_CONTROL)");
+
+pub(super) const DEV: Command = Command {
+    usage: "dev",
+    short: "Starts a throwaway cluster for tests, and prints one JSON line when it is ready",
+    long: "Starts a throwaway cluster for tests on free ports, and prints one JSON line when it is ready. It exits and \
+           deletes its data\nwhen standard input closes, when its parent process dies, or on SIGINT, SIGTERM or SIGHUP.\n\n\
+           The subcommands control a running cluster. Each returns when clients can observe its effect. A <member> is a \
+           name such\nas m2, or leader, or follower.",
+    flags: &[
+        flag("members", Kind::Uint, "1", "number of members, from 1 to 9"),
+        switch("verbose", "write the server log to standard error"),
+    ],
+    below: &CONTROLS,
+    run: Some(run),
+    ..Command::NONE
+};
+
+const fn control(usage: &'static str, short: &'static str) -> Command {
+    Command { usage, short, flags: &[CONTROL], run: Some(send), ..Command::NONE }
+}
+
+static CONTROLS: [Command; 12] = [
+    control("status", "Prints the leader, the revision and the state of each member"),
+    control("advance <duration>", "Advances the lease clock, for example by 60s"),
+    control("kill [<member>]", "Stops a member as if it had crashed (default: the leader)"),
+    control("restart [<member>]", "Restarts a killed member (default: all)"),
+    control("pause [<member>]", "Freezes a member, and leaves its connections open (default: the leader)"),
+    control("resume [<member>]", "Resumes a paused member (default: all)"),
+    control(
+        "partition [<member>]",
+        "Disconnects a member from its peers, but not its clients (default: the leader)",
+    ),
+    control("heal [<member>]", "Reconnects a partitioned member (default: all)"),
+    control("cut-watches", "Ends all watch streams with the code Unavailable"),
+    control("compact [<revision>]", "Compacts the history (default: up to the current revision)"),
+    control("fill-quota", "Raises the NOSPACE alarm, so that writes fail"),
+    control("free-quota", "Clears the NOSPACE alarm"),
+];
+
+/// Sends a control, and returns the response.
+fn send(call: &Call) -> Result<String, Failure> {
+    let name = call.command().name();
+    let parameter = match name {
+        "advance" => "by",
+        "compact" => "revision",
+        _ => "member",
+    };
+    let parameters = match &call.args[..] {
+        [] if name == "advance" => return Err(Failure::args("dev advance requires a duration, such as 60s")),
+        [] => vec![],
+        [value] => vec![(parameter, value.as_str())],
+        _ => return Err(Failure::args(format!("dev {name} accepts only one argument"))),
+    };
+    let url = match call.flags.text("control") {
+        "" => std::env::var(CONTROL_VARIABLE).unwrap_or_default(),
+        url => url.to_owned(),
+    };
+    if url.is_empty() {
+        let message =
+            format!("set --control or {CONTROL_VARIABLE} to the \"control\" URL that cairn dev printed");
+        return Err(Failure::args(message));
+    }
+    cairntest::post(&url, name, &parameters).map_err(|error| Failure::from(error.to_string()))
+}
+
+/// Runs the cluster until it is no longer needed.
+fn run(call: &Call) -> Result<String, Failure> {
+    let parent = getppid();
+    if call.flags.is_set("verbose") {
+        logging::start(&logging::Options::default())?;
+    }
+    platform::make_files_throwaway();
+    open_files::limits()?;
+    let members = usize::try_from(call.flags.uint("members")).unwrap_or(usize::MAX);
+    let failed = |error: io::Error| Failure::from(format!("cannot start: {error}"));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+    runtime.block_on(async {
+        let catch = |kind| signal(kind).map_err(failed);
+        let mut interrupt = catch(SignalKind::interrupt())?;
+        let mut terminate = catch(SignalKind::terminate())?;
+        let mut hangup = catch(SignalKind::hangup())?;
+        ctl::default_signals::suspend();
+        let orphaned = async {
+            while getppid() == parent {
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        // Standard input is read only from then on, so the line is printed even if it is closed already.
+        let (close, closed) = oneshot::channel();
+        let ready = |line: &str| {
+            writeln!(io::stdout(), "{line}")?;
+            let wait = move || wait_for_end_of_input().then(|| close.send(()));
+            std::thread::Builder::new().name("stdin".to_owned()).spawn(wait).map(drop)
+        };
+        tokio::select! {
+            Err(error) = devcluster::run(members, ready) => return Err(match error {
+                devcluster::Error::Invalid(message) => Failure::args(message),
+                error => Failure::from(error.to_string()),
+            }),
+            Ok(()) = closed => {}
+            () = orphaned => {}
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+        }
+        Ok(String::new())
+    })
+}
+
+/// Blocks until standard input is closed. Returns false at once for `/dev/null`, which shells give to background jobs and
+/// which nothing can close.
+fn wait_for_end_of_input() -> bool {
+    let mut stdin = io::stdin();
+    let is_device =
+        fstat(&stdin).is_ok_and(|file| FileType::from_raw_mode(file.st_mode) == FileType::CharacterDevice);
+    if is_device && !stdin.is_terminal() {
+        return false;
+    }
+    loop {
+        // A background job that reads from its terminal is stopped.
+        while rustix::termios::tcgetpgrp(&stdin).is_ok_and(|foreground| foreground != getpgrp()) {
+            std::thread::sleep(POLL);
+        }
+        match stdin.read(&mut [0; 4096]) {
+            Ok(1..) => {}
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(POLL),
+            Ok(0) | Err(_) => return true,
+        }
+    }
+}

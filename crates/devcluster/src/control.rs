@@ -1,0 +1,97 @@
+//! The controls, and how they are written in a URL.
+
+use std::time::Duration;
+
+use crate::error::Error;
+
+/// The paths of the controls, without the leading slash.
+pub(crate) const NAMES: [&str; 12] = [
+    "status",
+    "advance",
+    "kill",
+    "restart",
+    "pause",
+    "resume",
+    "partition",
+    "heal",
+    "cut-watches",
+    "compact",
+    "fill-quota",
+    "free-quota",
+];
+
+/// A fault of one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// Its connections are broken, and its ports refuse new ones.
+    Killed,
+    /// Its clock and all its connections stall.
+    Paused,
+    /// Its connections to other members stall. Clients still reach it.
+    Partitioned,
+}
+
+/// A request to the control port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Control {
+    Status,
+    Advance(Duration),
+    /// Injects a fault into a member, by default the leader.
+    Inject(Fault, Option<String>),
+    /// Ends a fault of a member, by default of all that have it.
+    Recover(Fault, Option<String>),
+    CutWatches,
+    /// Compacts up to a revision, by default the current one.
+    Compact(Option<i64>),
+    FillQuota,
+    FreeQuota,
+}
+
+impl Control {
+    pub(crate) fn parse(path: &str, query: &str) -> Result<Self, Error> {
+        let mut parameters: Vec<(String, String)> =
+            form_urlencoded::parse(query.as_bytes()).into_owned().collect();
+        let mut take = |name: &str| {
+            let position = parameters.iter().position(|(given, _)| given == name)?;
+            Some(parameters.remove(position).1)
+        };
+        let control = match path.strip_prefix('/').unwrap_or(path) {
+            "status" => Self::Status,
+            "advance" => Self::Advance(duration(take("by"))?),
+            "kill" => Self::Inject(Fault::Killed, take("member")),
+            "restart" => Self::Recover(Fault::Killed, take("member")),
+            "pause" => Self::Inject(Fault::Paused, take("member")),
+            "resume" => Self::Recover(Fault::Paused, take("member")),
+            "partition" => Self::Inject(Fault::Partitioned, take("member")),
+            "heal" => Self::Recover(Fault::Partitioned, take("member")),
+            "cut-watches" => Self::CutWatches,
+            "compact" => Self::Compact(take("revision").map(|text| revision(&text)).transpose()?),
+            "fill-quota" => Self::FillQuota,
+            "free-quota" => Self::FreeQuota,
+            _ => return Err(Error::UnknownControl(path.to_owned())),
+        };
+        match parameters.first() {
+            Some((name, _)) => {
+                Err(Error::Invalid(format!("unknown or repeated parameter {name:?} for {path}")))
+            }
+            None => Ok(control),
+        }
+    }
+}
+
+fn duration(text: Option<String>) -> Result<Duration, Error> {
+    let text =
+        text.ok_or_else(|| Error::Invalid("a duration is required, as in /advance?by=60s".to_owned()))?;
+    let nanos = go::duration::parse(&text).ok().and_then(|nanos| u64::try_from(nanos).ok());
+    nanos.map(Duration::from_nanos).ok_or_else(|| {
+        Error::Invalid(format!(
+            "invalid duration {text:?}: it needs a unit and cannot be negative, as in 60s or 1h30m"
+        ))
+    })
+}
+
+fn revision(text: &str) -> Result<i64, Error> {
+    let revision = text.parse().ok().filter(|revision| *revision > 0);
+    revision
+        .ok_or_else(|| Error::Invalid(format!("invalid revision {text:?}: it must be a positive integer")))
+}

@@ -1,0 +1,207 @@
+//! One member of the cluster, which keeps its name, ports and data across kills and restarts.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use embed::{Handle, Listener, Listeners, MemberConfig};
+use server::controls::{Controls, Switches};
+use socket2::{Domain, Socket, Type};
+use tls::{Gate, Traffic};
+use tokio::runtime;
+
+use crate::control::Fault;
+use crate::error::Error;
+
+/// The connections that may wait to be accepted.
+const BACKLOG: i32 = 4096;
+
+/// The lowest cost that bcrypt accepts.
+const BCRYPT_COST: u32 = 4;
+
+/// The state of a member, as the controls have set it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    Running,
+    Faulty(Fault),
+    /// A client has removed it from the cluster.
+    Removed,
+}
+
+impl State {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Faulty(Fault::Killed) => "killed",
+            Self::Faulty(Fault::Paused) => "paused",
+            Self::Faulty(Fault::Partitioned) => "partitioned",
+            Self::Removed => "removed",
+        }
+    }
+}
+
+/// A port that stays bound while its member is down, so that no other process can take it.
+struct Port {
+    address: SocketAddr,
+    /// None only if it could not be bound again.
+    socket: Option<Socket>,
+}
+
+impl Port {
+    fn bind(address: SocketAddr) -> io::Result<Socket> {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&address.into())?;
+        Ok(socket)
+    }
+
+    fn free() -> io::Result<Self> {
+        let socket = Self::bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        Ok(Self { address, socket: Some(socket) })
+    }
+
+    fn url(&self) -> String {
+        format!("http://{}", self.address)
+    }
+
+    fn listen(&mut self, gate: &Gate) -> io::Result<Listener> {
+        let socket = self.socket.take().map_or_else(|| Self::bind(self.address), Ok)?;
+        let socket = self.socket.insert(socket);
+        socket.listen(BACKLOG)?;
+        Ok(Listener::from(TcpListener::from(socket.try_clone()?)).gated(gate.clone()))
+    }
+
+    /// Refuses connections from now on. The member must have closed its listener.
+    fn refuse(&mut self) {
+        self.socket = None;
+        self.socket = Self::bind(self.address).ok();
+    }
+}
+
+/// A member from one start to the next kill.
+pub(crate) struct Process {
+    pub(crate) handle: Handle,
+    /// The runtime of its only shard.
+    shard: Arc<OnceLock<runtime::Handle>>,
+    clients: Gate,
+    peers: Gate,
+}
+
+impl Process {
+    pub(crate) fn controls(&self) -> Controls {
+        Controls(Arc::clone(self.handle.member()))
+    }
+
+    /// Runs an operation on the member's shard.
+    pub(crate) async fn run<T, F>(&self, operation: impl FnOnce(Controls) -> F) -> Result<T, server::Error>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, server::Error>> + Send + 'static,
+    {
+        let shard = self.shard.get().ok_or(server::Error::Stopped)?;
+        shard.spawn(operation(self.controls())).await.unwrap_or(Err(server::Error::Stopped))
+    }
+}
+
+/// One member.
+pub(crate) struct Node {
+    pub(crate) name: String,
+    /// 0 before the first start.
+    pub(crate) id: u64,
+    pub(crate) state: State,
+    pub(crate) switches: Arc<Switches>,
+    pub(crate) process: Option<Process>,
+    client: Port,
+    peer: Port,
+}
+
+impl Node {
+    /// A member with two free ports that has not started yet.
+    pub(crate) fn new(name: String) -> io::Result<Self> {
+        let (client, peer) = (Port::free()?, Port::free()?);
+        let state = State::Faulty(Fault::Killed);
+        Ok(Self { name, id: 0, state, switches: Arc::default(), process: None, client, peer })
+    }
+
+    pub(crate) fn client_url(&self) -> String {
+        self.client.url()
+    }
+
+    pub(crate) fn peer_url(&self) -> String {
+        self.peer.url()
+    }
+
+    /// Starts the member with its data in a subdirectory of `directory`. `founders` has the peer URLs of all members.
+    pub(crate) fn start(
+        &mut self,
+        directory: &Path,
+        founders: &BTreeMap<String, Vec<String>>,
+    ) -> Result<(), Error> {
+        let (clients, peers) = (Gate::default(), Gate::default());
+        let member = MemberConfig {
+            name: self.name.clone(),
+            client_urls: vec![self.client_url()],
+            peer_urls: vec![self.peer_url()],
+            initial_cluster: founders.clone(),
+            peer_tls: tls::Client::default().gated(peers.clone()),
+            switches: Some(Arc::clone(&self.switches)),
+            no_fsync: true,
+            bcrypt_cost: BCRYPT_COST,
+            scrub_interval: Duration::ZERO,
+            // The other members are as new as this one, and have nothing to say about it.
+            bootstrap_timeout: Duration::ZERO,
+            // A restarted member without a quorum must answer too. With a quorum the cluster waits until it is ready.
+            ready_timeout: if self.id == 0 { Duration::from_secs(60) } else { Duration::ZERO },
+            ..MemberConfig::new(directory.join(&self.name))
+        };
+        let listeners = Listeners {
+            client: vec![self.client.listen(&clients).map_err(Error::io("listen for clients"))?],
+            peer: vec![self.peer.listen(&peers).map_err(Error::io("listen for peers"))?],
+            ..Listeners::default()
+        };
+        let shard = Arc::new(OnceLock::new());
+        let slot = Arc::clone(&shard);
+        let config = embed::Config {
+            on_thread_start: Some(Arc::new(move || drop(slot.set(runtime::Handle::current())))),
+            ..embed::Config::new(member, listeners)
+        };
+        let handle = embed::start(config).map_err(|error| Error::Start(self.name.clone(), error))?;
+        self.id = handle.member().id();
+        self.process = Some(Process { handle, shard, clients, peers });
+        self.set(State::Running);
+        Ok(())
+    }
+
+    /// Puts a started member into a state.
+    pub(crate) fn set(&mut self, state: State) {
+        self.state = state;
+        self.switches.is_paused.store(state == State::Faulty(Fault::Paused), Ordering::Release);
+        let Some(process) = &self.process else { return };
+        let (clients, peers) = match state {
+            State::Running => (Traffic::Flows, Traffic::Flows),
+            State::Faulty(Fault::Partitioned) => (Traffic::Flows, Traffic::Stalls),
+            State::Faulty(Fault::Paused) => (Traffic::Stalls, Traffic::Stalls),
+            State::Faulty(Fault::Killed) | State::Removed => (Traffic::Breaks, Traffic::Breaks),
+        };
+        process.clients.set(clients);
+        process.peers.set(peers);
+        if peers == Traffic::Breaks {
+            // Without peers the member does not try to transfer its leadership, so the others see a crash.
+            process.handle.member().peers().remove_all();
+            self.process = None;
+            self.client.refuse();
+            self.peer.refuse();
+        }
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.set(State::Faulty(Fault::Killed));
+    }
+}
