@@ -35,6 +35,9 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("cairn --join 10.0.0.1", "needs three machines; tests/cluster/join.rs has the like"),
     ("helm install cairn", "needs Kubernetes; scripts/test-kubernetes runs the pods without it"),
     ("scripts/package debian", "changes the machine; scripts/test-packages installs it elsewhere"),
+    ("scripts/package wheel", "builds; scripts/test-wrappers installs and runs the wheel"),
+    ("go mod edit ", "needs a Go module"),
+    ("TEST_ASSET_ETCD=", "needs a controller; crates/cairn/tests/dev.rs starts a member as envtest does"),
     ("sudo install ", "changes users and services of the machine"),
     ("export CAIRN_ETCD_BIN_DIR=$(scripts/install-etcd)", "takes half an hour"),
     ("go tool pprof ", "needs Go, and takes its time"),
@@ -67,6 +70,7 @@ const PAGES: &[(&[&str], bool)] = &[
     // Proxies stand in front of a cluster.
     (&["docs/clusters.md", "docs/proxies.md"], false),
     (&["docs/console.md"], false),
+    (&["docs/dev.md"], false),
     (&["docs/getting-started.md"], false),
     (&["docs/http.md"], true),
     (&["docs/inside.md"], true),
@@ -120,6 +124,26 @@ fn code_on_the_pages_is_that_of_the_recipes() {
         }
     }
     assert!(found >= 7, "only {found} pieces were found");
+}
+
+/// The examples of `cairn dev` and of embedding are parts of files that CI compiles or runs.
+#[test]
+fn code_on_the_page_about_tests_is_that_of_the_examples() {
+    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let page = std::fs::read_to_string(top.join("docs/dev.md")).unwrap();
+    let mut found = 0;
+    let parts: Vec<&str> = page.split("\n```").collect();
+    for pair in parts.chunks_exact(2) {
+        let (language, code) = pair[1].split_once('\n').unwrap();
+        if ["go", "python", "rust"].contains(&language) {
+            // The last link before the block leads to the file.
+            let link = pair[0].rsplit_once("](").unwrap().1.split_once(')').unwrap().0;
+            let example = std::fs::read_to_string(top.join("docs").join(link)).unwrap();
+            assert!(example.contains(code), "{link} does not contain:\n{code}");
+            found += 1;
+        }
+    }
+    assert_eq!(found, 4);
 }
 
 #[test]

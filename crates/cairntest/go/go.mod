@@ -1,0 +1,3 @@
+module cairntest
+
+go 1.21
