@@ -15,7 +15,7 @@ use crate::advice::RandomReads;
 use crate::buffer::{Generation, Item, Overlay, Queue};
 use crate::error::{Error, failed};
 use crate::flush::{self, Live};
-use crate::health::Health;
+use crate::health::{Closing, Health};
 use crate::open::{self, Opened};
 use crate::tables::{Consistent, Row, RowKey, Seal, Table, TableOp, row_bytes};
 use crate::throttle::Throttle;
@@ -29,9 +29,9 @@ use redb::{Database, ReadableTable};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A handle to the store, which clones share. Dropping the last one does not flush.
 #[derive(Clone)]
@@ -74,20 +74,6 @@ pub(crate) struct Shared {
     pub(crate) flush_signal: FlushSignal,
     /// Views and exports hold it too. It is the last field in each, so it outlives the database: see [`Closing`].
     pub(crate) health: Arc<Health>,
-}
-
-/// Waits for the last handle of a store to be dropped, without being one.
-pub struct Closing(Weak<Health>);
-
-impl Closing {
-    /// Waits until the file is closed and can be opened again. False if a handle is left after `timeout`.
-    pub fn wait(&self, timeout: Duration) -> bool {
-        let began = Instant::now();
-        while self.0.strong_count() > 0 && began.elapsed() < timeout {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        self.0.strong_count() == 0
-    }
 }
 
 /// The write side of redb.
@@ -284,7 +270,7 @@ impl Backend {
 
     /// A way to wait until all clones of this handle, and all views, are dropped.
     pub fn closing(&self) -> Closing {
-        Closing(Arc::downgrade(&self.shared.health))
+        self.shared.health.closing()
     }
 
     /// Memory that is freed by a flush, in bytes.

@@ -4,9 +4,13 @@
 //! lost pages. So every later call returns the first failure, until a new process reads what is on the disk.
 
 use crate::error::Error;
+use parking_lot::Mutex;
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::time::Duration;
 
 #[derive(Default)]
 pub(crate) struct Health {
@@ -17,9 +21,27 @@ pub(crate) struct Health {
     damage: OnceLock<Error>,
     /// redb panics at damage that an earlier release has copied into a page with a valid checksum.
     has_panicked: AtomicBool,
+    /// Dropped with the last user of the database, which ends the wait of each [`Closing`].
+    closers: Mutex<Vec<Sender<Infallible>>>,
+}
+
+/// Waits for the last handle of a store to be dropped, without being one.
+pub struct Closing(Receiver<Infallible>);
+
+impl Closing {
+    /// Waits until the file is closed and can be opened again. False if a handle is left after `timeout`.
+    pub fn wait(&self, timeout: Duration) -> bool {
+        self.0.recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected)
+    }
 }
 
 impl Health {
+    pub(crate) fn closing(&self) -> Closing {
+        let (sender, receiver) = mpsc::channel();
+        self.closers.lock().push(sender);
+        Closing(receiver)
+    }
+
     pub(crate) fn new(path: Option<PathBuf>) -> Health {
         Health { path, ..Health::default() }
     }

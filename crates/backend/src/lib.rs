@@ -91,9 +91,10 @@ mod view;
 mod written;
 
 pub use advice::RandomReads;
-pub use backend::{Backend, Closing};
+pub use backend::Backend;
 pub use error::Error;
 pub use export::Export;
+pub use health::Closing;
 pub use install::{Incoming, Installed, Target};
 pub use redb::StorageBackend;
 pub use scrub::ScrubCursor;

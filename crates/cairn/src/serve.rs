@@ -266,7 +266,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
     tracing::info!("data-dir" = data_dir, "closing etcd server");
     let (done, ended) = std::sync::mpsc::channel();
     let stopping = std::thread::Builder::new().name("stop".to_owned()).spawn(move || {
-        if let Err(error) = handle.stop() {
+        if let Err(error) = handle.stop_before_exit() {
             tracing::warn!(%error, "the member failed while it stopped");
         }
         let _ = done.send(());

@@ -143,7 +143,10 @@ pub fn start_with<T>(config: Config, before_serving: impl FnOnce() -> T) -> Resu
     served.map(|()| (handle, prepared)).map_err(Error::Runtime)
 }
 
-/// A running member. Dropping the handle stops the member, as [`Handle::stop`] does.
+/// How long [`Handle::stop`] waits for background jobs to close the database.
+const CLOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+
+/// A running member. Dropping the handle stops the member, as [`Handle::stop_before_exit`] does.
 #[must_use = "the member stops when its handle is dropped"]
 pub struct Handle {
     /// None once the member has stopped.
@@ -223,11 +226,25 @@ impl Handle {
     }
 
     /// Stops the member: transfers its leadership, closes its connections and flushes its data. When this returns, its files
-    /// and ports are released.
+    /// and ports are released, so a member can start on the same directory. The caller must not keep a clone of
+    /// [`Handle::member`], which holds the database open; this call waits a minute for it.
     ///
     /// # Errors
     /// The first failure of a thread, before or during the stop.
     pub fn stop(mut self) -> Result<(), Ended> {
+        let closing = self.shut_down();
+        let stopped = self.stop_before_exit();
+        if closing.is_some_and(|closing| !closing.wait(CLOSE_TIMEOUT)) {
+            tracing::warn!("the database is still open after the member has stopped");
+        }
+        stopped
+    }
+
+    /// As [`Handle::stop`], but does not wait for a background job, such as a hash, that holds the database open.
+    ///
+    /// # Errors
+    /// Those of [`Handle::stop`].
+    pub fn stop_before_exit(mut self) -> Result<(), Ended> {
         self.shut_down();
         self.failures.get_mut().first_so_far().map_or(Ok(()), |failure| Err(Ended::Failed(failure)))
     }
@@ -238,13 +255,13 @@ impl Handle {
         self.server = None;
     }
 
-    fn shut_down(&mut self) {
-        let Some(server) = self.server.take() else { return };
+    fn shut_down(&mut self) -> Option<server::Closing> {
+        let server = self.server.take()?;
         if self.failures.get_mut().first_so_far().is_some() {
             // A failed member must send nothing more to its peers.
             self.member.peers().remove_all();
         }
-        server.stop();
+        Some(server.stop())
     }
 }
 

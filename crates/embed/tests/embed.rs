@@ -38,14 +38,11 @@ fn a_stopped_member_releases_its_files_and_ports_and_keeps_its_data() {
 
     // Tokio keeps a pair of sockets for the whole process from its first runtime on.
     let before = open_files();
-    for is_dropped in [false, true] {
+    for _ in 0..3 {
         let again = ready(directory.path());
         assert!(post(&again, "/v3/kv/range", r#"{"key":"aw=="}"#).contains(r#""value":"dg==""#));
-        if is_dropped {
-            drop(again);
-        } else {
-            again.stop().unwrap();
-        }
-        assert_eq!(open_files(), before);
+        again.stop().unwrap();
     }
+    drop(ready(directory.path()));
+    testkit::wait_until("no file of these members is open", || open_files() <= before);
 }

@@ -83,6 +83,7 @@ pub use access_log::{
     AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED, KeyOperation, OperationKind,
 };
 pub use authors::{Authors, LeaseEnd, Writer};
+pub use backend::Closing;
 pub use background::{give_way, run as run_in_background, run_soon};
 pub use bootstrap::StartError;
 pub use bootstrap::first_start::founders;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use api::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use api::raft_request::Command;
+use backend::Closing;
 use engine::{Engine, Error, LogWriter, RequestId, Settings};
 use tokio::sync::mpsc;
 use wal::{Guard, LogReader, WalError};
@@ -220,7 +221,7 @@ impl Server {
     ///
     /// A background job, such as a hash, may hold the database a little longer. To open it again in this process, drop
     /// all references to the member, and wait on the result.
-    pub fn stop(mut self) -> backend::Closing {
+    pub fn stop(mut self) -> Closing {
         let member = Arc::clone(&self.member);
         scheduled::flush(&member);
         member.hand_over();
