@@ -116,6 +116,8 @@ pub(crate) struct Node {
     pub(crate) state: State,
     pub(crate) switches: Arc<Switches>,
     pub(crate) process: Option<Process>,
+    /// The database of the killed process, which a background job may hold a little longer.
+    closing: Option<server::Closing>,
     client: Port,
     peer: Port,
 }
@@ -125,7 +127,7 @@ impl Node {
     pub(crate) fn new(name: String) -> io::Result<Self> {
         let (client, peer) = (Port::free()?, Port::free()?);
         let state = State::Faulty(Fault::Killed);
-        Ok(Self { name, id: 0, state, switches: Arc::default(), process: None, client, peer })
+        Ok(Self { name, id: 0, state, switches: Arc::default(), process: None, closing: None, client, peer })
     }
 
     pub(crate) fn client_url(&self) -> String {
@@ -142,6 +144,10 @@ impl Node {
         directory: &Path,
         founders: &BTreeMap<String, Vec<String>>,
     ) -> Result<(), Error> {
+        if let Some(closing) = self.closing.take() {
+            // If it stays open, the start below fails with that reason.
+            closing.wait(Duration::from_secs(10));
+        }
         let (clients, peers) = (Gate::default(), Gate::default());
         let member = MemberConfig {
             name: self.name.clone(),
@@ -193,6 +199,7 @@ impl Node {
         if peers == Traffic::Breaks {
             // Without peers the member does not try to transfer its leadership, so the others see a crash.
             process.handle.member().peers().remove_all();
+            self.closing = Some(process.handle.member().backend().closing());
             self.process = None;
             self.client.refuse();
             self.peer.refuse();
