@@ -532,7 +532,7 @@ async fn a_member_restored_from_another_backup_than_the_majority_is_repaired() -
     for name in ["older", "newer"] {
         old.client(&[0]).await?.put("state", name, None).await?;
         let mut save = Command::new(tests::binary());
-        save.args(["snapshot", "save", "--endpoints", &old.endpoint(0)]).arg(saved(name));
+        save.args(["ctl", "snapshot", "save", "--endpoints", &old.endpoint(0)]).arg(saved(name));
         ensure!(save.output()?.status.success(), "no backup");
     }
     let plan = Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) };
