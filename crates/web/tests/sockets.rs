@@ -158,18 +158,27 @@ fn only_valid_requests_become_sockets() {
 #[test]
 fn a_long_response_is_one_message_of_many_fragments() {
     with_ports(async |client, _peer, _stop| {
-        let value = "QUJD".repeat(50_000);
-        let mut watch = Call::begin(client, "watch", &[]).await;
-        watch.send(json!({"create_request": {"key": "YQ==", "range_end": "eg=="}})).await;
-        watch.answer().await.unwrap();
-        for key in ["YQ==", "Yg==", "Yw=="] {
-            once(client, "kv/put", &[], json!({"key": key, "value": value})).await;
-            watch.0.send(Message::ping("there?")).await.unwrap();
-            assert!(watch.answer().await.unwrap()["result"]["events"][0]["kv"]["value"] == value);
+        let value = "QUJD".repeat(2_500);
+        for letter in ('a'..='z').chain('A'..='Z') {
+            let put =
+                once(client, "kv/put", &[], json!({"key": format!("aaa{letter}"), "value": value})).await;
+            assert!(put["header"].is_object(), "{put}");
         }
         let request = json!({"key": "YQ==", "range_end": "eg=="});
         let list = once(client, "kv/range", &[], request.clone()).await;
-        assert!((0..3).all(|at| list["kvs"][at]["value"] == value));
+        assert!((0..52).all(|at| list["kvs"][at]["value"] == value));
+        let mut watch = Call::begin(client, "watch", &[]).await;
+        watch
+            .send(json!({"create_request": {"key": "YQ==", "range_end": "eg==", "start_revision": 1}}))
+            .await;
+        let mut events = 0;
+        while events < 52 {
+            watch.0.send(Message::ping("there?")).await.unwrap();
+            for event in watch.answer().await.unwrap()["result"]["events"].as_array().into_iter().flatten() {
+                assert!(event["kv"]["value"] == value);
+                events += 1;
+            }
+        }
         // The first frame is text, and not the last of its message.
         let mut raw = Call::begin(client, "kv/range", &[]).await;
         raw.send(request).await;
