@@ -229,6 +229,7 @@ impl Budget {
         let Some(more) = self.try_reserve(Resource::Watchers, &client.connection, client.class, bytes - held)
         else {
             self.pool(Resource::Watchers).count_refusal();
+            self.refusals.record(client);
             return Err(Overloaded);
         };
         match permit.0 {
