@@ -315,3 +315,27 @@ fn the_binary_starts_with_the_flags_of_envtest() {
     server.ready().unwrap();
     assert_eq!(receive(send(&port.url(), "GET /health", "", "")).0, 200);
 }
+
+#[test]
+fn a_removed_member_stays_out_and_the_revision_never_falls() {
+    let cluster = start(3);
+    let status = cluster.status().unwrap();
+    let control = |path: &str| -> Value {
+        let (code, body) = receive(send(&status.control, &format!("POST /{path}"), "", ""));
+        assert_eq!(code, 200, "{path}: {body}");
+        serde_json::from_str(&body).unwrap()
+    };
+    control("kill?member=m3");
+    let id = u64::from_str_radix(&status.members[2].id, 16).unwrap();
+    let first = endpoint(&status, "m1");
+    // A member refuses removals until it has been connected to a quorum for a while.
+    wait_until("m3 is removed", || {
+        call(first, "cluster/member/remove", &json!({ "ID": id.to_string() }))["members"].is_array()
+    });
+    assert_eq!(put(first)["header"]["revision"], "2");
+    control("kill?member=m1");
+    assert_eq!(control("kill?member=m2")["revision"], 2);
+    let restarted = control("restart");
+    assert_eq!(restarted["affected"], json!(["m1", "m2"]));
+    assert_eq!(restarted["members"][2]["state"], "removed");
+}

@@ -34,7 +34,7 @@ pub(crate) struct Status {
     data_dir: String,
     /// The name of the running member that leads.
     leader: Option<String>,
-    /// The highest revision of any member that is up.
+    /// The highest revision that any member has reached.
     revision: i64,
     members: Vec<MemberStatus>,
     #[serde(flatten)]
@@ -73,6 +73,8 @@ pub(crate) struct Cluster {
     nodes: Vec<Node>,
     directory: TempDir,
     control_url: String,
+    /// The highest revision that was seen. It outlasts the members that had it.
+    revision: i64,
 }
 
 impl Cluster {
@@ -82,7 +84,8 @@ impl Cluster {
         let directory = directory.map_err(Error::io("create a temporary directory"))?;
         let nodes: Result<Vec<Node>, _> =
             (1..=members).map(|number| Node::new(format!("m{number}"))).collect();
-        let mut cluster = Self { nodes: nodes.map_err(Error::io("bind a port"))?, directory, control_url };
+        let nodes = nodes.map_err(Error::io("bind a port"))?;
+        let mut cluster = Self { nodes, directory, control_url, revision: 0 };
         for index in 0..members {
             cluster.start_node(index).await?;
         }
@@ -123,16 +126,29 @@ impl Cluster {
             endpoint: node.client_url(),
             state: node.state.name(),
         };
-        let up = self.nodes.iter().filter_map(|node| node.process.as_ref());
         Status {
             endpoints: self.nodes.iter().map(Node::client_url).collect(),
             control: self.control_url.clone(),
             pid: std::process::id(),
             data_dir: self.directory.path().display().to_string(),
             leader: self.leader().map(|(node, _)| node.name.clone()),
-            revision: up.map(|process| process.handle.member().store().current_revision()).max().unwrap_or(0),
+            revision: self.revision(),
             members: self.nodes.iter().map(member).collect(),
             effect: None,
+        }
+    }
+
+    fn revision(&self) -> i64 {
+        let up = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        up.map(|process| process.handle.member().store().current_revision()).fold(self.revision, i64::max)
+    }
+
+    /// Records what clients have done to the cluster, before a control can kill the only members that know it.
+    fn observe(&mut self) {
+        self.revision = self.revision();
+        let removed: Vec<bool> = self.nodes.iter().map(|node| self.is_removed(node.id)).collect();
+        for (node, _) in self.nodes.iter_mut().zip(removed).filter(|(_, is_removed)| *is_removed) {
+            node.set(State::Removed);
         }
     }
 
@@ -167,6 +183,7 @@ impl Cluster {
 
     /// Performs a control, and returns when clients can observe its effect.
     pub(crate) async fn perform(&mut self, control: Control) -> Result<Status, Error> {
+        self.observe();
         let effect = within("the control has taken effect", self.apply(control)).await?;
         Ok(Status { effect, ..self.status() })
     }
