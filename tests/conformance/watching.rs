@@ -69,6 +69,7 @@ impl Stream {
                     let mut answers = answers.into_inner();
                     loop {
                         match answers.message().await {
+                            Ok(Some(answer)) if is_unrequested_progress(&answer) => {}
                             Ok(Some(answer)) => reader.push(answer),
                             Ok(None) => break vec![("end".to_owned(), "ok".to_owned())],
                             Err(status) => break fields::of_error(&status),
@@ -263,6 +264,11 @@ impl Watcher {
             }
         }
     }
+}
+
+/// A progress notification for one watcher. Their number depends on timing, and Cairn sends more after a progress request.
+fn is_unrequested_progress(answer: &WatchResponse) -> bool {
+    answer.watch_id >= 0 && answer.events.is_empty() && !answer.created && !answer.canceled
 }
 
 /// True if a response has no events, but concerns a watcher or the stream.
