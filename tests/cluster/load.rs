@@ -235,7 +235,8 @@ pub(crate) async fn history(endpoint: &str, end: i64) -> Result<Vec<Event>> {
     let mut watch = client.watch(PREFIX, Some(options)).await?;
     let mut events: Vec<Event> = Vec::new();
     while events.last().is_none_or(|event| event.revision < end) {
-        let message = tokio::time::timeout(tests::TIMEOUT, watch.message()).await;
+        // The member may still be receiving a snapshot, which is sent at low priority.
+        let message = tokio::time::timeout(5 * tests::TIMEOUT, watch.message()).await;
         let message = message.context("the history ends early")??.context("the watch goes on")?;
         ensure!(!message.canceled(), "the watch was cancelled: {}", message.cancel_reason());
         events.extend(events_of(&message)?);
