@@ -402,3 +402,20 @@ async fn times_are_known_after_a_crash_and_a_silent_member_is_a_line() -> Result
     assert!(json[silent]["error"].is_string() && json[leader]["overview"]["keys"] == 1, "{json}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_beyond_the_quota_and_a_log_since_the_future_are_refused() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--quota-backend-bytes", "8000000"])?;
+    let client = &mut server.client().await?;
+    for number in 0..45 {
+        client.put(format!("/shop/{number}"), vec![b'v'; 100_000], None).await?;
+    }
+    client.delete("/shop/", Some(DeleteOptions::new().with_prefix())).await?;
+    let at = format!("--endpoints {}", server.endpoint());
+    run(&format!("cairn undo /shop/ --to 46 --yes {at}"))?.fails_with("the quota has room for")?;
+    assert!(shop(client, 0).await?.is_empty());
+    run(&format!("cairn undo /shop/44 --to 46 --yes {at}"))?.ok()?;
+    assert_eq!(shop(client, 0).await?.len(), 1);
+    run(&format!("cairn log --since 1405 {at}"))?.fails_with("is later than the last one to list")
+}

@@ -53,6 +53,15 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         Some(typed) => typed.revision(&cluster).await?,
         None => cluster.revision,
     };
+    if let Some(Moment::Revision(after)) = since
+        && after > to_revision
+        && typed("since")
+            .is_some_and(|typed| typed.text.parse::<i64>().is_ok() || call.flags.is_given("until"))
+    {
+        return Err(Failure::args(format!(
+            "--since: revision {after} is later than the last one to list, {to_revision}"
+        )));
+    }
     let limit = match usize::try_from(call.flags.uint("limit")).unwrap_or(usize::MAX) {
         _ if !call.flags.is_given("limit") && since.is_none() && (follows || io::stdout().is_terminal()) => {
             RECENT

@@ -15,7 +15,7 @@ use std::io::{self, IsTerminal as _};
 
 use api::KeyRange;
 use api::cairnpb::{DiffRequest, Difference};
-use api::etcdserverpb::RangeRequest;
+use api::etcdserverpb::{RangeRequest, StatusRequest};
 use api::undo::{PlanSum, is_lock};
 use bytes::Bytes;
 use go::text;
@@ -35,6 +35,9 @@ use write::Progress;
 
 /// The keys that are listed before the question on a terminal, and after the answer.
 const LISTED: usize = 20;
+
+/// The approximate size of a version in the database, without its key and value.
+const ROW_OVERHEAD: usize = 64;
 
 pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     let [prefix] = &call.args[..] else {
@@ -70,12 +73,15 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     let has_writes = undo.steps.iter().any(|step| step.action.writes());
     let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
     if call.flags.is_set("yes") {
+        undo.check_quota().await?;
         undo.run(usize::MAX).await
     } else if can_ask && has_writes && !call.flags.is_set("dry-run") {
+        undo.check_quota().await?;
         undo.confirm()?;
         undo.run(0).await
     } else {
         undo.show(usize::MAX)?;
+        undo.check_quota().await?;
         if has_writes { undo.say(&format!("To write it: {}\n", undo.command())) } else { Ok(()) }
     }
 }
@@ -178,6 +184,24 @@ impl<'a> Undo<'a> {
             ERROR,
             format!("nothing was done: the keys to undo do not match --plan {given}: {why}"),
         ))
+    }
+
+    /// Refuses a plan that would raise the alarm `NOSPACE`. That stops all writers, and the usual remedy, a compaction, would
+    /// destroy the values that are not back yet.
+    async fn check_quota(&self) -> Result<(), Failure> {
+        let written =
+            self.steps.iter().filter(|step| step.action.writes()).filter_map(|step| step.wanted.as_ref());
+        let bytes: usize = written.map(|pair| pair.key.len() + pair.value.len() + ROW_OVERHEAD).sum();
+        let member = self.cluster.ask(StatusRequest {}).await.map_err(failure)?;
+        let (bytes, room) = (bytes as i64, (member.db_size_quota - member.db_size_in_use).max(0));
+        if bytes == 0 || member.db_size_quota <= 0 || bytes < room {
+            return Ok(());
+        }
+        let (bytes, room) = (sheet::size(bytes), sheet::size(room));
+        let advice = "raise --quota-backend-bytes, or undo a narrower prefix. Do not compact: that destroys the old values";
+        let message =
+            format!("nothing was done: the undo writes {bytes}, and the quota has room for {room}; {advice}");
+        Err(Failure::new(ERROR, message))
     }
 
     /// Finds the keys that were written after the revision that was seen, so that a dry run shows what a real one would do.
