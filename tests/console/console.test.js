@@ -13,6 +13,8 @@ import { chromium } from 'playwright-core';
 import { ALONE, BINARY, base64, cluster, freePorts } from './members.js';
 import { networkPolicy, pod, secret } from './objects.js';
 
+/** The longest wait for anything, in milliseconds. Beside other suites on two cores, opening a page can take 20 s. */
+const TIMEOUT = 120_000;
 const WIDE = { width: 1280, height: 860 };
 const NARROW = { width: 360, height: 740 };
 const SCHEMES = /** @type {const} */ (['light', 'dark']);
@@ -33,7 +35,7 @@ after(() => browser?.close());
  */
 async function visit(t, options = {}) {
   const context = await browser.newContext({ viewport: WIDE, ...options });
-  context.setDefaultTimeout(20_000);
+  context.setDefaultTimeout(TIMEOUT);
   // While the console is being changed, its files can come from the working tree instead of the binary.
   if (process.env.CAIRN_CONSOLE_FILES) {
     await context.route(/\/console\/\w+\.(js|css)$/, (route) =>
