@@ -28,6 +28,9 @@ const FALLBACKS: usize = 3;
 /// The suffix of a marker in `published` by which an operator has retired the life that ends with that manifest.
 pub(crate) const RETIRED: &str = ".retired";
 
+/// The suffix of a tombstone in `published`: the manifest was deleted on purpose while its marker had not arrived.
+pub(crate) const DELETED: &str = ".deleted";
+
 /// A manifest that could be read.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
@@ -61,10 +64,10 @@ pub struct Catalog {
     pub(crate) entries: Vec<Entry>,
     /// Manifests that are damaged or missing and that no later one of their group replaces, with the cause.
     pub(crate) broken: Vec<(Name, String)>,
-    /// Manifests that a leader of the first release has pruned. It leaves their markers.
+    /// Manifests that were deleted on purpose, but have a marker: it arrived late, or a leader of the first release left it.
     pub(crate) pruned: Vec<Name>,
-    /// The files in `published`.
-    pub(crate) markers: BTreeSet<String>,
+    /// The files in `published`, and when each was written, by the bucket's clock.
+    pub(crate) markers: BTreeMap<String, i64>,
     /// When each manifest was written, by the bucket's clock.
     pub(crate) written: BTreeMap<String, i64>,
     /// Full backups and increments by name, once they are listed.
@@ -108,11 +111,11 @@ impl Catalog {
     }
 
     async fn of_names(archive: &Archive) -> Result<Catalog, Error> {
-        let file = |object: &Object| object.name.rsplit('/').next().unwrap_or_default().to_owned();
-        let markers: BTreeSet<String> = archive.objects.list(PUBLISHED).await?.iter().map(file).collect();
-        let manifests = archive.objects.list(MANIFESTS).await?;
-        let written: BTreeMap<_, _> = manifests.iter().map(|object| (file(object), object.written)).collect();
-        let files: BTreeSet<&String> = markers.iter().chain(written.keys()).collect();
+        let file =
+            |object: Object| (object.name.rsplit('/').next().unwrap_or_default().to_owned(), object.written);
+        let markers: BTreeMap<_, _> = archive.objects.list(PUBLISHED).await?.into_iter().map(file).collect();
+        let written: BTreeMap<_, _> = archive.objects.list(MANIFESTS).await?.into_iter().map(file).collect();
+        let files: BTreeSet<&String> = markers.keys().chain(written.keys()).collect();
         let mut names: Vec<Name> = files.into_iter().filter_map(|file| Name::parse(file)).collect();
         // A leader of the first release keeps the history of the manifest that it continues.
         let named = names.iter().filter(|name| !name.is_legacy);
@@ -124,7 +127,10 @@ impl Catalog {
             }
         }
         names.sort_by_key(|name| (name.writer, name.rank()));
-        Ok(Catalog { names, markers, written, ..Catalog::default() })
+        let (pruned, names) = names.into_iter().partition(|name| {
+            !written.contains_key(&name.file) && markers.contains_key(&format!("{}{DELETED}", name.file))
+        });
+        Ok(Catalog { names, pruned, markers, written, ..Catalog::default() })
     }
 
     /// Reads the newest manifest of each group. Returns the files that were listed but do not exist.
@@ -178,7 +184,8 @@ impl Catalog {
             !self.written.contains_key(&name.file)
                 && pruned.iter().any(|(one, _)| one.group() == name.group())
         };
-        (self.pruned, self.broken) = (self.names.iter().filter(is_in_group).cloned().collect(), broken);
+        self.pruned.extend(self.names.iter().filter(is_in_group).cloned());
+        self.broken = broken;
         Ok(gone)
     }
 
@@ -221,7 +228,7 @@ impl Catalog {
     }
 
     fn is_retired(&self, name: &Name) -> bool {
-        self.markers.contains(&format!("{}{RETIRED}", name.file))
+        self.markers.contains_key(&format!("{}{RETIRED}", name.file))
     }
 
     /// The broken manifests that may be the newest: no readable one follows them.

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! The empty marker in `published` is written after the manifest and deleted before it. Without it, the loss of the newest
-//! manifest would look like an older state.
+//! manifest would look like an older state. If a manifest is deleted before its marker has arrived, a tombstone with the suffix
+//! `.deleted` cancels the marker.
 //!
 //! The first release wrote no life, writer and sequence number. It numbered *histories* instead, and it still reads manifests
 //! with these additions, so that a cluster can be upgraded member by member. Only compression needs format 2.

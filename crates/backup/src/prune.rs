@@ -8,14 +8,14 @@
 use std::collections::BTreeSet;
 
 use crate::archive::Archive;
-use crate::catalog::{Catalog, Entry, RETIRED};
+use crate::catalog::{Catalog, DELETED, Entry, RETIRED};
 use crate::error::Error;
 use crate::life::Life;
 use crate::manifest::{Id, Manifest, Name, PUBLISHED};
 use crate::retention::Retention;
 use crate::search::{Until, Wanted, choose};
 
-/// How long objects without a manifest, and lives that were replaced, are left alone.
+/// How long objects without a manifest, tombstones, and lives that were replaced are left alone.
 const GRACE: i64 = 86_400;
 
 /// The result of a deletion.
@@ -126,6 +126,17 @@ impl Surplus {
         let (names, refused) = archive.objects.delete_all(&unneeded).await;
         removed.names.extend(names);
         removed.refused = removed.refused.or(refused);
+        let is_expired = |(file, written): &(&String, &i64)| {
+            let marker = file.strip_suffix(DELETED);
+            marker.is_some_and(|marker| !now.markers.contains_key(marker))
+                && now.bucket_time() - **written > GRACE
+        };
+        let expired: Vec<String> =
+            now.markers.iter().filter(is_expired).map(|(file, _)| format!("{PUBLISHED}/{file}")).collect();
+        if !expired.is_empty() {
+            // A tombstone that stays does no harm.
+            let _ = archive.objects.delete_all(&expired).await;
+        }
         Ok(removed)
     }
 }
@@ -167,14 +178,30 @@ fn objects_of<'a>(entries: impl Iterator<Item = &'a Entry>) -> BTreeSet<&'a str>
 }
 
 /// Deletes manifests after their markers.
-pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, names: &[&Name]) -> Removed {
+///
+/// A marker that is not there yet may still arrive, and would then report its manifest as lost. So such a manifest is deleted
+/// only after a tombstone was written.
+pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wanted: &[&Name]) -> Removed {
+    let (mut names, mut unwritten) = (Vec::new(), None);
+    for &name in wanted {
+        let tombstone = format!("{}{DELETED}", name.file);
+        if !name.is_legacy
+            && [&name.file, &tombstone].iter().all(|file| !catalog.markers.contains_key(*file))
+            && let Err(error) = archive.objects.put(&format!("{PUBLISHED}/{tombstone}"), Vec::new()).await
+        {
+            // The others are deleted all the same, since the bucket may be full.
+            unwritten = Some(error);
+            continue;
+        }
+        names.push(name);
+    }
     if names.is_empty() {
-        return Removed::default();
+        return Removed { names: Vec::new(), refused: unwritten };
     }
     let markers = |suffix: &str| -> Vec<String> {
         let files = names.iter().map(|name| format!("{}{suffix}", name.file));
         files
-            .filter(|file| catalog.markers.contains(file))
+            .filter(|file| catalog.markers.contains_key(file))
             .map(|file| format!("{PUBLISHED}/{file}"))
             .collect()
     };
@@ -189,7 +216,7 @@ pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, names
         // Such a marker has no effect without its manifest.
         let _ = archive.objects.delete_all(&retired).await;
     }
-    Removed { names, refused }
+    Removed { names, refused: refused.or(unwritten) }
 }
 
 /// Marks a life as ended, so that it no longer competes with the latest one. Nothing is deleted, and the mark has no effect once

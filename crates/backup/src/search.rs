@@ -75,21 +75,24 @@ pub async fn find(archive: &Archive, wanted: Wanted) -> Result<Found, Error> {
     Search::new(archive, wanted).next().await
 }
 
-/// Waits until it is known whether the latest life has a rival. A copy of a cluster that has just started looks like its
+/// Waits until it is known whether the wanted state has a rival. A copy of a cluster that has just started looks like its
 /// successor until the original writes again. `on_wait` is called with the most seconds that this takes, if it has to wait.
 ///
 /// # Errors
 /// The bucket failed.
-pub async fn settle(archive: &Archive, on_wait: impl FnOnce(i64)) -> Result<(), Error> {
+pub async fn settle(archive: &Archive, wanted: Wanted, on_wait: impl FnOnce(i64)) -> Result<(), Error> {
+    if wanted.life.is_some() {
+        return Ok(());
+    }
     let (mut on_wait, mut cache, mut deadline) = (Some(on_wait), Cache::new(), HEARTBEAT);
     for waited in 0.. {
         let catalog = Catalog::of_manifests(archive, &mut cache).await?;
         let now = unix_time().max(catalog.bucket_time());
-        let latest: Vec<Life> = catalog.lives().into_iter().filter(|life| life.is_latest).collect();
-        let left = match &latest[..] {
-            [life] => life.newest().displaced_at.map_or(0, |at| at + HEARTBEAT - now),
-            _ => 0,
-        };
+        let lives = catalog.lives();
+        let doubtful = choose(&catalog, &lives, wanted)
+            .ok()
+            .filter(|life| life.is_latest && !is_of_earlier_term(life, wanted.until));
+        let left = doubtful.and_then(|life| life.newest().displaced_at).map_or(0, |at| at + HEARTBEAT - now);
         deadline = deadline.min(waited + left);
         if waited >= deadline {
             break;
@@ -100,6 +103,19 @@ pub async fn settle(archive: &Archive, on_wait: impl FnOnce(i64)) -> Result<(), 
         sleep(Duration::from_secs(1)).await;
     }
     Ok(())
+}
+
+/// Whether a moment is from before the term of the newest writer. A copy shares such moments with its original.
+fn is_of_earlier_term(life: &Life, until: Until) -> bool {
+    let (newest, _) = life.newest().end_entry();
+    let fulls = life.manifests().map(|manifest| (manifest.full.term, manifest.full.moment()));
+    let parts = life.manifests().flat_map(|manifest| &manifest.log).map(|part| (part.term, part.end()));
+    fulls.chain(parts).filter(|(term, _)| *term < newest).any(|(_, end)| match until {
+        Until::Newest => false,
+        Until::Revision(revision) => revision <= end.revision,
+        Until::Entry(index) => index <= end.index,
+        Until::Time(time) => time <= end.time,
+    })
 }
 
 /// A search that continues when an object of its route turns out to be damaged, or was pruned meanwhile.

@@ -130,8 +130,7 @@ impl Session {
                 _ => conflicts.push(life.id),
             }
         }
-        // This writer's manifests replace the lost ones of its life, unless they belong to a branch with another log. A marker that
-        // arrives after its manifest was replaced looks like a lost manifest, too.
+        // This writer's manifests replace the lost ones of its life, unless they belong to a branch with another log.
         for (name, _) in &catalog.broken {
             let upto = self.after.get(&name.writer).copied();
             let mut readable = catalog.entries.iter().filter(|entry| entry.name.writer == name.writer);

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use api::key_range::KeyRange;
 use tokio::time::sleep;
 
-use super::cluster::{Cluster, Process, State, open_snapshot, scratch};
+use super::cluster::{Cluster, EPOCH, Process, State, open_snapshot, scratch};
 use super::{Bucket, CLUSTER, Damage, keys, plan, simulate};
 use crate::{
     Archive, Catalog, Error, Found, Keys, Life, Manifest, Objects, Plan, Schedule, Surplus, Until, Wanted,
@@ -236,6 +236,8 @@ fn a_new_life_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
         let folder = Archive::of(&root, CLUSTER, Keys::default());
         bucket.put("log/orphan", vec![1]).await;
         bucket.put("log/pending", vec![1]).await;
+        bucket.put("published/orphan.deleted", Vec::new()).await;
+        bucket.put("published/pending.deleted", Vec::new()).await;
         let names = bucket.names("").await;
         for name in &names {
             folder.objects.put(name, archive.objects.get(name).await.unwrap().into()).await.unwrap();
@@ -258,6 +260,7 @@ fn a_new_life_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
         }
         assert_eq!(counts().await, [1, 1]);
         assert!(!path("log/orphan").exists() && path("log/pending").exists());
+        assert!(!path("published/orphan.deleted").exists() && path("published/pending.deleted").exists());
         let of_old = Wanted { life: Some(found.life), until: Until::Newest };
         assert_eq!(restore(&folder, of_old).await.unwrap().1, old.last());
     });
@@ -458,24 +461,57 @@ fn a_manifest_that_is_lost_with_its_marker_is_noticed_by_its_increment() {
 
 #[test]
 fn a_fresh_copy_does_not_win_before_the_original_writes_again() {
-    for (is_clone, has_stopped) in [(false, false), (true, false), (true, true)] {
+    let cases = [(false, false), (true, false), (true, true)];
+    for ((is_clone, has_stopped), kind) in
+        cases.into_iter().flat_map(|case| [0, 1, 2].map(|kind| (case, kind)))
+    {
         simulate(async || {
             let scene = Scene::after(30, &plan()).await;
             scene.process.control.flush().await.unwrap();
+            let before = Until::Time(EPOCH + 10);
             if has_stopped {
                 scene.process.control.finish();
                 wait(1).await;
             }
             let copy =
                 if is_clone { scene.cluster.cloned(5, 1) } else { Cluster::new(5, 1, scene.bucket.began) };
+            while copy.last().revision <= scene.cluster.last().revision {
+                copy.write();
+            }
             let process = copy.start(0, &scene.archive, &plan());
             process.control.back_up().await.unwrap();
+            wait(3).await;
+            process.control.flush().await.unwrap();
+            crate::settle(&scene.archive, before.into(), |_| panic!("the copy does not have this time"))
+                .await
+                .unwrap();
+            let until =
+                [Until::Newest, Until::Time(copy.time() - 1), Until::Revision(copy.last().revision)][kind];
             let mut has_waited = false;
-            crate::settle(&scene.archive, |_| has_waited = true).await.unwrap();
-            let found = crate::find(&scene.archive, Until::Newest.into()).await;
-            assert_eq!((has_waited, matches!(found, Err(Error::Ambiguous(_)))), (!has_stopped, !has_stopped));
+            crate::settle(&scene.archive, until.into(), |_| has_waited = true).await.unwrap();
+            let is_refused =
+                matches!(crate::find(&scene.archive, until.into()).await, Err(Error::Ambiguous(_)));
+            assert_eq!((has_waited, is_refused), (!has_stopped, !has_stopped), "{until:?}");
         });
     }
+}
+
+#[test]
+fn a_marker_that_arrives_after_its_manifest_was_deleted_reports_no_loss() {
+    simulate(async || {
+        let Scene { bucket, archive, cluster, process } = Scene::after(300, &plan()).await;
+        drop(process);
+        let pruned = Catalog::load(&archive).await.unwrap().lives().remove(0).entries.remove(1);
+        let marker = format!("published/{}", pruned.name.file);
+        bucket.damage(&marker, Damage::Delete).await;
+        Surplus::named(&archive, &pruned.manifest.full.name).await.unwrap().delete(&archive).await.unwrap();
+        bucket.put(&marker, Vec::new()).await;
+        let verified = crate::verify(&archive, (None, true), scratch().path(), &mut |_, _, _| {}).await;
+        assert_eq!(verified.unwrap().problems, [""; 0]);
+        let _process = cluster.start(0, &archive, &plan());
+        wait(5).await;
+        assert!(!bucket.names("published").await.contains(&marker), "the next leader removes it");
+    });
 }
 
 /// Writes `manifest` as the first release would, in a history of its own or not.

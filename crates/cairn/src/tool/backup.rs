@@ -369,17 +369,15 @@ impl Store {
         Ok(all)
     }
 
-    /// The one cluster, once it is clear which of its lives has the newest state.
+    /// The one cluster, once it is clear which of its lives has the wanted state.
     async fn settled(&self, call: &Call, wanted: Wanted) -> Result<Archive, Failure> {
         let archive = self.one(call).await?;
-        if wanted == Until::Newest.into() {
-            let explain = |seconds| {
-                eprintln!(
-                    "the cluster has just restarted, or a copy of it has started; waiting up to {seconds} s for another writer"
-                );
-            };
-            backup::settle(&archive, explain).await?;
-        }
+        let explain = |seconds| {
+            eprintln!(
+                "the cluster has just restarted, or a copy of it has started; waiting up to {seconds} s for another writer"
+            );
+        };
+        backup::settle(&archive, wanted, explain).await?;
         Ok(archive)
     }
 
