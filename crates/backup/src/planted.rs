@@ -5,16 +5,22 @@
 pub(crate) enum Fault {
     /// A manifest that is gone between the listing and the read is skipped.
     SkipsReplacedManifest,
+    /// Pruning deletes every object that no manifest lists, although a writer may be about to list it.
+    PrunesPendingObjects,
     /// Members that were restored from different states accept each other.
     IgnoresRestoredState,
     /// After a key change, increments continue the old full backup and are reported as restorable.
     KeepsChainAfterKeyChange,
     /// Of two lives that are both written, the one that began last wins the restore.
     LastLifeWins,
+    /// The manifest with the highest sequence number wins the restore, even if its writer has lost its leadership.
+    HighestCounterWins,
     /// A damaged manifest is skipped.
     SkipsDamagedManifest,
     /// A time in a gap selects the last state before the gap.
     FallsBackInGap,
+    /// A time selects the last increment with an earlier time, even if a clock that was behind has dated it.
+    TrustsWrongClock,
     /// `verify --all` reads only the newest backups.
     VerifiesOnlyNewest,
     /// `get` converts values to text.

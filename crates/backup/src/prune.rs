@@ -12,6 +12,7 @@ use crate::catalog::{Catalog, DELETED, Entry, RETIRED};
 use crate::error::Error;
 use crate::life::Life;
 use crate::manifest::{Id, Manifest, Name, PUBLISHED};
+use crate::planted::{Fault, is_planted};
 use crate::retention::Retention;
 use crate::search::{Until, Wanted, choose};
 
@@ -120,7 +121,8 @@ impl Surplus {
         let orphaned_before = if now.broken.is_empty() { now.bucket_time() - GRACE } else { i64::MIN };
         let unneeded = now.objects.values().filter(|object| {
             let name = object.name.as_str();
-            !needed.contains(name) && (released.contains(name) || object.written < orphaned_before)
+            let is_orphan = object.written < orphaned_before || is_planted(Fault::PrunesPendingObjects);
+            !needed.contains(name) && (released.contains(name) || is_orphan)
         });
         let unneeded: Vec<String> = unneeded.map(|object| object.name.clone()).collect();
         let (names, refused) = archive.objects.delete_all(&unneeded).await;

@@ -199,6 +199,9 @@ impl<'a> Search<'a> {
         let until = self.wanted.until;
         let refuse = |why: Option<String>| not_covered(catalog, lives, (life, defects), until, why);
         let known = match until {
+            Until::Newest if is_planted(Fault::HighestCounterWins) => {
+                life.entries.iter().max_by_key(|entry| entry.name.sequence).map(|entry| entry.manifest.end())
+            }
             Until::Newest => {
                 let is_relevant = |of: Id| self.wanted.life.is_none() || of == life.end.name.life;
                 if catalog.broken_heads().any(|(name, _)| is_relevant(name.life)) {

@@ -45,6 +45,12 @@ pub(crate) async fn state_at(
         }
     }
     let found = choose(&spans, &parts, &timeline, time);
+    if is_planted(Fault::TrustsWrongClock)
+        && let (Ok(Some(state)), Some(last)) = (&found, parts.iter().rfind(|part| part.time < time))
+        && last.last > state.index
+    {
+        return Ok(Ok(last.end()));
+    }
     // The time of a full backup selects it, even if the state at the beginning of that second is gone.
     let mut listed = life.manifests().map(|manifest| manifest.full.moment());
     let is_kept = |state: &Moment| life.route(Target::Entry(state.index), defects).is_some();

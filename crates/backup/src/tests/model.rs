@@ -441,18 +441,22 @@ fn the_three_properties_hold_under_concurrent_faults() {
 
 #[test]
 fn the_model_finds_each_planted_fault() {
-    for (fault, symptom) in [
-        (Fault::SkipsReplacedManifest, "was reported"),
-        (Fault::IgnoresRestoredState, "would accept each other"),
-        (Fault::KeepsChainAfterKeyChange, "is encrypted with the key"),
-        (Fault::LastLifeWins, "has won the restore"),
-        (Fault::SkipsDamagedManifest, "was reported"),
-        (Fault::FallsBackInGap, "gave revision"),
-        (Fault::VerifiesOnlyNewest, "has missed damage"),
-        (Fault::GetsValuesAsText, "no cluster ever had"),
+    // The search begins at a seed that is known to find the fault, which saves time.
+    for (fault, first, symptom) in [
+        (Fault::SkipsReplacedManifest, 3, "was reported"),
+        (Fault::PrunesPendingObjects, 6, "is missing"),
+        (Fault::IgnoresRestoredState, 0, "would accept each other"),
+        (Fault::KeepsChainAfterKeyChange, 0, "is encrypted with the key"),
+        (Fault::LastLifeWins, 1, "has won the restore"),
+        (Fault::HighestCounterWins, 0, "was reported"),
+        (Fault::SkipsDamagedManifest, 9, "was reported"),
+        (Fault::FallsBackInGap, 0, "gave revision"),
+        (Fault::TrustsWrongClock, 0, "gave revision"),
+        (Fault::VerifiesOnlyNewest, 1, "has missed damage"),
+        (Fault::GetsValuesAsText, 0, "no cluster ever had"),
     ] {
         PLANTED.set(Some(fault));
-        let found = (0..40).find(|seed| run(*seed).is_err_and(|why| why.contains(symptom)));
+        let found = (first..first + 40).find(|seed| run(*seed).is_err_and(|why| why.contains(symptom)));
         println!("{fault:?}: seed {found:?}");
         assert!(found.is_some(), "{fault:?} was not found");
     }
