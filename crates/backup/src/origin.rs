@@ -34,9 +34,13 @@ impl Origin {
     /// # Errors
     /// The file exists, but cannot be read.
     pub fn read(member_dir: &Path) -> io::Result<Origin> {
-        match std::fs::read(member_dir.join(FILE)) {
+        let path = member_dir.join(FILE);
+        match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Origin::default()),
-            bytes => Ok(serde_json::from_slice(&bytes?)?),
+            Err(error) => {
+                Err(io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display())))
+            }
+            origin => origin,
         }
     }
 
@@ -54,19 +58,18 @@ impl Origin {
     }
 }
 
-/// Identifies a state by its revisions, keys, leases and users. It does not depend on the file or the route that it came from.
+/// Identifies a state by its revisions, keys, leases, users and alarms. It does not depend on the file or the route that it came
+/// from. Members that different releases have restored compare it, so it must never change.
 ///
 /// # Errors
 /// The store cannot be read.
 pub fn state_digest(state: &Shared) -> Result<String, mvcc::ReadError> {
     let keys = state.store.hash_kv(0)?;
-    let mut leases: Vec<i64> =
-        state.lessor.lock().page(None, usize::MAX).iter().map(|(_, id)| id.0).collect();
-    leases.sort_unstable();
+    let (leases, alarms) = (state.lessor.lock().stored(), state.alarms.get());
     let mut numbers =
         vec![keys.hash.into(), keys.revision, keys.compact_revision, state.auth.revision().cast_signed()];
-    numbers.push(state.auth.is_enabled().into());
-    numbers.extend(leases);
+    numbers.extend([state.auth.is_enabled(), alarms.no_space(), alarms.corrupt()].map(i64::from));
+    numbers.extend(leases.iter().flat_map(|lease| [lease.id.0, lease.ttl]));
     if is_planted(Fault::IgnoresRestoredState) {
         numbers.clear();
     }
@@ -81,4 +84,56 @@ pub fn default_bump(revision: i64, highest: i64) -> u64 {
     const STEP: u64 = 1_000_000_000;
     let behind = u64::try_from(highest.saturating_sub(revision)).unwrap_or(0);
     (behind.saturating_add(STEP / 2) / STEP + 1).saturating_mul(STEP)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::time::Duration;
+
+    use api::etcdserverpb::alarm_request::AlarmAction;
+    use api::etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest, LeaseGrantRequest, RequestHeader};
+    use apply::{Machine, Options};
+    use backend::{Backend, Storage};
+    use prost::Message as _;
+    use raft::{Entry, EntryKind, Index, Term};
+
+    use super::*;
+
+    #[test]
+    fn states_with_the_same_revision_and_keys_have_different_digests() {
+        let lease = |id, ttl| InternalRaftRequest {
+            lease_grant: Some(LeaseGrantRequest { ttl, id }),
+            ..InternalRaftRequest::default()
+        };
+        let alarm = |alarm: AlarmType| InternalRaftRequest {
+            alarm: Some(AlarmRequest {
+                action: AlarmAction::Activate.into(),
+                member_id: 1,
+                alarm: alarm.into(),
+            }),
+            ..InternalRaftRequest::default()
+        };
+        let digest_after = |request| {
+            let backend = Backend::open(Storage::memory(), backend::Options::default()).unwrap();
+            let (mut machine, shared) = Machine::open(backend, Options::default()).unwrap();
+            let header = Some(RequestHeader { id: 1, ..RequestHeader::default() });
+            let data = InternalRaftRequest { header, ..request }.encode_to_vec().into();
+            let entry = Entry { term: Term(1), index: Index(1), kind: EntryKind::Normal, data };
+            machine.apply(&entry, Duration::ZERO).unwrap();
+            state_digest(&shared).unwrap()
+        };
+        let requests =
+            [lease(1, 60), lease(2, 60), lease(1, 90), alarm(AlarmType::Nospace), alarm(AlarmType::Corrupt)];
+        assert_eq!(BTreeSet::from(requests.map(digest_after)).len(), 5);
+    }
+
+    #[test]
+    fn a_damaged_file_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(FILE), "{").unwrap();
+        let error = Origin::read(dir.path()).unwrap_err().to_string();
+        assert!(error.contains(dir.path().join(FILE).to_str().unwrap()), "{error}");
+    }
 }

@@ -13,6 +13,7 @@ use api::leasepb::Lease;
 use api::mvccpb::KeyValue;
 use apply::{Machine, Shared};
 use backend::{Backend, Storage, Table, row_key};
+use backup::{Origin, Parent};
 use bolt::{Writer, digest};
 use cairn::offline::{self, Error, Phase, Restore, hash_kv, restore, status};
 use mvcc::{KeyRange, RangeQuery, ReadError};
@@ -202,6 +203,17 @@ fn raised_revisions_make_older_ones_unreadable() {
     assert_eq!(run(&what).unwrap().revision, 1_010);
     let (_, shared) = open(&backup.path("b"));
     assert_eq!(keys(&shared, 0).unwrap(), [named("a", 2), named("b", 4)]);
+}
+
+/// The fixture is the file `member/origin` of this restore. Members that different releases have restored compare its digest.
+#[test]
+fn a_stored_origin_is_read_and_equals_that_of_a_new_restore() {
+    let stored = Origin::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/restored")).unwrap();
+    let parent = Some(Parent { life: "72769b07b64b61e4".parse().unwrap(), index: 1_000, revision: 5 });
+    assert_eq!((stored.parent, stored.revision, stored.unconfirmed.len()), (parent, 1_005, 1));
+    let backup = Backup::new();
+    run(&Restore { bump: Some(1_000), parent, ..backup.to("a") }).unwrap();
+    assert_eq!(Origin::read(&backup.path("a/member")).unwrap(), stored);
 }
 
 #[test]
