@@ -38,6 +38,9 @@ const ORIGIN: HeaderName = HeaderName::from_static("x-cairn-origin");
 const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How often it checks otherwise whether that has changed.
+const IDLE: Duration = Duration::from_secs(1);
+
 /// What a member knows about its own first state and those of its peers.
 #[derive(Default)]
 pub(crate) struct FirstState(Mutex<State>);
@@ -145,7 +148,9 @@ pub(crate) async fn monitor(member: &Member) {
     loop {
         let (cluster, has_leader) = (member.cluster(), member.raft().leader() != 0);
         let others = cluster.members.values().filter(|other| other.id != member.id());
-        if !has_leader || others.clone().any(|other| member.first_state.is_unconfirmed(other.id)) {
+        let is_in_doubt =
+            !has_leader || others.clone().any(|other| member.first_state.is_unconfirmed(other.id));
+        if is_in_doubt {
             let urls = others.flat_map(|other| other.peer_urls.iter().map(|url| (other.id, url)));
             join_all(urls.map(|(id, url)| examine(member, id, url))).await;
         }
@@ -157,7 +162,7 @@ pub(crate) async fn monitor(member: &Member) {
                 stored = origin;
             }
         }
-        next_look(INTERVAL).await;
+        next_look(if is_in_doubt { INTERVAL } else { IDLE }).await;
     }
 }
 
