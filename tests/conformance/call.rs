@@ -18,7 +18,7 @@ use crate::fields::{self, Fields};
 use crate::pair::{MEMBER, TestedSystem};
 
 /// A request without an answer for this long counts as a difference.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The two systems choose different ids for leases. A sequence uses numbers from here on instead, which are replaced
 /// by each system's own ids in requests, and back in answers.

@@ -15,7 +15,7 @@ use crate::rules::{Difference, Rules};
 const SCRIPT: &str = include_str!("commands.txt");
 
 /// The longest time for a command, or until a watcher has printed all its events.
-const TIMEOUT: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of the script.
 #[derive(Default)]

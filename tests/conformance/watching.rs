@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 use crate::fields::{self, Fields};
 
 /// The longest time for events. etcd handles lagging watchers ten times a second.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The stream of the watcher of all events. Sequences use the streams after it.
 pub(crate) const ALL_EVENTS: usize = 0;

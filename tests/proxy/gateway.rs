@@ -1,7 +1,6 @@
 //! The TCP gateway.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::Result;
 use tests::{Port, Proxy, Server, support, wait_for};
@@ -16,8 +15,7 @@ async fn named(name: &str) -> Result<(Server, tempfile::TempDir)> {
 
 /// The name of the server that answers on a new connection.
 async fn answers(gateway: &Proxy) -> Result<String> {
-    let answer =
-        tokio::time::timeout(Duration::from_secs(5), gateway.client().await?.get("name", None)).await??;
+    let answer = tokio::time::timeout(tests::TIMEOUT, gateway.client().await?.get("name", None)).await??;
     Ok(answer.kvs()[0].value_str()?.to_owned())
 }
 

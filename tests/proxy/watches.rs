@@ -220,14 +220,14 @@ async fn many_clients_that_do_not_read_delay_no_other() -> Result<()> {
         let mut snapshots = Vec::new();
         for _ in 0..8 {
             let mut client = proxied.proxy.client().await?;
-            let begun = tokio::time::timeout(Duration::from_secs(20), client.snapshot()).await;
+            let begun = tokio::time::timeout(tests::TIMEOUT, client.snapshot()).await;
             snapshots.push(begun.context("others wait")??);
         }
         let mut other = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
         other.create(of("other", 0)).await?;
         let mut client = proxied.proxy.client().await?;
         let put = client.put("other", "v", None);
-        let put = tokio::time::timeout(Duration::from_secs(20), put).await.context("others wait")??;
+        let put = tokio::time::timeout(tests::TIMEOUT, put).await.context("others wait")??;
         assert_eq!(other.revisions(1).await?, [put.header().context("a header")?.revision()]);
         for (stream, revisions) in &mut stalled {
             assert_eq!(stream.revisions(PUTS).await?, *revisions);

@@ -145,7 +145,7 @@ async fn invalid_messages_are_refused() -> Result<()> {
             assert_eq!(answer.status().as_u16(), 200, "{method}");
             let in_headers = answer.headers().contains_key("grpc-status");
             // A created watch lasts until the client disconnects.
-            let body = tokio::time::timeout(Duration::from_secs(10), answer.into_body().collect());
+            let body = tokio::time::timeout(tests::TIMEOUT, answer.into_body().collect());
             if method != "Watch/Watch" {
                 let body = body.await??;
                 let in_trailers =

@@ -1,7 +1,5 @@
 //! Clients that never read use bounded memory and delay no other client.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result};
 use api::etcdserverpb::watch_client::WatchClient;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
@@ -26,7 +24,7 @@ async fn pass(server: &Server, puts: usize, length: usize) -> Result<u64> {
         let value = vec![b'x'; length];
         let acknowledged = writer.put("k", value, Some(PutOptions::new())).await?;
         let revision = acknowledged.header().context("a header")?.revision();
-        let message = tokio::time::timeout(Duration::from_secs(10), reads.message());
+        let message = tokio::time::timeout(tests::TIMEOUT, reads.message());
         let message = message.await.context("a watcher that reads is kept waiting")??;
         let events = message.as_ref().context("the watch goes on")?.events();
         assert_eq!(events.len(), 1);

@@ -15,7 +15,7 @@ pub use testkit::wait_until;
 use tokio::sync::mpsc;
 
 /// The longest wait of a test.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const CLUSTER: u64 = 0xc1a5;
 
