@@ -3,13 +3,12 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::OnceLock;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use http_body::{Body, Frame};
 
-use crate::json::{Reading, Routes};
+use crate::json::Reading;
 
 /// The longest JSON value that is read, in bytes.
 const LIMIT: usize = 4096;
@@ -20,9 +19,8 @@ const LIMIT: usize = 4096;
 /// # Panics
 /// The result depends on the pieces, or the JSON that was written does not give the same messages.
 pub fn json(input: &[u8]) {
-    static ROUTES: OnceLock<Routes> = OnceLock::new();
     let [method, size, body @ ..] = input else { return };
-    let reading = Reading::nth(ROUTES.get_or_init(Routes::new), usize::from(*method), LIMIT);
+    let reading = Reading::nth(usize::from(*method), LIMIT);
     let whole = messages(&reading, [Bytes::copy_from_slice(body)]);
     let pieces = messages(&reading, body.chunks(usize::from(*size) + 1).map(Bytes::copy_from_slice));
     // The error for a value that is too long depends on the pieces.

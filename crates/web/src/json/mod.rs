@@ -43,9 +43,9 @@ use crate::json::admitted::Admitted;
 use crate::json::call::{Answers, Piece};
 use crate::json::requests::Requests;
 use crate::json::results::Results;
+use crate::json::routes::ROUTES;
 #[cfg(any(test, feature = "fuzzing"))]
 use crate::json::routes::Route;
-pub(crate) use crate::json::routes::Routes;
 
 /// The prefix of the methods' paths.
 pub(crate) const PREFIX: &str = "/v3/";
@@ -89,7 +89,6 @@ pub(crate) struct CertificateIsUser;
 
 /// The JSON gateway of a member.
 pub(crate) struct Json {
-    routes: Routes,
     /// The longest JSON value that is read, in bytes.
     limit: usize,
     budget: admission::Budget,
@@ -100,7 +99,7 @@ impl Json {
     pub(crate) fn new(limit: usize, budget: admission::Budget) -> Self {
         // Base64 makes a message a third longer, and names and numbers take more than their encoding. Clients that add much
         // white space may exceed the limit.
-        Self { routes: Routes::new(), limit: limit.saturating_mul(2), budget }
+        Self { limit: limit.saturating_mul(2), budget }
     }
 
     /// Serves one request to a path below [`PREFIX`]. Takes the body if there is a method at that path.
@@ -115,7 +114,7 @@ impl Json {
         B::Error: std::error::Error + Send + Sync + 'static,
     {
         let path = request.uri().path();
-        let Some(route) = path.strip_prefix(PREFIX).and_then(|path| self.routes.find(path)) else {
+        let Some(route) = path.strip_prefix(PREFIX).and_then(|path| ROUTES.find(path)) else {
             return refusal::whole(&Status::not_found("Not Found"));
         };
         if request.method() != Method::POST {
@@ -183,8 +182,8 @@ pub(crate) struct Reading<'a> {
 #[cfg(any(test, feature = "fuzzing"))]
 impl<'a> Reading<'a> {
     /// For the method with this number, modulo the number of methods, and values of up to `limit` bytes.
-    pub(crate) fn nth(routes: &'a Routes, number: usize, limit: usize) -> Self {
-        Self { route: routes.nth(number), limit }
+    pub(crate) fn nth(number: usize, limit: usize) -> Self {
+        Self { route: ROUTES.nth(number), limit }
     }
 
     /// The framed messages of a body.

@@ -1,6 +1,7 @@
 //! The paths of the methods, which are etcd's, and of Cairn's own.
 
 use std::collections::HashMap;
+use std::sync::LazyLock;
 
 use prost_reflect::prost::Message as _;
 use prost_reflect::prost_types::FileDescriptorSet;
@@ -90,12 +91,15 @@ pub(super) struct Route {
     pub(super) gives_stream: bool,
 }
 
+/// Built by the first JSON request, because decoding the descriptors would slow down every start.
+pub(super) static ROUTES: LazyLock<Routes> = LazyLock::new(Routes::new);
+
 /// All routes, by path.
-pub(crate) struct Routes(HashMap<&'static str, Route>);
+pub(super) struct Routes(HashMap<&'static str, Route>);
 
 impl Routes {
     /// The routes of all [`PATHS`].
-    pub(crate) fn new() -> Self {
+    fn new() -> Self {
         let pool = descriptors();
         let route = |method: &'static str| {
             let service = method.trim_start_matches('/').split('/').next()?;
