@@ -126,6 +126,7 @@ pub struct Config {
     pub catchup_entries: u64,
     /// `--quota-backend-bytes`, or etcd's default; below 0 there is no limit.
     #[serde(rename = "quota-backend-bytes")]
+    #[default(apply::quota::DEFAULT_BYTES.cast_signed())]
     pub quota_bytes: i64,
     /// `--max-txn-ops`.
     #[default(128)]

@@ -142,7 +142,6 @@ fn a_member_without_flags_has_the_defaults_of_its_crate() {
     let member = defaults().member;
     let expected = server::Config {
         features: member.features.clone(),
-        quota_bytes: member.quota_bytes,
         peer_tls: member.peer_tls.clone(),
         ..server::Config::new("default.etcd".into())
     };
