@@ -120,6 +120,38 @@ fn it_cleans_up_when_its_parent_dies() {
     wait_until("the data is removed", || !Path::new(&ready.data_dir).exists());
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn it_exits_if_its_parent_has_died_before_it_starts() {
+    // The background job starts Cairn when the shell is gone. The shell leads a session, so another one adopts the job.
+    let script = "(while kill -0 $$ 2> /dev/null; do :; done; exec \"$0\" dev) &";
+    let mut command = Command::new("setsid");
+    let mut shell = command.args(["sh", "-c", script, CAIRN]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut stdout = shell.stdout.take().unwrap();
+    shell.wait().unwrap();
+    let closed = std::thread::spawn(move || stdout.read_to_end(&mut Vec::new()));
+    wait_until("cairn dev exits", || closed.is_finished());
+}
+
+#[test]
+fn a_killed_member_leaves_the_keys_of_its_lock_waiters() {
+    let cluster = start(1);
+    let status = cluster.status().unwrap();
+    let url = endpoint(&status, "m1");
+    assert_eq!(call(url, "maintenance/status", &json!({}))["dbSizeQuota"], "2147483648");
+    // The range holds the keys of the lock "k".
+    let queue = || call(url, "kv/range", &json!({ "key": "ay8=", "range_end": "azA=" }))["count"].clone();
+    let lock = || json!({ "name": KEY, "lease": call(url, "lease/grant", &json!({ "TTL": 600 }))["ID"] });
+    call(url, "lock/lock", &lock());
+    for length in ["2", "3", "4", "5", "6", "7", "8", "9"] {
+        let _waiting = send(url, "POST /v3/lock/lock", "", &lock().to_string());
+        wait_until("the client waits", || queue() == length);
+        cluster.kill("m1").unwrap();
+        cluster.restart().unwrap();
+        assert_eq!(queue(), length);
+    }
+}
+
 #[test]
 fn it_does_not_preallocate_files() {
     let cluster = start(1);

@@ -310,7 +310,8 @@ impl Cluster {
         loop {
             self.settle().await?;
             if !self.has_quorum() {
-                let message = "the cluster has no quorum; restart, resume or heal its members first";
+                let message = "the cluster has no quorum; restart, resume or heal its members first \
+                               (members that a client has added do not count)";
                 return Err(Error::Conflict(message.to_owned()));
             }
             if let Some(leader) = self.leader() {
@@ -377,6 +378,10 @@ impl Cluster {
             if node.state == State::Faulty(Fault::Paused) || self.is_removed(node.id) {
                 continue;
             }
+            // A resumed member may still have to read what a killed leader has sent to it.
+            let mut killed = self.nodes.iter().filter(|other| other.state == State::Faulty(Fault::Killed));
+            let is_connected = |other: &Node| process.handle.member().active_since(other.id).is_some();
+            is_settled &= node.state != State::Running || !killed.any(is_connected);
             if has_quorum && node.state == State::Running && is_running(follows) {
                 is_settled &= Some(follows) == leader;
             } else {

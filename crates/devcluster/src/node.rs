@@ -148,6 +148,7 @@ impl Node {
             // If it stays open, the start below fails with that reason.
             closing.wait(Duration::from_secs(10));
         }
+        self.switches.is_killed.store(false, Ordering::Release);
         let (clients, peers) = (Gate::default(), Gate::default());
         let member = MemberConfig {
             name: self.name.clone(),
@@ -194,8 +195,9 @@ impl Node {
             State::Faulty(Fault::Paused) => (Traffic::Stalls, Traffic::Stalls),
             State::Faulty(Fault::Killed) | State::Removed => (Traffic::Breaks, Traffic::Breaks),
         };
-        process.clients.set(clients);
+        self.switches.is_killed.store(peers == Traffic::Breaks, Ordering::Release);
         process.peers.set(peers);
+        process.clients.set(clients);
         if peers == Traffic::Breaks {
             // Without peers the member does not try to transfer its leadership, so the others see a crash.
             process.handle.member().peers().remove_all();

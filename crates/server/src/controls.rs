@@ -24,6 +24,8 @@ use crate::member::Member;
 pub struct Switches {
     /// The clock thread does not tick, as in a stopped process.
     pub is_paused: AtomicBool,
+    /// The member proposes nothing. While it shuts down it would delete the keys of lock waiters, which a crash leaves.
+    pub is_killed: AtomicBool,
     /// The database counts as full, so that the NOSPACE alarm does not clear itself.
     pub is_full: AtomicBool,
     watches: Mutex<Vec<Weak<WatchCut>>>,

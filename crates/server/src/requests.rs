@@ -1,6 +1,7 @@
 //! Proposals and linearizable reads of this member's clients, which wait on the shard of the calling thread.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use api::etcdserverpb::RequestHeader;
@@ -179,6 +180,9 @@ impl Member {
         is_patient: bool,
         only_in: Option<Term>,
     ) -> Result<oneshot::Receiver<Answer>, Error> {
+        if self.config().switches.as_ref().is_some_and(|dev| dev.is_killed.load(Ordering::Acquire)) {
+            return Err(Error::Stopped);
+        }
         if self.raft().committed().saturating_sub(self.raft().applied()) > MAX_GAP {
             self.metrics().proposals_failed.inc();
             return Err(Error::TooManyRequests);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use go::flags::{Flag, Kind, flag, switch, text};
 use rustix::fs::{FileType, fstat};
-use rustix::process::{getpgrp, getppid};
+use rustix::process::{Pid, getpgrp, getpid, getppid};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -89,6 +89,7 @@ fn send(call: &Call) -> Result<String, Failure> {
 /// Runs the cluster until it is no longer needed.
 fn run(call: &Call) -> Result<String, Failure> {
     let parent = getppid();
+    let was_adopted = parent.is_some_and(is_adoptive);
     if call.flags.is_set("verbose") {
         logging::start(&logging::Options::default())?;
     }
@@ -104,7 +105,7 @@ fn run(call: &Call) -> Result<String, Failure> {
         let mut hangup = catch(SignalKind::hangup())?;
         ctl::default_signals::suspend();
         let orphaned = async {
-            while getppid() == parent {
+            while !was_adopted && getppid() == parent {
                 tokio::time::sleep(POLL).await;
             }
         };
@@ -128,6 +129,23 @@ fn run(call: &Call) -> Result<String, Failure> {
         }
         Ok(String::new())
     })
+}
+
+/// Whether `parent` has adopted this process because the real parent has already died. A process is in the session of the
+/// parent that started it, unless it leads a session of its own.
+fn is_adoptive(parent: Pid) -> bool {
+    let own = getpid();
+    let id = own.as_raw_nonzero().get();
+    // A `/proc` of another PID namespace describes other processes.
+    let is_ours = std::fs::read_link("/proc/self").is_ok_and(|link| link.as_os_str() == &*id.to_string());
+    is_ours && session(own).zip(session(parent)).is_some_and(|(ours, theirs)| ours != theirs && ours != id)
+}
+
+/// The session of a process, where there is a `/proc`. It is 0 for many init processes, which `getsid` cannot return.
+fn session(process: Pid) -> Option<i32> {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero())).ok()?;
+    // The name is followed by the state, the parent, the process group and the session.
+    stat.rsplit_once(") ")?.1.split(' ').nth(3)?.parse().ok()
 }
 
 /// Blocks until standard input is closed. Returns false at once for `/dev/null`, which shells give to background jobs and
