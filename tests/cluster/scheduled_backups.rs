@@ -98,6 +98,16 @@ async fn backup_now_reaches_the_leader_through_any_member() -> Result<()> {
     let written =
         wait_for("a backup", async || json(&["backup", "now", &endpoints, "-w", "json"]).ok()).await?;
     assert_eq!(written["revision"], put.header().context("a header")?.revision());
+    wait_for("only the leader to report that backups work", async || {
+        let page = |member| {
+            let port = cluster.endpoint(member).rsplit(':').next()?.parse().ok()?;
+            Some(tests::support::get(port, "/readyz?verbose").ok()?.body)
+        };
+        let pages: String = (0..3).filter_map(page).collect();
+        let counts = ["[+]backup ok", "[?]backup unknown"].map(|line| pages.matches(line).count());
+        (counts == [1, 2]).then_some(())
+    })
+    .await?;
     // It needs no scratch space, and prints bytes.
     let mut get = Command::new(tests::binary());
     get.args(["backup", "get", "secret", "--url", &url, "--print-value-only"]).env("TMPDIR", "/nonexistent");

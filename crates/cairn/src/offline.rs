@@ -28,6 +28,6 @@ pub use hash::hash_kv;
 pub use migrate::{Phase, Progress};
 pub use mvcc::HashKv;
 pub use restore::{Restore, Restored, restore};
-pub(crate) use staging::{Staging, is_free};
+pub(crate) use staging::{Staging, check_no_restore, is_free};
 pub use status::{Status, status};
 pub use stopped::check_stopped;

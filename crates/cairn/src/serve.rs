@@ -196,7 +196,10 @@ fn member_config(
     }
     let found = match rejoined {
         Some(cluster) => of_cluster(config, cluster)?,
-        None => bootstrap(config, &settings.name, ports, peer_tls.clone())?,
+        None => {
+            crate::offline::check_no_restore(&settings.data_dir)?;
+            bootstrap(config, &settings.name, ports, peer_tls.clone())?
+        }
     };
     let Bootstrap { members, state, initial_cluster, token, server_name } = found;
     let message = match state {
@@ -271,8 +274,9 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         }
         let _ = done.send(());
     });
+    let for_backups = config.member.backup.as_ref().map_or(Duration::ZERO, |_| server::LAST_UPLOAD);
     match stopping {
-        Ok(_) if ended.recv_timeout(STOP_TIMEOUT).is_ok() => {
+        Ok(_) if ended.recv_timeout(STOP_TIMEOUT + for_backups).is_ok() => {
             tracing::info!("data-dir" = data_dir, "closed etcd server")
         }
         _ => tracing::warn!("data-dir" = data_dir, "the member did not stop in time; ending all the same"),

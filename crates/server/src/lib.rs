@@ -107,6 +107,7 @@ pub use repair::{begin_repair, is_repairing, rejoin};
 pub use run::{Server, Serving, ThreadFailure};
 pub use slow::{Step, TRACED, took_too_long, trace};
 pub use snapshots::backup::{Backup, BackupError, Piece};
+pub use snapshots::scheduled::{BackupHealth, LAST_UPLOAD};
 pub use waiting::next_look;
 pub use watching::WatchStream;
 

@@ -131,12 +131,13 @@ pub(crate) async fn run(
     }
     if asked.checks == READY
         && !excluded.iter().any(|name| name == "backup")
-        && let Some(backups) = member.describe_backups()
+        && let Some(backups) = member.backup_health()
     {
         let _ = match backups {
-            Ok(words) => writeln!(found.lines, "[+]backup ok: {words}"),
+            server::BackupHealth::Good(words) => writeln!(found.lines, "[+]backup ok: {words}"),
+            server::BackupHealth::Unknown(words) => writeln!(found.lines, "[?]backup unknown: {words}"),
             // A member without backups serves as well as others.
-            Err(words) => {
+            server::BackupHealth::Bad(words) => {
                 writeln!(found.lines, "[-]backup failed, and the member is ready all the same: {words}")
             }
         };

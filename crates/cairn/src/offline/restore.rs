@@ -8,7 +8,7 @@
 //! 5. Syncs everything, and renames it.
 //!
 //! An error before the last step leaves nothing. A crash leaves a directory whose name ends in `.restoring`, which
-//! the next restore removes.
+//! the next restore removes. Until then, no new member starts at the destination.
 
 use std::collections::BTreeMap;
 use std::fs::File;

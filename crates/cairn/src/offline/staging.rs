@@ -114,6 +114,23 @@ pub(crate) fn is_free(dir: &Path) -> bool {
     }
 }
 
+/// Checks that a new member may be created in `dir`.
+///
+/// # Errors
+/// A restore to it is running or was interrupted. A new member would serve an empty state in place of the restored one.
+pub(crate) fn check_no_restore(dir: &Path) -> Result<(), String> {
+    let mut remains =
+        [BUILDING, DOWNLOADING].into_iter().flat_map(|name| [dir.join(name), with_suffix(dir, name)]);
+    remains.find(|path| path.is_dir()).map_or(Ok(()), |path| {
+        Err(format!(
+            "a restore to {} is running or was interrupted. Wait for it or run it again; to start without the restored data, \
+             remove {}",
+            dir.display(),
+            path.display()
+        ))
+    })
+}
+
 /// Creates a directory that only its owner can read, and its missing parents.
 pub(crate) fn make_dir(dir: &Path) -> Result<(), Error> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(Error::io("mkdir", dir))

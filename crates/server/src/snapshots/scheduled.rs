@@ -29,7 +29,11 @@ use crate::snapshots::backup::BackupError;
 /// The pieces of a full backup that are read ahead of the upload.
 const AHEAD: usize = 8;
 
-/// How long a stopping member waits for an increment.
+/// How long a leader that is to stop goes on serving while it uploads an increment. With the rest of the stop, this stays below the
+/// 30 seconds that Kubernetes and the systemd unit allow.
+pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
+
+/// How long a stopping member waits for an increment once it has closed its connections, or if the last round has failed.
 const LAST_INCREMENT: Duration = Duration::from_secs(5);
 
 /// The free space that a restore drill leaves to the member.
@@ -76,7 +80,11 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
             () = control.finishing() => {}
         }
         if timeout(LAST_INCREMENT, writing).await.is_err() {
-            tracing::warn!("timed out writing the last increment of the backups");
+            let revision = control.status().newest.map(|newest| newest.revision);
+            tracing::error!(
+                revision,
+                "timed out writing the last increment; later revisions are in no backup"
+            );
         }
     });
     runtime.shutdown_background();
@@ -88,12 +96,11 @@ pub(crate) fn flush(member: &Member) {
     if member.config().backup.is_none() || !member.raft().is_leader() {
         return;
     }
+    let limit = if member.backup_status().failures == 0 { LAST_UPLOAD } else { LAST_INCREMENT };
     // The caller may be within a runtime.
     let wait = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
-        runtime
-            .block_on(async { timeout(LAST_INCREMENT, member.scheduled_backups.control.flush()).await })
-            .ok()
+        runtime.block_on(async { timeout(limit, member.scheduled_backups.control.flush()).await }).ok()
     };
     let flushed = std::thread::scope(|scope| {
         std::thread::Builder::new().spawn_scoped(scope, wait).ok()?.join().ok()?
@@ -121,21 +128,38 @@ pub(crate) async fn confirm_leadership(member: &Member) {
     }
 }
 
+/// What a member knows about the backups of its cluster, with a description.
+#[derive(Debug)]
+pub enum BackupHealth {
+    /// This member leads, and has checked that its newest backup can be restored.
+    Good(String),
+    /// Another member leads, or the first backup is being written.
+    Unknown(String),
+    /// Backups are not written, or a restore would fail.
+    Bad(String),
+}
+
 impl Member {
-    /// Describes the state of the backups; an error if they have a problem. None without `--backup-url`.
-    pub fn describe_backups(&self) -> Option<Result<String, String>> {
+    /// The state of the backups. None without `--backup-url`.
+    pub fn backup_health(&self) -> Option<BackupHealth> {
         self.config().backup.as_ref()?;
         if !self.raft().is_leader() {
-            return Some(Ok("the leader writes them".to_owned()));
+            return Some(match self.raft().leader() {
+                0 => BackupHealth::Bad("there is no leader to write backups".to_owned()),
+                leader => {
+                    BackupHealth::Unknown(format!("only the leader writes backups; ask member {leader:x}"))
+                }
+            });
         }
         let status = self.backup_status();
         let newest = status.newest.map_or_else(
             || "this leader has no restorable backup yet".to_owned(),
             |newest| format!("the newest is of {}, revision {}", time_text(newest.time), newest.revision),
         );
-        Some(match status.problem() {
-            None => Ok(newest),
-            Some(problem) => Err(format!("{problem}; {newest}")),
+        Some(match (status.problem(), status.newest) {
+            (None, Some(_)) => BackupHealth::Good(newest),
+            (None, None) => BackupHealth::Unknown(newest),
+            (Some(problem), _) => BackupHealth::Bad(format!("{problem}; {newest}")),
         })
     }
 
