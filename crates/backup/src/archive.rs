@@ -6,6 +6,7 @@ use bytes::Bytes;
 use raft::SnapshotMeta;
 use sha2::{Digest as _, Sha256};
 
+use crate::catalog::damage_note;
 use crate::clock::periods;
 use crate::codec::{Decoder, Encoder, Sink};
 use crate::error::Error;
@@ -213,6 +214,31 @@ impl Archive {
     /// Reads a full backup piece by piece. The pieces are valid only if this returns without an error.
     pub(crate) async fn read_full(&self, full: &Full, sink: impl Sink) -> Result<(), Error> {
         self.read((&full.name, full.stored.as_ref()), (full.size, &full.sha256), sink).await
+    }
+
+    /// Reads a full backup, and checks its checksum. One that the first release has encrypted is checked only if its key is given.
+    pub(crate) async fn check_full(&self, full: &Full) -> Result<(), Error> {
+        let Some(expected) = full.stored.as_ref().and_then(|stored| stored.sha256.as_ref()) else {
+            return match self.read_full(full, |_: &[u8]| Ok(())).await {
+                Err(Error::Key(_)) => Ok(()),
+                checked => checked,
+            };
+        };
+        let mut hash = Sha256::new();
+        let add = async |piece: Bytes| {
+            hash.update(&piece);
+            Ok(())
+        };
+        self.objects.read(&full.name, add).await?;
+        if hex(&hash.finalize()) != *expected {
+            return Err(Error::damaged(&full.name, "its bytes do not match the checksum"));
+        }
+        Ok(())
+    }
+
+    /// Leaves a note that an object is damaged, since a listing cannot show that. The caller may have no permission to write.
+    pub(crate) async fn note_damage(&self, name: &str) {
+        let _ = self.objects.put(&format!("{PUBLISHED}/{}", damage_note(name)), Vec::new()).await;
     }
 
     async fn read(

@@ -31,6 +31,28 @@ pub(crate) const RETIRED: &str = ".retired";
 /// The suffix of a tombstone in `published`: the manifest was deleted on purpose while its marker had not arrived.
 pub(crate) const DELETED: &str = ".deleted";
 
+/// The suffix of a note in `published` that an object was found damaged.
+pub(crate) const DAMAGED: &str = ".damaged";
+
+/// The file name of that note.
+pub(crate) fn damage_note(object: &str) -> String {
+    format!("{}{DAMAGED}", object.rsplit('/').next().unwrap_or(object))
+}
+
+/// The suffix of a note in `published` that a life has begun. Its first full backup may take long, or never be finished.
+const BEGUN: &str = ".begun";
+
+/// The file name of that note: the revision of the new life, and the last manifest of a life that it replaces, if there is one.
+pub(crate) fn beginning_note(revision: i64, after: &str) -> String {
+    format!("{revision}-{after}{BEGUN}")
+}
+
+/// The inverse of [`beginning_note`].
+pub(crate) fn parse_beginning(file: &str) -> Option<(i64, &str)> {
+    let (revision, after) = file.strip_suffix(BEGUN)?.split_once('-')?;
+    Some((revision.parse().ok()?, after))
+}
+
 /// A manifest that could be read.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
@@ -203,7 +225,14 @@ impl Catalog {
             };
             let entries = self.entries.iter().filter(is_own).cloned().collect();
             let life = Life::new(id, end.clone(), entries, !self.is_replaced(end));
-            Life { is_retired: self.is_retired(&end.name), ..life }
+            let is_rival = |other: &&Entry| {
+                let is_ordered = end.name.is_legacy
+                    || other.name.is_legacy
+                    || self.replaces(other, end)
+                    || self.replaces(end, other);
+                other.name != end.name && !is_ordered && !self.is_retired(&other.name)
+            };
+            Life { is_retired: self.is_retired(&end.name), has_rival: ends.iter().any(is_rival), ..life }
         };
         let mut lives: Vec<Life> = ends.iter().map(life).collect();
         lives.sort_by_key(|life| (life.end.name.history, life.id));
@@ -212,19 +241,27 @@ impl Catalog {
 
     /// Whether a later life has replaced the one that ends with this manifest, or an operator has retired it.
     fn is_replaced(&self, end: &Entry) -> bool {
+        self.is_retired(&end.name) || self.entries.iter().any(|other| self.replaces(other, end))
+    }
+
+    /// Whether the manifest `other` comes after the life that ends with `end`.
+    fn replaces(&self, other: &Entry, end: &Entry) -> bool {
         // The first release numbered its histories, and does not say which manifests precede them. Two of them could be
         // written at the same time.
         let begin = |history: u32| {
             let own = self.entries.iter().filter(|entry| entry.name.history == history);
             own.map(|entry| entry.manifest.full.time).min()
         };
-        let is_next_history = |other: &Entry| {
-            (end.name.is_legacy || other.name.life.is_legacy())
+        other.follows(&end.name)
+            || (end.name.is_legacy || other.name.life.is_legacy())
                 && other.name.history > end.name.history
                 && begin(other.name.history) >= Some(end.manifest.end().time)
-        };
-        self.is_retired(&end.name)
-            || self.entries.iter().any(|other| other.follows(&end.name) || is_next_history(other))
+    }
+
+    /// The revision at which a later life has begun that has no backup yet, if `life` was not written since.
+    pub fn successor(&self, life: &Life) -> Option<i64> {
+        let notes = self.markers.keys().filter_map(|file| parse_beginning(file));
+        notes.filter(|(_, after)| *after == life.end.name.file).map(|(revision, _)| revision).max()
     }
 
     fn is_retired(&self, name: &Name) -> bool {
@@ -272,6 +309,18 @@ impl Catalog {
         objects.filter_map(|object| Some((object.0.to_owned(), self.defect(object)?))).collect()
     }
 
+    /// As [`Catalog::defects`], with the objects in which a drill, a verification or pruning has found damage since they were
+    /// written. A restore does not rely on that, and reads the objects itself.
+    pub fn known_defects(&self, life: &Life) -> BTreeMap<String, String> {
+        let is_noted = |name: &&str| {
+            let noted = self.markers.get(&damage_note(name));
+            noted.zip(self.objects.get(*name)).is_some_and(|(noted, object)| *noted >= object.written)
+        };
+        let noted = life.manifests().flat_map(Manifest::objects).map(|(name, _)| name).filter(is_noted);
+        let noted = noted.map(|name| (name.to_owned(), format!("{name} was found damaged")));
+        noted.chain(self.defects(life)).collect()
+    }
+
     /// Describes the manifests that are damaged or missing.
     pub fn broken_manifests(&self) -> impl Iterator<Item = &str> {
         self.broken.iter().map(|(_, why)| why.as_str())
@@ -282,13 +331,14 @@ impl Catalog {
         self.written.get(&life.end.name.file).copied().unwrap_or(0)
     }
 
-    /// The highest revision in any life.
-    pub(crate) fn highest_revision(&self) -> i64 {
-        self.entries.iter().map(|entry| entry.manifest.end().revision).max().unwrap_or(0)
+    /// The highest revision in any life, including lives that have no backup.
+    pub fn highest_revision(&self) -> i64 {
+        let begun = self.markers.keys().filter_map(|file| Some(parse_beginning(file)?.0));
+        self.entries.iter().map(|entry| entry.manifest.end().revision).chain(begun).max().unwrap_or(0)
     }
 
-    /// The time of the newest manifest by the bucket's clock, which does not depend on the caller's.
+    /// When a latest life was last written, by the bucket's clock. Older manifests may have later times, if that clock was wrong.
     pub(crate) fn bucket_time(&self) -> i64 {
-        self.written.values().copied().max().unwrap_or(0)
+        self.lives().iter().filter(|life| life.is_latest).map(|life| self.written_at(life)).max().unwrap_or(0)
     }
 }

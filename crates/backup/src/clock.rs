@@ -46,6 +46,13 @@ impl From<Span> for Period {
     }
 }
 
+impl Period {
+    /// Its first entry, its first second and the second after it, if a member has observed them.
+    pub(crate) fn observed(self) -> Option<(u64, i64, i64)> {
+        (!self.is_inferred).then_some((self.first, self.from, self.until + 1))
+    }
+}
+
 /// Joins consecutive spans. The first state after a break stays apart, since it may be much older than the break.
 pub(crate) fn periods(spans: impl IntoIterator<Item = Span>) -> Vec<Period> {
     let (mut periods, mut is_open): (Vec<Period>, bool) = (Vec::new(), false);

@@ -6,9 +6,10 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use ruzstd::decoding::FrameDecoder;
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+use sha2::{Digest as _, Sha256};
 
 use crate::error::Error;
-use crate::manifest::Stored;
+use crate::manifest::{Stored, hex};
 use crate::seal::{Key, Keys, Opener, Sealer};
 
 /// The uncompressed bytes of a frame.
@@ -22,15 +23,16 @@ const HEAD: usize = LENGTH_FRAME.len() + 4;
 pub(crate) struct Encoder {
     /// The bytes of the next frame; none without compression.
     frame: Option<BytesMut>,
-    sealer: Option<Sealer>,
+    /// The encryption, and the hash of its output.
+    sealer: Option<(Sealer, Sha256)>,
     ready: BytesMut,
     stored: Stored,
 }
 
 impl Encoder {
     pub(crate) fn new(key: Option<&Key>, zstd: bool) -> Result<Encoder, Error> {
-        let sealer = key.map(Key::sealer).transpose()?;
-        let stored = Stored { size: 0, key: key.map(Key::id), zstd };
+        let sealer = key.map(Key::sealer).transpose()?.map(|sealer| (sealer, Sha256::new()));
+        let stored = Stored { size: 0, key: key.map(Key::id), zstd, sha256: None };
         Ok(Encoder { frame: zstd.then(BytesMut::new), sealer, ready: BytesMut::new(), stored })
     }
 
@@ -63,8 +65,10 @@ impl Encoder {
         if let Some(rest) = self.frame.take().filter(|rest| !rest.is_empty()) {
             self.seal(&compress(&rest)?)?;
         }
-        if let Some(sealer) = self.sealer {
-            self.ready.extend_from_slice(&sealer.end()?);
+        if let Some((sealer, hash)) = self.sealer {
+            let sealed = sealer.end()?;
+            self.stored.sha256 = Some(hex(&hash.chain_update(&sealed).finalize()));
+            self.ready.extend_from_slice(&sealed);
         }
         self.stored.size += self.ready.len() as u64;
         Ok((self.ready.freeze(), self.stored))
@@ -72,9 +76,11 @@ impl Encoder {
 
     fn seal(&mut self, bytes: &[u8]) -> Result<(), Error> {
         match &mut self.sealer {
-            Some(sealer) => {
+            Some((sealer, hash)) => {
                 sealer.add(bytes)?;
-                self.ready.extend_from_slice(&sealer.take());
+                let sealed = sealer.take();
+                hash.update(&sealed);
+                self.ready.extend_from_slice(&sealed);
             }
             None => self.ready.extend_from_slice(bytes),
         }

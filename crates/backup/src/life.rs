@@ -20,7 +20,9 @@ pub struct Life {
     /// True if no later life has replaced it.
     pub is_latest: bool,
     /// True if an operator has retired it.
-    pub(crate) is_retired: bool,
+    pub is_retired: bool,
+    /// True if another life was written at the same time, and is not retired. Either may be the copy.
+    pub has_rival: bool,
     /// The newest manifest.
     pub(crate) end: Entry,
     /// All manifests. Several writers may have one for the same full backup.
@@ -79,7 +81,7 @@ impl Life {
             let Manifest { full, .. } = &*entry.manifest;
             (full.index, full.name.clone(), entry.name.last, entry.name == end.name)
         });
-        Life { id, is_latest, is_retired: false, end, entries }
+        Life { id, is_latest, is_retired: false, has_rival: false, end, entries }
     }
 
     /// The newest manifest.

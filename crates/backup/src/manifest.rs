@@ -9,7 +9,8 @@
 //!
 //! The empty marker in `published` is written after the manifest and deleted before it. Without it, the loss of the newest
 //! manifest would look like an older state. If a manifest is deleted before its marker has arrived, a tombstone with the suffix
-//! `.deleted` cancels the marker.
+//! `.deleted` cancels the marker. A note `published/OBJECT.damaged` records that a full backup or an increment was found damaged,
+//! and `published/REVISION-MANIFEST.begun` that a new life has begun after that manifest.
 //!
 //! The first release wrote no life, writer and sequence number. It numbered *histories* instead, and it still reads manifests
 //! with these additions, so that a cluster can be upgraded member by member. Only compression needs format 2.
@@ -99,6 +100,9 @@ pub struct Stored {
     /// Whether it is compressed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub zstd: bool,
+    /// The SHA-256 of the encrypted bytes, by which the object can be checked without its key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sha256: Option<String>,
 }
 
 /// A full backup: an etcd snapshot.

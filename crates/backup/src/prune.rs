@@ -1,6 +1,8 @@
 //! Deletes backups. These rules keep it from deleting what a kept moment needs, whatever runs at the same time:
 //!
 //! - The newest backup of a life is never pruned, so neither is what a writer adds to.
+//! - A backup is deleted only after the next full backup that is kept was read. If that is damaged, its moments need the older one.
+//! - Age is the time for which the cluster has run since, so a clock that jumps ahead expires nothing.
 //! - A life that another cluster may still write is left alone.
 //! - Manifests are deleted first. Then the folder is read again, and only objects that no manifest lists are deleted.
 //! - An object that no deleted manifest listed may be waiting for its manifest. It is deleted only after a day.
@@ -8,13 +10,15 @@
 use std::collections::BTreeSet;
 
 use crate::archive::Archive;
-use crate::catalog::{Catalog, DELETED, Entry, RETIRED};
+use crate::catalog::{Catalog, DAMAGED, DELETED, Entry, RETIRED, damage_note, parse_beginning};
 use crate::error::Error;
-use crate::life::Life;
-use crate::manifest::{Id, Manifest, Name, PUBLISHED};
+use crate::life::{Defects, Life};
+use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED};
+use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::retention::Retention;
 use crate::search::{Until, Wanted, choose};
+use crate::times::Uptime;
 
 /// How long objects without a manifest, tombstones, and lives that were replaced are left alone.
 const GRACE: i64 = 86_400;
@@ -36,6 +40,11 @@ pub struct Surplus {
     pub fulls: Vec<String>,
     /// The groups of their manifests.
     groups: BTreeSet<(Id, u64)>,
+    /// The damaged or missing full backups that were met, with the cause.
+    pub damage: Vec<String>,
+    /// For [`Surplus::named`]: the states between which nothing can be restored afterwards, although it can now. None stands for
+    /// the beginning or the end of the life.
+    pub lost: Vec<(Option<Moment>, Option<Moment>)>,
 }
 
 impl Surplus {
@@ -43,29 +52,35 @@ impl Surplus {
     ///
     /// # Errors
     /// The bucket failed, or it is not clear which life is meant.
-    pub async fn of(
-        archive: &Archive,
-        life: Option<Id>,
-        retention: Retention,
-        now: i64,
-    ) -> Result<Surplus, Error> {
+    pub async fn of(archive: &Archive, life: Option<Id>, retention: Retention) -> Result<Surplus, Error> {
         let catalog = Catalog::load(archive).await?;
         let lives = catalog.lives();
         let own = choose(&catalog, &lives, Wanted { life, until: Until::Newest })?;
         let (mut fulls, mut groups) = (Vec::new(), BTreeSet::new());
+        let (now, mut checks) = (catalog.bucket_time(), Checks::default());
         let is_ended = |life: &&Life| {
             let written = catalog.written.get(&life.end.name.file);
-            !life.is_latest && written.is_some_and(|written| catalog.bucket_time() - written > GRACE)
+            !life.is_latest && written.is_some_and(|written| now - written > GRACE)
         };
         let earlier = lives.iter().filter(|life| own.is_latest && life.id != own.id).filter(is_ended);
         for life in earlier.chain([own]) {
-            let later = if life.id == own.id { Vec::new() } else { intact(&catalog, own) };
+            let later = Some(own).filter(|own| own.id != life.id);
             // Branches of a life share their older backups.
             let others =
                 lives.iter().filter(|other| other.id != life.id && (other.is_latest || other.id == own.id));
             let shared: BTreeSet<&str> =
                 others.flat_map(Life::manifests).map(|one| one.full.name.as_str()).collect();
-            let is_surplus = surplus_of(&catalog, life, &later, retention, now);
+            checks.defects.extend([life, own].iter().flat_map(|life| catalog.defects(life)));
+            let is_surplus = loop {
+                let surplus = surplus_of(life, later, retention, &checks.defects);
+                let mut is_intact = true;
+                for full in successors(life, &surplus, &checks.defects) {
+                    is_intact &= checks.is_intact(archive, full).await?;
+                }
+                if is_intact {
+                    break surplus;
+                }
+            };
             let surplus =
                 life.entries.iter().filter(|entry| !shared.contains(entry.manifest.full.name.as_str()));
             for entry in surplus.filter(|entry| is_surplus.contains(&entry.manifest.full.name)) {
@@ -81,10 +96,11 @@ impl Surplus {
             groups.extend(catalog.broken.iter().map(|(name, _)| name).filter(is_old).map(Name::group));
         }
         fulls.dedup();
-        Ok(Surplus { catalog, fulls, groups })
+        Ok(Surplus { catalog, fulls, groups, damage: checks.damage, lost: Vec::new() })
     }
 
-    /// Selects one full backup by its name, with or without the folder.
+    /// Selects one full backup by its name, with or without the folder. It reads that backup and the next one: if either is
+    /// damaged, the increments of one are needed to restore moments of the other.
     ///
     /// # Errors
     /// There is no such backup, or the bucket failed.
@@ -102,7 +118,19 @@ impl Surplus {
         if groups.is_empty() {
             return Err(Error::Settings(format!("there is no full backup {name:?}")));
         }
-        Ok(Surplus { catalog, fulls: vec![name.to_owned()], groups })
+        let (mut checks, mut lost) = (Checks::default(), Vec::new());
+        for life in catalog.lives() {
+            let Some(named) = life.entries.iter().find(is_meant) else { continue };
+            let fulls = life.manifests().map(|manifest| &manifest.full);
+            for full in fulls.skip_while(|full| full.name != named.manifest.full.name).take(2) {
+                checks.is_intact(archive, full).await?;
+            }
+            let defects: Defects = catalog.defects(&life).into_iter().chain(checks.defects.clone()).collect();
+            let mut rest = life.clone();
+            rest.entries.retain(|entry| !groups.contains(&entry.name.group()));
+            lost.extend(lost_between(&life.ranges(&defects), &rest.ranges(&defects)));
+        }
+        Ok(Surplus { catalog, fulls: vec![name.to_owned()], groups, damage: checks.damage, lost })
     }
 
     /// Deletes the backups with all that only they need, and old objects that belong to no backup.
@@ -128,40 +156,113 @@ impl Surplus {
         let (names, refused) = archive.objects.delete_all(&unneeded).await;
         removed.names.extend(names);
         removed.refused = removed.refused.or(refused);
-        let is_expired = |(file, written): &(&String, &i64)| {
-            let marker = file.strip_suffix(DELETED);
-            marker.is_some_and(|marker| !now.markers.contains_key(marker))
-                && now.bucket_time() - **written > GRACE
+        let notes: BTreeSet<String> = needed.iter().map(|name| damage_note(name)).collect();
+        let is_expired = |(file, written): &(&String, &i64)| match file.strip_suffix(DELETED) {
+            Some(marker) => !now.markers.contains_key(marker) && **written < orphaned_before,
+            None if file.ends_with(DAMAGED) => !notes.contains(*file),
+            None => parse_beginning(file).is_some_and(|(revision, after)| {
+                let is_passed = now.entries.iter().any(|entry| entry.manifest.end().revision >= revision);
+                is_passed && !now.written.contains_key(after)
+            }),
         };
         let expired: Vec<String> =
             now.markers.iter().filter(is_expired).map(|(file, _)| format!("{PUBLISHED}/{file}")).collect();
         if !expired.is_empty() {
-            // A tombstone that stays does no harm.
+            // A tombstone or a note that stays does no harm.
             let _ = archive.objects.delete_all(&expired).await;
         }
         Ok(removed)
     }
 }
 
-/// The backups of a life whose full backup exists. Only these count for a retention.
-fn intact<'a>(catalog: &Catalog, life: &'a Life) -> Vec<&'a Manifest> {
-    life.manifests()
-        .filter(|one| catalog.defect((&one.full.name, one.full.stored.as_ref())).is_none())
-        .collect()
+/// What is known about the full backups on which a deletion relies.
+#[derive(Default)]
+struct Checks {
+    intact: BTreeSet<String>,
+    defects: Defects,
+    /// The causes of the defects that reading has found.
+    damage: Vec<String>,
 }
 
-/// The full backups of a life that are not kept, given the backups of a `later` life.
+impl Checks {
+    /// Reads a full backup, unless it was read before.
+    async fn is_intact(&mut self, archive: &Archive, full: &Full) -> Result<bool, Error> {
+        if self.intact.contains(&full.name) {
+            return Ok(true);
+        }
+        let why = match archive.check_full(full).await {
+            Ok(()) => return Ok(self.intact.insert(full.name.clone())),
+            Err(error) if error.is_missing() => format!("{} is missing", full.name),
+            Err(error @ Error::Damaged { .. }) => {
+                archive.note_damage(&full.name).await;
+                error.to_string()
+            }
+            Err(error) => return Err(error),
+        };
+        self.damage.push(why.clone());
+        self.defects.insert(full.name.clone(), why);
+        Ok(false)
+    }
+}
+
+/// For each surplus backup, the next full backup that is kept and not known to be unusable.
+fn successors<'a>(life: &'a Life, surplus: &BTreeSet<String>, defects: &Defects) -> Vec<&'a Full> {
+    let (mut found, mut follows_surplus) = (Vec::new(), false);
+    for Manifest { full, .. } in life.manifests() {
+        if surplus.contains(&full.name) {
+            follows_surplus = true;
+        } else if !defects.contains_key(&full.name) && std::mem::take(&mut follows_surplus) {
+            found.push(full);
+        }
+    }
+    found
+}
+
+/// The gaps between the ranges `after` that have states of the ranges `before`.
+fn lost_between(
+    before: &[(Moment, Moment)],
+    after: &[(Moment, Moment)],
+) -> Vec<(Option<Moment>, Option<Moment>)> {
+    let ends = [None].into_iter().chain(after.iter().map(|(_, to)| Some(*to)));
+    let begins = after.iter().map(|(from, _)| Some(*from)).chain([None]);
+    let has_states = |(end, begin): &(Option<Moment>, Option<Moment>)| {
+        before.iter().any(|(from, to)| {
+            let first = end.map_or(from.index, |end| from.index.max(end.index + 1));
+            first <= to.index && begin.is_none_or(|begin| first < begin.index)
+        })
+    };
+    ends.zip(begins).filter(has_states).collect()
+}
+
+/// The backups of a life whose full backup is usable, each with its age. Only these count for a retention. The moments of an
+/// unusable one belong to the backup before it.
+fn usable<'a>(life: &'a Life, defects: &Defects) -> Vec<(&'a Manifest, i64)> {
+    let (uptime, mut found) = (Uptime::of(life), Vec::new());
+    for manifest in life.manifests() {
+        let age = uptime.after(manifest.end().index);
+        if !defects.contains_key(&manifest.full.name) {
+            found.push((manifest, age));
+        } else if let Some((_, before)) = found.last_mut() {
+            *before = age.min(*before);
+        }
+    }
+    found
+}
+
+/// The full backups of a life that are not kept, given the life that has replaced it.
 fn surplus_of(
-    catalog: &Catalog,
     life: &Life,
-    later: &[&Manifest],
+    later: Option<&Life>,
     retention: Retention,
-    now: i64,
+    defects: &Defects,
 ) -> BTreeSet<String> {
-    let own = intact(catalog, life);
-    let periods: Vec<(i64, i64)> =
-        own.iter().chain(later).map(|one| (one.full.time, one.end().time)).collect();
-    let surplus = retention.surplus(&periods, now).into_iter().filter(|at| at + 1 < own.len());
+    let since = later.map_or(0, |later| Uptime::of(later).after(0));
+    let (own, ages): (Vec<_>, Vec<_>) = usable(life, defects).into_iter().unzip();
+    let earlier = own.iter().zip(ages).map(|(one, age)| (one.full.time, age + since));
+    let later =
+        later.into_iter().flat_map(|later| usable(later, defects)).map(|(one, age)| (one.full.time, age));
+    let backups: Vec<(i64, i64)> = earlier.chain(later).collect();
+    let surplus = retention.surplus(&backups).into_iter().filter(|at| at + 1 < own.len());
     let mut surplus: BTreeSet<String> = surplus.map(|at| own[at].full.name.clone()).collect();
     let oldest = own.iter().find(|one| !surplus.contains(&one.full.name)).map(|one| one.full.index);
     surplus.extend(

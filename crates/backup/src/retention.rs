@@ -13,7 +13,7 @@ const DAY: i64 = 86_400;
 pub struct Retention {
     /// So many of the newest.
     pub newest: usize,
-    /// Every moment of the last so many seconds.
+    /// Every moment of the last so many seconds in which the cluster ran.
     pub all: i64,
     /// One of each of so many days.
     pub days: usize,
@@ -64,10 +64,10 @@ impl fmt::Display for Retention {
 }
 
 impl Retention {
-    /// The positions of the backups that are not kept at `now`. `periods` has, for each backup and the oldest first, the time of
-    /// the full backup and the last time that its increments cover, in seconds since 1970.
-    pub(crate) fn surplus(&self, periods: &[(i64, i64)], now: i64) -> Vec<usize> {
-        let times: Vec<i64> = periods.iter().map(|(begin, _)| *begin).collect();
+    /// The positions of the backups that are not kept. `backups` has, the oldest first, the time of each full backup in seconds
+    /// since 1970, and for how many seconds the cluster has run since its last moment. So a jump of the clock ages nothing.
+    pub(crate) fn surplus(&self, backups: &[(i64, i64)]) -> Vec<usize> {
+        let times: Vec<i64> = backups.iter().map(|(time, _)| *time).collect();
         // The last of each day is kept, and so the last of each week.
         let is_last = |at: usize, length: i64| {
             let of = |at: usize| times.get(at).map(|time| time.div_euclid(length));
@@ -77,7 +77,7 @@ impl Retention {
             |at: usize, length: i64| (at + 1..times.len()).filter(|newer| is_last(*newer, length)).count();
         let is_kept = |at: usize| {
             at + self.newest >= times.len()
-                || self.all > 0 && now.saturating_sub(periods[at].1) <= self.all
+                || self.all > 0 && backups[at].1 <= self.all
                 || is_last(at, DAY) && newer(at, DAY) < self.days
                 || is_last(at, 7 * DAY) && newer(at, 7 * DAY) < self.weeks
         };
@@ -93,31 +93,23 @@ mod tests {
 
     #[test]
     fn each_rule_keeps_its_own() {
-        let hourly: Vec<_> = (0..24 * 30).map(|hour| (hour * 3_600, hour * 3_600 + 3_599)).collect();
         let now = 24 * 30 * 3_600;
+        let hourly: Vec<_> = (0..24 * 30).map(|hour| (hour * 3_600, now - hour * 3_600 - 3_599)).collect();
         let left = |rules: &str| {
             let rules: Retention = rules.parse().unwrap();
-            hourly.len() - rules.surplus(&hourly, now).len()
+            hourly.len() - rules.surplus(&hourly).len()
         };
         assert_eq!(left("5"), 5);
         assert_eq!(left("all=2d"), 48);
         assert_eq!(left("daily=7"), 7);
         assert_eq!(left("daily=7,weekly=4"), 7 + 2, "two of the weeks end within these days");
         assert_eq!(left("newest=3,all=10h"), 10);
-        assert!(Retention::default().surplus(&hourly, now).len() < hourly.len() - 48);
-        assert_eq!(
-            Retention::default().surplus(&[(7, 7)], i64::MAX),
-            [0; 0],
-            "the newest stays, however old"
-        );
-        let weekly = [(0, 7 * DAY), (7 * DAY, 7 * DAY)];
+        assert!(Retention::default().surplus(&hourly).len() < hourly.len() - 48);
+        assert_eq!(Retention::default().surplus(&[(7, i64::MAX)]), [0; 0], "the newest stays, however old");
+        let weekly = |age| [(0, age), (7 * DAY, 0)];
         let two_days: Retention = "all=2d".parse().unwrap();
-        assert_eq!(
-            two_days.surplus(&weekly, 8 * DAY),
-            [0; 0],
-            "the day before yesterday needs the older one"
-        );
-        assert_eq!(two_days.surplus(&weekly, 10 * DAY), [0]);
+        assert_eq!(two_days.surplus(&weekly(DAY)), [0; 0], "the day before yesterday needs the older one");
+        assert_eq!(two_days.surplus(&weekly(3 * DAY)), [0]);
         for wrong in ["0", "", "daily", "daily=x", "monthly=3", "all=5"] {
             assert!(wrong.parse::<Retention>().is_err(), "{wrong}");
         }

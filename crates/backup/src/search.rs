@@ -57,6 +57,8 @@ pub struct Found {
     pub life: Id,
     /// False if the cluster was restored or founded again since.
     pub is_latest_life: bool,
+    /// True if an operator has retired that life.
+    pub is_retired_life: bool,
     /// The state. For a revision, the index is exact only after a replay.
     pub moment: Moment,
     /// The objects that lead to it.
@@ -207,6 +209,13 @@ impl<'a> Search<'a> {
                 if catalog.broken_heads().any(|(name, _)| is_relevant(name.life)) {
                     return Err(refuse(None));
                 }
+                if let Some(revision) = catalog.successor(life).filter(|_| self.wanted.life.is_none()) {
+                    return Err(refuse(Some(format!(
+                        "a later life began at revision {revision}, and has not finished its first full backup; --life {} selects \
+                         the newest state before it",
+                        life.id
+                    ))));
+                }
                 Some(life.last())
             }
             Until::Time(time) => Some(
@@ -227,6 +236,7 @@ impl<'a> Search<'a> {
         Ok(Found {
             life: life.id,
             is_latest_life: life.is_latest,
+            is_retired_life: life.is_retired,
             moment,
             route,
             highest_revision: catalog.highest_revision(),
@@ -262,7 +272,13 @@ pub(crate) fn choose<'a>(catalog: &Catalog, lives: &'a [Life], wanted: Wanted) -
         }
     };
     let latest: Vec<&Life> = lives.iter().filter(|life| life.is_latest).collect();
-    let with_moment: Vec<&Life> = lives.iter().filter(has_moment).collect();
+    // A retired life is only selected by its id, and so is an earlier one that may have been a copy.
+    let mut with_moment: Vec<&Life> =
+        lives.iter().filter(|life| !life.is_retired).filter(has_moment).collect();
+    if with_moment.iter().any(|life| life.has_rival) {
+        with_moment =
+            lives.iter().filter(|life| !life.is_retired && (life.has_rival || has_moment(life))).collect();
+    }
     let mut candidates = match wanted.life {
         Some(id) => lives
             .iter()
@@ -282,7 +298,7 @@ pub(crate) fn choose<'a>(catalog: &Catalog, lives: &'a [Life], wanted: Wanted) -
         ([one], _) => return Ok(one),
         ([], Some(id)) => (format!("there is no life {id}"), lives.iter().collect()),
         ([], None) => ("all lives are retired".to_owned(), lives.iter().collect()),
-        (all, _) if all.iter().all(|life| life.is_latest) => {
+        (all, _) if all.iter().all(|life| life.is_latest || life.has_rival) => {
             ("several clusters with this id have written backups at the same time".to_owned(), candidates)
         }
         _ => ("several lives of the cluster have this moment".to_owned(), candidates),
@@ -293,7 +309,8 @@ pub(crate) fn choose<'a>(catalog: &Catalog, lives: &'a [Life], wanted: Wanted) -
             .parent
             .map(|parent| format!(", restored from revision {} of {}", parent.revision, parent.life));
         let (member, ranges) = (&life.newest().member, life.describe(&catalog.defects(life)));
-        format!("\n  --life {} (written by member {member}{}): {ranges}", life.id, parent.unwrap_or_default())
+        let (parent, retired) = (parent.unwrap_or_default(), if life.is_retired { "retired, " } else { "" });
+        format!("\n  --life {} ({retired}written by member {member}{parent}): {ranges}", life.id)
     };
     Err(Error::Ambiguous(format!("{why}; choose one:{}", listed.iter().map(line).collect::<String>())))
 }
@@ -320,7 +337,7 @@ fn not_covered(
         } else {
             other.describe(&catalog.defects(other))
         };
-        format!("\n  life {}: {ranges}", other.id)
+        format!("\n  life {}{}: {ranges}", other.id, if other.is_retired { " (retired)" } else { "" })
     };
     let ranges: String = lives.iter().map(line).collect();
     Error::NotCovered(format!(

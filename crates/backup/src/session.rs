@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::archive::Archive;
-use crate::catalog::{Catalog, Entry};
+use crate::catalog::{Catalog, Entry, beginning_note};
 use crate::error::Error;
 use crate::increment::Increment;
 use crate::life::Life;
-use crate::manifest::{Full, Id, Manifest, Name, Parent};
+use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, Parent};
 use crate::moment::Moment;
 use crate::source::{Source, continues, fingerprint, read_log};
 
@@ -41,6 +41,7 @@ impl Session {
     /// of this member's log belongs to another life.
     pub(crate) async fn begin(
         source: &impl Source,
+        archive: &Archive,
         catalog: &Catalog,
         is_forced: bool,
     ) -> Result<Session, Error> {
@@ -91,6 +92,12 @@ impl Session {
         catalog.names.iter().for_each(|name| session.follow_name(name));
         if let Some(life) = may_be_own.filter(|_| own.is_none()) {
             session.lose(life.last().revision, source.moments().newest(0).revision);
+        }
+        // Until the first full backup is complete, only these notes show that the earlier lives lack the newest state.
+        let latest = lives.iter().filter(|life| life.is_latest).map(|life| life.end.name.file.as_str());
+        for after in latest.chain(lives.is_empty().then_some("")) {
+            let note = beginning_note(source.moments().newest(0).revision, after);
+            archive.objects.put(&format!("{PUBLISHED}/{note}"), Vec::new()).await?;
         }
         let replaced = lives.last().map(|life| life.id.to_string());
         tracing::info!(life = %session.life, replaced, "backups begin a new life of the cluster");

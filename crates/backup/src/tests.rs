@@ -3,6 +3,7 @@
 
 mod accidents;
 mod cluster;
+mod deletion;
 mod first_release;
 mod lives_format;
 mod model;

@@ -86,6 +86,40 @@ impl Life {
     }
 }
 
+/// When a cluster is known to have run. A jump of the clock looks like downtime, and neither is part of it.
+pub(crate) struct Uptime(Vec<(u64, i64, i64)>);
+
+impl Uptime {
+    /// Increments that are at most so many seconds apart show that the cluster ran in between, even if no member noted that.
+    const STEP: i64 = 60;
+
+    pub(crate) fn of(life: &Life) -> Uptime {
+        let mut known: Vec<_> = periods(life).into_iter().filter_map(Period::observed).collect();
+        for manifest in life.manifests() {
+            let mut before = manifest.full.moment();
+            for part in &manifest.log {
+                // The first release stored no periods.
+                if part.time - before.time <= Self::STEP || part.stored.is_none() {
+                    known.push((part.first, before.time, part.time));
+                }
+                before = part.end();
+            }
+        }
+        known.sort_unstable_by_key(|(_, from, _)| *from);
+        Uptime(known)
+    }
+
+    /// The seconds since the first entry after `index`.
+    pub(crate) fn after(&self, index: u64) -> i64 {
+        let (mut seconds, mut reached) = (0, i64::MIN);
+        for &(_, from, until) in self.0.iter().filter(|(first, ..)| *first > index) {
+            seconds += (until - from.max(reached)).max(0);
+            reached = reached.max(until);
+        }
+        seconds
+    }
+}
+
 /// The span that has `time`.
 fn choose(spans: &[Span], parts: &[&Part], timeline: &Timeline, time: i64) -> Result<Option<Moment>, String> {
     let observed = || spans.iter().filter(|span| !span.is_inferred);

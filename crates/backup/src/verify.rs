@@ -5,10 +5,10 @@ use std::path::Path;
 use mvcc::HashKv;
 
 use crate::archive::Archive;
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, damage_note};
 use crate::error::Error;
 use crate::life::Target;
-use crate::manifest::{Id, Manifest};
+use crate::manifest::{Id, Manifest, PUBLISHED};
 use crate::moment::time_text;
 use crate::planted::{Fault, is_planted};
 use crate::replay::{Progress, Replay, cannot_write};
@@ -60,9 +60,21 @@ pub async fn verify(
             match check(archive, (manifest, next), expected.take(), scratch, &mut verified.lines, progress)
                 .await
             {
-                Ok(hash) => expected = hash,
+                Ok(hash) => {
+                    expected = hash;
+                    let notes = manifest.objects().map(|(name, _)| damage_note(name));
+                    for note in notes.filter(|note| catalog.markers.contains_key(note)) {
+                        // The caller may have no permission to delete.
+                        let _ = archive.objects.delete(&format!("{PUBLISHED}/{note}")).await;
+                    }
+                }
                 Err(error) if error.is_missing() && was_pruned(archive, manifest).await? => {}
-                Err(error) if error.object().is_some() => verified.problems.push(error.to_string()),
+                Err(error) if error.object().is_some() => {
+                    if let Error::Damaged { name, .. } = &error {
+                        archive.note_damage(name).await;
+                    }
+                    verified.problems.push(error.to_string());
+                }
                 Err(error) => return Err(error),
             }
         }

@@ -118,8 +118,8 @@ struct Tenure {
     audit_due: Duration,
     /// When the last full backup was made, or was due while nothing had changed.
     full_at: i64,
-    /// If a new full backup has not been followed by pruning yet, the time to which the retention refers.
-    prune_due: Option<i64>,
+    /// Whether a new full backup has not been followed by pruning yet.
+    is_prune_due: bool,
     /// Whether the bucket has refused a deletion since the last full backup.
     keeps_objects: bool,
 }
@@ -235,7 +235,7 @@ impl<S: Source> Writer<'_, S> {
         }
         if self.tenure.session.is_none() {
             archive.prepare().await?;
-            let session = Session::begin(source, &catalog, self.is_forced).await?;
+            let session = Session::begin(source, archive, &catalog, self.is_forced).await?;
             self.tenure.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
             self.control.state.lock().status.drilled = session.manifest.as_ref().and_then(|one| one.drilled);
             self.tenure.session = Some(session);
@@ -289,6 +289,10 @@ impl<S: Source> Writer<'_, S> {
             unregistered.retain(|peer| !registered.contains(peer));
         }
         self.tenure.audit_due = began + AUDITS;
+        let damaged = self.control.state.lock().damaged.clone();
+        if let Some(name) = damaged.filter(|name| catalog.objects.contains_key(name)) {
+            self.archive.note_damage(&name).await;
+        }
         let mut state = self.control.state.lock();
         if !unregistered.is_empty() && unregistered != state.status.unregistered {
             let members: Vec<String> = unregistered.iter().map(|member| format!("{member:x}")).collect();
@@ -358,9 +362,7 @@ impl<S: Source> Writer<'_, S> {
         self.tenure.fulls.record(&uploaded, self.source.elapsed());
         let result = match uploaded {
             Ok(full) => {
-                // The retention refers to the previous full backup, so one backup by a wrong clock expires nothing.
-                let before = self.manifest().map_or(i64::MIN, |manifest| manifest.full.time);
-                (self.tenure.full_at, self.tenure.prune_due) = (full.time, Some(before.min(full.time)));
+                (self.tenure.full_at, self.tenure.is_prune_due) = (full.time, true);
                 if let Some(session) = &mut self.tenure.session {
                     session.uploaded = Some(full.clone());
                 }
@@ -381,7 +383,7 @@ impl<S: Source> Writer<'_, S> {
     /// Uploads a full backup, with rounds in between.
     async fn upload_full(&mut self) -> Result<Full, Error> {
         let Writer { source, archive, .. } = *self;
-        let mut upload = pin!(async move {
+        self.beside_rounds(async move {
             let taken = source.take().await.map_err(Error::Local)?;
             let full = archive.write_full(taken, source.random()).await?;
             // The state may be published before the member has recorded its last entry.
@@ -389,24 +391,30 @@ impl<S: Source> Writer<'_, S> {
                 source.sleep(Duration::from_millis(10)).await;
             }
             Ok(Full { entry: fingerprint(source, full.index).await?.unwrap_or_default(), ..full })
-        });
+        })
+        .await
+    }
+
+    /// Runs work that takes long, with rounds in between.
+    async fn beside_rounds<T>(&mut self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let mut work = pin!(work);
         loop {
             tokio::select! {
                 biased;
-                full = &mut upload => return full,
+                done = &mut work => return done,
                 () = self.wait() => {}
             }
-            if source.leading_term() != self.tenure.term {
+            if self.source.leading_term() != self.tenure.term {
                 return Err(Error::local("this member is no longer the leader"));
             }
-            // The upload continues during the round, and the round is completed even if the upload ends first.
+            // The work continues during the round, and the round is completed even if the work ends first.
             let mut round = pin!(self.round_if_due());
             tokio::select! {
                 biased;
                 () = &mut round => {}
-                full = &mut upload => {
+                done = &mut work => {
                     round.await;
-                    return full;
+                    return done;
                 }
             }
         }
@@ -416,9 +424,17 @@ impl<S: Source> Writer<'_, S> {
         let Some(session) = self.tenure.session.as_ref().filter(|session| session.uploaded.is_none()) else {
             return;
         };
-        let Some(now) = self.tenure.prune_due.take_if(|_| self.tenure.rounds.failures == 0) else { return };
-        let pruned = match Surplus::of(self.archive, Some(session.writer), self.plan.retention, now).await {
-            Ok(surplus) => surplus.delete(self.archive).await,
+        if self.tenure.rounds.failures > 0 || !std::mem::take(&mut self.tenure.is_prune_due) {
+            return;
+        }
+        let surplus = Surplus::of(self.archive, Some(session.writer), self.plan.retention);
+        let pruned = match self.beside_rounds(surplus).await {
+            Ok(surplus) => {
+                for error in &surplus.damage {
+                    tracing::error!(error, "a full backup cannot be restored; keeping an older one instead");
+                }
+                surplus.delete(self.archive).await
+            }
             Err(error) => Err(error),
         };
         let refused = pruned.map_or_else(Some, |removed| removed.refused);

@@ -243,7 +243,7 @@ fn a_new_life_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
             folder.objects.put(name, archive.objects.get(name).await.unwrap().into()).await.unwrap();
         }
         let counts = async || {
-            let surplus = Surplus::of(&folder, None, "1".parse().unwrap(), new.time()).await.unwrap();
+            let surplus = Surplus::of(&folder, None, "1".parse().unwrap()).await.unwrap();
             surplus.delete(&folder).await.unwrap();
             let lives = Catalog::load(&folder).await.unwrap().lives();
             lives.iter().map(|life| life.manifests().count()).collect::<Vec<_>>()
@@ -494,6 +494,60 @@ fn a_fresh_copy_does_not_win_before_the_original_writes_again() {
             assert_eq!((has_waited, is_refused), (!has_stopped, !has_stopped), "{until:?}");
         });
     }
+}
+
+#[test]
+fn a_moment_that_only_a_copy_has_needs_its_life() {
+    for is_retired in [true, false] {
+        simulate(async || {
+            let Scene { bucket, archive, cluster, process } = Scene::after(30, &plan()).await;
+            let copy = Cluster::new(5, 1, bucket.began);
+            let staging = copy.start(0, &archive, &plan());
+            tokio::join!(copy.write_for(45), cluster.write_for(45));
+            let life = process.control.status().conflicts[0];
+            drop(process);
+            copy.write_for(200).await;
+            staging.control.flush().await.unwrap();
+            drop(staging);
+            let moments = [Until::Time(copy.time() - 20), Until::Revision(copy.last().revision)];
+            if is_retired {
+                crate::retire(&archive, life).await.unwrap();
+            } else {
+                let restored = Cluster::new(6, 2, bucket.began);
+                restored.start(0, &archive, &plan()).control.back_up().await.unwrap();
+            }
+            for until in moments {
+                let why = crate::find(&archive, until.into()).await.unwrap_err().to_string();
+                assert!(why.contains(&life.to_string()) && why.contains("retired") == is_retired, "{why}");
+                crate::find(&archive, Wanted { life: Some(life), until }).await.unwrap();
+            }
+        });
+    }
+}
+
+#[test]
+fn a_life_without_a_full_backup_is_neither_skipped_nor_are_its_revisions_repeated() {
+    simulate(async || {
+        let Scene { bucket, archive, cluster: old, process } = Scene::after(30, &plan()).await;
+        drop(process);
+        let new = Cluster::new(9, 1, bucket.began);
+        while new.last().revision <= old.last().revision {
+            new.write();
+        }
+        new.fail_full_backups();
+        let process = new.start(0, &archive, &plan());
+        wait(5).await;
+        drop(process);
+        let life = Catalog::load(&archive).await.unwrap().lives()[0].id;
+        let why = crate::find(&archive, Until::Newest.into()).await.unwrap_err().to_string();
+        assert!(why.contains("a later life began") && why.contains(&format!("--life {life}")), "{why}");
+        let (found, state) =
+            restore(&archive, Wanted { life: Some(life), until: Until::Newest }).await.unwrap();
+        assert_eq!((state, found.highest_revision), (old.last(), new.last().revision));
+        // The other cluster was only a copy.
+        old.start(0, &archive, &plan()).control.flush().await.unwrap();
+        crate::find(&archive, Until::Newest.into()).await.unwrap();
+    });
 }
 
 #[test]

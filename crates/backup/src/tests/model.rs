@@ -174,7 +174,7 @@ impl World {
         let archive = self.bucket.troubled(Keys::default(), self.dice.next(), 8);
         loop {
             sleep(Duration::from_secs(self.dice.below(100))).await;
-            let surplus = Surplus::of(&archive, None, RETENTION, self.production.time()).await;
+            let surplus = Surplus::of(&archive, None, RETENTION).await;
             if let Ok(surplus) = surplus {
                 let _ = surplus.delete(&archive).await;
             }
@@ -419,8 +419,7 @@ fn the_three_properties_hold_under_concurrent_faults() {
     let seeds = std::env::var("BACKUP_SEEDS").unwrap_or_else(|_| DEFAULT.to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
     let (mut served, mut refused) = (0, 0);
-    // A marker arrives after the next leader has replaced its manifest; a stale leader's last manifest forks a replaced life; a
-    // marker arrives after its backup was pruned; a clock returns from the past.
+    // These seeds have found bugs.
     let known = [38, 106, 134, 152].into_iter().filter(|_| seeds == DEFAULT);
     let mut failures = Vec::new();
     for seed in (first.parse().unwrap()..end.parse().unwrap()).chain(known) {
@@ -443,16 +442,16 @@ fn the_three_properties_hold_under_concurrent_faults() {
 fn the_model_finds_each_planted_fault() {
     // The search begins at a seed that is known to find the fault, which saves time.
     for (fault, first, symptom) in [
-        (Fault::SkipsReplacedManifest, 3, "was reported"),
-        (Fault::PrunesPendingObjects, 6, "is missing"),
+        (Fault::SkipsReplacedManifest, 7, "was reported"),
+        (Fault::PrunesPendingObjects, 12, "is missing"),
         (Fault::IgnoresRestoredState, 0, "would accept each other"),
         (Fault::KeepsChainAfterKeyChange, 0, "is encrypted with the key"),
         (Fault::LastLifeWins, 1, "has won the restore"),
         (Fault::HighestCounterWins, 0, "was reported"),
-        (Fault::SkipsDamagedManifest, 9, "was reported"),
+        (Fault::SkipsDamagedManifest, 13, "was reported"),
         (Fault::FallsBackInGap, 0, "gave revision"),
         (Fault::TrustsWrongClock, 0, "gave revision"),
-        (Fault::VerifiesOnlyNewest, 1, "has missed damage"),
+        (Fault::VerifiesOnlyNewest, 5, "has missed damage"),
         (Fault::GetsValuesAsText, 0, "no cluster ever had"),
     ] {
         PLANTED.set(Some(fault));

@@ -2,23 +2,23 @@
 //!
 //! These commands work on the folder or bucket alone, since the cluster may be gone.
 
+mod get;
 mod list;
 mod relatives;
 
-use std::io::{self, BufWriter, ErrorKind, IsTerminal as _, Write as _};
+use std::io;
 use std::path::Path;
 
 use api::human_size;
-use api::key_range::KeyRange;
 use api::limits::TXN_STACK_BYTES;
 use backup::{
     Archive, Catalog, Found, Id, Keys, Moment, Objects, Parent, Removed, Retention, Route, Surplus, Until,
     Wanted, time_text, unix_time,
 };
-use bytes::Bytes;
 use go::flags::{Flag, Kind, flag, switch, text};
 use tempfile::TempDir;
 
+use self::get::get;
 use self::list::list;
 use self::relatives::Relatives;
 use super::commands::{Call, Command, NEW_MEMBER};
@@ -65,6 +65,7 @@ pub(super) static COMMANDS: [Command; 8] = [
             switch("prefix", "get all keys with this prefix"),
             switch("keys-only", "print only the keys"),
             switch("print-value-only", "print only the values"),
+            switch("raw", "print exactly the value of one key, without a newline"),
             switch("yaml", "show Kubernetes objects as YAML in a pipe too, as on a terminal"),
             switch("show-secrets", "do not mask the data of Kubernetes Secrets in YAML"),
         ],
@@ -86,7 +87,13 @@ pub(super) static COMMANDS: [Command; 8] = [
         run: Some(prune),
         ..Command::NONE
     },
-    Command::leaf("delete <name>", "Deletes a full backup and the files that only it needs", delete),
+    Command {
+        usage: "delete <name>",
+        short: "Deletes a full backup with its increments",
+        flags: &[switch("force", "delete it even if damage makes other moments depend on it")],
+        run: Some(delete),
+        ..Command::NONE
+    },
     Command::leaf(
         "retire <life>",
         "Marks the life of a stopped cluster as ended, so that restores prefer the other one",
@@ -213,41 +220,6 @@ async fn save_to(
     Ok(store.note(archive, found, wanted).await)
 }
 
-fn get(call: &Call) -> Result<String, Failure> {
-    let [key] = &call.args[..] else { return Err(Failure::args("backup get requires exactly one argument")) };
-    let bytes = Bytes::from(key.clone());
-    let range = if call.flags.is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
-    let (wanted, store) = (wanted(call)?, Store::of(call)?);
-    let pairs = block_on(async || {
-        let archive = store.settled(call, wanted).await?;
-        let (found, pairs) = backup::get(&archive, wanted, &range).await?;
-        let found = store.note(&archive, found, wanted).await;
-        eprintln!("{}", described(found.moment));
-        Ok(pairs)
-    })?;
-    if pairs.is_empty() {
-        return Err(Failure::from(format!("there was no key {key:?}")));
-    }
-    // A pipe gets the stored bytes, as from etcdctl.
-    let is_for_people = call.flags.is_set("yaml") || io::stdout().is_terminal();
-    let shown = |bytes: &Bytes| match is_for_people {
-        true => Bytes::from(ctl::readable(bytes, call.flags.is_set("show-secrets"))),
-        false => bytes.clone(),
-    };
-    let (keys, values) = (!call.flags.is_set("print-value-only"), !call.flags.is_set("keys-only"));
-    let mut lines =
-        pairs.iter().flat_map(|pair| [keys.then_some(&pair.key), values.then_some(&pair.value)]).flatten();
-    let mut stdout = BufWriter::new(io::stdout().lock());
-    let written =
-        lines.try_for_each(|line| stdout.write_all(&shown(line)).and_then(|()| stdout.write_all(b"\n")));
-    match written.and_then(|()| stdout.flush()) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            Err(Failure::from(format!("write standard output: {}", go::system_words(&error))))
-        }
-        _ => Ok(String::new()),
-    }
-}
-
 fn verify(call: &Call) -> Result<String, Failure> {
     let (scope, store) = ((life(call)?, call.flags.is_set("all")), Store::of(call)?);
     let scratch = scratch_in(&std::env::temp_dir())?;
@@ -271,7 +243,10 @@ fn prune(call: &Call) -> Result<String, Failure> {
     let (life, store) = (life(call)?, Store::of(call)?);
     block_on(async || {
         let archive = store.one(call).await?;
-        let surplus = Surplus::of(&archive, life, retention, unix_time()).await?;
+        let surplus = Surplus::of(&archive, life, retention).await?;
+        for damage in &surplus.damage {
+            eprintln!("{damage}; it does not count as a kept backup");
+        }
         if call.flags.is_set("dry-run") {
             return Ok(each("would remove", &surplus.fulls));
         }
@@ -286,7 +261,20 @@ fn delete(call: &Call) -> Result<String, Failure> {
     let store = Store::of(call)?;
     block_on(async || {
         let archive = store.one(call).await?;
-        Ok(removed(Surplus::named(&archive, name).await?.delete(&archive).await?))
+        let surplus = Surplus::named(&archive, name).await?;
+        let lost: Vec<String> = surplus.lost.iter().map(|gap| between(*gap)).collect();
+        let (lost, damage) = (lost.join(", and "), surplus.damage.join("; "));
+        if !lost.is_empty() && !damage.is_empty() && !call.flags.is_set("force") {
+            return Err(Failure::from(format!(
+                "nothing was deleted: {damage}, and without {name} nothing could be restored {lost}. `cairn backup prune` deletes it \
+                 once no kept moment needs it; --force deletes it now"
+            )));
+        }
+        let removed = removed(surplus.delete(&archive).await?);
+        if !lost.is_empty() {
+            eprintln!("without this backup, nothing can be restored {lost}");
+        }
+        Ok(removed)
     })
 }
 
@@ -315,6 +303,17 @@ fn objects(route: &Route) -> String {
 
 fn described(at: Moment) -> String {
     format!("the state of {}, revision {}", time_text(at.time), at.revision)
+}
+
+/// Describes a gap by the states around it.
+fn between(gap: (Option<Moment>, Option<Moment>)) -> String {
+    let state = |at: Moment| format!("revision {} ({})", at.revision, time_text(at.time));
+    match (gap.0.map(state), gap.1.map(state)) {
+        (Some(end), Some(begin)) => format!("between {end} and {begin}"),
+        (Some(end), None) => format!("after {end}"),
+        (None, Some(begin)) => format!("before {begin}"),
+        (None, None) => "of this life".to_owned(),
+    }
 }
 
 /// Lists what was deleted. A bucket may lock its objects for a time, which is no failure.
@@ -387,7 +386,8 @@ impl Store {
             eprintln!("{damage}; other objects lead to the same state");
         }
         if !found.is_latest_life {
-            eprintln!("this state is of the earlier life {} of cluster {:x}", found.life, archive.cluster);
+            let kind = if found.is_retired_life { "retired" } else { "earlier" };
+            eprintln!("this state is of the {kind} life {} of cluster {:x}", found.life, archive.cluster);
         }
         let relatives = Relatives::load(&self.root, &self.keys).await;
         // Machines that were started without their data have backed up an empty cluster.
@@ -409,7 +409,7 @@ impl Store {
         if is_plain && archive.has_keys() {
             eprintln!("{} is not encrypted, so the key does not vouch for it", found.route.full.name);
         }
-        Found { highest_revision: found.highest_revision.max(relatives.highest_revision()), ..found }
+        Found { highest_revision: found.highest_revision.max(relatives.highest_revision), ..found }
     }
 
     /// The one cluster that the command is about.
@@ -421,11 +421,14 @@ impl Store {
         }
         for archive in all {
             let catalog = Catalog::load(&archive).await?;
+            if catalog.lives().is_empty() {
+                choices += &format!("\n({:x} has not finished its first full backup)", archive.cluster);
+            }
             for one in catalog.lives() {
                 if Some(one.id) == life {
                     matching.push(archive.clone());
                 }
-                for (from, to) in one.ranges(&catalog.defects(&one)) {
+                for (from, to) in one.ranges(&catalog.known_defects(&one)) {
                     let (from, to) = (time_text(from.time), time_text(to.time));
                     choices += &format!("\n{:x} from {from} to {to}", archive.cluster);
                 }
@@ -436,17 +439,22 @@ impl Store {
     }
 }
 
+/// The value of a flag that selects a state. An empty one usually comes from an unset variable, and must not select the newest.
+fn selector<'a>(call: &'a Call, name: &str) -> Result<&'a str, Failure> {
+    match call.flags.text(name) {
+        "" if call.flags.is_given(name) => Err(Failure::args(format!("--{name} is empty"))),
+        value => Ok(value),
+    }
+}
+
 fn life(call: &Call) -> Result<Option<Id>, Failure> {
-    Some(call.flags.text("life"))
-        .filter(|life| !life.is_empty())
-        .map(str::parse)
-        .transpose()
-        .map_err(Failure::args)
+    let life = Some(selector(call, "life")?).filter(|life| !life.is_empty());
+    life.map(str::parse).transpose().map_err(Failure::args)
 }
 
 /// The state that the flags name.
 fn wanted(call: &Call) -> Result<Wanted, Failure> {
-    let until = match (call.flags.int("revision"), call.flags.text("time")) {
+    let until = match (call.flags.int("revision"), selector(call, "time")?) {
         (0, "") => Until::Newest,
         (0, time) => Until::Time(
             when::parse(time, unix_time()).map_err(|error| Failure::args(error.to_string()))?.seconds,

@@ -52,11 +52,14 @@ impl Listing {
         let mut problems: Vec<String> = catalog.broken_manifests().map(str::to_owned).collect();
         let mut lives = Vec::new();
         for life in catalog.lives() {
-            let defects = catalog.defects(&life);
+            let defects = catalog.known_defects(&life);
             let intact = life.manifests().filter(|manifest| !defects.contains_key(&manifest.full.name));
             let mut backups: Vec<Manifest> = intact.cloned().collect();
             for Manifest { log, .. } in &mut backups {
                 log.truncate(log.iter().take_while(|part| !defects.contains_key(&part.name)).count());
+            }
+            if let Some(revision) = catalog.successor(&life).filter(|_| life.is_latest) {
+                problems.push(format!("a later life began at revision {revision}, and has no backup yet"));
             }
             lives.push(Restorable { ranges: life.ranges(&defects), backups, life });
             problems.extend(defects.into_values());
@@ -92,7 +95,11 @@ impl Listing {
                 let parent = life.newest().parent;
                 let parent = parent
                     .map(|parent| format!(", from revision {} of life {}", parent.revision, parent.life));
-                let which = if life.is_latest { "latest" } else { "earlier" };
+                let which = match (life.is_latest, life.is_retired) {
+                    (true, _) => "latest",
+                    (_, true) => "retired",
+                    _ => "earlier",
+                };
                 text += &format!("life {} ({which}{})\n", life.id, parent.unwrap_or_default());
             }
             for (from, to) in ranges {
@@ -119,7 +126,7 @@ impl Listing {
             let range = |&(from, to): &(Moment, Moment)| json!({ "from": moment(&from), "to": moment(&to), "unknownTimes": life.unknown_times((from, to)) });
             let ranges: Vec<Value> = ranges.iter().map(range).collect();
             let names: Vec<&String> = backups.iter().map(|manifest| &manifest.full.name).collect();
-            json!({ "id": life.id, "latest": life.is_latest, "parent": life.newest().parent, "ranges": ranges, "backups": names })
+            json!({ "id": life.id, "latest": life.is_latest, "retired": life.is_retired, "parent": life.newest().parent, "ranges": ranges, "backups": names })
         };
         let backups: Vec<&Manifest> = self.lives.iter().flat_map(|one| &one.backups).collect();
         let lives: Vec<Value> = self.lives.iter().map(life).collect();

@@ -1,0 +1,77 @@
+//! `cairn backup get`.
+
+use std::io::{self, BufWriter, ErrorKind, IsTerminal as _, Write};
+
+use api::key_range::KeyRange;
+use api::mvccpb::KeyValue;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use super::{Store, block_on, described, wanted};
+use crate::tool::commands::Call;
+use crate::tool::failure::Failure;
+use crate::tool::print::Format;
+
+pub(super) fn get(call: &Call) -> Result<String, Failure> {
+    let [key] = &call.args[..] else { return Err(Failure::args("backup get requires exactly one argument")) };
+    let is_set = |flag| call.flags.is_set(flag);
+    let is_json = Format::parse(call.flags.text("write-out"))? == Format::Json;
+    if is_set("raw") && (is_json || ["prefix", "keys-only", "yaml"].into_iter().any(is_set)) {
+        return Err(Failure::args("--raw cannot be combined with --prefix, --keys-only, --yaml or -w json"));
+    }
+    let bytes = Bytes::from(key.clone());
+    let range = if is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
+    let (wanted, store) = (wanted(call)?, Store::of(call)?);
+    let (cluster, state, pairs) = block_on(async || {
+        let archive = store.settled(call, wanted).await?;
+        let (found, pairs) = backup::get(&archive, wanted, &range).await?;
+        Ok((archive.cluster, store.note(&archive, found, wanted).await.moment, pairs))
+    })?;
+    eprintln!("{}", described(state));
+    let Some(first) = pairs.first() else { return Err(Failure::from(format!("there was no key {key:?}"))) };
+    let mut stdout = BufWriter::new(io::stdout().lock());
+    let written = if is_json {
+        let kvs: Vec<Value> = pairs.iter().map(|pair| as_json(pair, is_set("keys-only"))).collect();
+        let header = json!({ "cluster_id": cluster, "revision": state.revision });
+        writeln!(stdout, "{}", json!({ "header": header, "kvs": kvs, "count": pairs.len() }))
+    } else if is_set("raw") {
+        stdout.write_all(&first.value)
+    } else {
+        write_lines(call, &pairs, &mut stdout)
+    };
+    match written.and_then(|()| stdout.flush()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            Err(Failure::from(format!("write standard output: {}", go::system_words(&error))))
+        }
+        _ => Ok(String::new()),
+    }
+}
+
+/// As `etcdctl get -w json`, which omits empty fields.
+fn as_json(pair: &KeyValue, is_key_only: bool) -> Value {
+    let KeyValue { key, create_revision, mod_revision, version, value, lease } = pair;
+    let mut fields = json!({
+        "key": STANDARD.encode(key), "create_revision": create_revision, "mod_revision": mod_revision, "version": version
+    });
+    if !is_key_only && !value.is_empty() {
+        fields["value"] = STANDARD.encode(value).into();
+    }
+    if *lease != 0 {
+        fields["lease"] = (*lease).into();
+    }
+    fields
+}
+
+/// A pipe gets the stored bytes and a newline after each key and value, as from etcdctl.
+fn write_lines(call: &Call, pairs: &[KeyValue], to: &mut impl Write) -> io::Result<()> {
+    let is_for_people = call.flags.is_set("yaml") || io::stdout().is_terminal();
+    let shown = |bytes: &Bytes| match is_for_people {
+        true => Bytes::from(ctl::readable(bytes, call.flags.is_set("show-secrets"))),
+        false => bytes.clone(),
+    };
+    let (keys, values) = (!call.flags.is_set("print-value-only"), !call.flags.is_set("keys-only"));
+    let lines = pairs.iter().flat_map(|pair| [keys.then_some(&pair.key), values.then_some(&pair.value)]);
+    lines.flatten().try_for_each(|line| to.write_all(&shown(line)).and_then(|()| to.write_all(b"\n")))
+}

@@ -1,0 +1,102 @@
+//! The commands for scheduled backups, on a copy of a fixture: two full backups, of revisions 2 and 3, and increments up to revision 4.
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use serde_json::Value;
+
+struct Backups(tempfile::TempDir);
+
+impl Backups {
+    fn new() -> Backups {
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../backup/tests/data/lives/.");
+        let dir = tempfile::tempdir().unwrap();
+        assert!(Command::new("cp").arg("-R").arg(fixture).arg(dir.path()).status().unwrap().success());
+        Backups(dir)
+    }
+
+    fn run(&self, arguments: &[&str]) -> Output {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cairn"));
+        command.env_clear().env("ETCD_BACKUP_URL", format!("file://{}/backups", self.0.path().display()));
+        command.args(arguments).args(["--key-file", "key"]).current_dir(self.0.path()).output().unwrap()
+    }
+
+    fn printed(&self, arguments: &[&str]) -> Vec<u8> {
+        let output = self.run(arguments);
+        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        output.stdout
+    }
+
+    fn refusal(&self, arguments: &[&str]) -> String {
+        let output = self.run(arguments);
+        assert!(!output.status.success(), "{arguments:?}");
+        String::from_utf8(output.stderr).unwrap()
+    }
+
+    fn fulls(&self) -> Vec<PathBuf> {
+        let files = fs::read_dir(self.0.path().join("backups/8a904291c4767113/full")).unwrap();
+        let mut files: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
+        files.sort();
+        files
+    }
+}
+
+#[test]
+fn an_empty_time_or_life_does_not_select_the_newest_state() {
+    let backups = Backups::new();
+    for command in
+        [&["restore", "--dry-run"][..], &["backup", "get", "greeting"], &["backup", "save", "file"]]
+    {
+        for flag in ["--time", "--life"] {
+            let error = backups.refusal(&[command, &[flag, ""]].concat());
+            assert!(error.contains(&format!("{flag} is empty")), "{error}");
+        }
+    }
+}
+
+#[test]
+fn get_prints_the_exact_bytes_of_a_value() {
+    let (backups, get) = (Backups::new(), ["backup", "get", "greeting", "--revision=3"]);
+    assert_eq!(backups.printed(&[&get[..], &["--raw"]].concat()), b"\xff\x00binary");
+    let json: Value =
+        serde_json::from_slice(&backups.printed(&[&get[..], &["-w", "json"]].concat())).unwrap();
+    assert_eq!((&json["kvs"][0]["value"], &json["header"]["revision"]), (&"/wBiaW5hcnk=".into(), &3.into()));
+}
+
+#[test]
+fn backups_that_damage_makes_necessary_are_deleted_only_by_force() {
+    let backups = Backups::new();
+    let fulls = backups.fulls();
+    let mut bytes = fs::read(&fulls[1]).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&fulls[1], bytes).unwrap();
+    backups.printed(&["backup", "prune", "--keep=1"]);
+    let names: Vec<&str> = fulls.iter().map(|file| file.file_name().unwrap().to_str().unwrap()).collect();
+    for name in &names {
+        assert!(backups.refusal(&["backup", "delete", name]).contains("nothing was deleted"));
+    }
+    assert_eq!(backups.printed(&["backup", "get", "greeting", "--raw"]), b"last");
+    assert!(String::from_utf8(backups.printed(&["backup", "list"])).unwrap().contains("was found damaged"));
+    let warning = backups.run(&["backup", "delete", names[1], "--force"]).stderr;
+    assert!(String::from_utf8(warning).unwrap().contains("nothing can be restored after revision 3"));
+    assert_eq!(backups.fulls(), fulls[..1]);
+}
+
+#[test]
+fn no_member_starts_where_a_restore_was_interrupted() {
+    for remains in ["data/.downloading", "data/.restoring", "data.downloading", "data.restoring"] {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join(remains)).unwrap();
+        let urls = ["listen-client", "advertise-client", "listen-peer"]
+            .map(|flag| format!("--{flag}-urls=http://127.0.0.1:0"));
+        // A member that got past the check would exit too, for its name.
+        let flags = ["--data-dir=data", "--name=a", "--initial-cluster=b=http://127.0.0.1:1"];
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cairn"));
+        let output = command.args(urls).args(flags).current_dir(dir.path()).env_clear().output().unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert!(error.contains("was interrupted") && error.contains(remains), "{error}");
+        assert!(!output.status.success() && !dir.path().join("data/member").exists());
+    }
+}
