@@ -53,17 +53,17 @@ pub struct Rendered {
     pub has_secrets: bool,
 }
 
-/// Renders a stored value. None if it is not a Kubernetes object.
+/// Renders a stored value. None if it is not a Kubernetes object, or a damaged one whose secrets are to be shown.
 pub fn render(value: &[u8], show: Show) -> Option<Rendered> {
-    Some(Stored::parse(value)?.render(None, show))
+    Stored::parse(value)?.render(None, show)
 }
 
 /// Renders two versions of a key for comparison. In the second one, masked values that differ from the first are marked as
 /// changed. A side that is not an object is None.
 pub fn render_pair(before: &[u8], after: &[u8], show: Show) -> [Option<Rendered>; 2] {
     let (old, new) = (Stored::parse(before), Stored::parse(after));
-    let new = new.map(|new| new.render(old.as_ref(), show));
-    [old.map(|old| old.render(None, show)), new]
+    let new = new.and_then(|new| new.render(old.as_ref(), show));
+    [old.and_then(|old| old.render(None, show)), new]
 }
 
 /// The line diff of two versions of a key, as [`diff_lines`] prints it. An empty value stands for a key that did not exist. None
@@ -111,6 +111,8 @@ enum Stored<'a> {
     Object(Map<String, Value>),
     /// The bytes after [`ENCRYPTED`].
     Encrypted(&'a [u8]),
+    /// A value that cannot be decoded, and may be the remains of a Secret.
+    Damaged(&'a [u8]),
 }
 
 impl<'a> Stored<'a> {
@@ -118,18 +120,20 @@ impl<'a> Stored<'a> {
         if let Some(rest) = value.strip_prefix(ENCRYPTED) {
             return Some(Self::Encrypted(rest));
         }
-        if let Some(envelope) = value.strip_prefix(decode::MAGIC) {
-            return decode::object(envelope).map(Self::Object);
-        }
-        let object: Map<String, Value> = serde_json::from_slice(value).ok()?;
+        let object = match value.strip_prefix(decode::MAGIC) {
+            Some(envelope) => decode::object(envelope),
+            None => serde_json::from_slice(value).ok(),
+        };
+        let Some(object) = object else { return mask::may_be_secret(value).then_some(Self::Damaged(value)) };
         let has = |name, is: fn(&Value) -> bool| object.get(name).is_some_and(is);
         let is_object = has("apiVersion", Value::is_string)
             && has("kind", Value::is_string)
-            && has("metadata", Value::is_object);
+            && (has("metadata", Value::is_object) || value.starts_with(decode::MAGIC));
+        let is_object = is_object || mask::is_secret(&object);
         is_object.then_some(Self::Object(object))
     }
 
-    fn render(self, previous: Option<&Self>, show: Show) -> Rendered {
+    fn render(self, previous: Option<&Self>, show: Show) -> Option<Rendered> {
         let mut object = match self {
             Self::Object(object) => object,
             Self::Encrypted(bytes) => {
@@ -138,7 +142,13 @@ impl<'a> Stored<'a> {
                 let has_changed = matches!(previous, Some(Self::Encrypted(old)) if *old != bytes);
                 let size = mask::describe(bytes.len(), has_changed);
                 let yaml = format!("# Encrypted by the Kubernetes API server with {provider} ({size})\n");
-                return Rendered { yaml, has_secrets: false };
+                return Some(Rendered { yaml, has_secrets: false });
+            }
+            Self::Damaged(bytes) => {
+                let has_changed = matches!(previous, Some(Self::Damaged(old)) if *old != bytes);
+                let size = mask::describe(bytes.len(), has_changed);
+                let yaml = format!("# A damaged Kubernetes object that may be a Secret (hidden, {size})\n");
+                return (!show.secrets).then_some(Rendered { yaml, has_secrets: true });
             }
         };
         let has_secrets = mask::is_secret(&object);
@@ -154,6 +164,6 @@ impl<'a> Stored<'a> {
         {
             metadata.remove("managedFields");
         }
-        Rendered { yaml: yaml::document(&object), has_secrets }
+        Some(Rendered { yaml: yaml::document(&object), has_secrets })
     }
 }

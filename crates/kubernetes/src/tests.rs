@@ -133,6 +133,24 @@ fn secrets_are_masked_in_every_place_and_encoding() {
 }
 
 #[test]
+fn a_truncated_secret_is_masked_wherever_it_is_cut() {
+    let protobuf = stored("v1", "Secret", &[&named("db"), &entry(2, "a", "hunter2"), &entry(2, "b", "x")]);
+    let kind_first = r#"{"kind":"Secret","apiVersion":"v1","metadata":{},"data":{"a":"hunter2","b":"x"}}"#;
+    let kind_last = r#"{"apiVersion":"v1","data":{"a":"hunter2"},"kind":"Secret","metadata":{}}"#;
+    let no_metadata = r#"{"apiVersion":"v1","kind":"Secret","stringData":{"a":"hunter2"}}"#;
+    for whole in [&protobuf[..], kind_first.as_bytes(), kind_last.as_bytes(), no_metadata.as_bytes()] {
+        let padded = [whole, b"\xff"].concat();
+        for value in (0..=padded.len()).map(|end| &padded[..end]).chain([&whole[1..]]) {
+            // A value that is not rendered is printed as it is.
+            let raw = || String::from_utf8_lossy(value).into_owned();
+            let shown = render(value, Show::default()).map_or_else(raw, |masked| masked.yaml);
+            assert!(!shown.contains("hun") && !shown.contains("aHVu"), "{shown}");
+        }
+        assert_eq!(render(&padded, ALL), None);
+    }
+}
+
+#[test]
 fn managed_fields_appear_only_if_nothing_else_changed() {
     let object = |manager: &str, size: u8| {
         let metadata = json!({"managedFields": [{"manager": manager}]});
