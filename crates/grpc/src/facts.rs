@@ -344,7 +344,24 @@ impl TxnOperations {
         Self { success: branch(&txn.success), failure: branch(&txn.failure) }
     }
 
-    /// The operations that were executed; all of them, if there is no answer.
+    /// The operations that were executed, each with its bytes; all of them if there is no `body`.
+    pub(crate) fn of_body(self, body: Option<&Body>) -> Vec<KeyOperation> {
+        let answer = body.and_then(|body| match body.outline() {
+            Body::Txn(answer) => Some(answer),
+            _ => None,
+        });
+        let mut operations = Vec::new();
+        self.executed(answer, &mut operations);
+        if let Some(Body::Long(long)) = body {
+            // Slots are numbered in the order of execution, too.
+            for (slot, records) in &long.lists {
+                operations.get_mut(*slot).into_iter().for_each(|one| one.bytes += records.bytes());
+            }
+        }
+        operations
+    }
+
+    /// As [`TxnOperations::of_body`], for a response that has its records.
     pub(crate) fn executed(self, answer: Option<&TxnResponse>, into: &mut Vec<KeyOperation>) {
         let Some(answer) = answer else {
             for operation in self.success.into_iter().chain(self.failure) {
@@ -358,10 +375,16 @@ impl TxnOperations {
         let branch = if answer.succeeded { self.success } else { self.failure };
         for (operation, response) in branch.into_iter().zip(&answer.responses) {
             match (operation, &response.response) {
-                (Operation::One(one), Some(Response::ResponseDeleteRange(deleted))) => {
-                    into.push(KeyOperation { deleted: deleted.deleted, ..one });
+                (Operation::One(one), response) => {
+                    let (deleted, records) = match response {
+                        Some(Response::ResponseRange(range)) => (0, &range.kvs[..]),
+                        Some(Response::ResponsePut(put)) => (0, put.prev_kv.as_slice()),
+                        Some(Response::ResponseDeleteRange(delete)) => (delete.deleted, &delete.prev_kvs[..]),
+                        Some(Response::ResponseTxn(_)) | None => (0, &[][..]),
+                    };
+                    let returned: usize = records.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
+                    into.push(KeyOperation { deleted, bytes: one.bytes + returned, ..one });
                 }
-                (Operation::One(one), _) => into.push(one),
                 (Operation::Txn(txn), Some(Response::ResponseTxn(answer))) => {
                     txn.executed(Some(answer), into)
                 }
@@ -373,14 +396,13 @@ impl TxnOperations {
 
 impl Operation {
     fn of(operation: &RequestOp) -> Option<Self> {
-        Some(match operation.request.as_ref()? {
-            Request::RequestRange(request) => Self::One(range(request)),
-            Request::RequestPut(request) => {
-                Self::One(KeyOperation::on(OperationKind::Put, request.key.clone()))
-            }
-            Request::RequestDeleteRange(request) => Self::One(delete(request)),
-            Request::RequestTxn(request) => Self::Txn(TxnOperations::of(request)),
-        })
+        let (one, value) = match operation.request.as_ref()? {
+            Request::RequestRange(request) => (range(request), 0),
+            Request::RequestPut(request) => (put(&request.key), request.value.len()),
+            Request::RequestDeleteRange(request) => (delete(request), 0),
+            Request::RequestTxn(request) => return Some(Self::Txn(TxnOperations::of(request))),
+        };
+        Some(Self::One(KeyOperation { bytes: one.key.len() + value, ..one }))
     }
 }
 

@@ -61,6 +61,7 @@ impl Kv for KvService {
         apply::check::put(&request).map_err(status::rejection)?;
         crate::quota::check(&self.member, apply::quota::put_cost(&request)).await?;
         let (header, body, stats) = propose_counted(&self.member, &extensions, request).await?;
+        facts::note(&extensions, |learned| learned.bytes += body.size());
         self.respond(&extensions, Executed { header, body, stats, permit: None }).await
     }
 
@@ -75,6 +76,7 @@ impl Kv for KvService {
         if let Body::DeleteRange(response) = body.outline() {
             facts::note(&extensions, |learned| {
                 learned.operations.iter_mut().for_each(|delete| delete.deleted = response.deleted);
+                learned.bytes += body.size();
             });
         }
         self.respond(&extensions, Executed { header, body, stats, permit }).await
@@ -83,15 +85,13 @@ impl Kv for KvService {
     async fn txn(&self, request: Request<TxnRequest>) -> Answer<TxnResponse> {
         let (_, extensions, request) = request.into_parts();
         let operations = facts::of(&extensions).map(|_| TxnOperations::of(&request));
-        let outcome = match self.execute_txn(&extensions, request).await {
-            Ok(executed) => self.respond(&extensions, executed).await,
-            Err(status) => Err(status),
-        };
+        let executed = self.execute_txn(&extensions, request).await;
         if let Some(operations) = operations {
-            let answer = outcome.as_ref().ok().map(Response::get_ref);
-            facts::note(&extensions, |learned| operations.executed(answer, &mut learned.operations));
+            let operations = operations.of_body(executed.as_ref().ok().map(|executed| &executed.body));
+            // Each operation has its own bytes.
+            facts::note(&extensions, |learned| (learned.operations, learned.bytes) = (operations, 0));
         }
-        outcome
+        self.respond(&extensions, executed?).await
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Answer<CompactionResponse> {
@@ -152,7 +152,6 @@ impl KvService {
             let error = outcome.as_ref().err().map(Status::message);
             trace.txn(request, [began, agreed, permitted], error);
         }
-        facts::note(extensions, |learned| learned.bytes += body.map_or(0, Body::size));
         if stats::are_needed(began, self.member.config().warning_request) {
             let stats = stats::of_txn(request, body.ok());
             match &mut outcome {

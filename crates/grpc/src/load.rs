@@ -280,11 +280,12 @@ impl Slot {
         }
     }
 
-    /// Counts operations on keys, each by itself. The bytes count for the first.
+    /// Counts operations on keys, each by itself. `bytes` are those that belong to no single operation, and count for the first.
     pub(crate) fn add_operations(&mut self, who: Who<'_>, operations: &[KeyOperation], bytes: usize) {
         let mut counts = Counts::default();
         for (at, operation) in operations.iter().enumerate() {
-            let mut one = Counts { bytes: if at == 0 { bytes as u64 } else { 0 }, ..Counts::default() };
+            let bytes = operation.bytes + if at == 0 { bytes } else { 0 };
+            let mut one = Counts { bytes: bytes as u64, ..Counts::default() };
             match operation.kind {
                 OperationKind::Put | OperationKind::Delete => one.writes = 1,
                 OperationKind::Range if operation.range_end.is_empty() => one.reads = 1,

@@ -100,6 +100,8 @@ pub struct KeyOperation {
     pub deleted: i64,
     /// Where it took effect, if not at the revision of the entry: the call for a lock writes several times.
     pub revision: i64,
+    /// In a transaction: the bytes of the keys and values that it sent and returned.
+    pub bytes: usize,
 }
 
 /// The kinds of operations on keys.
@@ -115,7 +117,7 @@ pub enum OperationKind {
 impl KeyOperation {
     /// An operation on one key.
     pub fn on(kind: OperationKind, key: Bytes) -> Self {
-        Self { kind, key, range_end: Bytes::new(), deleted: 0, revision: 0 }
+        Self { kind, key, range_end: Bytes::new(), deleted: 0, revision: 0, bytes: 0 }
     }
 
     /// Whether it created a revision, if it was executed.

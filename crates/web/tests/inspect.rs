@@ -511,3 +511,32 @@ fn top_tells_who_did_how_much() {
         assert!(inspect.curves(CurvesRequest {}).await.unwrap().into_inner().header.is_some());
     });
 }
+
+#[test]
+fn top_counts_the_bytes_of_a_transaction_for_their_own_keys() {
+    with_member(|channel, _stop| async move {
+        let (mut kv, mut inspect) = (KvClient::new(channel.clone()), InspectClient::new(channel));
+        let txn = |requests: Vec<Operation>| TxnRequest {
+            success: requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect(),
+            ..Default::default()
+        };
+        let put = |key: &str, size| {
+            let (key, value) = (key.to_owned().into(), vec![b'v'; size].into());
+            Operation::RequestPut(PutRequest { key, value, ..Default::default() })
+        };
+        let read = |key: &str| {
+            Operation::RequestRange(RangeRequest { key: key.to_owned().into(), ..Default::default() })
+        };
+        // The records of the second response are read while it is sent.
+        for (small, large, size) in [("/a/k", "/b/k", 1_000), ("/c/k", "/d/k", 100_000)] {
+            kv.txn(txn(vec![put(small, 1), put(large, size)])).await.unwrap();
+            kv.txn(txn(vec![read(small), Operation::RequestTxn(txn(vec![read(large)]))])).await.unwrap();
+            let request = TopRequest { by: TopBy::Key.into(), ..Default::default() };
+            let rows = inspect.top(request).await.unwrap().into_inner().rows;
+            let row = |name| rows.iter().find(|row| row.name == name).unwrap();
+            // On a busy machine the write may be too old to count.
+            let moved = (row(large).reads + row(large).writes) * size as i64;
+            assert!(row(small).bytes < 100 && (moved..moved + 100).contains(&row(large).bytes), "{rows:?}");
+        }
+    });
+}

@@ -121,7 +121,7 @@ impl Object {
 
     /// An operation of an entry with this revision.
     fn operation(&mut self, operation: &KeyOperation, of_entry: i64) {
-        let KeyOperation { kind, key, range_end, deleted, revision } = operation;
+        let KeyOperation { kind, key, range_end, deleted, revision, .. } = operation;
         self.text(
             "op",
             match kind {
