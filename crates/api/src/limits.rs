@@ -56,3 +56,6 @@ pub const NAME_BYTES: usize = 32_768;
 /// The size that the response to a transaction may have. A short one may list the whole store very often, and every member
 /// selects those records, also when it replays the log.
 pub const TXN_ANSWER_BYTES: usize = 512 << 20;
+
+/// How long before its expiry a certificate is reported, in seconds.
+pub const CERTIFICATE_NOTICE: i64 = 30 * 86_400;

@@ -75,14 +75,14 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
         rejoined = repair::rejoin(config, &member_name(config), ports)?;
         ports = Ports::open(config)?;
     }
-    let Ports { listeners, peer_tls, client_cert_auth } = ports;
+    let Ports { listeners, peer_tls, client_cert_auth, certificates } = ports;
     let (member, server_name) = member_config(config, &listeners.peer, &peer_tls, rejoined)?;
     let peer_tls = match server_name {
         Some(name) => peer_tls.expecting(name),
         None => peer_tls,
     };
     let access_log = logging::access::open(&config.access_log, config.access_log_level)?;
-    let member = server::Config { peer_tls, client_cert_auth, access_log, ..member };
+    let member = server::Config { peer_tls, client_cert_auth, certificates, access_log, ..member };
     // The time that a takeover needs grows with the data.
     let extension = member.takes_over().then(systemd::extend_start_timeout);
     let settings = member.clone();

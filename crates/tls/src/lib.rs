@@ -22,6 +22,7 @@
 //! | `cipher` | the suites by Go's names |
 //! | `material` | certificates, keys, authorities and revocation lists in files |
 //! | `reload` | what is read from files, for as long as they stay the same |
+//! | `expiry` | when the certificates in files expire |
 //! | `revocation` | open connections whose certificate is revoked |
 //! | `certificate`, `extensions` | the fields of a certificate |
 //! | `names` | the names in a certificate, and those that an authority may sign |
@@ -48,6 +49,7 @@ mod cipher;
 mod client;
 mod connection_limit;
 mod error;
+mod expiry;
 mod extensions;
 mod gate;
 mod key;
@@ -69,6 +71,7 @@ pub use cipher::Ciphers;
 pub use client::Client;
 pub use connection_limit::ConnectionLimit;
 pub use error::Error;
+pub use expiry::{CertificateFiles, Expiry};
 pub use gate::{Gate, Gated, Traffic};
 pub use listener::{Incoming, Listener, Listening};
 pub use material::common_names;

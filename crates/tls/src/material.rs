@@ -33,7 +33,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
 }
 
 /// The certificates of a file, each with its error if it cannot be read.
-fn certificates(path: &Path) -> Result<Vec<Result<Certificate, String>>, Error> {
+pub(crate) fn certificates(path: &Path) -> Result<Vec<Result<Certificate, String>>, Error> {
     let file = read(path)?;
     let blocks = pem::blocks(&file);
     let found: Vec<Result<Certificate, String>> = blocks

@@ -237,7 +237,7 @@ impl Certificate {
     }
 
     /// Whether both are certificates of one authority, perhaps from different issuers.
-    fn is_same_as(&self, other: &Certificate) -> bool {
+    pub(crate) fn is_same_as(&self, other: &Certificate) -> bool {
         self.subject == other.subject && self.key == other.key && self.names == other.names
     }
 
@@ -263,7 +263,7 @@ impl Certificate {
         }
     }
 
-    fn is_signed_by(&self, parent: &Certificate) -> Result<(), Refusal> {
+    pub(crate) fn is_signed_by(&self, parent: &Certificate) -> Result<(), Refusal> {
         let signed = &self.signed;
         let algorithm = signed.algorithm.ok_or_else(|| Refusal::Unsafe(signed.by.clone()))?;
         let is_signed = parent.key.has_signed(algorithm, &signed.message, &signed.signature);

@@ -1,8 +1,9 @@
 //! What an operator should look at.
 
 use api::binary_size;
-use api::cairnpb::{OverviewResponse, Peer};
+use api::cairnpb::{CertificateExpiry, OverviewResponse, Peer};
 use api::etcdserverpb::AlarmType;
+use api::limits::CERTIFICATE_NOTICE;
 use mvcc::KeyRange;
 use server::{AutoCompaction, Member};
 
@@ -51,6 +52,8 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     }
     advice.extend(overview.peers.iter().filter_map(|peer| about_peer(member, overview, peer)));
     advice.extend(overview.budget.iter().flat_map(super::budget::advice));
+    let expiries = overview.certificates.iter().flat_map(|certificates| &certificates.expiries);
+    advice.extend(expiries.filter_map(|expiry| about_certificate(expiry, overview.clock / 1_000)));
     let used = member.backend().size_in_use();
     if overview.quota > 0
         && used.saturating_mul(100) / overview.quota.unsigned_abs() >= NEARLY_FULL.unsigned_abs()
@@ -80,6 +83,19 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         advice.push(format!("The last backup failed: {}", backup.error));
     }
     advice
+}
+
+fn about_certificate(
+    CertificateExpiry { description, time }: &CertificateExpiry,
+    now: i64,
+) -> Option<String> {
+    let when = match time - now {
+        CERTIFICATE_NOTICE.. => return None,
+        ..0 => "has expired".to_owned(),
+        0..86_400 => "expires within a day".to_owned(),
+        left => format!("expires within {} days", left / 86_400 + 1),
+    };
+    Some(format!("The {description} {when}. Replace the file: that needs no restart."))
 }
 
 fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Option<String> {
