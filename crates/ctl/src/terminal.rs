@@ -33,3 +33,8 @@ impl Drop for ModesOff {
         }
     }
 }
+
+/// The columns that a text occupies on a terminal: two for a Chinese character, and none for a combining accent.
+pub(crate) fn columns(text: &str) -> usize {
+    text.chars().map(|letter| unicode_width::UnicodeWidthChar::width(letter).unwrap_or(1)).sum()
+}

@@ -5,6 +5,7 @@ use go::quote;
 
 use crate::failure::{BAD_FEATURE, Failure};
 use crate::output::{Format, Output, line, table, text};
+use crate::terminal;
 
 /// The spaces between columns.
 const GAP: usize = 2;
@@ -26,7 +27,7 @@ impl Sheet {
 
     /// Columns that line up, without borders. A terminal gets them fitted to its width.
     pub(super) fn plain(&self) -> String {
-        crate::terminal::width().map_or_else(
+        terminal::width().map_or_else(
             || self.columns(&Vec::from_iter(0..self.heads.len()), usize::MAX),
             |width| self.fitted(width),
         )
@@ -52,7 +53,7 @@ impl Sheet {
     }
 
     fn width(&self, at: usize) -> usize {
-        let cells = self.rows.iter().map(|row| row[at].chars().count());
+        let cells = self.rows.iter().map(|row| terminal::columns(&row[at]));
         cells.max().unwrap_or(0).max(self.heads[at].trim_start().len())
     }
 
@@ -69,7 +70,7 @@ impl Sheet {
             let cells = columns.iter().zip(&widths).map(|(&at, &width)| {
                 let cell = shortened(&row[at], width);
                 // `format!` panics at widths above 65,535.
-                let padding = " ".repeat(width - cell.chars().count());
+                let padding = " ".repeat(width - terminal::columns(&cell));
                 if self.heads[at].starts_with(' ') { cell + &padding } else { padding + &cell }
             });
             text += cells.collect::<Vec<_>>().join("  ").trim_end();
@@ -94,14 +95,23 @@ impl Sheet {
     }
 }
 
-/// Replaces the middle of a text by `…`, so that it has at most `width` characters.
+/// Replaces the middle of a text by `…`, so that it occupies at most `width` columns.
 fn shortened(text: &str, width: usize) -> String {
-    let letters: Vec<char> = text.chars().collect();
-    if letters.len() <= width {
+    if terminal::columns(text) <= width {
         return text.to_owned();
     }
-    let (start, end) = (&letters[..(width - 1) / 2], &letters[letters.len() - width / 2..]);
-    start.iter().chain(&['…']).chain(end).collect()
+    // The bytes of the first letters that fit into `most` columns.
+    let fitting = |letters: &mut dyn Iterator<Item = char>, most: usize| -> usize {
+        let mut used = 0;
+        let fits = |letter: &char| {
+            used += terminal::columns(letter.encode_utf8(&mut [0; 4]));
+            used <= most
+        };
+        letters.take_while(fits).map(char::len_utf8).sum()
+    };
+    let (start, end) =
+        (fitting(&mut text.chars(), (width - 1) / 2), fitting(&mut text.chars().rev(), width / 2));
+    format!("{}…{}", &text[..start], &text[text.len() - end..])
 }
 
 /// Whether a command that prints no table is to print JSON.
@@ -212,6 +222,17 @@ mod tests {
                 text.contains("a wide cell") && text.contains("/short") && !text.contains("EMPTY"),
                 "{text}"
             );
+        }
+    }
+
+    #[test]
+    fn wide_characters_count_as_two_columns() {
+        let rows = vec![vec!["长".repeat(3), "长".repeat(60)], vec!["a".to_owned(), "b".to_owned()]];
+        let sheet = Sheet { rows, ..Sheet::new(&[" one", " two"]) };
+        for width in 32..100 {
+            let text = sheet.fitted(width);
+            assert!(text.lines().all(|line| line.chars().count() + line.matches('长').count() <= width));
+            assert!(text.ends_with("\na       b\n"), "{text}");
         }
     }
 

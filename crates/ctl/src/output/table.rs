@@ -5,13 +5,14 @@ use api::etcdserverpb::{HashKvResponse, MemberListResponse, StatusResponse};
 use api::human_size;
 
 use super::answer::{Answer, Health};
+use crate::terminal::columns;
 
 /// A table with borders: headings are centred, cells are right-aligned.
 pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     let header: Vec<String> = header.iter().map(|name| name.replace('_', " ").to_uppercase()).collect();
     let lines = rows.iter().chain([&header]);
     let widths: Vec<usize> = (0..header.len())
-        .map(|at| lines.clone().map(|cells| cells[at].chars().count()).max().unwrap_or(0))
+        .map(|at| lines.clone().map(|cells| columns(&cells[at])).max().unwrap_or(0))
         .collect();
     let rule = |left: char, between: &str, right: char| {
         let dashes: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
@@ -19,7 +20,7 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     };
     let line = |cells: Vec<String>| format!("│ {} │\n", cells.join(" │ "));
     // `format!` panics at widths above 65,535.
-    let padding = |cell: &str, width: usize| " ".repeat(width - cell.chars().count());
+    let padding = |cell: &str, width: usize| " ".repeat(width - columns(cell));
     let head = header.iter().zip(&widths).map(|(name, width)| {
         let padding = padding(name, *width);
         let (left, right) = padding.split_at(padding.len() / 2);
