@@ -1,12 +1,14 @@
 //! The rules of all commands for operators: one cluster, current answers or a failure, times that are echoed, and tables that fit.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::process::{Command, Output, Stdio};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
-use etcd_client::{Client, DeleteOptions, GetOptions};
+use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, DeleteOptions, GetOptions, PutOptions};
 use serde_json::Value;
 use tests::{Cluster, Plan, Server, System, wait_for};
 use tokio::net::{TcpListener, TcpStream};
@@ -53,8 +55,8 @@ pub(crate) fn run(line: &str) -> Result<Ran> {
     Ran::of(shell(line).output()?)
 }
 
-/// Runs a line on a terminal of 80 columns, with `typed` as its input. Both output streams are in `out`.
-pub(crate) fn on_terminal(line: &str, typed: &str) -> Result<Ran> {
+/// Starts a line on a terminal of 80 columns. Both of its output streams are in standard output.
+fn start_on_terminal(line: &str) -> Result<Child> {
     let line = format!("stty cols 80; {}", line.replacen("cairn ", "\"$CAIRN\" ", 1));
     let mut command = Command::new("script");
     command
@@ -62,11 +64,55 @@ pub(crate) fn on_terminal(line: &str, typed: &str) -> Result<Ran> {
         .env("CAIRN", tests::binary())
         .env("TERM", "dumb")
         .env("SHELL", "/bin/sh");
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    Ok(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
+}
+
+/// Types a text, and returns the output that was not read before.
+pub(crate) fn type_and_wait(mut child: Child, typed: &str) -> Result<Ran> {
     let mut keyboard = child.stdin.take().context("a pipe")?;
     keyboard.write_all(typed.as_bytes())?;
     let ran = Ran::of(child.wait_with_output()?)?;
     Ok(Ran { out: ran.out.replace('\r', ""), ..ran })
+}
+
+/// Runs a line on a terminal, with `typed` as its input.
+pub(crate) fn on_terminal(line: &str, typed: &str) -> Result<Ran> {
+    type_and_wait(start_on_terminal(line)?, typed)
+}
+
+/// Runs a line on a terminal until it asks its question.
+pub(crate) fn until_question(line: &str) -> Result<Child> {
+    let mut child = start_on_terminal(line)?;
+    let (screen, mut shown) = (child.stdout.as_mut().context("a pipe")?, Vec::new());
+    while !shown.ends_with(b"[y/N] ") {
+        let mut byte = [0];
+        screen.read_exact(&mut byte).with_context(|| String::from_utf8_lossy(&shown).into_owned())?;
+        shown.extend(byte);
+    }
+    Ok(child)
+}
+
+/// Forwards each new connection to the port that is stored at that time.
+pub(crate) async fn tunnel(port: u16) -> Result<(SocketAddr, Arc<AtomicU16>)> {
+    let target = Arc::new(AtomicU16::new(port));
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let (address, port) = (listener.local_addr()?, Arc::clone(&target));
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = listener.accept().await {
+            if let Ok(mut far) = TcpStream::connect(("127.0.0.1", port.load(Ordering::SeqCst))).await {
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+            }
+        }
+    });
+    Ok((address, target))
+}
+
+/// Starts a server with the IDs of `other`: the same settings give the same IDs.
+pub(crate) fn twin_of(other: &Server, directory: &Path) -> Result<Server> {
+    let peer = format!("http://127.0.0.1:{}", other.peer_port());
+    let flags =
+        [format!("--initial-advertise-peer-urls={peer}"), format!("--initial-cluster=default={peer}")];
+    Server::start(directory, &[&flags[0], &flags[1]])
 }
 
 /// The first command that `text` has after `label`.
@@ -88,11 +134,7 @@ async fn a_printed_command_works_on_its_own_cluster_and_on_no_other() -> Result<
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?, tempfile::tempdir()?];
     let meant = Server::start(directories[0].path(), &[])?;
     let other = Server::start(directories[1].path(), &[])?;
-    // The same settings give the same IDs.
-    let peer = format!("http://127.0.0.1:{}", meant.peer_port());
-    let flags =
-        [format!("--initial-advertise-peer-urls={peer}"), format!("--initial-cluster=default={peer}")];
-    let twin = Server::start(directories[2].path(), &[&flags[0], &flags[1]])?;
+    let twin = twin_of(&meant, directories[2].path())?;
     let client = &mut meant.client().await?;
     put(client, "/app/precious", "v").await?;
     client.delete("/app/precious", None).await?;
@@ -115,10 +157,7 @@ async fn a_printed_command_works_on_its_own_cluster_and_on_no_other() -> Result<
 async fn a_printed_command_destroys_and_writes_no_other_values_than_those_of_its_plan() -> Result<()> {
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let meant = Server::start(directories[0].path(), &[])?;
-    let peer = format!("http://127.0.0.1:{}", meant.peer_port());
-    let flags =
-        [format!("--initial-advertise-peer-urls={peer}"), format!("--initial-cluster=default={peer}")];
-    let twin = Server::start(directories[1].path(), &[&flags[0], &flags[1]])?;
+    let twin = twin_of(&meant, directories[1].path())?;
     // The twin differs in the value that would be overwritten, then in the one that would be put back.
     for (key, in_twin) in [("/new", ["old", "other"]), ("/old", ["other", "bad"])] {
         let mut seen = 0;
@@ -204,16 +243,7 @@ async fn a_tunnel_that_leads_elsewhere_after_a_reconnect_is_refused() -> Result<
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let (meant, other) =
         (Server::start(directories[0].path(), &[])?, Server::start(directories[1].path(), &[])?);
-    let target = Arc::new(AtomicU16::new(meant.client_port()));
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let (tunnel, port) = (listener.local_addr()?, Arc::clone(&target));
-    tokio::spawn(async move {
-        while let Ok((mut near, _)) = listener.accept().await {
-            if let Ok(mut far) = TcpStream::connect(("127.0.0.1", port.load(Ordering::SeqCst))).await {
-                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
-            }
-        }
-    });
+    let (tunnel, target) = tunnel(meant.client_port()).await?;
     put(&mut other.client().await?, "elsewhere", "v").await?;
     let client = &mut meant.client().await?;
     put(client, "before", "v").await?;
@@ -369,6 +399,8 @@ async fn keys_are_found_by_size_by_name_and_by_load() -> Result<()> {
     assert_eq!(names("find session --limit 2")?, ["session:1", "session:2"]);
     ensure!(cairn("find session --limit 2")?.err.contains("the first 2 keys"));
     ensure!(cairn("find session --limit 5")?.err.is_empty());
+    ensure!(cairn("find config /config/")?.err.contains("after the prefix /config/"));
+    ensure!(cairn("du --largest --limit 3")?.err.contains("the 3 biggest of 7 keys"));
     for _ in 0..20 {
         client.get("session:2", None).await?;
     }
@@ -390,6 +422,21 @@ async fn keys_are_found_by_size_by_name_and_by_load() -> Result<()> {
         ensure!(cairn(&format!("{command} --raw"))?.ok()?.contains("bmV3"));
         ensure!(!cairn(&format!("{command} --show-secrets"))?.ok()?.contains("hidden"));
     }
+    put(client, "/registry/secrets/a", r#"{"apiVersion":"v1","data":{"pw":"Y3V0"#).await?;
+    for command in ["history /registry/secrets/a --values", "diff /registry/ --from 9 --values"] {
+        ensure!(!cairn(command)?.ok()?.contains("Y3V0"));
+        ensure!(cairn(&format!("{command} --show-secrets"))?.ok()?.contains("Y3V0"));
+    }
+
+    let before = put(client, "leased", "v").await?;
+    let lease = client.lease_grant(600, None).await?.id();
+    client.put("leased", "v", Some(PutOptions::new().with_lease(lease))).await?;
+    let changes = cairn(&format!("diff leased --from {before} --values"))?.ok()?;
+    assert_eq!(changes, format!("~ leased\n    - (no lease)\n    + (lease {lease:016x})\n"));
+    for number in 0..21 {
+        put(client, format!("many/{number}"), "v").await?;
+    }
+    assert_eq!([names("du --largest many/")?.len(), names("du --largest many/ --limit 0")?.len()], [20, 21]);
     Ok(())
 }
 
@@ -413,4 +460,75 @@ async fn status_shows_all_members_through_one_whose_peers_advertise_another_clus
         "{page}"
     );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_answers_of_a_member_that_may_be_corrupt_are_not_current() -> Result<()> {
+    let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 2], ..Plan::of(0) }).await?;
+    cluster.leader().await?;
+    let client = &mut cluster.client(&[0]).await?;
+    put(client, "/a", "old").await?;
+    put(client, "/a", "new").await?;
+    let named = client.status().await?.header().context("a header")?.member_id();
+    let commands = [
+        "history /a",
+        "diff /a --from 2",
+        "diff /a --from 2 --to 3",
+        "du",
+        "find a",
+        "get /a",
+        "get /a --at 2",
+        "log",
+        "undo /a --to 2",
+    ];
+    let at = |members: &[usize]| {
+        format!("--endpoints {} --command-timeout 1m --dial-timeout 1m", cluster.endpoints(members).join(","))
+    };
+    // The alarm for member 0 means that it is not known which member is damaged.
+    for (member, refusal) in [(named, "has corrupt data"), (0, "may have corrupt data")] {
+        let mut options = AlarmOptions::new();
+        options.with_member(member);
+        client.alarm(AlarmAction::Activate, AlarmType::Corrupt, Some(options)).await?;
+        for command in commands {
+            run(&format!("cairn {command} {}", at(&[usize::from(member == 0)])))?.fails_with(refusal)?;
+            if member != 0 {
+                run(&format!("cairn {command} {}", at(&[0, 1])))?.ok()?;
+            }
+        }
+        run(&format!("cairn status {}", at(&[0])))?.fails_with("alarm CORRUPT")?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_command_goes_on_in_another_history_with_the_same_id() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let meant = Server::start(directories[0].path(), &[])?;
+    let twin = twin_of(&meant, directories[1].path())?;
+    // Their revisions and keys are the same. They differ in a value of revision 2, and in the key of revision 6.
+    for (server, name) in [(&meant, "meant"), (&twin, "twin")] {
+        let client = &mut server.client().await?;
+        for (key, value) in [("/a", name), ("/a", "new"), ("/b", "old"), ("/b", "new")] {
+            put(client, key, value).await?;
+        }
+    }
+    let (tunnel, target) = tunnel(meant.client_port()).await?;
+    let at = format!("--endpoints {tunnel} --command-timeout 1m --dial-timeout 1m");
+    let other_plan = until_question(&format!("cairn undo /a --to 2 {at}"))?;
+    for (server, name) in [(&meant, "meant"), (&twin, "twin")] {
+        put(&mut server.client().await?, name, "v").await?;
+    }
+    let same_plan = until_question(&format!("cairn undo /b --to 4 {at}"))?;
+    let mut follow = shell(&format!("cairn log --follow {at}"));
+    let mut follow = follow.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(follow.stdout.take().context("a pipe")?).lines().map_while(Result::ok);
+    ensure!(lines.any(|line| line.contains("revision 6,")));
+    target.store(twin.client_port(), Ordering::SeqCst);
+    meant.kill()?;
+    for undo in [other_plan, same_plan] {
+        let ran = type_and_wait(undo, "y\n")?;
+        ensure!(ran.code == 1 && ran.out.contains("the same ID but another history"), "{ran:?}");
+    }
+    assert_eq!(put(&mut twin.client().await?, "next", "v").await?, 7, "nothing was written");
+    Ran::of(follow.wait_with_output()?)?.fails_with("the same ID but another history")
 }

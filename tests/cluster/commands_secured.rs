@@ -78,6 +78,14 @@ fn check_cluster(flags: &str) -> Result<()> {
     for check in ["members", "reads", "data"] {
         ensure!(findings.iter().any(|one| one["check"] == check && one["ok"] == true), "{check}: {ran:?}");
     }
+    // The certificates of these tests expire in a day.
+    let certificates = findings.iter().find(|one| one["check"] == "certificates").map(|one| &one["wrong"]);
+    let status = run(&format!("cairn status {flags} {PATIENT}"))?.ok()?;
+    for port in ["client", "peer"] {
+        let expected = format!("{port} certificate");
+        ensure!(certificates.is_some_and(|wrong| wrong.to_string().contains(&expected)), "{ran:?}");
+        ensure!(status.lines().any(|line| line.contains(&expected) && line.contains("expires")), "{status}");
+    }
     Ok(())
 }
 

@@ -13,7 +13,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Barrier;
 
-use crate::commands::{Ran, count, on_terminal, printed_after, put, run, shell};
+use crate::commands::{
+    Ran, count, on_terminal, printed_after, put, run, shell, type_and_wait, until_question,
+};
 
 /// Runs a command of the binary under test. Returns what it prints, and whether it has succeeded.
 fn cairn(cluster: &Cluster, arguments: &[&str]) -> Result<(bool, String, String)> {
@@ -157,6 +159,12 @@ async fn a_command_from_the_log_spares_live_leases_and_later_deletions() -> Resu
     assert_eq!(count(client, "/leader").await?, 0);
     run(&format!("{line} --overwrite /leader"))?.ok()?;
     assert_eq!(count(client, "/leader").await?, 1);
+    // The lease ends. Its key would block the lock forever.
+    client.lease_revoke(lease).await?;
+    let line = format!("{} --yes", newest()?);
+    run(&line)?.fails_with("a lock would never be released")?;
+    assert_eq!(count(client, "/leader").await?, 0);
+    ensure!(run(&format!("{line} --without-lease"))?.ok()?.contains("will never expire; may be a lock"));
 
     for key in ["/jobs/1", "/jobs/2"] {
         put(client, key, "first").await?;
@@ -297,12 +305,13 @@ async fn an_undo_asks_can_be_interrupted_and_resumed_and_is_undone_itself() -> R
         "{written}: {stopped:?}"
     );
 
+    put(client, "/shop/between", "v").await?;
     let resumed = run(&printed_after(&stopped.err, "To resume: ")?.replace("--max-txn-ops 2 ", ""))?.ok()?;
-    assert_eq!(count(client, "/shop/").await?, KEYS);
+    assert_eq!(count(client, "/shop/").await?, KEYS + 1);
     put(client, "/shop/later", "v").await?;
     let reverse = printed_after(&resumed, "To undo this undo: ")?.replace(" --yes", "");
     on_terminal(&reverse, "y\n")?.ok()?;
-    assert_eq!(count(client, "/shop/").await?, 1, "both runs are undone, and the later write stays");
+    assert_eq!(count(client, "/shop/").await?, 2, "both runs are undone, and the other writes stay");
     Ok(())
 }
 
@@ -345,8 +354,16 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     let plan = wait_for("the increment", async || run(&undo).ok()?.ok().ok()).await?;
     ensure!(plan.contains("200 would be put back, 1 changed, 1 deleted"), "{plan}");
     run(&format!("{undo} --backup-cluster 123 --yes"))?.fails_with("nothing was done")?;
-    run(&format!("TMPDIR=/nonexistent {}", printed_after(&plan, "To write it: ")?))?.ok()?;
+    // The command outlives a compaction, as long as its keys stay the same.
+    let line = printed_after(&plan, "To write it: ")?;
+    let unrelated = put(client, "unrelated", "v").await?;
+    client.compact(unrelated, None).await?;
+    run(&format!("TMPDIR=/nonexistent {line}"))?.ok()?;
     assert_eq!(shop(client, 0).await?, wanted);
+    put(client, "/shop/3-3", "newer").await?;
+    let refused = run(&line)?;
+    refused.fails_with("the keys may have changed since")?;
+    ensure!(run(&printed_after(&refused.err, "To see a new plan: ")?)?.ok()?.contains("1 changed"));
     assert_eq!(client.get("/shopping", None).await?.kvs()[0].value(), b"new");
 
     let get = format!("cairn backup get secret --print-value-only --revision {good} --url {url}");
@@ -418,4 +435,78 @@ async fn an_undo_beyond_the_quota_and_a_log_since_the_future_are_refused() -> Re
     run(&format!("cairn undo /shop/44 --to 46 --yes {at}"))?.ok()?;
     assert_eq!(shop(client, 0).await?.len(), 1);
     run(&format!("cairn log --since 1405 {at}"))?.fails_with("is later than the last one to list")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undoing_an_undo_keeps_what_other_clients_wrote_before_and_meanwhile() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    let mut good = 0;
+    for name in ["1", "2", "3", "4", "5"] {
+        good = put(client, format!("/shop/{name}"), &format!("value {name}")).await?;
+    }
+    client.delete("/shop/", Some(DeleteOptions::new().with_prefix())).await?;
+    put(client, "/shop/1", "value 1").await?;
+    let barrier = Arc::new(Barrier::new(2));
+    let proxy = delaying_proxy(server.client_port(), b"value 3", Arc::clone(&barrier)).await?;
+    let flags = format!("--max-txn-ops 2 --command-timeout 1m --dial-timeout 1m --endpoints {proxy}");
+    let line = format!("cairn undo /shop/ --to {good} --seen {} --yes {flags}", good + 1);
+    let mut undo = tokio::task::spawn_blocking(move || run(&line));
+    tokio::select! {
+        _ = barrier.wait() => {}
+        ran = &mut undo => anyhow::bail!("nothing was written: {ran:?}"),
+    }
+    // Key 2 is back, and the request for key 3 is under way.
+    put(client, "/shop/4", "value 4").await?;
+    put(client, "/shop/new", "v").await?;
+    barrier.wait().await;
+    let report = undo.await??.ok()?;
+    assert_eq!(count(client, "/shop/").await?, 6);
+    run(&printed_after(&report, "To undo this undo: ")?)?.ok()?;
+    let left = Vec::from_iter(shop(client, 0).await?.into_keys());
+    assert_eq!(left, ["/shop/1", "/shop/4", "/shop/new"].map(str::as_bytes));
+    let wider = printed_after(&report, " instead: ")?;
+    ensure!(report.contains("leaves 2 keys") && !wider.contains("--yes"), "{report}");
+    ensure!(run(&wider)?.ok()?.contains("3 deleted"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_survives_a_restart_at_its_question_and_names_what_it_skips() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    for key in ["/shop/1", "/shop/2"] {
+        put(client, key, "bad").await?;
+    }
+    let flags = format!("--command-timeout 1m --dial-timeout 1m --endpoints {}", server.endpoint());
+    let undo = until_question(&format!("cairn undo /shop/ --to 1 {flags}"))?;
+    put(client, "/shop/2", "later").await?;
+    let server = server.kill()?.start()?;
+    let ran = type_and_wait(undo, "y\n")?;
+    ensure!(
+        ran.code == 1 && ran.out.contains("/shop/2  (written later)") && !ran.out.contains("/shop/1"),
+        "{ran:?}"
+    );
+    assert_eq!(Vec::from_iter(shop(&mut server.client().await?, 0).await?.into_keys()), [b"/shop/2"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_printed_command_adapts_to_the_limits_of_the_members() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--max-txn-ops=1", "--max-request-bytes=4000000"])?;
+    let client = &mut server.client().await?;
+    for (name, size) in [("1", 1), ("2", 1), ("3", 1), ("4", 2_200_000), ("5", 1)] {
+        put(client, format!("/shop/{name}"), &"x".repeat(size)).await?;
+    }
+    client.delete("/shop/", Some(DeleteOptions::new().with_prefix())).await?;
+    let log = run(&format!("cairn log -n 1 --command-timeout 1m --endpoints {}", server.endpoint()))?.ok()?;
+    let line = printed_after(&log, "undo: ")?;
+    run(&format!("{line} --max-request-bytes 100000"))?.fails_with("1 key is too large")?;
+    assert_eq!(count(client, "/shop/").await?, 4);
+    run(&line)?.ok()?;
+    assert_eq!(count(client, "/shop/").await?, 5);
+    Ok(())
 }

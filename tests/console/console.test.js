@@ -432,7 +432,9 @@ test('printed commands work when they are pasted', async (t) => {
   await page.goto(`${member.url}/console/#log`);
   await sees(page, 'deleted 2 keys');
   const [revocation, , deletion, change] = await page.locator('details code').allTextContents();
-  for (const line of [revocation, deletion, change]) paste(line.replace('cairn undo', 'cairn undo --yes'));
+  const confirmed = (/** @type {string} */ line) => line.replace('cairn undo', 'cairn undo --yes');
+  assert.throws(() => paste(confirmed(revocation)), /the lease is gone/);
+  for (const line of [`${revocation} --without-lease`, deletion, change]) paste(confirmed(line));
   for (const key of [...keys, 'leased']) {
     assert.equal((await member.call('kv/range', { key: base64(key) })).kvs[0].value, base64('first'), key);
   }
@@ -449,6 +451,20 @@ test('printed commands work when they are pasted', async (t) => {
     const printed = paste(await page.locator('footer code').getByText(`cairn ${command}`).textContent());
     assert.ok(printed.includes(output), `${place}: ${printed}`);
   }
+});
+
+test('damaged data is marked, and a truncated Secret is masked', async (t) => {
+  const [member] = await cluster(t, 1);
+  await member.put('cut', '{"kind":"Secret","data":{"password":"hunter2');
+  const page = await visit(t);
+  await page.goto(`${member.url}/console/#key:cut`);
+  await sees(page, 'may be a Secret');
+  assert.ok(!(await page.content()).includes('hunter2'));
+  const { header } = await member.call('maintenance/status', {});
+  await member.call('maintenance/alarm', { action: 'ACTIVATE', alarm: 'CORRUPT', memberID: header.member_id });
+  await page.goto(`${member.url}/console/#cluster`);
+  await sees(page, 'What it shows may be wrong');
+  await pictures(page, 'corrupt');
 });
 
 test('root edits, deletes and restores a key', async (t) => {

@@ -4,6 +4,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `cluster` | connects to the named cluster, checks its identity, and knows whether answers are current |
+//! | `landmark` | recognizes the cluster's history on a new connection |
 //! | `moment` | revisions and times in flags |
 //! | `sheet`, `shell` | prints tables, keys and sizes; prints commands for pasting |
 //! | `overview` | `status`: all members on one screen |
@@ -21,6 +22,7 @@ pub(crate) mod backup_now;
 mod budget;
 mod cluster;
 mod differences;
+mod landmark;
 mod log;
 mod moment;
 mod overview;
@@ -169,7 +171,12 @@ static COMMANDS: &[Command] = &[
             text("separator", "separator between levels, instead of a slash"),
             switch("all", "also show individual keys"),
             switch("largest", "list the biggest keys instead of folders"),
-            flag("limit", Kind::Uint32, "0", "show only this many of the biggest rows (20 with --largest)"),
+            flag(
+                "limit",
+                Kind::Uint32,
+                "0",
+                "show only this many of the biggest rows, or all for 0 (20 with --largest)",
+            ),
         ],
         run: Some(|call| Box::pin(usage::du(call))),
         ..Command::NONE
@@ -177,6 +184,7 @@ static COMMANDS: &[Command] = &[
     Command {
         usage: "find <text> [prefix]",
         short: "Lists the keys whose name contains a text, ignoring case",
+        long: "With a prefix, only the part of each name after that prefix is searched.",
         flags: &[flag("limit", Kind::Uint32, "100", "maximum number of keys, or 0 for all")],
         run: Some(|call| Box::pin(usage::find(call))),
         ..Command::NONE
@@ -253,8 +261,13 @@ static COMMANDS: &[Command] = &[
             switch("dry-run", "only print the plan, also on a terminal"),
             int("seen", "the revision at which the plan was made; later writes stay"),
             text("plan", "the checksum of the plan in a printed command; refuses another history"),
+            text("only", "only undo these revisions, such as 5-9,12; keys that the others changed stay"),
+            text("written", "the revisions that earlier runs wrote, in a command that resumes an undo"),
             text("overwrite", "a key to put back even if it was written later or is a lock; can be repeated"),
-            switch("without-lease", "put back keys whose lease is gone; they will not expire"),
+            switch(
+                "without-lease",
+                "put back keys whose lease is gone; they may be locks, and will not expire",
+            ),
             switch(
                 "include-leased",
                 "also write keys that have or would get a live lease; they may be locks",
@@ -264,7 +277,12 @@ static COMMANDS: &[Command] = &[
             text("key-file", "encryption key of the backups (default $ETCD_BACKUP_KEY_FILE)"),
             text("backup-cluster", "use the backups of the cluster with this ID instead of this cluster's"),
             text("life", "life of the cluster in the backups, if several have the moment"),
-            flag("max-txn-ops", Kind::Uint32, "128", "--max-txn-ops of the members"),
+            flag(
+                "max-txn-ops",
+                Kind::Uint32,
+                "128",
+                "the most operations in a transaction; lowered if the members refuse it",
+            ),
         ],
         run: Some(|call| Box::pin(undo::undo(call))),
         ..Command::NONE

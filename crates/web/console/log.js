@@ -9,6 +9,9 @@ import { address, count, counted, dateTime, id, name, prefixEnd, visible } from 
 
 const ENTRIES = 50;
 
+const LOST_LEASE =
+  'These keys had a lease and may be locks. They come back only if you add --without-lease, and then never expire.';
+
 /** The most requests for one page: a response can be empty although older entries exist. */
 const REQUESTS = 10;
 
@@ -118,11 +121,11 @@ function author({ author, lease, lease_expired }) {
 function undo({ revision, plan = 0, only_locks, lease }, prefix, total) {
   if (only_locks) return [h('p', { class: 'faint' }, 'These keys belong to locks or elections, which undo skips.')];
   const words = [
-    ...['cairn', 'undo', ...(total === 1 ? ['--exact'] : []), ...(lease ? ['--without-lease'] : [])],
+    ...['cairn', 'undo', ...(total === 1 ? ['--exact'] : [])],
     ...['--to', String(Number(revision) - 1), '--seen', revision, '--plan', plan.toString(16).padStart(8, '0')],
   ];
   return [
-    lease && h('p', {}, 'The lease no longer exists, so the restored keys will never expire.'),
+    lease && h('p', {}, LOST_LEASE),
     h('p', { class: 'faint' }, 'This command shows the plan and asks before it writes:'),
     h('div', { class: 'command' }, ...commandLine({ words, operands: [prefix] })),
   ];

@@ -32,6 +32,18 @@ const POLL = 1000;
 const RETRY = 3;
 
 const NO_LEADER = 'This member has no leader. What it shows may be out of date.';
+const DAMAGED = 'An alarm reports that the data of this member may be corrupt. What it shows may be wrong.';
+
+/**
+ * Why the member's data cannot be trusted; empty if it can. An alarm for member 0 means that members differ, and that it is
+ * not known which one is damaged.
+ * @param {{ header?: { member_id?: string }, leader?: string, errors?: string[] }} status
+ */
+function doubt({ header, leader, errors = [] }) {
+  const alarm = new RegExp(`^memberID:(0|${header?.member_id}) alarm:(CORRUPT|REPAIR_BLOCKED)`);
+  if (errors.some((error) => alarm.test(error))) return DAMAGED;
+  return leader ? '' : NO_LEADER;
+}
 
 const element = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
 const main = element('main');
@@ -105,15 +117,15 @@ async function keepShowing(place, signal) {
     let interval = screen.every(place);
     try {
       // The version is read first, so that no change after the load is missed.
-      const [{ leader }] = await Promise.all([call('maintenance/status', {}, signal), loadSession(signal)]);
+      const [status] = await Promise.all([call('maintenance/status', {}, signal), loadSession(signal)]);
       version = await versionOf();
       // Without a leader the screen takes seconds to load, or fails.
-      if (!leader && !signal.aborted) element('notice').textContent = NO_LEADER;
+      if (!status.leader && !signal.aborted) element('notice').textContent = doubt(status);
       const content = await screen.show(place, signal);
       if (signal.aborted) return;
       show(content, isNew);
       isNew = false;
-      element('notice').textContent = leader ? '' : NO_LEADER;
+      element('notice').textContent = doubt(status);
     } catch (error) {
       if (signal.aborted) return;
       fail(error, isNew);

@@ -3,8 +3,9 @@
 //! Three rules are enforced here, for all commands:
 //!
 //! - *One cluster.* A connection is used only after the member behind it has reported the right cluster ID. A broken connection is
-//!   not opened again silently: its replacement is checked, too.
-//! - *Current answers.* The member confirms with a quorum that it is up to date. Otherwise [`Cluster::finish`] fails.
+//!   not opened again silently: its replacement is checked, too, and must have the command's [`Landmark`]s.
+//! - *Current answers.* The member confirms with a quorum that it is up to date, and its data is not known to be damaged. Otherwise
+//!   [`Cluster::finish`] fails.
 //! - *No waiting for a frozen endpoint.* All endpoints are tried at once, and the command uses one that responds.
 
 use std::cell::RefCell;
@@ -20,6 +21,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
+use super::landmark::Landmark;
 use super::shell;
 use crate::client::calls::Question;
 use crate::client::{Client, Error, Settings};
@@ -33,13 +35,27 @@ const IDENTITY_GRACE: Duration = Duration::from_millis(250);
 /// How much longer than the fastest member the others may take before they count as silent.
 const MEMBER_GRACE: Duration = Duration::from_secs(1);
 
+/// Why the data of a member cannot be called current.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Doubt {
+    /// An alarm names the member, or it has found damage itself.
+    Damaged,
+    /// Members have different data, and no majority shows which one is damaged.
+    Disputed,
+    NoQuorum,
+}
+
 /// A connection to one member, whose identity is known.
 #[derive(Clone)]
 pub(super) struct Link {
     pub(super) endpoint: String,
     pub(super) client: Client,
+    pub(super) timeout: Duration,
     status: StatusResponse,
-    timeout: Duration,
+    /// False if the member was asked to confirm with a quorum that it is up to date, and could not.
+    has_quorum: bool,
+    /// Whether the member has found damage in its data. There may be no alarm for that.
+    is_damaged: bool,
 }
 
 impl Link {
@@ -61,7 +77,10 @@ impl Link {
             };
             let client = connected.map_err(|error| login_failure(endpoint, &error))?;
             match client.ask(StatusRequest {}, Some(Instant::now() + timeout)).await {
-                Ok(status) => Ok(Link { endpoint: endpoint.to_owned(), client, status, timeout }),
+                Ok(status) => {
+                    let endpoint = endpoint.to_owned();
+                    Ok(Link { endpoint, client, timeout, status, has_quorum: true, is_damaged: false })
+                }
                 Err(Error::Late) => Err(Failure::new(ERROR, silence(endpoint))),
                 Err(error) => Err(failure(error)),
             }
@@ -86,23 +105,47 @@ impl Link {
         self.status.is_learner
     }
 
+    /// The most serious reason not to trust the member's data.
+    pub(super) fn doubt(&self) -> Option<Doubt> {
+        // A status lists the alarms as text. Unlike the list of alarms, it needs no quorum and no permission.
+        let has_alarm = |member: u64, kind: &str| {
+            self.status.errors.iter().any(|error| error.trim() == format!("memberID:{member} alarm:{kind}"))
+        };
+        let id = self.header().member_id;
+        if self.is_damaged || has_alarm(id, "CORRUPT") || has_alarm(id, "REPAIR_BLOCKED") {
+            Some(Doubt::Damaged)
+        } else if has_alarm(0, "CORRUPT")
+            || self.status.errors.iter().any(|error| error.trim() == "alarm:CORRUPT")
+        {
+            Some(Doubt::Disputed)
+        } else {
+            (!self.has_quorum).then_some(Doubt::NoQuorum)
+        }
+    }
+
     /// Sends a request, with the whole `--command-timeout`.
     pub(super) async fn ask<Q: Question>(&self, request: Q) -> Result<Q::Answer, Error> {
         self.client.ask(request, Some(Instant::now() + self.timeout)).await
     }
 
-    /// Waits until the member has applied everything that was committed before. False if it cannot reach a quorum.
-    async fn catch_up(&mut self) -> Result<bool, Failure> {
-        let confirmed = match self.is_learner() {
-            // A learner refuses etcd's linearizable requests.
-            true => self.ask(empty_log()).await.map(drop),
-            false => self.ask(MemberListRequest { linearizable: true }).await.map(drop),
+    /// Waits until the member has applied everything that was committed before, and finds out what [`Link::doubt`] needs.
+    async fn catch_up(&mut self) -> Result<(), Failure> {
+        let confirming = async {
+            match self.is_learner() {
+                // A learner refuses etcd's linearizable requests.
+                true => self.ask(empty_log()).await.map(drop),
+                false => self.ask(MemberListRequest { linearizable: true }).await.map(drop),
+            }
         };
-        let is_current = match confirmed {
+        let (confirmed, overview) = tokio::join!(confirming, self.ask(OverviewRequest {}));
+        let is_confirmed = match confirmed {
             Err(error) if error.is(api::Error::PermissionDenied) => return Err(failure(error)),
             confirmed => confirmed.is_ok(),
         };
-        Ok(self.ask(StatusRequest {}).await.map(|status| self.status = status).is_ok() && is_current)
+        self.is_damaged = overview.is_ok_and(|overview| overview.is_damaged);
+        let has_status = self.ask(StatusRequest {}).await.map(|status| self.status = status).is_ok();
+        self.has_quorum = is_confirmed && has_status;
+        Ok(())
     }
 
     /// How many of Cairn's own RPCs the member has: 0 for etcd, 1 for a release without `Log`, and 2 for all.
@@ -179,8 +222,6 @@ pub(super) struct Cluster {
     pub(super) id: u64,
     /// The current revision when the command began.
     pub(super) revision: i64,
-    /// False if no named member could reach a quorum.
-    pub(super) is_current: bool,
     pub(super) output: Output,
     pub(super) settings: Settings,
     pub(super) timeout: Duration,
@@ -188,6 +229,8 @@ pub(super) struct Cluster {
     is_patient: bool,
     needs: Needs,
     link: RefCell<Link>,
+    /// What every new connection must have.
+    landmarks: RefCell<Vec<Landmark>>,
     /// The IDs of the members behind the named endpoints, as far as they responded.
     named: Vec<(String, u64)>,
     /// The flags that lead a printed command to this cluster.
@@ -222,21 +265,25 @@ impl Cluster {
         // Failed attempts are not logged: their result is reported once.
         let report = if call.flags.is_set("debug") { settings.report } else { |_: &FailedAttempt<'_>| {} };
         let user_agent = format!("cairn-{}/{}", call.name, env!("CARGO_PKG_VERSION"));
-        let settings = Settings { report, user_agent, ..settings };
+        let mut settings = Settings { report, user_agent, ..settings };
+        // The members decide how large a value can be.
+        if call.flags.int("max-request-bytes") <= 0 {
+            settings.max_request_bytes = i32::MAX as usize;
+        }
         let timeout = call.timeout();
-        let Chosen { link, is_current, named } = choose(&settings, timeout, wanted, needs).await?;
+        let Chosen { link, named } = choose(&settings, timeout, wanted, needs).await?;
         let ResponseHeader { cluster_id: id, revision, .. } = link.header();
         let endpoints = shell::word(settings.endpoints.join(",").as_bytes());
         Ok(Cluster {
             id,
             revision,
-            is_current,
             output,
             settings,
             timeout,
             is_patient: call.flags.is_given("command-timeout"),
             needs,
             link: RefCell::new(link),
+            landmarks: RefCell::default(),
             named,
             flags: format!("--cluster-id {id:x} --endpoints {endpoints}{given}"),
         })
@@ -253,33 +300,121 @@ impl Cluster {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };
-        if !error.is_unavailable() || !self.is_current {
+        if !error.is_unavailable() || self.link().doubt().is_some() {
             return Err(error);
         }
-        match choose(&self.settings, self.timeout, Some(self.id), self.needs).await {
-            // A cluster with the same ID and an older revision is another one, or has been restored.
-            Ok(Chosen { link, is_current: true, .. }) if link.header().revision >= self.revision => {
-                self.link.replace(link.clone());
-                link.ask(request).await
-            }
-            Ok(_) => Err(error),
+        match self.reconnect().await {
+            Ok(true) => self.link().ask(request).await,
+            Ok(false) => Err(error),
             Err(failure) => Err(Error::Settings(failure.message.unwrap_or_default())),
         }
     }
 
-    /// Fails unless the member in use is up to date. For commands that are useless or harmful with old data.
+    /// Replaces the connection by one to a member with current data and the same history. False if no member is current.
+    async fn reconnect(&self) -> Result<bool, Failure> {
+        let Chosen { link, .. } = choose(&self.settings, self.timeout, Some(self.id), self.needs).await?;
+        if link.doubt().is_some() {
+            return Ok(false);
+        }
+        self.check_history(&link, true).await?;
+        self.link.replace(link);
+        Ok(true)
+    }
+
+    /// Makes every new connection prove that it has this landmark. It replaces an earlier one of its kind.
+    pub(super) fn remember(&self, landmark: Landmark) {
+        let mut landmarks = self.landmarks.borrow_mut();
+        landmarks.retain(|other| std::mem::discriminant(other) != std::mem::discriminant(&landmark));
+        landmarks.push(landmark);
+    }
+
+    /// Remembers the landmark of a revision, for a command that may run long enough to reconnect.
+    pub(super) async fn remember_revision(&self, revision: i64) {
+        if let Some(landmark) = Landmark::change(&self.link(), revision).await {
+            self.remember(landmark);
+        }
+    }
+
+    /// Fails unless the member has the landmarks. A connection that stayed open is not refused because they are compacted.
+    async fn check_history(&self, link: &Link, is_new: bool) -> Result<(), Failure> {
+        let refusal = |why: &str| Err(Failure::new(ERROR, format!("{} {why}", link.endpoint)));
+        let other = "now leads to a cluster with the same ID but another history, such as a restored copy";
+        if link.header().revision < self.revision {
+            return refusal(other);
+        }
+        let landmarks = self.landmarks.borrow().clone();
+        for landmark in landmarks {
+            match landmark.is_at(link).await {
+                Ok(true) => {}
+                Err(error) if error.is(api::Error::Compacted) => {
+                    if is_new && landmark.is_required() {
+                        return refusal(
+                            "was reconnected, and the revisions that identify the cluster are compacted",
+                        );
+                    }
+                }
+                Err(error) if !error.is(api::Error::FutureRev) => return Err(failure(error)),
+                _ => return refusal(other),
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks again that the member is of this cluster and not damaged, and changes to another member if it is damaged.
+    pub(super) async fn refresh(&self) -> Result<(), Failure> {
+        let status = self.ask(StatusRequest {}).await.map_err(failure)?;
+        check_identities(&[(self.link().endpoint, status.header.unwrap_or_default())], Some(self.id))?;
+        self.link.borrow_mut().status.errors = status.errors;
+        if self.link().doubt().is_some() {
+            self.reconnect().await?;
+        }
+        self.unless_current("the command has stopped")
+    }
+
+    /// As [`Cluster::refresh`], and checks the landmarks, too: behind a proxy, an open connection can lead elsewhere.
+    pub(super) async fn verify(&self) -> Result<(), Failure> {
+        self.refresh().await?;
+        self.check_history(&self.link(), false).await
+    }
+
+    /// False if no named member could reach a quorum.
+    pub(super) fn has_quorum(&self) -> bool {
+        self.link.borrow().has_quorum
+    }
+
+    /// Fails without a quorum. For commands that do not use the member's data.
     pub(super) fn require_quorum(&self) -> Result<(), Failure> {
+        if self.has_quorum() { Ok(()) } else { self.require_current() }
+    }
+
+    /// Fails unless the data of the member in use is current. For commands that are useless or harmful with other data.
+    pub(super) fn require_current(&self) -> Result<(), Failure> {
         self.unless_current("nothing was done")
     }
 
     /// The result of a command that has printed its answer.
     pub(super) fn finish(&self) -> Result<(), Failure> {
-        self.unless_current("this answer may be out of date")
+        let is_old = self.link().doubt() == Some(Doubt::NoQuorum);
+        self.unless_current(if is_old {
+            "this answer may be out of date"
+        } else {
+            "this answer may be wrong"
+        })
     }
 
     fn unless_current(&self, consequence: &str) -> Result<(), Failure> {
-        let message = || format!("{consequence}: {} cannot reach a quorum", self.link().endpoint);
-        if self.is_current { Ok(()) } else { Err(Failure::new(ERROR, message())) }
+        let link = self.link();
+        let why = match link.doubt() {
+            None => return Ok(()),
+            Some(Doubt::NoQuorum) => "cannot reach a quorum",
+            Some(Doubt::Damaged) => {
+                "has corrupt data (see `cairn status`); add another member to --endpoints"
+            }
+            Some(Doubt::Disputed) => {
+                "may have corrupt data: members differ (alarm CORRUPT; see `cairn status`)"
+            }
+        };
+        Err(Failure::new(ERROR, format!("{consequence}: {} {why}", link.endpoint)))
     }
 
     /// The member list of the member in use.
@@ -370,11 +505,10 @@ impl Cluster {
 
 struct Chosen {
     link: Link,
-    is_current: bool,
     named: Vec<(String, u64)>,
 }
 
-/// Tries all endpoints, and returns the most capable one that is up to date, or else the one with the newest data.
+/// Tries all endpoints, and returns the most capable one that is up to date and undamaged, or else the one with the newest data.
 async fn choose(
     settings: &Settings,
     timeout: Duration,
@@ -389,25 +523,27 @@ async fn choose(
         if needs == Needs::Voter && link.is_learner() {
             return Err(Failure::new(ERROR, learner_refusal(endpoint, "write")));
         }
-        let is_current = !needs_quorum || link.catch_up().await?;
-        let has_choice = needs_quorum && is_current && settings.endpoints.len() > 1;
+        if needs_quorum {
+            link.catch_up().await?;
+        }
+        let has_choice = needs_quorum && link.has_quorum && settings.endpoints.len() > 1;
         let abilities = if has_choice { link.abilities().await } else { 0 };
-        Ok::<_, Failure>((link, is_current, abilities))
+        Ok::<_, Failure>((link, abilities))
     });
-    let results = gather(attempts, |result| matches!(result, Ok((_, true, _))), |_| IDENTITY_GRACE).await;
+    let is_good = |result: &Result<(Link, u8), Failure>| {
+        result.as_ref().is_ok_and(|(link, _)| link.has_quorum && link.doubt() != Some(Doubt::Damaged))
+    };
+    let results = gather(attempts, is_good, |_| IDENTITY_GRACE).await;
     let identities = identities.take();
     check_identities(&identities, wanted)?;
     let named = identities.into_iter().map(|(endpoint, header)| (endpoint, header.member_id)).collect();
     // Of equal ones the last is the maximum, so this prefers the endpoint that was named first.
-    let best =
-        results.iter().flatten().flatten().rev().max_by_key(
-            |(link, is_current, abilities)| match is_current {
-                true => (true, i64::from(!link.is_learner()), *abilities),
-                false => (false, link.header().revision, 0),
-            },
-        );
-    if let Some((link, is_current, _)) = best {
-        return Ok(Chosen { link: link.clone(), is_current: *is_current, named });
+    let best = results.iter().flatten().flatten().rev().max_by_key(|(link, abilities)| {
+        let rank = if link.has_quorum { i64::from(!link.is_learner()) } else { link.header().revision };
+        (link.has_quorum, link.doubt() != Some(Doubt::Damaged), rank, *abilities)
+    });
+    if let Some((link, _)) = best {
+        return Ok(Chosen { link: link.clone(), named });
     }
     let failures: Vec<Failure> = results.into_iter().flatten().filter_map(Result::err).collect();
     let code = failures.iter().map(|failure| failure.code).min().unwrap_or(BAD_CONNECTION);

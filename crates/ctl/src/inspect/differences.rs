@@ -8,7 +8,7 @@ use futures_util::stream;
 use go::{quote, text};
 use tokio::time::timeout;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, Doubt, Link};
 use super::moment::{self, Typed};
 use super::sheet;
 use crate::client::Error;
@@ -30,24 +30,35 @@ pub(super) fn range(prefix: &Bytes, is_exact: bool) -> (Bytes, Bytes) {
 pub(super) async fn visit(
     cluster: &Cluster,
     request: DiffRequest,
-    mut visit: impl FnMut(Vec<Difference>) -> Result<(), Failure>,
+    visit: impl FnMut(Vec<Difference>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let client = cluster.link().client;
-    let reading = async {
-        let opening = client.open::<_, DiffResponse>("/cairnpb.Inspect/Diff", stream::iter([request]), false);
-        let mut parts = timeout(cluster.timeout, opening).await.map_err(|_| Error::Late)??;
-        loop {
-            let next = timeout(cluster.timeout, parts.message()).await.map_err(|_| Error::Late)?;
-            let Some(part) = next.map_err(Error::Refused)? else { return Ok::<_, Error>(Ok(())) };
-            if let Err(failure) = visit(part.differences) {
-                return Ok(Err(failure));
-            }
-        }
-    };
-    match reading.await {
+    match read(&cluster.link(), request, visit).await {
         Ok(visited) => visited,
         Err(error) => Err(moment::out_of_range(cluster, error).await),
     }
+}
+
+/// As [`visit`], on one connection. The inner result is that of `visit`, whose first error stops the reading.
+pub(super) async fn read<E>(
+    link: &Link,
+    request: DiffRequest,
+    mut visit: impl FnMut(Vec<Difference>) -> Result<(), E>,
+) -> Result<Result<(), E>, Error> {
+    let opening =
+        link.client.open::<_, DiffResponse>("/cairnpb.Inspect/Diff", stream::iter([request]), false);
+    let mut parts = timeout(link.timeout, opening).await.map_err(|_| Error::Late)??;
+    loop {
+        let next = timeout(link.timeout, parts.message()).await.map_err(|_| Error::Late)?;
+        let Some(part) = next.map_err(Error::Refused)? else { return Ok(Ok(())) };
+        if let Err(stop) = visit(part.differences) {
+            return Ok(Err(stop));
+        }
+    }
+}
+
+/// The key that differs.
+pub(super) fn key(difference: &Difference) -> Option<&Bytes> {
+    difference.before.as_ref().or(difference.after.as_ref()).map(|pair| &pair.key)
 }
 
 pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
@@ -69,8 +80,9 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
         false => output::text(&shown(&part, &call)),
     })
     .await?;
-    // Two past revisions are the same on every member that has them.
-    if to_revision == 0 || call.flags.text("to").parse::<i64>().is_err() { cluster.finish() } else { Ok(()) }
+    // Two past revisions are the same on every undamaged member that has them.
+    let is_fixed = to_revision != 0 && call.flags.text("to").parse::<i64>().is_ok();
+    if is_fixed && cluster.link().doubt() == Some(Doubt::NoQuorum) { Ok(()) } else { cluster.finish() }
 }
 
 /// Whether a key is the same for its readers: it may have been written again with the same value.
@@ -91,6 +103,16 @@ fn shown(differences: &[Difference], call: &Call) -> String {
         text += &format!("{sign} {}\n", sheet::key(&pair.key));
         if !call.flags.is_set("values") {
             continue;
+        }
+        if let (Some(before), Some(after)) = (before, after)
+            && before.lease != after.lease
+        {
+            let [old, new] = [before.lease, after.lease]
+                .map(|lease| if lease == 0 { "no lease".to_owned() } else { format!("lease {lease:016x}") });
+            text += &format!("    - ({old})\n    + ({new})\n");
+            if before.value == after.value {
+                continue;
+            }
         }
         let [old, new] = [before, after].map(|side| side.as_ref().map_or(&[][..], |pair| &pair.value));
         match object_diff(old, new, call) {

@@ -42,7 +42,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("--follow and --until contradict each other"));
     }
     let cluster = Cluster::connect(&mut call).await?;
-    cluster.require_quorum()?;
+    cluster.require_current()?;
     let typed =
         |flag| Some(Typed { flag, text: call.flags.text(flag) }).filter(|typed| !typed.text.is_empty());
     let since = match typed("since") {
@@ -77,6 +77,9 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         unreachable: BTreeSet::new(),
     };
     let request = LogRequest { key, range_end, to_revision, ..LogRequest::default() };
+    if follows {
+        cluster.remember_revision(cluster.revision).await;
+    }
     let mut backlog = Vec::new();
     let end = read_back(&mut printer, request.clone(), since, limit, follows.then_some(&mut backlog)).await?;
     backlog.iter().rev().try_for_each(|entry| printer.print(entry))?;
@@ -162,6 +165,7 @@ async fn follow(printer: &mut Printer<'_>, mut request: LogRequest) -> Result<()
     request.oldest_first = true;
     let polling = async {
         loop {
+            printer.cluster.refresh().await?;
             let page = printer.ask(request.clone()).await?;
             if page.compact_revision >= request.from_revision {
                 let gap = compacted(page.compact_revision);
@@ -176,7 +180,11 @@ async fn follow(printer: &mut Printer<'_>, mut request: LogRequest) -> Result<()
             }
             // New revisions are read one poll later, when the members that served them have recorded their authors.
             request.from_revision = request.from_revision.max(request.to_revision + 1);
-            request.to_revision = page.header.unwrap_or_default().revision;
+            let newest = page.header.unwrap_or_default().revision;
+            if newest > request.to_revision {
+                printer.cluster.remember_revision(newest).await;
+            }
+            request.to_revision = newest;
             tokio::time::sleep(POLL).await;
         }
     };
@@ -240,22 +248,24 @@ impl Printer<'_> {
             let more = keys(entry) - entry.keys.len() as i64;
             text.extend((more > 0).then(|| format!("    and {} more\n", sheet::number(more))));
         }
+        if undo.is_some() && entry.lease != 0 {
+            text += "    Leased keys may be locks. They come back only if you add --without-lease, and then never expire.\n";
+        }
         text.extend(undo.map(|undo| format!("    undo: {undo}\n")));
         output::text(&text)
     }
 
     /// The command that undoes an entry. On a terminal it asks first.
     fn undo(&self, entry: &LogEntry) -> Option<String> {
-        let has_lost_lease = entry.lease != 0;
         let line = UndoLine {
             prefix: &entry.prefix,
             is_exact: keys(entry) == 1,
             to: entry.revision - 1,
             seen: entry.revision,
             plan: entry.plan,
-            flags: has_lost_lease.then(|| "--without-lease".to_owned()).into_iter().collect(),
+            flags: Vec::new(),
             // Keys that come back without their lease stay forever, which needs a decision.
-            is_confirmed: !has_lost_lease && !io::stdout().is_terminal(),
+            is_confirmed: entry.lease == 0 && !io::stdout().is_terminal(),
         };
         (!entry.only_locks).then(|| line.text(self.cluster))
     }

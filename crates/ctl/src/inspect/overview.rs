@@ -69,7 +69,7 @@ async fn ask_all(cluster: &Cluster) -> Result<Vec<Asked>, Failure> {
 
 /// Why the cluster cannot serve reads and writes through the named endpoints; none if it can.
 async fn outage(cluster: &Cluster, first: &OverviewResponse, asked: &[Asked]) -> Option<String> {
-    if !cluster.is_current {
+    if !cluster.has_quorum() {
         let why = if leader(asked).is_none() { "there is no leader, and " } else { "" };
         return Some(format!("{why}{} cannot reach a quorum", cluster.link().endpoint));
     }

@@ -35,7 +35,7 @@ impl UndoLine<'_> {
 /// The flags on a command line that another command needs to connect in the same way, each after a space. Passwords and tokens are
 /// left out.
 pub(super) fn connection_flags(flags: &Flags) -> String {
-    const NAMES: [&str; 9] = [
+    const NAMES: [&str; 15] = [
         "cacert",
         "cert",
         "key",
@@ -45,6 +45,12 @@ pub(super) fn connection_flags(flags: &Flags) -> String {
         "insecure-discovery",
         "discovery-srv",
         "discovery-srv-name",
+        "dial-timeout",
+        "command-timeout",
+        "keepalive-time",
+        "keepalive-timeout",
+        "max-request-bytes",
+        "max-recv-bytes",
     ];
     let flag = |name: &str| {
         let value = match flags.text(name) {
@@ -98,6 +104,7 @@ mod tests {
             connection_flags(&flags)
         };
         assert_eq!(printed("--user root:secret --cacert ca.pem -w json"), " --cacert=ca.pem --user=root");
+        assert_eq!(printed("--max-recv-bytes 9 --dial-timeout 1s"), " --dial-timeout=1s --max-recv-bytes=9");
         assert_eq!(printed("--user root --password secret --auth-jwt-token secret"), " --user=root");
     }
 }

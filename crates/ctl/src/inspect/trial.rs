@@ -8,6 +8,7 @@ use api::cairnpb::OverviewResponse;
 use api::etcdserverpb::{
     HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest,
 };
+use api::limits::CERTIFICATE_NOTICE;
 use futures_util::future::{join, join_all};
 use go::json_string;
 
@@ -31,8 +32,6 @@ const LONG_LEASE: i64 = 120;
 const FAST_SYNC: f64 = 0.016;
 /// How far clocks may lie apart, in milliseconds.
 const CLOCKS: i64 = 500;
-/// How long before its end a certificate should be replaced, in seconds.
-const CERTIFICATE: i64 = 30 * 86_400;
 /// How often data is compared until all members have compacted to the same revision.
 const COMPARISONS: usize = 5;
 
@@ -83,7 +82,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
             check: "writes",
             seen: String::new(),
             wrong: vec![format!("{} accepts none: {why}", first.name)],
-            advice: if cluster.is_current {
+            advice: if cluster.has_quorum() {
                 "`cairn status` shows alarms, and what to do about them."
             } else {
                 "More than half of the voting members must run and reach each other: start those that do not respond."
@@ -108,7 +107,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         }
         findings.push(finding);
     }
-    findings.push(certificates(&members).await);
+    findings.push(certificates(&call, &members).await);
     match output.format {
         Format::Json => output::line(&json(&findings))?,
         _ => text(&plain(&findings))?,
@@ -352,23 +351,42 @@ fn clocks(members: &[&Member]) -> Finding {
     }
 }
 
-async fn certificates(members: &[Member]) -> Finding {
-    let ends = join_all(members.iter().map(|member| member.client.certificate_end())).await;
-    let known: Vec<(&Member, i64)> =
-        members.iter().zip(ends).filter_map(|(member, end)| Some((member, end?))).collect();
-    let first = known.iter().map(|(_, end)| *end).min();
-    let soon = known.iter().filter(|(_, end)| end - now() < CERTIFICATE);
+/// Checks the files that each member reports, the certificate that it presents, and the files of this command.
+async fn certificates(call: &Call, members: &[Member]) -> Finding {
+    let presented = join_all(members.iter().map(|member| member.client.certificate_end())).await;
+    let uses_tls = presented.iter().any(Option::is_some);
+    let (mut known, mut unreported) = (Vec::new(), Vec::new());
+    for (Member { name, overview, .. }, presented) in members.iter().zip(presented) {
+        let reported = overview.certificates.as_ref().map_or(&[][..], |all| &all.expiries);
+        known.extend(reported.iter().map(|one| (one.time, format!("{name}: the {}", one.description))));
+        // A proxy can present another one.
+        let other = presented.filter(|time| reported.iter().all(|one| one.time != *time));
+        known.extend(other.map(|time| (time, format!("{name}: the certificate at its client address"))));
+        unreported.extend(overview.certificates.is_none().then_some(name.as_str()));
+    }
+    let file = |flag| Some(call.flags.text(flag)).filter(|file| uses_tls && !file.is_empty()).map(Into::into);
+    let own =
+        tls::Settings { cert_file: file("cert"), trusted_ca_file: file("cacert"), ..Default::default() };
+    let own = tls::CertificateFiles::of(&own).expiries(now());
+    known.extend(own.iter().map(|one| (one.time, format!("this command's {one}"))));
+    let mut seen = match known.iter().map(|(time, _)| *time).min() {
+        Some(first) => format!("the first ends {}", sheet::time(first)),
+        None => "clients connect without TLS".to_owned(),
+    };
+    if !unreported.is_empty() {
+        seen += &format!("; peer certificates and CAs are not reported by {}", unreported.join(", "));
+    }
+    let soon = known.iter().filter(|(time, _)| time - now() < CERTIFICATE_NOTICE);
+    let wrong = soon.map(|(time, what)| match usize::try_from(time - now()) {
+        Ok(left) => {
+            format!("{what} ends in {}, {}", sheet::count(left / 86_400, "day", "days"), sheet::time(*time))
+        }
+        Err(_) => format!("{what} ended {}", sheet::time(*time)),
+    });
     Finding {
         check: "certificates",
-        seen: first.map_or("clients connect without TLS".to_owned(), |end| {
-            format!("the first ends {}", sheet::time(end))
-        }),
-        wrong: soon
-            .map(|(member, end)| {
-                let days = sheet::count(usize::try_from((end - now()) / 86_400).unwrap_or(0), "day", "days");
-                format!("that of {} ends in {days}, {}", member.name, sheet::time(*end))
-            })
-            .collect(),
+        seen,
+        wrong: wrong.collect(),
         advice: "Replace the files in time: members read new ones without a restart.",
     }
 }

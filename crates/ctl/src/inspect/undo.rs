@@ -2,12 +2,15 @@
 //!
 //! The whole plan is read before anything is written, so that a compaction does not stop the command halfway. The plan is the
 //! difference between two fixed revisions, `--seen` and `--to`. It is therefore the same for a dry run, for the command that the
-//! dry run prints, and for the command that resumes an interrupted run.
+//! dry run prints, and for the command that resumes an interrupted run. What the plan was made from is a landmark of the cluster, so no
+//! other history is written to after a reconnect.
 
 mod backup;
 mod deletions;
 mod plan;
 mod report;
+mod reverse;
+mod revisions;
 mod write;
 
 use std::collections::BTreeSet;
@@ -16,13 +19,14 @@ use std::io::{self, IsTerminal as _};
 use api::KeyRange;
 use api::cairnpb::{DiffRequest, Difference};
 use api::etcdserverpb::{RangeRequest, StatusRequest};
-use api::undo::{PlanSum, is_lock};
+use api::undo::PlanSum;
 use bytes::Bytes;
 use go::text;
 
 use self::backup::Backup;
 use super::cluster::{Cluster, failure};
 use super::differences::{self, range};
+use super::landmark::{self, Landmark};
 use super::moment::Typed;
 use super::sheet;
 use super::shell::{self, UndoLine};
@@ -31,9 +35,9 @@ use crate::failure::{ERROR, Failure};
 use crate::output;
 use deletions::Deletions;
 use plan::{Action, Rules, Step};
-use write::Progress;
+use revisions::Revisions;
 
-/// The keys that are listed before the question on a terminal, and after the answer.
+/// The keys that are listed before the question on a terminal.
 const LISTED: usize = 20;
 
 /// The approximate size of a version in the database, without its key and value.
@@ -58,9 +62,13 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     if let Some(flag) = for_backups.filter(|_| !call.flags.is_set("from-backup")) {
         return Err(Failure::args(format!("--{flag} needs --from-backup")));
     }
+    if call.flags.is_given("only") && call.flags.is_set("from-backup") {
+        return Err(Failure::args("--only and --from-backup contradict each other"));
+    }
     let cluster = Cluster::connect_to_voter(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "undo")?;
-    cluster.require_quorum()?;
+    cluster.require_current()?;
+    cluster.remember_revision(cluster.revision).await;
     let names: BTreeSet<String> =
         cluster.members().await.map_err(failure)?.into_iter().map(|one| one.name).collect();
     eprintln!(
@@ -74,11 +82,19 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
     if call.flags.is_set("yes") {
         undo.check_quota().await?;
-        undo.run(usize::MAX).await
+        undo.run(&[]).await
     } else if can_ask && has_writes && !call.flags.is_set("dry-run") {
         undo.check_quota().await?;
         undo.confirm()?;
-        undo.run(0).await
+        // The answer can take any time.
+        let nothing_done = |failure: Failure| Failure {
+            message: failure.message.map(|why| format!("nothing was written: {why}")),
+            ..failure
+        };
+        cluster.verify().await.map_err(nothing_done)?;
+        undo.check_quota().await?;
+        let shown: Vec<Action> = undo.steps.iter().map(|step| step.action).collect();
+        undo.run(&shown).await
     } else {
         undo.show(usize::MAX)?;
         undo.check_quota().await?;
@@ -98,6 +114,12 @@ struct Undo<'a> {
     backup: Option<Backup>,
     /// The last revision that is undone.
     seen: i64,
+    /// The current revision when the plan was made.
+    current: i64,
+    /// The revisions of `--only`.
+    only: Revisions,
+    /// The revisions that this run wrote, and those of `--written`.
+    written: Revisions,
     sum: PlanSum,
     rules: Rules,
     /// The keys of `--overwrite`.
@@ -113,12 +135,6 @@ impl<'a> Undo<'a> {
         prefix: Bytes,
         is_json: bool,
     ) -> Result<Self, Failure> {
-        let current = cluster.revision;
-        let seen = match call.flags.int("seen") {
-            0 => current,
-            seen if (1..=current).contains(&seen) => seen,
-            _ => return Err(Failure::args(format!("--seen: the last revision is {current}"))),
-        };
         let typed = Typed { flag: "to", text: call.flags.text("to") };
         let (to, backup) = if call.flags.is_set("from-backup") {
             let (key, range_end) = range(&prefix, call.flags.is_set("exact"));
@@ -127,6 +143,23 @@ impl<'a> Undo<'a> {
             (backup.revision, Some(backup))
         } else {
             (typed.revision(cluster).await?, None)
+        };
+        // Reading a backup can take long.
+        let current = if backup.is_some() { deletions::revision(cluster).await? } else { cluster.revision };
+        let given = match call.flags.int("seen") {
+            0 => current,
+            seen if (1..=current).contains(&seen) => seen,
+            _ => return Err(Failure::args(format!("--seen: the last revision is {current}"))),
+        };
+        // A backup outlives `--seen`. If the plan for the present has the same checksum, the keys have not changed since.
+        let is_compacted = backup.is_some() && is_compacted(cluster, given).await;
+        let seen = if is_compacted { current } else { given };
+        let revisions = |flag: &str, after: i64, last: i64| {
+            Revisions::parse(call.flags.text(flag), after + 1..=last).ok_or_else(|| {
+                Failure::args(format!(
+                    "--{flag} needs revisions such as 5-9,12, after {after} and up to {last}"
+                ))
+            })
         };
         // A backup can be from before a restore, or of another cluster.
         if to > seen && backup.is_none() {
@@ -139,11 +172,35 @@ impl<'a> Undo<'a> {
             named: BTreeSet::new(),
             is_exact: call.flags.is_set("exact"),
         };
-        let (sum, overwritten, steps) = Default::default();
-        let mut undo =
-            Undo { call, cluster, is_json, prefix, to, backup, seen, sum, rules, overwritten, steps };
+        let (sum, overwritten, steps, written) = Default::default();
+        let only = revisions("only", to, seen)?;
+        let mut undo = Undo {
+            call,
+            cluster,
+            is_json,
+            prefix,
+            to,
+            backup,
+            seen,
+            current,
+            only,
+            written,
+            sum,
+            rules,
+            overwritten,
+            steps,
+        };
         undo.read_steps().await?;
+        if is_compacted && !undo.has_given_sum() {
+            let line = undo.line(to, seen, undo.sum, undo.choices(), false);
+            let why = format!("revision {given} is compacted, and the keys may have changed since");
+            return Err(Failure::new(ERROR, format!("nothing was done: {why}. To see a new plan: {line}")));
+        }
         undo.check_sum()?;
+        if !is_compacted {
+            undo.written = revisions("written", seen, current)?;
+        }
+        undo.keep_only().await?;
         undo.mark_later_writes().await?;
         undo.add_overwritten().await?;
         Ok(undo)
@@ -160,23 +217,41 @@ impl<'a> Undo<'a> {
             let DiffRequest { key, range_end, .. } = self.request(0, 0);
             let live = RangeRequest { key, range_end, revision: self.seen, ..RangeRequest::default() };
             for difference in backup.differences(self.cluster, live).await? {
-                plan::add_to_sum(&mut self.sum, &difference);
+                landmark::add_difference(&mut self.sum, &difference);
                 self.steps.extend(self.rules.step(difference));
             }
             return Ok(());
         }
         differences::visit(self.cluster, self.request(self.seen, self.to), |part| {
-            part.iter().for_each(|difference| plan::add_to_sum(&mut self.sum, difference));
+            part.iter().for_each(|difference| landmark::add_difference(&mut self.sum, difference));
             self.steps.extend(part.into_iter().filter_map(|difference| self.rules.step(difference)));
             Ok(())
         })
-        .await
+        .await?;
+        self.cluster.remember(Landmark::Differences(self.request(self.seen, self.to), self.sum));
+        Ok(())
+    }
+
+    /// Drops the keys that a revision outside of `--only` has changed.
+    async fn keep_only(&mut self) -> Result<(), Failure> {
+        if self.only.span().is_some() {
+            let mut others = BTreeSet::new();
+            for gap in self.only.gaps(self.to + 1..=self.seen) {
+                others.extend(self.changed_in(gap).await?);
+            }
+            self.steps.retain(|step| !others.contains(&step.key));
+        }
+        Ok(())
+    }
+
+    fn has_given_sum(&self) -> bool {
+        u32::from_str_radix(self.call.flags.text("plan"), 16).is_ok_and(|printed| self.sum.matches(printed))
     }
 
     /// Refuses a printed command that was made for another history.
     fn check_sum(&self) -> Result<(), Failure> {
         let given = self.call.flags.text("plan");
-        if given.is_empty() || u32::from_str_radix(given, 16).is_ok_and(|printed| self.sum.matches(printed)) {
+        if given.is_empty() || self.has_given_sum() {
             return Ok(());
         }
         let why = "this is another cluster with the same ID, or the command was edited; without --plan and --yes it shows its plan";
@@ -206,10 +281,10 @@ impl<'a> Undo<'a> {
 
     /// Finds the keys that were written after the revision that was seen, so that a dry run shows what a real one would do.
     async fn mark_later_writes(&mut self) -> Result<(), Failure> {
-        if self.seen == self.cluster.revision {
+        if self.seen == self.current {
             return Ok(());
         }
-        differences::visit(self.cluster, self.request(self.seen, self.cluster.revision), |part| {
+        differences::visit(self.cluster, self.request(self.seen, self.current), |part| {
             for later in &part {
                 let step = plan::position(&self.steps, later).map(|at| &mut self.steps[at]);
                 if let Some(step) = step.filter(|step| step.action.writes()) {
@@ -219,7 +294,7 @@ impl<'a> Undo<'a> {
             Ok(())
         })
         .await?;
-        self.deletions().mark(&mut self.steps, self.cluster.revision).await.map(drop)
+        self.deletions().mark(&mut self.steps, self.current).await.map(drop)
     }
 
     fn deletions(&self) -> Deletions<'a> {
@@ -285,21 +360,21 @@ impl<'a> Undo<'a> {
     }
 
     /// Prints at most `most` of these steps.
-    fn list(&self, steps: &[Step], most: usize) -> Result<(), Failure> {
+    fn list<'s>(&self, steps: impl Iterator<Item = &'s Step>, most: usize) -> Result<(), Failure> {
         let common = format!("\"cluster_id\":{},\"to\":{},\"seen\":{}", self.cluster.id, self.to, self.seen);
-        let mut listed = steps.iter().filter(|step| step.action != Action::AlreadyDone);
+        let mut listed = steps.filter(|step| step.action != Action::AlreadyDone);
         for step in listed.by_ref().take(most) {
             output::text(&if self.is_json { report::json(step, &common) } else { report::plain(step) })?;
         }
         match listed.count() {
-            more if more > 0 && most > 0 => self.say(&format!("and {more} more; --dry-run lists all\n")),
+            more if more > 0 => self.say(&format!("and {more} more; --dry-run lists all\n")),
             _ => Ok(()),
         }
     }
 
     /// Prints the plan.
     fn show(&self, most: usize) -> Result<(), Failure> {
-        self.list(&self.steps, most)?;
+        self.list(self.steps.iter(), most)?;
         self.say(&report::summary(&self.steps, self.to, false))?;
         report::shortfall(&self.steps, self.seen)
             .map_or(Ok(()), |keys| self.say(&format!("Not undone: {keys}.\n")))
@@ -320,12 +395,18 @@ impl<'a> Undo<'a> {
 
     /// The command that writes this plan, or the rest of it.
     fn command(&self) -> String {
+        self.line(self.to, self.seen, self.sum, self.choices(), true)
+    }
+
+    /// The flags that select the keys and their values, and `--written`.
+    fn choices(&self) -> Vec<String> {
         let switches =
             ["without-lease", "include-leased"].into_iter().filter(|name| self.call.flags.is_set(name));
         let mut flags: Vec<String> = switches.map(|name| format!("--{name}")).collect();
         flags.extend(self.overwritten.iter().map(|key| format!("--overwrite {}", shell::word(key))));
         flags.extend(self.backup.iter().flat_map(|backup| backup.flags.clone()));
-        self.line(self.to, self.seen, self.sum, flags, true)
+        flags.extend(self.only.flag("only").into_iter().chain(self.written.flag("written")));
+        flags
     }
 
     fn line(&self, to: i64, seen: i64, sum: PlanSum, mut flags: Vec<String>, is_confirmed: bool) -> String {
@@ -337,68 +418,39 @@ impl<'a> Undo<'a> {
         UndoLine { prefix, is_exact, to, seen, plan: sum.value(), flags, is_confirmed }.text(self.cluster)
     }
 
-    /// Writes the plan, and reports what was done, with at most `listed` keys.
-    async fn run(mut self, listed: usize) -> Result<(), Failure> {
+    /// Writes the plan, and reports what was done. `shown` has the actions that were printed before; only others are listed.
+    async fn run(mut self, shown: &[Action]) -> Result<(), Failure> {
         let batch = usize::try_from(self.call.flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX);
-        let resume = self.command();
-        if self.steps.iter().filter(|step| step.action.writes()).count() > batch {
-            // Printed first, because a process that is killed prints nothing.
-            eprintln!("If it is interrupted, this resumes it: {resume}");
-        }
-        let progress = write::write(&self.deletions(), &mut self.steps, &mut self.rules, batch).await?;
+        let (deletions, resume, before) = (self.deletions(), self.command(), self.written.clone());
+        let Undo { steps, rules, written, .. } = &mut self;
+        let progress = write::write(&deletions, steps, rules, batch, written, &resume).await?;
+        let has_written = self.written != before;
+        // The undo has happened, even if there is no way to describe its reverse.
+        let reverse = self.reverse().await.unwrap_or_else(|failure| {
+            format!("There is no command to undo this undo: {}.\n", failure.message.unwrap_or_default())
+        });
         let done = &self.steps[..progress.steps];
-        self.list(done, listed)?;
-        if progress.stop.is_none() || progress.revisions.is_some() {
+        let news = done.iter().enumerate().filter(|(at, step)| shown.get(*at) != Some(&step.action));
+        self.list(news.map(|(_, step)| step), usize::MAX)?;
+        if progress.stop.is_none() || has_written {
             self.say(&report::summary(done, self.to, true))?;
         }
-        // The undo has happened, even if there is no way to describe its reverse.
-        if let Ok(Some(reverse)) = self.reverse(&progress).await {
-            self.say(&reverse)?;
-        }
+        self.say(&reverse)?;
         if let Some(Failure { message, code }) = progress.stop {
             let (why, done, all) = (message.unwrap_or_default(), done.len() as i64, self.steps.len());
             let how_far = format!("{} of {}", sheet::number(done), sheet::count(all, "key", "keys"));
             return Err(Failure::new(
                 code,
-                format!("{why}; the undo stopped after {how_far}. To resume: {resume}"),
+                format!("{why}; the undo stopped after {how_far}. To resume: {}", self.command()),
             ));
         }
         let shortfall = report::shortfall(done, self.seen);
         shortfall
             .map_or(Ok(()), |keys| Err(Failure::new(ERROR, format!("not everything was undone: {keys}"))))
     }
+}
 
-    /// How to undo what this run, and interrupted runs before it, have written. None if they wrote nothing.
-    async fn reverse(&self, progress: &Progress) -> Result<Option<String>, Failure> {
-        let is_resumed = self.steps.iter().any(|step| step.action == Action::AlreadyDone);
-        let (to, seen) = match &progress.revisions {
-            Some(written) if is_resumed => (self.seen, *written.end()),
-            Some(written) => (written.start() - 1, *written.end()),
-            None => return Ok(None),
-        };
-        let (mut sum, mut foreign, mut has_leases) = (PlanSum::default(), 0, false);
-        differences::visit(self.cluster, self.request(seen, to), |part| {
-            for difference in &part {
-                plan::add_to_sum(&mut sum, difference);
-                let Difference { before: now, after: was } = difference;
-                let step = plan::position(&self.steps, difference).map(|at| &self.steps[at]);
-                if step.is_some_and(|step| step.is_reached_by(now.as_ref())) {
-                    has_leases |= now.iter().chain(was).any(|pair| pair.lease != 0);
-                } else if !now.iter().chain(was).any(|pair| is_lock(&pair.key, pair.lease)) {
-                    foreign += 1;
-                }
-            }
-            Ok(())
-        })
-        .await?;
-        let flags = has_leases.then(|| "--include-leased".to_owned()).into_iter().collect();
-        let line = self.line(to, seen, sum, flags, foreign == 0 && !io::stdout().is_terminal());
-        Ok(Some(match foreign {
-            0 => format!("To undo this undo: {line}\n"),
-            _ => {
-                let keys = sheet::count(foreign, "key", "keys");
-                format!("To undo this undo, and with it {keys} that other clients wrote meanwhile: {line}\n")
-            }
-        }))
-    }
+async fn is_compacted(cluster: &Cluster, revision: i64) -> bool {
+    let read = RangeRequest { key: Bytes::from_static(b"\0"), revision, ..RangeRequest::default() };
+    cluster.ask(read).await.is_err_and(|error| error.is(api::Error::Compacted))
 }

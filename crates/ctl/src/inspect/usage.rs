@@ -33,12 +33,12 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
         if limit > PAGE {
             return Err(Failure::args(format!("--largest lists at most {PAGE} keys")));
         }
-        return largest(
-            &Cluster::connect(&mut call).await?,
-            prefix,
-            if limit == 0 { LARGEST } else { limit },
-        )
-        .await;
+        let limit = match limit {
+            0 if call.flags.is_given("limit") => PAGE,
+            0 => LARGEST,
+            limit => limit,
+        };
+        return largest(&Cluster::connect(&mut call).await?, prefix, limit).await;
     }
     let request = UsageRequest {
         prefix,
@@ -89,7 +89,15 @@ async fn largest(cluster: &Cluster, prefix: Bytes, limit: u32) -> Result<(), Fai
         false
     };
     let all = pages(ask, merge).await?;
-    show(cluster, &table(&all.total.clone().unwrap_or_default(), &all.parts), &all)?;
+    let total = all.total.clone().unwrap_or_default();
+    show(cluster, &table(&total, &all.parts), &all)?;
+    if all.parts.len() == limit as usize && total.keys > i64::from(limit) {
+        eprintln!(
+            "These are the {} biggest of {} keys.",
+            sheet::number(limit.into()),
+            sheet::number(total.keys)
+        );
+    }
     cluster.finish()
 }
 
@@ -113,8 +121,13 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
     let mut sheet = Sheet::new(&["size", " key"]);
     sheet.rows = all.parts.iter().map(|key| vec![sheet::size(key.bytes), sheet::key(&key.name)]).collect();
     show(&cluster, &sheet, &all)?;
-    if all.parts.is_empty() {
-        eprintln!("No key contains {}.", sheet::key(&part));
+    let (part, prefix) = (sheet::key(&part), (!prefix.is_empty()).then(|| sheet::key(&prefix)));
+    match (all.parts.is_empty(), prefix) {
+        (true, None) => eprintln!("No key contains {part}."),
+        (true, Some(prefix)) => {
+            eprintln!("No key contains {part} after the prefix {prefix}, which is not searched.")
+        }
+        (false, _) => {}
     }
     if !all.next.is_empty() {
         eprintln!("These are the first {limit} keys; --limit 0 lists all.");

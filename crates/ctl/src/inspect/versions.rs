@@ -60,7 +60,7 @@ pub(super) async fn history(mut call: Call) -> Result<(), Failure> {
             print_objects(&cluster, &call, request.clone(), &all).await?;
         }
         notes(&all).iter().for_each(|note| eprintln!("{note}"));
-        if all.versions.is_empty() && cluster.is_current {
+        if all.versions.is_empty() && cluster.has_quorum() {
             point_to_log(&cluster, &request.key).await;
         }
     }
@@ -165,7 +165,7 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
         request.revision = Typed { flag: "at", text: &at }.revision(&cluster).await?;
     }
     if !request.serializable {
-        cluster.require_quorum()?;
+        cluster.require_current()?;
         // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to date.
         request.serializable = cluster.link().is_learner();
     }

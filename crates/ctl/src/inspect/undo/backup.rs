@@ -16,11 +16,9 @@ use tokio::sync::oneshot;
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::inspect::cluster::Cluster;
+use crate::inspect::landmark::{self, Landmark};
 use crate::inspect::moment::{self, Moment, Typed};
 use crate::inspect::shell;
-
-/// The live keys in one response.
-const PAGE: i64 = 500;
 
 /// A range of keys as a backup has it.
 pub(super) struct Backup {
@@ -87,34 +85,28 @@ impl Backup {
         })
     }
 
-    /// The differences from the live keys that `request` reads to those of the backup, in the order of keys.
+    /// The differences from the live keys that `request` reads to those of the backup, in the order of keys. The live keys
+    /// become a landmark of the cluster.
     pub(super) async fn differences(
         &self,
         cluster: &Cluster,
         request: RangeRequest,
     ) -> Result<Vec<Difference>, Failure> {
-        let mut request = RangeRequest { limit: PAGE, ..request };
         let (mut wanted, mut found) = (self.pairs.values().peekable(), Vec::new());
         let deleted = |pair: &KeyValue| Difference { before: None, after: Some(pair.clone()) };
-        loop {
-            let page = match cluster.ask(request.clone()).await {
-                Ok(page) => page,
-                Err(error) => return Err(moment::out_of_range(cluster, error).await),
-            };
-            request.key =
-                page.kvs.last().map(|last| [&last.key[..], b"\0"].concat().into()).unwrap_or_default();
-            for live in page.kvs {
-                found.extend(std::iter::from_fn(|| wanted.next_if(|pair| pair.key < live.key)).map(deleted));
-                let after = wanted.next_if(|pair| pair.key == live.key);
-                if after != Some(&live) {
-                    found.push(Difference { before: Some(live), after: after.cloned() });
-                }
+        let compare = |live: KeyValue| {
+            found.extend(std::iter::from_fn(|| wanted.next_if(|pair| pair.key < live.key)).map(deleted));
+            let after = wanted.next_if(|pair| pair.key == live.key);
+            if after != Some(&live) {
+                found.push(Difference { before: Some(live), after: after.cloned() });
             }
-            if !page.more {
-                found.extend(wanted.map(deleted));
-                return Ok(found);
-            }
+        };
+        match landmark::read_keys(&cluster.link(), request.clone(), compare).await {
+            Ok(sum) => cluster.remember(Landmark::Keys(request, sum)),
+            Err(error) => return Err(moment::out_of_range(cluster, error).await),
         }
+        found.extend(wanted.map(deleted));
+        Ok(found)
     }
 }
 

@@ -17,6 +17,12 @@ use crate::inspect::cluster::{Cluster, failure};
 /// The keys whose history is requested at once.
 const CONCURRENT: usize = 64;
 
+/// The current revision, by a linearizable read.
+pub(super) async fn revision(cluster: &Cluster) -> Result<i64, Failure> {
+    let read = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
+    Ok(cluster.ask(read).await.map_err(failure)?.header.unwrap_or_default().revision)
+}
+
 /// The search for one undo.
 pub(super) struct Deletions<'a> {
     pub(super) cluster: &'a Cluster,
@@ -27,13 +33,6 @@ pub(super) struct Deletions<'a> {
 }
 
 impl Deletions<'_> {
-    /// The current revision, by a linearizable read.
-    pub(super) async fn revision(&self) -> Result<i64, Failure> {
-        let read =
-            RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
-        Ok(self.cluster.ask(read).await.map_err(failure)?.header.unwrap_or_default().revision)
-    }
-
     /// Marks the steps whose key was deleted after the revision that was seen, and was still absent at revision `at`. Returns
     /// their keys.
     pub(super) async fn mark(&self, steps: &mut [Step], at: i64) -> Result<Vec<Bytes>, Failure> {

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use api::cairnpb::Difference;
 use api::mvccpb::KeyValue;
-use api::undo::{PlanSum, is_lock};
+use api::undo::is_lock;
 use bytes::Bytes;
 
-use crate::inspect::differences::is_same;
+use crate::inspect::differences::{self, is_same};
 
 /// What happens to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +43,8 @@ pub(super) struct Step {
     pub(super) wanted: Option<KeyValue>,
     /// Its `mod_revision` at the revision that was seen; 0 if it did not exist then.
     pub(super) seen: i64,
+    /// Whether it had a lease that is gone, and is written without one.
+    pub(super) loses_lease: bool,
 }
 
 impl Step {
@@ -96,7 +98,8 @@ impl Rules {
             (Some(_), Some(_)) => Action::Change,
             (Some(_), None) => Action::Delete,
         };
-        Some(Step { key, action, wanted, seen: now.map_or(0, |now| now.mod_revision) })
+        let (seen, loses_lease) = (now.map_or(0, |now| now.mod_revision), is_gone && self.without_lease);
+        Some(Step { key, action, wanted, seen, loses_lease })
     }
 
     /// Applies the rules again after a lease has expired.
@@ -104,7 +107,7 @@ impl Rules {
         for step in steps.iter_mut().filter(|step| step.action.writes()) {
             let is_gone = |wanted: &&mut KeyValue| wanted.lease != 0 && !self.leases.contains(&wanted.lease);
             match step.wanted.as_mut().filter(is_gone) {
-                Some(wanted) if self.without_lease => wanted.lease = 0,
+                Some(wanted) if self.without_lease => (wanted.lease, step.loses_lease) = (0, true),
                 Some(_) => step.action = Action::Expired,
                 None => {}
             }
@@ -112,18 +115,9 @@ impl Rules {
     }
 }
 
-/// Adds a difference from the revision that was seen to the checksum of a plan.
-pub(super) fn add_to_sum(sum: &mut PlanSum, Difference { before, after }: &Difference) {
-    let [seen, wanted] =
-        [before, after].map(|pair| pair.as_ref().map(|pair| (&pair.value[..], pair.mod_revision)));
-    if let Some(pair) = before.as_ref().or(after.as_ref()) {
-        sum.add(&pair.key, seen, wanted);
-    }
-}
-
 /// The step of a key. `steps` are sorted by key.
 pub(super) fn position(steps: &[Step], difference: &Difference) -> Option<usize> {
-    let key = &difference.before.as_ref().or(difference.after.as_ref())?.key;
+    let key = differences::key(difference)?;
     steps.binary_search_by(|step| step.key.cmp(key)).ok()
 }
 

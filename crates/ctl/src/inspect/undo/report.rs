@@ -17,14 +17,18 @@ fn verb(action: Action) -> &'static str {
     }
 }
 
-/// Why a key is not written.
+/// Why a key is not written, or what to know before it is.
 fn reason(step: &Step) -> Option<String> {
     Some(match step.action {
+        Action::PutBack | Action::Change if step.loses_lease => "will never expire; may be a lock".to_owned(),
         Action::PutBack | Action::Change | Action::Delete | Action::AlreadyDone => return None,
         Action::Lock => "lock or election".to_owned(),
         Action::Leased => "has or had a live lease; may be a lock".to_owned(),
         Action::Expired => {
-            format!("its lease {:016x} is gone", step.wanted.as_ref().map_or(0, |was| was.lease))
+            format!(
+                "its lease {:016x} is gone; may be a lock",
+                step.wanted.as_ref().map_or(0, |was| was.lease)
+            )
         }
         Action::WrittenLater => "written later".to_owned(),
         Action::TooLarge => "too large for a transaction".to_owned(),
@@ -78,7 +82,7 @@ pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
         (
             Action::Expired,
             ["key is", "keys are"],
-            "left out because the lease is gone (--without-lease puts them back for good)",
+            "left out because the lease is gone (--without-lease puts them back for good, so a lock would never be released)",
         ),
         (
             Action::Leased,
@@ -89,7 +93,7 @@ pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
         (
             Action::TooLarge,
             ["key is", "keys are"],
-            "too large for a transaction (--overwrite KEY writes one without comparing it first)",
+            "too large for a transaction (--overwrite KEY writes one without comparing it first; if that fails too, raise --max-request-bytes)",
         ),
     ];
     let part = |(action, [one, many], what): (Action, [&str; 2], &str)| match count(steps, action) {

@@ -8,7 +8,6 @@
 //! over a deletion is deleted again.
 
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 use std::pin::pin;
 
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -20,9 +19,11 @@ use api::etcdserverpb::{
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 
-use super::deletions::Deletions;
+use super::deletions::{self, Deletions};
 use super::plan::{Action, Rules, Step};
+use super::revisions::Revisions;
 use crate::client::Error;
+use crate::client::calls::Question;
 use crate::failure::{ERROR, Failure, INTERRUPTED, takes_escapes};
 use crate::inspect::cluster::{Cluster, failure};
 use crate::inspect::sheet;
@@ -39,8 +40,6 @@ const ATTEMPTS: usize = 10;
 pub(super) struct Progress {
     /// The number of steps whose result is known.
     pub(super) steps: usize,
-    /// The first and the last revision that this run created.
-    pub(super) revisions: Option<RangeInclusive<i64>>,
     /// Why it stopped before the last step.
     pub(super) stop: Option<Failure>,
 }
@@ -51,18 +50,22 @@ pub(super) async fn leases(cluster: &Cluster) -> Result<BTreeSet<i64>, Failure> 
     Ok(response.leases.into_iter().map(|lease| lease.id).collect())
 }
 
-/// Writes the steps, at most `batch` in a request. After a signal it finishes the request that is under way, and stops.
+/// Writes the steps, at most `batch` in a request. After a signal it finishes the request that is under way, and stops. The
+/// revisions that it creates are added to `written`.
 pub(super) async fn write(
     deletions: &Deletions<'_>,
     steps: &mut [Step],
     rules: &mut Rules,
     mut batch: usize,
+    written: &mut Revisions,
+    resume: &str,
 ) -> Result<Progress, Failure> {
     let mut signals = Signals::catch()?;
     let mut progress = Progress::default();
     let total = steps.len();
     let mut is_interrupted = false;
-    let mut writer = Writer { deletions, checked: deletions.cluster.revision, revisions: None };
+    let mut writer = Writer { deletions, checked: deletions.cluster.revision, written };
+    let mut resume = Some(resume);
     while progress.steps < total && progress.stop.is_none() {
         if is_interrupted {
             progress.stop = Some(Failure::new(INTERRUPTED, "interrupted"));
@@ -70,6 +73,14 @@ pub(super) async fn write(
         }
         let rest = &mut steps[progress.steps..];
         let count = batch_length(rest, batch);
+        let writes = |steps: &[Step]| steps.iter().any(|step| step.action.writes());
+        if let Some(resume) = resume.take_if(|_| writes(&rest[..count]) && writes(&rest[count..])) {
+            // Printed first, because a process that is killed prints nothing.
+            eprintln!(
+                "{}If it is interrupted, this resumes it: {resume}",
+                if takes_escapes() { "\r\x1b[K" } else { "" }
+            );
+        }
         let mut writing = pin!(writer.write(&mut rest[..count], rules));
         let written = tokio::select! {
             written = &mut writing => written,
@@ -79,7 +90,7 @@ pub(super) async fn write(
             }
         };
         match written {
-            // The members have a low `--max-request-bytes`.
+            // The members have a low `--max-request-bytes` or `--max-txn-ops`.
             Ok(Written::TooLarge) => batch = count / 2,
             Ok(Written::Done(_)) => progress.steps += count,
             Err(failure) => progress.stop = Some(failure),
@@ -95,7 +106,7 @@ pub(super) async fn write(
     if takes_escapes() {
         eprint!("\r\x1b[K");
     }
-    Ok(Progress { revisions: writer.revisions, ..progress })
+    Ok(progress)
 }
 
 /// Writes one request after the other, and keeps the deletions that other clients make meanwhile.
@@ -103,8 +114,7 @@ struct Writer<'a> {
     deletions: &'a Deletions<'a>,
     /// Up to this revision, the deletions of all remaining keys are known.
     checked: i64,
-    /// As in [`Progress`].
-    revisions: Option<RangeInclusive<i64>>,
+    written: &'a mut Revisions,
 }
 
 impl Writer<'_> {
@@ -112,13 +122,13 @@ impl Writer<'_> {
         if !steps.iter().any(|step| step.action.writes()) {
             return Ok(Written::Done(None));
         }
-        let before = self.deletions.revision().await?;
+        let before = deletions::revision(self.deletions.cluster).await?;
         if before != self.checked {
             self.deletions.mark(steps, before).await?;
         }
         let written = write_batch(self.deletions.cluster, steps, rules).await?;
         let Written::Done(Some(revision)) = written else { return Ok(written) };
-        self.note(revision);
+        self.written.add(revision..=revision);
         if revision > before + 1 {
             let keys = self.deletions.mark(steps, revision - 1).await?;
             self.delete_again(keys, revision).await?;
@@ -131,17 +141,13 @@ impl Writer<'_> {
     /// Deletes the keys that were put back at `revision`, unless they were written since.
     async fn delete_again(&mut self, keys: Vec<Bytes>, revision: i64) -> Result<(), Failure> {
         for key in keys {
-            let step = Step { key, action: Action::Delete, wanted: None, seen: revision };
+            let step = Step { key, action: Action::Delete, wanted: None, seen: revision, loses_lease: false };
             let response = self.deletions.cluster.ask(request(&step)).await.map_err(failure)?;
             if let Some(header) = response.header.filter(|_| response.succeeded) {
-                self.note(header.revision);
+                self.written.add(header.revision..=header.revision);
             }
         }
         Ok(())
-    }
-
-    fn note(&mut self, revision: i64) {
-        self.revisions = Some(self.revisions.as_ref().map_or(revision, |so_far| *so_far.start())..=revision);
     }
 }
 
@@ -160,13 +166,26 @@ fn batch_length(steps: &[Step], batch: usize) -> usize {
 enum Written {
     /// With the revision that it created, if it changed a key.
     Done(Option<i64>),
-    /// It was refused for its size.
+    /// It was refused for its size, or for the number of its operations.
     TooLarge,
 }
 
 fn is_too_large(error: &Error) -> bool {
     error.is(api::Error::RequestTooLarge)
+        || error.is(api::Error::TooManyOps)
         || matches!(error, Error::Refused(status) if status.message().contains("message larger than max"))
+}
+
+/// Sends a write. None if it is too large for the members, or for the command's own `--max-request-bytes`.
+async fn send<Q: Question + Clone>(cluster: &Cluster, request: Q) -> Result<Option<Q::Answer>, Error> {
+    if request.encoded_len() > cluster.settings.max_request_bytes {
+        return Ok(None);
+    }
+    cluster
+        .ask(request)
+        .await
+        .map(Some)
+        .or_else(|error| if is_too_large(&error) { Ok(None) } else { Err(error) })
 }
 
 /// Writes the steps in one request. [`Written::TooLarge`] only if there are several.
@@ -180,8 +199,11 @@ async fn write_batch(cluster: &Cluster, steps: &mut [Step], rules: &mut Rules) -
 /// A value can fit into a put, but not into a transaction. A put compares nothing, so the key must be named by `--overwrite`.
 async fn write_too_large(cluster: &Cluster, step: &mut Step, rules: &Rules) -> Result<Option<i64>, Failure> {
     if let Some(wanted) = step.wanted.as_ref().filter(|_| rules.named.contains(&step.key)) {
-        let response = cluster.ask(put(wanted)).await.map_err(failure)?;
-        return Ok(response.header.map(|header| header.revision));
+        match send(cluster, put(wanted)).await {
+            Ok(Some(response)) => return Ok(response.header.map(|header| header.revision)),
+            Ok(None) => {}
+            Err(error) => return Err(failure(error)),
+        }
     }
     step.action = Action::TooLarge;
     Ok(None)
@@ -193,25 +215,34 @@ async fn write_compared(
     rules: &mut Rules,
 ) -> Result<Written, Failure> {
     for _ in 0..ATTEMPTS {
-        let writing = steps.iter().filter(|step| step.action.writes());
-        let success: Vec<RequestOp> =
-            writing.map(|step| operation(Request::RequestTxn(request(step)))).collect();
-        if success.is_empty() {
-            return Ok(Written::Done(None));
-        }
-        let response = match cluster.ask(TxnRequest { success, ..TxnRequest::default() }).await {
-            Ok(response) => response,
+        let each: Vec<TxnRequest> = steps.iter().filter(|step| step.action.writes()).map(request).collect();
+        let is_nested = each.len() > 1;
+        // A single one is not nested, so that it fits any `--max-txn-ops`.
+        let all = match <[TxnRequest; 1]>::try_from(each) {
+            Ok([one]) => one,
+            Err(each) if each.is_empty() => return Ok(Written::Done(None)),
+            Err(each) => {
+                let success = each.into_iter().map(|one| operation(Request::RequestTxn(one))).collect();
+                TxnRequest { success, ..TxnRequest::default() }
+            }
+        };
+        let response = match send(cluster, all).await {
+            Ok(Some(response)) => response,
+            Ok(None) => return Ok(Written::TooLarge),
             Err(error) if error.is(api::Error::LeaseNotFound) => {
                 rules.leases = leases(cluster).await?;
                 rules.expire(steps);
                 continue;
             }
-            Err(error) if is_too_large(&error) => return Ok(Written::TooLarge),
             Err(error) => return Err(failure(error)),
         };
+        let nested = response.responses.iter().filter_map(|result| match &result.response {
+            Some(Response::ResponseTxn(txn)) => Some(txn),
+            _ => None,
+        });
+        let results: Vec<_> = if is_nested { nested.collect() } else { vec![&response] };
         let mut revision = None;
-        for (step, result) in steps.iter_mut().filter(|step| step.action.writes()).zip(response.responses) {
-            let Some(Response::ResponseTxn(txn)) = result.response else { continue };
+        for (step, txn) in steps.iter_mut().filter(|step| step.action.writes()).zip(results) {
             match txn.responses.first().and_then(|first| first.response.as_ref()) {
                 Some(Response::ResponseRange(found)) => step.overtaken_by(found.kvs.first()),
                 _ => revision = response.header.map(|header| header.revision),
