@@ -148,7 +148,11 @@ async fn a_printed_command_works_on_its_own_cluster_and_on_no_other() -> Result<
         run(&line.replace(&meant.endpoint(), &server.endpoint()))?.fails_with(refusal)?;
         assert_eq!(count(client, "/app/").await?, 3);
     }
-    run(&format!("ETCDCTL_ENDPOINTS={} {line}", other.endpoint()))?.ok()?;
+    run(&format!(
+        "ETCDCTL_DIAL_TIMEOUT=1ns ETCDCTL_ENDPOINTS={} {line} --dial-timeout 1m",
+        other.endpoint()
+    ))?
+    .ok()?;
     assert_eq!(count(client, "/app/").await?, 1);
     Ok(())
 }

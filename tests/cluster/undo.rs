@@ -287,6 +287,7 @@ async fn an_undo_asks_can_be_interrupted_and_resumed_and_is_undone_itself() -> R
         declined.code == 1 && declined.out.contains("and 1980 more") && declined.out.contains("[y/N]"),
         "{declined:?}"
     );
+    ensure!(declined.out.contains("Cluster ") && declined.out.contains(&server.endpoint()), "{declined:?}");
     assert_eq!(count(client, "/shop/").await?, 0);
 
     // One key in each request, so that it is still writing when the signal arrives.
@@ -477,19 +478,21 @@ async fn an_undo_survives_a_restart_at_its_question_and_names_what_it_skips() ->
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let client = &mut server.client().await?;
-    for key in ["/shop/1", "/shop/2"] {
-        put(client, key, "bad").await?;
+    // The question lists only the first 20 keys.
+    for number in 10..40 {
+        put(client, format!("/shop/{number}"), "bad").await?;
     }
+    let lease = client.lease_grant(600, None).await?.id();
+    client.put("/shop/leased", "v", Some(PutOptions::new().with_lease(lease))).await?;
     let flags = format!("--command-timeout 1m --dial-timeout 1m --endpoints {}", server.endpoint());
-    let undo = until_question(&format!("cairn undo /shop/ --to 1 {flags}"))?;
-    put(client, "/shop/2", "later").await?;
+    let undo = until_question(&format!("TERM=xterm cairn undo /shop/ --to 1 {flags}"))?;
+    put(client, "/shop/20", "later").await?;
     let server = server.kill()?.start()?;
     let ran = type_and_wait(undo, "y\n")?;
-    ensure!(
-        ran.code == 1 && ran.out.contains("/shop/2  (written later)") && !ran.out.contains("/shop/1"),
-        "{ran:?}"
-    );
-    assert_eq!(Vec::from_iter(shop(&mut server.client().await?, 0).await?.into_keys()), [b"/shop/2"]);
+    for text in ["Writing: 31 of 31 keys", "/shop/20  (written later)", "/shop/leased  (has or had"] {
+        ensure!(ran.code == 1 && ran.out.contains(text) && !ran.out.contains("/shop/3"), "{text}: {ran:?}");
+    }
+    assert_eq!(count(&mut server.client().await?, "/shop/").await?, 2);
     Ok(())
 }
 

@@ -76,6 +76,9 @@ SIZE is what exists now: keys, values and about ten bytes of metadata per key.
 OLD is what a compaction can free: overwritten versions and deletions. SHARE is
 that of both together."#;
 
+const FIND: &str = r#"Lists the keys whose name contains a text, ignoring case. With a prefix, only
+the part of each name after that prefix is searched."#;
+
 const LOG: &str = r#"Lists the revisions that changed keys with a prefix, the newest first, each with
 its author and the command that undoes it.
 
@@ -184,7 +187,7 @@ static COMMANDS: &[Command] = &[
     Command {
         usage: "find <text> [prefix]",
         short: "Lists the keys whose name contains a text, ignoring case",
-        long: "With a prefix, only the part of each name after that prefix is searched.",
+        long: FIND,
         flags: &[flag("limit", Kind::Uint32, "100", "maximum number of keys, or 0 for all")],
         run: Some(|call| Box::pin(usage::find(call))),
         ..Command::NONE

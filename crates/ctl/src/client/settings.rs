@@ -179,8 +179,8 @@ fn environment(flags: &mut Flags) -> Result<(), Failure> {
             continue;
         }
         match known.iter().find(|flag| variable(flag.name) == name) {
-            // A printed command names its cluster, and must work in the shell where it was printed.
-            Some(flag) if is_bound && ["endpoints", "discovery-srv"].contains(&flag.name) => {}
+            // A printed command names its cluster, and must work in any shell.
+            Some(flag) if is_bound && (flags.is_given(flag.name) || flag.name == "discovery-srv") => {}
             Some(flag) if flags.is_given(flag.name) => {
                 let message = "conflicting environment variable is shadowed by corresponding command-line flag \
                              (either unset environment variable or disable flag))";

@@ -93,7 +93,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         };
         cluster.verify().await.map_err(nothing_done)?;
         undo.check_quota().await?;
-        let shown: Vec<Action> = undo.steps.iter().map(|step| step.action).collect();
+        let shown = report::known_after(&undo.steps, LISTED);
         undo.run(&shown).await
     } else {
         undo.show(usize::MAX)?;
@@ -418,8 +418,8 @@ impl<'a> Undo<'a> {
         UndoLine { prefix, is_exact, to, seen, plan: sum.value(), flags, is_confirmed }.text(self.cluster)
     }
 
-    /// Writes the plan, and reports what was done. `shown` has the actions that were printed before; only others are listed.
-    async fn run(mut self, shown: &[Action]) -> Result<(), Failure> {
+    /// Writes the plan, and reports what was done. A key is not listed if `shown` has its action.
+    async fn run(mut self, shown: &[Option<Action>]) -> Result<(), Failure> {
         let batch = usize::try_from(self.call.flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX);
         let (deletions, resume, before) = (self.deletions(), self.command(), self.written.clone());
         let Undo { steps, rules, written, .. } = &mut self;
@@ -430,7 +430,7 @@ impl<'a> Undo<'a> {
             format!("There is no command to undo this undo: {}.\n", failure.message.unwrap_or_default())
         });
         let done = &self.steps[..progress.steps];
-        let news = done.iter().enumerate().filter(|(at, step)| shown.get(*at) != Some(&step.action));
+        let news = done.iter().enumerate().filter(|(at, step)| shown.get(*at) != Some(&Some(step.action)));
         self.list(news.map(|(_, step)| step), usize::MAX)?;
         if progress.stop.is_none() || has_written {
             self.say(&report::summary(done, self.to, true))?;

@@ -49,6 +49,17 @@ pub(super) fn json(step: &Step, common: &str) -> String {
     format!("{{\"action\":{},{key}{why},{common}}}\n", json_string(verb(step.action)))
 }
 
+/// The action of each step that needs no line after the first `listed` were shown. A key that is not written is always named, because
+/// the advice needs its name.
+pub(super) fn known_after(steps: &[Step], listed: usize) -> Vec<Option<Action>> {
+    let mut lines = 0;
+    let known = |step: &Step| {
+        lines += usize::from(step.action != Action::AlreadyDone);
+        Some(step.action).filter(|action| lines <= listed || action.writes())
+    };
+    steps.iter().map(known).collect()
+}
+
 fn count(steps: &[Step], action: Action) -> usize {
     steps.iter().filter(|step| step.action == action).count()
 }
@@ -65,6 +76,10 @@ pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
             "To revision {to}: {back} would be put back, {changed} changed, {deleted} deleted. Nothing is written yet.\n"
         ),
     };
+    if let lasting @ 1.. = steps.iter().filter(|step| step.action.writes() && step.loses_lease).count() {
+        let keys = sheet::count(lasting, "key", "keys");
+        text += &format!("{keys} that had a lease will never expire. A lock among them stays locked.\n");
+    }
     if let done @ 1.. = count(steps, Action::AlreadyDone) {
         text += &format!("{} already undone.\n", sheet::count(done, "key was", "keys were"));
     }
