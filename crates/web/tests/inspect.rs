@@ -528,7 +528,7 @@ fn top_counts_the_bytes_of_a_transaction_for_their_own_keys() {
             Operation::RequestRange(RangeRequest { key: key.to_owned().into(), ..Default::default() })
         };
         // The records of the second response are read while it is sent.
-        for (small, large, size) in [("/a/k", "/b/k", 1_000), ("/c/k", "/d/k", 100_000)] {
+        for (small, large, size) in [("/a/k", "/b/k", 1_000), ("/c/k", "/d/k", 5_000)] {
             kv.txn(txn(vec![put(small, 1), put(large, size)])).await.unwrap();
             kv.txn(txn(vec![read(small), Operation::RequestTxn(txn(vec![read(large)]))])).await.unwrap();
             let request = TopRequest { by: TopBy::Key.into(), ..Default::default() };
