@@ -8,14 +8,14 @@ use crate::message::{Body, Message, VoteReply, VoteRequest};
 use crate::planted;
 use crate::quorum::{Verdict, verdict_jointly};
 use crate::ready::{DropReason, Proposal, ReadOutcome, Ready, SoftState};
-use crate::recovery::Recovering;
+use crate::recovery::{Dispute, Recovering};
 use crate::refusal::{Refusal, TERM_LEAP};
 use crate::rng::Rng;
 use crate::role::{Follower, Role, Round};
 use crate::testing::Witness;
 use crate::timing::{Offers, VoteDelay};
 use crate::types::{ConfState, Entry, HardState, Index, NodeId, PersistId, ReadId, Restored, Snapshot, Term};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// A member of the cluster. The crate's description shows how to drive it.
 #[derive(Debug)]
@@ -37,6 +37,8 @@ pub struct Raft {
     pub(crate) prevote_retry: u64,
     /// Set while this member lacks entries that it has acknowledged.
     pub(crate) recovering: Option<Recovering>,
+    /// Leaders whose logs conflict with entries that are committed here.
+    pub(crate) disputes: BTreeMap<NodeId, Dispute>,
     /// A campaign that waits until a configuration change is applied.
     pub(crate) deferred: Option<Deferred>,
     /// Tells the reads that this process has forwarded from those of an earlier one.
@@ -136,6 +138,7 @@ impl Raft {
             vote_delay: VoteDelay::default(),
             prevote_retry: 0,
             recovering: None,
+            disputes: BTreeMap::new(),
             deferred: None,
             incarnation,
             started: false,
@@ -188,7 +191,8 @@ impl Raft {
     /// recognises it.
     ///
     /// If a leader contradicts what is committed here, it belongs to another cluster, or its voters have lost entries.
-    /// This member then takes no further part, and [`Raft::recovery`] returns [`crate::Recovery::Diverged`].
+    /// This member does not follow it ([`Raft::disputed_leader`]). If a quorum does, this member takes no further part, and
+    /// [`Raft::recovery`] returns [`crate::Recovery::Diverged`].
     pub fn step(&mut self, message: Message) {
         if message.to != self.config.id || message.from == NodeId(0) {
             return;
@@ -204,6 +208,9 @@ impl Raft {
             return;
         }
         self.dirty = true;
+        if self.step_disputed(&message) {
+            return;
+        }
         if let Some(refusal) = self.refusal(&message) {
             self.out.refused.push((message.from, refusal));
             if refusal == Refusal::LostEntries {
@@ -215,7 +222,7 @@ impl Raft {
         if self.conflicts_with_committed(&message) {
             // Only a member can make this one give up.
             match self.membership.contains(message.from) {
-                true => self.diverge(),
+                true => self.dispute(message.from, message.term),
                 false => self.out.refused.push((message.from, Refusal::UnknownSender)),
             }
             return;

@@ -12,14 +12,17 @@
 //!
 //! To etcd and to earlier versions the request is an ordinary read. They respond, but do not send the entries again.
 //!
-//! If such a member votes before it learns of its loss, a leader can be elected that lacks committed entries. A member
-//! that has these entries cannot recover, because it may have applied them: see [`Recovery::Diverged`].
+//! If such a member votes before it learns of its loss, a leader can be elected that lacks committed entries. So can a
+//! member with the disk of another cluster. A conflict with committed entries does not show which side is wrong, so the
+//! majority decides. The member *disputes* that leader: it does not follow it or vote for it, goes on with the other
+//! members, and sends it the same request. Only a leader whose log a quorum shares can respond. The member then cannot
+//! recover, because it may have applied its entries: see [`Recovery::Diverged`].
 
 use crate::history::History;
 use crate::message::{Body, Context, Message};
 use crate::planted;
 use crate::raft::Raft;
-use crate::refusal::TERM_LEAP;
+use crate::refusal::{Refusal, TERM_LEAP};
 use crate::role::Role;
 use crate::types::{Entry, Index, NodeId, Term};
 
@@ -28,6 +31,9 @@ const REQUEST: &[u8] = b"lost entries";
 
 /// The number of confirmed requests after which the leader is assumed not to understand them.
 const MAX_ATTEMPTS: u32 = 10;
+
+/// The election timeouts for which a disputed leader gets no vote. By then its disk may have been replaced.
+const DISPUTE_TIMEOUTS: u64 = 10;
 
 /// The state of a member that has lost entries: see [`Raft::recovery`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,9 +44,8 @@ pub enum Recovery {
     /// The leader does not send the entries again: it is an etcd member or of an earlier version. Stop this member,
     /// and either replace it, or start it again once another member leads.
     Unsupported,
-    /// The leader's log conflicts with entries that are committed here: the members that elected it had lost them. This
-    /// member follows no leader any more, and ignores all messages. Stop it and replace it. Its disk may have the only
-    /// copy of those entries.
+    /// The log of a leader that a quorum confirms conflicts with entries that are committed here. This member follows no
+    /// leader any more, and ignores all messages. Stop it and replace it. Its disk may have the only copy of those entries.
     Diverged,
 }
 
@@ -58,6 +63,19 @@ enum Step {
     CatchUp(Index),
     /// No recovery is possible.
     Diverged,
+}
+
+/// A leader whose log conflicts with entries that are committed here.
+#[derive(Debug)]
+pub(crate) struct Dispute {
+    /// Its term. In a later one its log is compared again.
+    term: Term,
+    /// The request to which it can respond only if a quorum follows it.
+    request: Context,
+    /// Ticks for which it gets no vote.
+    ticks_left: u64,
+    /// True if it has sent a heartbeat since the last tick, which then repeats the request.
+    still_leads: bool,
 }
 
 pub(crate) fn is_recovery_request(context: &[u8]) -> bool {
@@ -131,18 +149,53 @@ impl Raft {
         }
     }
 
-    /// Leaves the cluster for the life of this process: see [`Recovery::Diverged`].
-    pub(crate) fn diverge(&mut self) {
-        self.become_follower(self.term, None);
-        self.recovering = Some(Recovering { step: Step::Diverged, attempts: 0 });
+    /// A member that has lately claimed to lead, and whose log conflicts with entries that are committed here. This member
+    /// neither follows it nor votes for it. If a quorum follows it, the result is [`Recovery::Diverged`].
+    pub fn disputed_leader(&self) -> Option<NodeId> {
+        self.disputes.iter().find(|(_, dispute)| dispute.ticks_left > 0).map(|(id, _)| *id)
+    }
+
+    /// Stops following `leader` in `term`, and asks it to prove that a quorum does.
+    pub(crate) fn dispute(&mut self, leader: NodeId, term: Term) {
+        if self.leader() == Some(leader) {
+            self.forget_leader();
+        }
+        let request = self.new_recovery_context();
+        self.send_recovery_request(leader, Context::clone(&request));
+        self.out.refused.push((leader, Refusal::SecondLeader));
+        let ticks_left = DISPUTE_TIMEOUTS * self.config.election_ticks;
+        self.disputes.insert(leader, Dispute { term, request, ticks_left, still_leads: false });
+    }
+
+    /// Handles a message of a disputed leader, and any message after this member has diverged. Returns false if it is to be processed as usual.
+    pub(crate) fn step_disputed(&mut self, message: &Message) -> bool {
+        if self.recovery() == Some(Recovery::Diverged) {
+            return true;
+        }
+        let Some(dispute) = self.disputes.get_mut(&message.from) else { return false };
+        match &message.body {
+            Body::Vote(_) | Body::PreVote(_) => dispute.ticks_left > 0,
+            // The response to an earlier term makes the sender step down.
+            _ if message.term > dispute.term || message.term < self.term => false,
+            Body::ReadIndexResponse { context, .. } if *context == dispute.request => {
+                self.become_follower(self.term, None);
+                self.recovering = Some(Recovering { step: Step::Diverged, attempts: 0 });
+                true
+            }
+            Body::Heartbeat { .. } => {
+                dispute.ticks_left = DISPUTE_TIMEOUTS * self.config.election_ticks;
+                dispute.still_leads = true;
+                true
+            }
+            body => body.is_from_leader() || *body == Body::TimeoutNow,
+        }
     }
 
     /// Handles a message during a recovery. Returns false if it is to be processed as usual.
     pub(crate) fn step_recovering(&mut self, message: &Message) -> bool {
         let Some(Recovering { step, attempts }) = &mut self.recovering else { return false };
         let Step::Confirm(request) = step else {
-            return matches!(step, Step::Diverged)
-                || matches!(message.body, Body::Vote(_) | Body::PreVote(_));
+            return matches!(message.body, Body::Vote(_) | Body::PreVote(_));
         };
         match &message.body {
             _ if message.term < self.term => {}
@@ -160,8 +213,19 @@ impl Raft {
         true
     }
 
-    /// Ends the recovery if this member has caught up.
+    /// Ages the disputes, and ends the recovery if this member has caught up.
     pub(crate) fn tick_recovery(&mut self) {
+        let mut requests = Vec::new();
+        for (leader, dispute) in &mut self.disputes {
+            dispute.ticks_left = dispute.ticks_left.saturating_sub(1);
+            if std::mem::take(&mut dispute.still_leads) {
+                requests.push((*leader, Context::clone(&dispute.request)));
+            }
+        }
+        for (leader, request) in requests {
+            self.dirty = true;
+            self.send_recovery_request(leader, request);
+        }
         let complete = self.log.commit().min(self.log.stable());
         let has_leader = self.leader().is_some();
         self.recovering.take_if(|recovering| {

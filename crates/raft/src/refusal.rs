@@ -29,8 +29,8 @@ pub enum Refusal {
     DistantTerm,
     /// Entries that do not follow each other. As [`Refusal::Number`].
     Entries,
-    /// The sender claims to lead the term of another leader. It belongs to another cluster, or its disk was lost and it
-    /// voted twice: stop one of them. [`crate::cluster_id`] keeps clusters apart.
+    /// The sender claims to lead the term of another leader, or its log conflicts with committed entries. It belongs to another
+    /// cluster, or a disk was lost and its member voted twice: stop one of them. [`crate::cluster_id`] keeps clusters apart.
     SecondLeader,
     /// It acknowledges what this leader has not sent. As [`Refusal::SecondLeader`].
     NeverSent,
@@ -46,7 +46,7 @@ impl fmt::Display for Refusal {
             Refusal::Number => "an index or a term that cannot have come about",
             Refusal::DistantTerm => "a term that is too far ahead",
             Refusal::Entries => "entries that do not follow each other",
-            Refusal::SecondLeader => "another member leads this term",
+            Refusal::SecondLeader => "another member leads this term, or has committed other entries",
             Refusal::NeverSent => "an answer to what was never sent",
             Refusal::LostEntries => {
                 "more is committed than this member's log holds: if the sender leads the cluster, the disk of this \

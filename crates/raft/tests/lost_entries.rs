@@ -258,5 +258,73 @@ fn an_entry_with_a_known_index_and_term_and_other_data_is_not_acknowledged() {
     restore(&mut cluster, 1, disk);
     cluster.with(1, |raft| raft.compare_logs(History::default()));
     cluster.receive(2, 1, 2, Body::Append { prev_index, prev_term: Term(2), entries: vec![entry], commit });
-    assert_eq!(cluster.raft(1).recovery(), Some(Recovery::Diverged));
+    assert_eq!(cluster.raft(1).disputed_leader(), Some(NodeId(2)));
+    assert!(cluster.network.iter().all(|message| !matches!(message.body, Body::AppendResponse { .. })));
+}
+
+/// A cluster whose members have committed `entries` commands in its last term, which is `terms`.
+fn life(voters: u64, terms: u64, entries: usize, text: &str) -> Cluster {
+    let mut cluster = Cluster::voters(voters);
+    (1..=voters).for_each(|id| cluster.restart_comparing(id));
+    cluster.elect(1);
+    for term in 1..terms {
+        let (from, to) = if term % 2 == 1 { (1, 2) } else { (2, 1) };
+        cluster.with(from, |raft| raft.transfer_leader(NodeId(to)));
+        cluster.deliver();
+    }
+    let leader = cluster.raft(1).leader().unwrap().0;
+    (0..entries).for_each(|_| cluster.propose(leader, text));
+    run(&mut cluster, &(1..=voters).collect::<Vec<_>>(), 3);
+    cluster
+}
+
+/// Member 1 has the disk of an earlier cluster with the same IDs. Its last term is higher, so it wins the first election.
+#[test]
+fn a_majority_outlasts_a_leader_with_the_disk_of_another_cluster() {
+    for (voters, terms, old, new) in [(3, 3, 1, 20), (3, 5, 30, 2), (3, 2, 5, 5), (5, 4, 3, 20)] {
+        for is_stopped in [false, true] {
+            let case = format!("{voters} voters, {terms} terms, {old} old, {new} new, stopped: {is_stopped}");
+            let mut cluster = life(voters, 1, new, "new");
+            restore(&mut cluster, 1, image(&life(voters, terms, old, "old"), 1));
+            (1..=voters).for_each(|id| cluster.restart_comparing(id));
+            cluster.campaign(1);
+            cluster.deliver();
+            if cluster.raft(1).leader().is_none() {
+                cluster.campaign(1);
+                cluster.deliver();
+            }
+            assert_eq!(cluster.raft(2).disputed_leader(), Some(NodeId(1)), "{case}");
+            let majority: Vec<u64> = (2..=voters).collect();
+            if is_stopped {
+                cluster.crash(1);
+                run(&mut cluster, &majority, 90);
+            } else {
+                run(&mut cluster, &(1..=voters).collect::<Vec<_>>(), 90);
+                assert_eq!(cluster.raft(1).recovery(), Some(Recovery::Diverged), "{case}");
+            }
+            cluster.propose(2, "new");
+            run(&mut cluster, &majority, 3);
+            for id in majority {
+                assert_eq!(cluster.raft(id).recovery(), None, "{case}");
+                assert_eq!(cluster.texts(id), vec!["new"; new + 1], "{case}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_disputed_leader_is_elected_again_once_it_has_the_right_disk() {
+    let mut cluster = life(3, 1, 5, "new");
+    let right = image(&cluster, 1);
+    restore(&mut cluster, 1, image(&life(3, 3, 1, "old"), 1));
+    cluster.crash(3);
+    cluster.restart_comparing(2);
+    run(&mut cluster, &[1], 60);
+    assert_eq!(cluster.raft(2).disputed_leader(), Some(NodeId(1)));
+    restore(&mut cluster, 1, right);
+    run(&mut cluster, &[1, 2], 200);
+    assert_eq!((cluster.raft(2).disputed_leader(), cluster.raft(2).recovery()), (None, None));
+    cluster.with(2, |raft| raft.transfer_leader(NodeId(1)));
+    cluster.deliver();
+    assert_eq!(cluster.raft(2).leader(), Some(NodeId(1)));
 }

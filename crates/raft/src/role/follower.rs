@@ -66,7 +66,7 @@ impl Raft {
             Body::TimeoutNow if !self.declines => {
                 self.try_campaign(Round::Real { transfer: true }, self.config.election_ticks);
             }
-            Body::ReadIndexResponse { index, context } => self.answer_forwarded(&context, index),
+            Body::ReadIndexResponse { index, context } => self.answer_forwarded(from, &context, index),
             _ => {}
         }
     }
@@ -221,7 +221,7 @@ impl Raft {
         true
     }
 
-    fn answer_forwarded(&mut self, context: &Context, index: Index) {
+    fn answer_forwarded(&mut self, from: NodeId, context: &Context, index: Index) {
         // A read index names an entry of the leader's term. If an older entry is committed in its place, the logs conflict,
         // and the leader's next append shows that.
         let commit = self.log.commit();
@@ -237,7 +237,7 @@ impl Raft {
         if let Some(asked) = asked {
             // The read index covers all that was committed when the read began, unless the leader lacks some of it.
             if index < forwarded[asked].commit && self.log.history().is_some() {
-                return self.diverge();
+                return self.dispute(from, self.term);
             }
             let id = forwarded.swap_remove(asked).id;
             self.out.reads.push(ReadOutcome::Ready { id, index });
