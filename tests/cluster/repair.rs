@@ -547,3 +547,23 @@ async fn a_member_restored_from_another_backup_than_the_majority_is_repaired() -
     assert_eq!(evidence(cluster.data_directory(2))?.len(), 1);
     Ok(())
 }
+
+/// The first member has also lost the record of its cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_that_have_lost_a_file_are_repaired() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    write(&cluster).await?;
+    for (index, lost) in [(0, &["member/cairn.redb", "repair.json"][..]), (1, &["member/wal"])] {
+        let data = cluster.data_directory(index).to_owned();
+        cluster.kill(index)?;
+        for path in lost.iter().map(|name| data.join(name)) {
+            fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path))?;
+        }
+        cluster.start_member(index)?;
+        repaired(&cluster, index).await?;
+        ensure!(evidence(&data)?.len() == 1, "what was left is kept");
+        let has_data = async || cluster.client(&[index]).await.ok()?.get("0", None).await.ok();
+        ensure!(wait_for("it serves", has_data).await?.count() == 1, "it has the data of the others");
+    }
+    Ok(())
+}

@@ -78,6 +78,8 @@ pub(crate) struct Shared {
 
 /// The write side of redb.
 pub(crate) struct Writer {
+    /// The device and the inode of the store's file, if it has one.
+    pub(crate) inode: Option<(u64, u64)>,
     pub(crate) database: Arc<Database>,
     pub(crate) length: Arc<AtomicU64>,
     /// Bytes written to this database, and how many of them are counted by cause.
@@ -130,6 +132,7 @@ impl Backend {
         };
         let queue = Queue::new(young, consistent.index);
         let writer = Writer {
+            inode: path.as_deref().and_then(crate::scrub::inode),
             database,
             length,
             counted: written.load(Ordering::Relaxed),

@@ -257,6 +257,7 @@ impl Backend {
         // written to the new one.
         self.shared.health.guard(|| open::sync_parent(path))?;
         self.shared.density.store(density.to_bits(), Ordering::Relaxed);
+        writer.inode = crate::scrub::inode(path);
         writer.length = length;
         writer.counted = written.load(Ordering::Relaxed);
         writer.written = written;

@@ -44,7 +44,19 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+/// The end of the text for a file that has no known format.
+pub(crate) const NOT_REDB: &str = "is not a redb file";
+
 impl Error {
+    /// For a place that is known to have held a store: a file without any known format is damage there.
+    #[must_use]
+    pub fn for_known_store(self) -> Error {
+        match self {
+            Error::NotOurs(what) if what.ends_with(NOT_REDB) => Error::Corrupt(what),
+            other => other,
+        }
+    }
+
     /// Names the file in a report of damage, unless that was done already.
     pub(crate) fn in_file(self, path: &Path) -> Error {
         let prefix = format!("{}: ", path.display());

@@ -182,7 +182,7 @@ impl Backend {
         installs.fetch_add(1, Ordering::Relaxed);
         let copying = copying.lock();
         installs.fetch_sub(1, Ordering::Relaxed);
-        let writer = writer.lock();
+        let mut writer = writer.lock();
         health.guard(|| match switch {
             Switch::Rename { from, to } => {
                 std::fs::rename(&from, &to).map_err(|error| io_failed("cannot rename", &from, &error))?;
@@ -193,6 +193,7 @@ impl Backend {
             }
         })?;
         temporary.0 = None;
+        writer.inode = self.shared.path.as_deref().and_then(crate::scrub::inode);
         Ok(Installed { backend: self, _copying: copying, writer, new: Some(new) })
     }
 }

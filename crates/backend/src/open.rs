@@ -4,7 +4,7 @@
 //! leaves an incomplete file under the store's name. An existing file is checked before it is opened for
 //! writing, because opening changes it, and files of other programs must stay unchanged.
 
-use crate::error::{Error, failed, io_failed, read_failed};
+use crate::error::{Error, NOT_REDB, failed, io_failed, read_failed};
 use crate::flush::{Commit, Live};
 use crate::medium::{Medium, Throttling};
 use crate::page::{Damage, HEADER, Header, MAGIC, PAGE};
@@ -218,7 +218,7 @@ fn without_magic(start: &[u8], size: u64, place: &str) -> Error {
     } else if size.is_multiple_of(PAGE as u64) {
         Damage::Header("it does not begin with redb's magic number").into()
     } else {
-        Error::NotOurs(format!("{place} is not a redb file"))
+        Error::NotOurs(format!("{place} {NOT_REDB}"))
     }
 }
 

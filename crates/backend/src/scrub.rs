@@ -9,8 +9,9 @@ use crate::page::{Damage, Header, Link, PAGE, Page};
 use crate::tables::{FORMAT, OWN};
 use redb::TableHandle as _;
 use std::fs::File;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 /// Where a scrub continues. The default is the beginning of the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,7 +22,30 @@ pub struct ScrubCursor {
     after: Option<Vec<u8>>,
 }
 
+/// The device and the inode of the file at `path`.
+pub(crate) fn inode(path: &Path) -> Option<(u64, u64)> {
+    path.metadata().ok().map(|file| (file.dev(), file.ino()))
+}
+
 impl Backend {
+    /// Checks that a restart would find the file that is in use. It does not read the file.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if the file was deleted, replaced or truncated. The handle stays valid.
+    pub fn check_file(&self) -> Result<(), Error> {
+        let Some(path) = &self.shared.path else { return Ok(()) };
+        let writer = self.shared.writer.lock();
+        self.shared.health.check()?;
+        let what = match path.metadata() {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => "deleted",
+            Err(error) => return Err(io_failed("cannot examine", path, &error)),
+            Ok(file) if writer.inode.is_some_and(|inode| inode != (file.dev(), file.ino())) => "replaced",
+            Ok(file) if file.len() < writer.length.load(Ordering::Relaxed) => "truncated",
+            Ok(_) => return Ok(()),
+        };
+        Err(Error::Corrupt(format!("the file was {what}")).in_file(path))
+    }
+
     /// Checks about `bytes` of the pages on the disk, and at least one, from `from` on. Returns where to continue,
     /// or `None` at the end. Does nothing if the store is on a custom disk.
     ///

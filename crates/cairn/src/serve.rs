@@ -13,7 +13,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::bootstrap::{Bootstrap, bootstrap, of_cluster, warn_ignored_discovery};
 use crate::config::Config;
-use crate::config::url;
+use crate::config::{cluster, url};
 use crate::flags;
 use crate::listeners::{self, Ports};
 use crate::logging;
@@ -27,6 +27,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member runs after its removal from the cluster, so that it can answer the request and, as leader, tell the
 /// others (etcd's number).
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
+
+/// See [`server::Config::lone_start_delay`]. Peers dial every 100 ms.
+const LONE_START_DELAY: Duration = Duration::from_millis(250);
 
 /// Runs a member until a signal, an error or its removal from the cluster. The exit code is 0 unless it was an error.
 pub(crate) fn serve(config: &Config) -> ExitCode {
@@ -188,9 +191,18 @@ fn member_config(
         client_urls: url::strings(&config.advertise_client_urls),
         auth_token: server::AuthToken::parse(&config.auth_token)?,
         shards: available_parallelism().map_or(1, usize::from).min(MAX_SHARDS),
+        // Members that were added to a cluster at the default peer URL would be on the same machine.
+        lone_start_delay: match url::strings(&config.advertise_peer_urls) == ["http://localhost:2380"] {
+            true => Duration::ZERO,
+            false => LONE_START_DELAY,
+        },
         ..config.member.clone()
     };
-    if settings.holds_member() {
+    if settings.holds_member() || settings.has_lost_wal() {
+        // A damaged member that has no record of its cluster asks these for its repair.
+        let named = cluster::parse(&config.initial_cluster).unwrap_or_default();
+        settings.initial_cluster =
+            named.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect();
         warn_ignored_discovery(config, &settings.wal_dir().to_string_lossy());
         return Ok((settings, None));
     }

@@ -116,6 +116,7 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
     if recovery != before {
         host.recovery_changed(recovery);
     }
+    engine.status.set_voting(node.raft());
     engine.status.set_alone(node.votes_alone());
     engine.status.set_apply_stall(node.apply_stall());
     while let Some(ready) = node.ready() {

@@ -23,6 +23,8 @@ pub struct RaftStatus {
     applied: AtomicU64,
     leading: AtomicBool,
     alone: AtomicBool,
+    recovering: AtomicBool,
+    disputed: AtomicU64,
     leader_changes: AtomicU64,
     pending: AtomicU64,
     apply_stall: AtomicU64,
@@ -93,6 +95,21 @@ impl RaftStatus {
 
     pub(crate) fn set_alone(&self, alone: bool) {
         self.alone.store(alone, Ordering::Release);
+    }
+
+    /// True while this member does not vote, because it has lost entries: see [`raft::Raft::recovery`].
+    pub fn is_recovering(&self) -> bool {
+        self.recovering.load(Ordering::Relaxed)
+    }
+
+    /// See [`raft::Raft::disputed_leader`].
+    pub fn disputed_leader(&self) -> Option<u64> {
+        Some(self.disputed.load(Ordering::Relaxed)).filter(|id| *id != 0)
+    }
+
+    pub(crate) fn set_voting(&self, raft: &raft::Raft) {
+        self.recovering.store(raft.recovery().is_some(), Ordering::Relaxed);
+        self.disputed.store(raft.disputed_leader().map_or(0, |id| id.0), Ordering::Relaxed);
     }
 
     pub(crate) fn set_committed(&self, index: u64) {

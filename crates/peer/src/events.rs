@@ -6,6 +6,8 @@ use std::time::Duration;
 use raft::Message;
 use tokio::sync::oneshot;
 
+use crate::identity::Directories;
+
 /// Tells the sender of a database whether this member has taken it. If it is dropped unused, the answer is no.
 #[derive(Debug)]
 pub struct Receipt(oneshot::Sender<Result<(), String>>);
@@ -53,6 +55,17 @@ pub trait Events: Send + Sync + 'static {
 
     /// Whether a peer has this cluster's log, given the [`Settings::restored_state`](crate::Settings) that it presents.
     fn accepts(&self, _id: u64, _restored_state: Option<&str>) -> bool {
+        true
+    }
+
+    /// The IDs of data directories that requests to this peer present.
+    fn directories(&self, _to: u64) -> Directories {
+        Directories::default()
+    }
+
+    /// Takes note of a request from a peer with this cluster's ID, which may be no member. Returns false if the `directories`
+    /// that it presents contradict those that are known here.
+    fn meets(&self, _from: u64, _urls: Vec<String>, _directories: Directories) -> bool {
         true
     }
 

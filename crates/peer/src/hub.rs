@@ -106,6 +106,13 @@ impl Hub {
         self.links.read().values().cloned().collect()
     }
 
+    /// The headers by which a request to the peer `to` introduces this member.
+    pub(crate) fn introduction(&self, to: u64) -> http::HeaderMap {
+        let mut headers = crate::identity::introduction(&self.settings);
+        self.events.directories(to).write(&mut headers);
+        headers
+    }
+
     /// Counts a refused message, and logs some of them.
     pub(crate) fn refused(&self, from: u64, why: &dyn fmt::Display) {
         let link = self.link(from);

@@ -18,7 +18,32 @@ pub(crate) const CAIRN: HeaderName = HeaderName::from_static("x-cairn-version");
 pub(crate) const PROCESS: HeaderName = HeaderName::from_static("x-cairn-process");
 /// Ours: the digest of the state that the sender was restored from.
 pub(crate) const RESTORED_STATE: HeaderName = HeaderName::from_static("x-cairn-restored-state");
+/// Ours: [`Directories`], as two ids with a comma between them.
+pub(crate) const DIRECTORIES: HeaderName = HeaderName::from_static("x-cairn-directories");
 
+/// The IDs of the data directories of both ends of a request, as its sender knows them. Zero stands for an unknown one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Directories {
+    /// The sender's own.
+    pub sender: u64,
+    /// The one that the sender remembers for the receiver.
+    pub receiver: u64,
+}
+
+impl Directories {
+    pub(crate) fn read(headers: &HeaderMap) -> Directories {
+        let (sender, receiver) = text(headers, &DIRECTORIES).split_once(',').unwrap_or_default();
+        Directories { sender: parse_id(sender).unwrap_or(0), receiver: parse_id(receiver).unwrap_or(0) }
+    }
+
+    pub(crate) fn write(self, headers: &mut HeaderMap) {
+        let value = HeaderValue::try_from(format!("{:x},{:x}", self.sender, self.receiver));
+        headers.extend(value.ok().map(|value| (DIRECTORIES, value)));
+    }
+}
+
+/// The text of a 412 for a member that one end knows with another data directory.
+pub(crate) const OTHER_DIRECTORY: &str = "one of the two members had another data directory when they last met: it was emptied, or is from another cluster with the same IDs";
 /// The text of a 409 for a copy of a member.
 pub(crate) const COPY: &str = "another process with this member ID is running at the member's peer URL; this one was \
                                probably started from a copy of its data directory, and should be stopped";

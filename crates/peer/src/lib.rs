@@ -117,6 +117,7 @@ use crate::hub::Hub;
 
 pub use append_batcher::AppendBatcher;
 pub use events::{Events, Measured, Receipt};
+pub use identity::Directories;
 pub use secret::Secret;
 pub use settings::Settings;
 pub use snapshot::Database;
@@ -293,6 +294,11 @@ impl Peers {
         let links = self.0.hub.links();
         !links.iter().any(|link| link.is_listening())
             && links.iter().any(|link| link.active_since().is_some())
+    }
+
+    /// True while this process sends nothing, because a peer has refused it as a copy of a running member.
+    pub fn is_copy(&self) -> bool {
+        self.0.hub.standing.is_copy()
     }
 
     /// True if a member has proved that it knows this one's secret.

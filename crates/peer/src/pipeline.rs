@@ -96,7 +96,7 @@ async fn post(
         return Err(identity::OTHER_STATE.to_owned());
     }
     let address = link.address().ok_or("no address")?;
-    let mut headers = identity::introduction(settings);
+    let mut headers = hub.introduction(link.id);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
     let exchange = async {
         let mut requests = match rested {

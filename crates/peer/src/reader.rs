@@ -172,7 +172,7 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
     let (mut requests, driver) =
         Requests::connect(address, settings.credentials(), settings.limits()).await?;
     let mut connection = Box::pin(driver.fuse());
-    let mut headers = identity::introduction(settings);
+    let mut headers = hub.introduction(link.id);
     headers.insert(identity::RAFT_TO, hex_value(link.id));
     let path = format!("{}{}/{}", paths::STREAM, kind.path(), identity::id_text(settings.id));
     let answer = async {

@@ -19,7 +19,8 @@
 //! - Proposals of unknown senders are refused.
 //! - A posted entry must be one that this version can read: another one would stop the member.
 //!
-//! A message in the name of a member that is down, and a leader that appears while there is none, cannot be checked like this.
+//! A stranger that poses as a quorum of unknown members, with servers that confirm this, can stop a member of a smaller cluster.
+//! That, a message in the name of a member that is down, and a leader that appears while there is none, cannot be checked like this.
 //! Only the secret, or client certificates on the peer port (`--peer-client-cert-auth`), keep strangers out.
 
 use std::fmt;

@@ -228,7 +228,11 @@ fn stream(hub: &Arc<Hub>, request: &Request<Incoming>, path: &str) -> Answer {
 fn check_identity(hub: &Hub, headers: &HeaderMap) -> Result<(), &'static str> {
     identity::check(&hub.settings, headers)?;
     let from = identity::parse_id(identity::text(headers, &FROM)).unwrap_or(0);
-    hub.events.accepts(from, identity::restored_state(headers)).then_some(()).ok_or(identity::OTHER_STATE)
+    if !hub.events.accepts(from, identity::restored_state(headers)) {
+        return Err(identity::OTHER_STATE);
+    }
+    let is_known = hub.events.meets(from, identity::peer_urls(headers), identity::Directories::read(headers));
+    is_known.then_some(()).ok_or(identity::OTHER_DIRECTORY)
 }
 
 fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> Answer {
@@ -295,6 +299,8 @@ fn log_rejection(headers: &HeaderMap, why: &str) {
             "request cluster ID mismatch"
         } else if why == identity::OTHER_STATE {
             "refused a member that was restored from another state"
+        } else if why == identity::OTHER_DIRECTORY {
+            "refused a member because a data directory has changed"
         } else {
             "failed version compatibility check"
         }

@@ -6,7 +6,7 @@
 //!
 //! Term and vote are synced before any answer that rests on them leaves. A member whose log is shorter than what it once
 //! acknowledged would break its promises, so a disk that was wiped does not come back under the same id: the member is removed
-//! and added anew, and its peers refuse it until then.
+//! and added anew, and its peers refuse it until then (`membership/directories.rs`).
 //!
 //! Every member executes an entry alike, or not at all. At an entry that this version cannot read (a kind, a request or a member
 //! change of a later version, or a higher cluster version) the member stops before it and names it. A later version continues
@@ -23,6 +23,7 @@ pub(crate) mod first_state;
 pub(crate) mod force_new_cluster;
 pub(crate) mod identity;
 pub(crate) mod log_id;
+mod missing_files;
 pub(crate) mod no_sync;
 pub(crate) mod takeover;
 pub(crate) mod urls;
@@ -42,13 +43,13 @@ use backend::{Backend, Options, Storage, Target};
 use engine::Node;
 use prost::Message as _;
 use raft::{Index, NodeId, Restored, SnapshotMeta, Term};
-use wal::{Disk, Guard, RealDisk, Recovered, Wal, WalError};
+use wal::{Disk, Guard, RealDisk, Recovered, Wal};
 
 use crate::bootstrap::first_start::FirstStart;
 use crate::bootstrap::no_sync::NoSync;
 use crate::config::{Config, has_wal};
 use crate::leadership::lost_entries;
-use crate::membership::{shared_secret, versions};
+use crate::membership::{directories, outdated, shared_secret, versions};
 use crate::repair::rejoin::check_forced_start;
 use crate::snapshots;
 
@@ -69,6 +70,8 @@ pub enum StartError {
     InUse(PathBuf),
     /// The directory has files that Cairn did not write. The text follows the path.
     NotOurs(PathBuf, String),
+    /// The member's files are incomplete or outdated. The text follows the path.
+    Damaged(PathBuf, String),
     /// etcd's data directory could not be converted, and is unchanged.
     Takeover(migrate::Error),
     /// The log could not be read or created.
@@ -86,11 +89,11 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// True if the disk holds damaged data, and not data of somebody else, or none.
+    /// True if the member's files are corrupt, truncated, missing or outdated, so that a repair can help.
     pub fn is_damage(&self) -> bool {
         use apply::Failure;
         match self {
-            Self::Wal(error) => matches!(error, WalError::Damaged { .. }),
+            Self::Wal(error) => error.is_damage(),
             Self::Backend(error) | Self::Machine(Failure::Backend(error)) => {
                 matches!(error, backend::Error::Corrupt(_))
             }
@@ -98,7 +101,7 @@ impl StartError {
                 matches!(error, mvcc::ReadError::Storage(backend::Error::Corrupt(_)))
             }
             Self::Machine(failure) => matches!(failure, Failure::Damaged { .. } | Failure::Membership(_)),
-            Self::Raft(_) => true,
+            Self::Raft(_) | Self::Damaged(..) => true,
             _ => false,
         }
     }
@@ -111,7 +114,7 @@ impl fmt::Display for StartError {
             Self::InUse(path) => {
                 write!(f, "data directory {} is in use by another process", path.display())
             }
-            Self::NotOurs(path, what) => write!(f, "{}: {what}", path.display()),
+            Self::NotOurs(path, what) | Self::Damaged(path, what) => write!(f, "{}: {what}", path.display()),
             Self::Takeover(error) => write!(f, "{error}"),
             Self::Wal(error) => write!(f, "write-ahead log: {error}"),
             Self::Backend(error) => write!(f, "backend: {error}"),
@@ -138,6 +141,7 @@ pub(crate) struct Parts {
     pub(crate) shared: Shared,
     pub(crate) wal: Wal,
     pub(crate) node: Node,
+    pub(crate) directory_ids: directories::Ids,
     /// True at the first start of a member.
     pub(crate) new: bool,
     /// Members that the log does not name yet.
@@ -150,6 +154,7 @@ pub(crate) struct Parts {
 fn claim_dirs(config: &Config, member_dir: &Path, wal_dir: &Path) -> Result<Box<dyn Guard>, StartError> {
     takeover::take_over(config)?;
     refuse_foreign(config, member_dir)?;
+    missing_files::check(config)?;
     make_data_dir(&config.data_dir)?;
     make_dir(member_dir)?;
     let lock = RealDisk.lock(member_dir).map_err(|error| match error.kind() {
@@ -173,27 +178,36 @@ impl Drop for Closing {
     }
 }
 
+/// The disk, without syncs under `--unsafe-no-fsync`.
+pub(crate) fn disk(config: &Config) -> Arc<dyn Disk> {
+    if config.no_fsync { Arc::new(NoSync) } else { Arc::new(RealDisk) }
+}
+
 /// Opens the data directory, and creates it if it is missing.
 pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
     let (member_dir, wal_dir) = (config.data_dir.join("member"), config.wal_dir());
     let lock = claim_dirs(config, &member_dir, &wal_dir)?;
-    let disk: Arc<dyn Disk> = if config.no_fsync { Arc::new(NoSync) } else { Arc::new(RealDisk) };
+    outdated::check_start(config)?;
+    let (disk, new) = (disk(config), !has_wal(&wal_dir));
 
     let mut closing = Closing(None);
     let storage = Storage::File(config.backend_path());
     let opened = catch_unwind(AssertUnwindSafe(|| Backend::open(storage, backend_options(config))));
     let opened =
         opened.unwrap_or_else(|_| Err(backend::Error::Corrupt("redb cannot make sense of it".into())));
+    let opened = opened.map_err(|error| if new { error } else { error.for_known_store() });
     let backend = opened.map_err(StartError::Backend)?;
     closing.0 = Some(backend.clone());
     leave_note(&member_dir);
-    let new = !has_wal(&wal_dir);
     let mut remotes = Vec::new();
     if config.force_new_cluster {
         check_forced_start(config, new).map_err(StartError::Cluster)?;
     }
     if new {
-        refuse_applied(config, &backend, &wal_dir)?;
+        // `missing_files` cannot tell while another process has the database open.
+        if backend.consistent().index > 0 {
+            return Err(StartError::Wal(wal::WalError::Missing(wal_dir)));
+        }
         let first_start = first_start::decide(config).map_err(StartError::Cluster)?;
         shared_secret::inherit(config, &first_start.remotes).map_err(StartError::Cluster)?;
         first_state::record(config, &member_dir, &first_start)
@@ -242,7 +256,9 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
     let Recovered { hard_state, entries, history, .. } = recovered;
     let mut node = restore_node(config, id, seed, Restored { hard_state, snapshot, entries, applied })?;
     node.compare_logs(history);
-    Ok(Parts { id, cluster_id, backend, machine, shared, wal, node, new, remotes, lock })
+    let directory_ids = directories::Ids::open(config, new)
+        .map_err(|error| StartError::Io(directories::path(config), error))?;
+    Ok(Parts { id, cluster_id, backend, machine, shared, wal, node, directory_ids, new, remotes, lock })
 }
 
 /// Raft with these settings, in the state that was read.
@@ -276,20 +292,6 @@ fn leave_note(member_dir: &Path) {
     }
 }
 
-/// Refuses a store without its log: with a new log, its entries would be applied twice.
-fn refuse_applied(config: &Config, backend: &Backend, wal_dir: &Path) -> Result<(), StartError> {
-    let applied = backend.consistent().index;
-    if applied == 0 {
-        return Ok(());
-    }
-    let what = format!(
-        "it holds no write-ahead log, but {} has applied {applied} entries of one; \
-         restore the log's directory, or start with an empty data directory",
-        config.backend_path().display()
-    );
-    Err(StartError::NotOurs(wal_dir.to_owned(), what))
-}
-
 /// Installs a snapshot that has a record in the log and is not in the store yet. Then removes all other files of
 /// snapshots.
 fn finish_install(config: &Config, backend: &Backend, recovered: &Recovered) -> Result<(), StartError> {
@@ -297,7 +299,13 @@ fn finish_install(config: &Config, backend: &Backend, recovered: &Recovered) -> 
     make_dir(&dir)?;
     if let Some(meta) = &recovered.install {
         let path = snapshots::incoming_path(&dir, meta.index);
-        let body = File::open(&path).map_err(|error| StartError::Io(path.clone(), error))?;
+        let body = File::open(&path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => StartError::Damaged(
+                path.clone(),
+                "this snapshot, which the WAL refers to, is missing".to_owned(),
+            ),
+            _ => StartError::Io(path.clone(), error),
+        })?;
         tracing::info!(path = %path.display(), index = meta.index.0, "finishing the install of a snapshot");
         let members =
             snapshots::incoming_members(&dir, meta.index).map_err(|error| StartError::Io(path, error))?;
@@ -361,18 +369,11 @@ fn refuse_foreign(config: &Config, member_dir: &Path) -> Result<(), StartError> 
         );
         return Err(StartError::NotOurs(config.data_dir.clone(), what));
     }
-    if has_wal(&config.wal_dir()) && !config.backend_path().exists() {
-        let what = format!(
-            "it holds a write-ahead log, but no {}; the directory is not Cairn's or incomplete",
-            config.backend_path().display()
-        );
-        return Err(StartError::NotOurs(config.wal_dir(), what));
-    }
     Ok(())
 }
 
 /// Creates a data directory that only this user can read, and the directories above it.
-fn make_data_dir(dir: &Path) -> Result<(), StartError> {
+pub(crate) fn make_data_dir(dir: &Path) -> Result<(), StartError> {
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         std::fs::create_dir_all(parent).map_err(|error| StartError::Io(parent.to_owned(), error))?;
     }

@@ -107,6 +107,10 @@ pub struct Config {
     #[serde(skip)]
     #[default(Duration::from_secs(5))]
     pub ready_timeout: Duration,
+    /// How long the only voter waits after a restart before it serves. If its data are an old image, members that were added
+    /// since connect meanwhile.
+    #[serde(skip)]
+    pub lone_start_delay: Duration,
     /// `--heartbeat-interval`: one tick of the raft clock.
     #[serde(rename = "heartbeat-interval")]
     #[default(Duration::from_millis(100))]

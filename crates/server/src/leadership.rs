@@ -21,6 +21,7 @@ pub(crate) mod lost_entries;
 pub(crate) mod preferred;
 pub(crate) mod renewals;
 pub(crate) mod transfer;
+mod voting;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -51,6 +51,8 @@ pub struct Member {
     /// Where that is kept for the next start.
     pub(crate) moments_file: Mutex<Option<MomentsFile>>,
     pub(crate) first_state: crate::bootstrap::first_state::FirstState,
+    pub(crate) directories: crate::membership::directories::Directories,
+    pub(crate) unknown_peers: crate::membership::outdated::UnknownPeers,
     pub(crate) scheduled_backups: ScheduledBackups,
     /// Set before raft runs.
     peers: OnceLock<Peers>,
@@ -87,6 +89,8 @@ impl Member {
             moments: Moments::default(),
             moments_file: Mutex::default(),
             first_state: Default::default(),
+            directories: Default::default(),
+            unknown_peers: Default::default(),
             scheduled_backups: ScheduledBackups::default(),
             peers: OnceLock::new(),
             admissions: Admissions::default(),

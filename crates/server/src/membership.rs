@@ -9,7 +9,9 @@
 //! leader, not where the entry is applied, or members with other flags would diverge. A repair may exceed it by one.
 
 mod copy_note;
+pub(crate) mod directories;
 pub(crate) mod downgrade;
+pub(crate) mod outdated;
 pub(crate) mod peer_events;
 pub(crate) mod shared_secret;
 pub(crate) mod versions;

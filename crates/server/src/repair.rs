@@ -31,12 +31,13 @@ mod set_aside;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType};
-use joining::{ALARM_AFTER, Condition, RepairError};
+use joining::{ALARM_AFTER, Condition, Known, MIN_VOTERS, RepairError};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
@@ -65,6 +66,8 @@ const RETRY: Duration = Duration::from_millis(500);
 pub(crate) struct Repairs {
     /// A copy of `repair.json`.
     record: Mutex<Record>,
+    /// True if the record has a newer member list than this member's data.
+    is_record_newer: AtomicBool,
     damage: OnceLock<String>,
     /// The source of the random number of this process.
     random: RandomState,
@@ -80,6 +83,22 @@ impl Member {
     /// The damage that this member has found in its data.
     pub fn damage(&self) -> Option<String> {
         self.repairs.damage.get().cloned().or_else(|| self.backend().damage())
+    }
+
+    /// What an operator can do about the damage of this member, in its present cluster.
+    pub fn damage_advice(&self) -> &'static str {
+        match self.cluster().voters().len() {
+            1 if !self.is_learner() => {
+                "Do not stop it: run `etcdctl snapshot save`, and restore that snapshot, or a backup if it fails, on a sound disk."
+            }
+            voters if voters < MIN_VOTERS && !self.is_learner() => {
+                "While it still runs, remove it with `etcdctl member remove`; then add it again with an empty data directory."
+            }
+            _ if self.config().auto_repair => {
+                "It asks for its repair. If that is blocked, its log has the reason; you can then replace it."
+            }
+            _ => "Replace it, or restart all members with --auto-repair, one at a time and this one last.",
+        }
     }
 
     /// Reports that this member's data are damaged. With `--auto-repair` it then asks for its repair.
@@ -181,6 +200,13 @@ pub(crate) async fn monitor(member: &Arc<Member>, failures: &UnboundedSender<Thr
             ask_until_removed(member, &damage).await;
             // The receiver is gone once the process is ending.
             let _ = failures.send(ThreadFailure { thread: "corruption check".to_owned(), cause: damage });
+        } else {
+            // The flag may be set only after damage that keeps the member from starting.
+            member.published().await;
+            loop {
+                remember(member).await;
+                next_look(INTERVAL).await;
+            }
         }
     };
     tokio::join!(own, leader::continue_repairs(member));
@@ -260,25 +286,38 @@ async fn ask_until_removed(member: &Arc<Member>, damage: &str) {
 }
 
 /// Keeps in the record how a damaged member finds the others.
-async fn remember(member: &Arc<Member>) {
+pub(crate) async fn remember(member: &Arc<Member>) {
     let cluster = member.cluster();
     let Some(own) = cluster.members.get(&member.id()) else { return };
-    let others = cluster.members.values().filter(|other| other.id != own.id);
-    let returning = cluster.unfinished_repair().filter(|(_, repair)| !repair.is_learner);
     let before = member.repairs.record.lock().clone();
+    if cluster.members.len() == 1 && before.member == 0 && !member.config().auto_repair {
+        return;
+    }
+    let returning = cluster.unfinished_repair().filter(|(_, repair)| !repair.is_learner);
     let record = Record {
-        cluster: member.cluster_id(),
-        member: own.id,
-        peer_urls: own.peer_urls.clone(),
-        others: others.flat_map(|other| other.peer_urls.iter().cloned()).collect(),
         voters: cluster.voters().len() + usize::from(returning.is_some()),
-        is_learner: own.is_learner,
         closed: member.auth().is_enabled() && !member.config().secret.is_set(),
         last: before.last.clone(),
+        ..Record::of(member.cluster_id(), own, cluster.members.values())
     };
     if record != before {
-        store(member, move |stored| *stored = Record { last: stored.last.take(), ..record }).await;
+        let this = Arc::clone(member);
+        let replace = move |stored: &mut Record| {
+            if !this.repairs.is_record_newer.load(Ordering::Acquire) {
+                *stored = Record { last: stored.last.take(), ..record };
+            }
+        };
+        store(member, replace).await;
     }
+}
+
+/// Keeps in the record the members of the cluster that has gone on without this member. It blocks for a sync.
+pub(crate) fn remember_newer(member: &Member, known: &Known) {
+    let Some(own) = known.members.iter().find(|own| own.id == member.id()) else { return };
+    member.repairs.is_record_newer.store(true, Ordering::Release);
+    let record = Record::of(known.cluster_id, own, &known.members);
+    let replace = |stored: &mut Record| *stored = Record { last: stored.last.take(), ..record };
+    log_failure(Record::update(&member.config().data_dir, replace));
 }
 
 async fn store(member: &Arc<Member>, change: impl FnOnce(&mut Record) + Send + 'static) {

@@ -30,6 +30,8 @@ use crate::flush_thread;
 use crate::joining;
 use crate::leadership::lost_entries;
 use crate::member::Member;
+use crate::membership::directories;
+use crate::membership::outdated;
 use crate::membership::peer_events;
 use crate::membership::shared_secret;
 use crate::membership::versions;
@@ -101,6 +103,7 @@ impl Server {
         let last = node.raft().status().last;
         let engine = engine::Parts { id, cluster_id, backend, machine, shared, node, shards, settings };
         let member = Arc::new_cyclic(|this| Member::new(config, Engine::new(engine), Weak::clone(this)));
+        member.directories.load(parts.directory_ids);
         shared_secret::resume(member.config());
         member.moments().applied(applied.0, member.store().current_revision());
         moments::resume(&member, last.0);
@@ -339,11 +342,25 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
     tokio::select! {
         () = working => {}
         () = first_state::monitor(member) => {}
-        () = lost_entries::monitor(member, failures) => {}
+        () = stop_if_untrusted(member, failures) => {}
         () = repair::monitor(member, failures) => {}
         () = member.memory().monitor() => {}
         () = member.stopping() => {}
     }
+}
+
+/// Waits until the cluster shows that this member's data are not its own, and then ends the member as damaged.
+async fn stop_if_untrusted(member: &Arc<Member>, failures: &mpsc::UnboundedSender<ThreadFailure>) {
+    let cause = tokio::select! {
+        cause = lost_entries::monitor(member) => cause,
+        cause = directories::monitor(member) => cause,
+        cause = outdated::monitor(member) => cause,
+    };
+    repair::remember(member).await;
+    member.note_damage(cause.clone());
+    // The receiver is gone once the process is ending.
+    let _ = failures.send(ThreadFailure { thread: "raft".to_owned(), cause });
+    member.stopping().await;
 }
 
 /// Proposes the member's name and client URLs, once there is a leader and the log is applied.
@@ -354,6 +371,7 @@ async fn publish(member: &Arc<Member>) {
     while member.linearize().await.is_err() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+    outdated::wait_for_unknown_peers(member).await;
     member.moments().catch_up(backup::unix_time());
     joining::tell_address(member).await;
     let cluster = member.cluster();

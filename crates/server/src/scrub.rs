@@ -4,6 +4,9 @@
 //! too. Damage that the scrub finds has caused no wrong response, so it stops neither the member nor the cluster's writes:
 //! it is logged, shown by `cairn status` and a metric, and repaired with `--auto-repair`. Without a repair the leader raises the
 //! alarm `REPAIR_BLOCKED`.
+//!
+//! A file that was deleted, replaced or truncated is damage too: the member goes on with the open one, but would not start again.
+//! That is cheap to find, so it is checked before each step, and once in each `--scrub-interval` between the passes.
 
 use std::convert::Infallible;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -41,46 +44,68 @@ enum Failure {
     Other(String),
 }
 
+impl From<backend::Error> for Failure {
+    fn from(error: backend::Error) -> Failure {
+        match error {
+            backend::Error::Corrupt(_) => Failure::Damage(error.to_string()),
+            _ => Failure::Other(error.to_string()),
+        }
+    }
+}
+
+impl From<WalError> for Failure {
+    fn from(error: WalError) -> Failure {
+        if error.is_damage() { Failure::Damage(error.to_string()) } else { Failure::Other(error.to_string()) }
+    }
+}
+
 /// Runs until the sender of `stop` is dropped.
 pub(crate) fn run(member: &Member, log: &LogReader, stop: &Receiver<Infallible>) -> Result<(), Infallible> {
     background::give_way();
     let interval = member.config().scrub_interval;
     let pause = PAUSE.min(interval);
-    let (mut wait, mut next, mut steps) = (interval, None, 0_u32);
+    let (mut wait, mut rest, mut next, mut steps) = (interval, Duration::ZERO, None, 0_u32);
+    let mut logged = String::new();
     while stop.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
-        steps = steps.saturating_add(1);
-        match step(member, log, next.take().unwrap_or(Next::Store(ScrubCursor::default()))) {
-            Ok(Some(more)) => next = Some(more),
-            Ok(None) => member.metrics().scrub_finished.set(backup::unix_time()),
-            Err(Failure::Damage(damage)) => {
-                tracing::error!(
-                    damage,
-                    "the scrub found damaged data; replace this member, or use --auto-repair"
-                );
+        rest = rest.saturating_sub(wait);
+        let mut checked = check_files(member, log);
+        if rest.is_zero() {
+            steps = steps.saturating_add(1);
+            let from = next.take().unwrap_or(Next::Store(ScrubCursor::default()));
+            checked = checked.and_then(|()| step(member, log, from)).map(|more| next = more);
+            if next.is_none() {
+                rest = (pause * std::mem::take(&mut steps) * REST_FACTOR).min(MAX_REST).max(interval);
+                if checked.is_ok() {
+                    member.metrics().scrub_finished.set(backup::unix_time());
+                }
+            }
+        }
+        match checked {
+            Err(Failure::Damage(damage)) if damage != logged => {
+                tracing::error!(damage, advice = member.damage_advice(), "the scrub found damaged data");
+                logged.clone_from(&damage);
                 member.note_damage(damage);
             }
             Err(Failure::Other(error)) => tracing::warn!(error, "the scrub failed, and will be retried"),
+            _ => {}
         }
-        wait = match next {
-            Some(_) => pause,
-            None => (pause * std::mem::take(&mut steps) * REST_FACTOR).min(MAX_REST).max(interval),
-        };
+        wait = if next.is_some() { pause } else { rest.min(interval) };
     }
     Ok(())
 }
 
+fn check_files(member: &Member, log: &LogReader) -> Result<(), Failure> {
+    member.backend().check_file()?;
+    Ok(log.check_files()?)
+}
+
 /// Checks the next part. Returns `None` at the end of the pass.
 fn step(member: &Member, log: &LogReader, next: Next) -> Result<Option<Next>, Failure> {
-    match next {
-        Next::Store(cursor) => match member.backend().scrub(&cursor, STORE_STEP) {
-            Ok(more) => Ok(Some(more.map_or_else(|| Next::Log(log.scrub().into()), Next::Store))),
-            Err(damage @ backend::Error::Corrupt(_)) => Err(Failure::Damage(damage.to_string())),
-            Err(error) => Err(Failure::Other(error.to_string())),
-        },
-        Next::Log(mut scrub) => match scrub.step(LOG_STEP) {
-            Ok(more) => Ok(more.then_some(Next::Log(scrub))),
-            Err(damage @ WalError::Damaged { .. }) => Err(Failure::Damage(damage.to_string())),
-            Err(error) => Err(Failure::Other(error.to_string())),
-        },
-    }
+    Ok(match next {
+        Next::Store(cursor) => {
+            let more = member.backend().scrub(&cursor, STORE_STEP)?;
+            Some(more.map_or_else(|| Next::Log(log.scrub().into()), Next::Store))
+        }
+        Next::Log(mut scrub) => scrub.step(LOG_STEP)?.then_some(Next::Log(scrub)),
+    })
 }

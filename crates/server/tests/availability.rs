@@ -10,7 +10,7 @@ use crate::support::{
     MemberSetup, RunningMember, find, leader, ready, restart, start_cluster, start_cluster_with, wait_until,
 };
 
-fn copy_directory(from: &Path, to: &Path) {
+pub(crate) fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
         match entry.file_type().unwrap().is_dir() {
@@ -20,7 +20,7 @@ fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-fn stop_all(members: Vec<RunningMember>) {
+pub(crate) fn stop_all(members: Vec<RunningMember>) {
     members.into_iter().for_each(|running| _ = running.stop());
 }
 
@@ -70,8 +70,10 @@ fn a_recorded_loss_keeps_a_member_from_voting_until_the_others_have_a_quorum() {
         || members[0].member().peers().status().iter().map(|peer| peer.received_bytes).sum::<u64>();
     wait_until("b has asked for several votes", || received() > 400);
     assert!(members.iter().all(|running| running.member().raft().leader() == 0) && record.exists());
+    assert!(members[0].member().voting_obstacle().unwrap().contains("has lost log entries"));
+    assert_eq!(members[1].member().voting_obstacle(), None);
     members.push(restart(&setups[2]));
-    wait_until("it has recovered", || !record.exists());
+    wait_until("it has recovered", || !record.exists() && members[0].member().voting_obstacle().is_none());
     ready(&members);
     stop_all(members);
 }
@@ -127,6 +129,7 @@ fn a_refused_clone_stays_out_until_the_member_is_moved_to_it() {
     let clone = RunningMember::start(&place, listener, config()).unwrap();
     let dropped = || clone.member().peers().status().iter().map(|peer| peer.sent_failures).sum::<u64>();
     wait_until("it has tried to campaign", || dropped() >= 4);
+    assert!(clone.member().voting_obstacle().unwrap().contains("refused as a copy"));
     assert!(clone.member().peers().status().iter().all(|peer| peer.active_since.is_none()));
     wait_until("the member is moved", || {
         let urls = vec![place.url.clone()];

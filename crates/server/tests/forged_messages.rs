@@ -88,3 +88,27 @@ fn a_stranger_cannot_propose_entries() {
     assert_eq!(running.get("k").unwrap(), None);
     running.stop();
 }
+
+/// Another member may have taken over the address of the one that is asked.
+#[test]
+fn a_report_is_given_only_by_the_member_that_the_request_names() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start_cluster(directory.path(), &["a"]).remove(0);
+    running.member().reports.register(|_, _| Some(b"report".to_vec()));
+    let (cluster, id) = (running.member().cluster_id(), running.id());
+    for (cluster, id, expected) in [(cluster, id, 200), (cluster, id ^ 1, 412), (cluster ^ 1, id, 412)] {
+        let mut request = client::post("/members/report", "application/protobuf", "");
+        for (name, value) in [("x-etcd-cluster-id", cluster), ("x-cairn-member-id", id)] {
+            request.headers_mut().insert(name, HeaderValue::from_str(&format!("{value:x}")).unwrap());
+        }
+        let url = running.setup.url.clone();
+        let status = running.run(move |_| async move {
+            client::send(&tls::Client::default(), &url, request, Duration::from_secs(20))
+                .await
+                .unwrap()
+                .status()
+        });
+        assert_eq!(status, expected, "cluster {cluster:x}, member {id:x}");
+    }
+    running.stop();
+}

@@ -10,3 +10,4 @@ mod forged_messages;
 mod maintenance;
 mod member;
 mod support;
+mod wrong_disks;

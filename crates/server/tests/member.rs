@@ -235,7 +235,7 @@ fn a_directory_with_other_files_is_refused_and_not_changed() {
         let directory = make(names);
         let before = list_files(directory.path());
         let error = refused(config(directory.path()));
-        assert!(matches!(error, StartError::NotOurs(..)), "{names:?}: {error}");
+        assert!(matches!(error, StartError::NotOurs(..) | StartError::Damaged(..)), "{names:?}: {error}");
         assert!(list_files(directory.path()) == before, "{names:?} was changed");
     }
 }
@@ -356,7 +356,7 @@ fn a_store_without_its_log_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     run(config(directory.path()), |_, _| async {});
     fs::remove_dir_all(config(directory.path()).wal_dir()).unwrap();
-    assert!(matches!(refused(config(directory.path())), StartError::NotOurs(..)));
+    assert!(refused(config(directory.path())).is_damage());
 }
 
 /// As in etcd, a request during a defragmentation waits for its end, and then runs one too.

@@ -113,6 +113,10 @@ pub trait DiskFile: Send + Sync {
     /// it reads ahead in large folios, and each write and sync walks over the whole folio that it touches: 25
     /// us for a write instead of 2. May do nothing.
     fn expect_small_writes(&self) {}
+    /// False if `path` is known to lead to another file than this one; `NotFound` if it leads to none.
+    fn is_at(&self, _path: &Path) -> io::Result<bool> {
+        Ok(true)
+    }
 }
 
 /// Gives a new file or directory the owner of the directory that it is in: root may start the member of a service that
@@ -232,6 +236,11 @@ impl DiskFile for File {
     fn expect_small_writes(&self) {
         platform::advise(self, platform::Advice::DontNeed);
         platform::advise(self, platform::Advice::Random);
+    }
+
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        let (open, named) = (self.metadata()?, path.metadata()?);
+        Ok((open.dev(), open.ino()) == (named.dev(), named.ino()))
     }
 }
 

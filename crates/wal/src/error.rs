@@ -45,6 +45,11 @@ pub enum WalError {
 }
 
 impl WalError {
+    /// True if records that were written cannot be read any more: they are corrupt, or their file is truncated or missing.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, WalError::Damaged { .. } | WalError::Gap { .. })
+    }
+
     /// True if a file could not be opened or created for lack of descriptors or space. Nothing was written,
     /// and a later try may succeed.
     pub fn is_temporary(&self) -> bool {
@@ -68,8 +73,8 @@ impl fmt::Display for WalError {
                 f,
                 "wal: {} is damaged at byte {offset}: {reason}. Nothing was changed. Entries from there on may \
                  have been acknowledged, so they are not cut off: copy the data directory, check the disk, then \
-                 either put this file back from a copy, or remove this member from its cluster and add it anew \
-                 with an empty data directory, or, if it is the only member, restore a snapshot",
+                 remove this member from its cluster and add it anew with an empty data directory, or, if it is \
+                 the only member, restore a snapshot",
                 file.display()
             ),
             WalError::Gap { dir, reason } => write!(

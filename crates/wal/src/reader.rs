@@ -58,8 +58,8 @@ impl Frontier {
 /// read one at a time.
 #[derive(Clone)]
 pub struct LogReader {
-    disk: Arc<dyn Disk>,
-    dir: PathBuf,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) dir: PathBuf,
     frontier: Arc<Mutex<Frontier>>,
     map: Arc<Mutex<Map>>,
 }
@@ -103,8 +103,8 @@ struct Walk {
 /// The durable part of the log when a read began.
 pub(crate) struct View {
     pub(crate) segments: Vec<SegmentName>,
-    tail: Arc<dyn DiskFile>,
-    end: u64,
+    pub(crate) tail: Arc<dyn DiskFile>,
+    pub(crate) end: u64,
 }
 
 impl LogReader {

@@ -184,6 +184,11 @@ impl<'a> Reader<'a> {
                     let reason = format!("a sector of the next {take} bytes cannot be read: {source}");
                     WalError::Damaged { file: self.path.into(), offset: at, reason }
                 }
+                false if source.kind() == std::io::ErrorKind::UnexpectedEof => WalError::Damaged {
+                    file: self.path.into(),
+                    offset: at,
+                    reason: "the file was truncated".into(),
+                },
                 false => WalError::Io { doing: "read", path: self.path.into(), source },
             })?;
         }

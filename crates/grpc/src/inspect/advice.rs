@@ -25,6 +25,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     if overview.leader == 0 {
         advice.push("There is no leader, so nothing can be written. More than half of the voting members must run and reach each other.".to_owned());
     }
+    advice.extend(member.voting_obstacle());
     for alarm in &overview.alarms {
         let who = name(member, alarm.member_id);
         advice.push(match alarm.alarm() {
@@ -44,7 +45,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         });
     }
     advice.extend(member.damage().map(|damage| {
-        format!("This member's data are damaged. Replace it, or start all members with --auto-repair. The damage: {damage}")
+        format!("This member's data are damaged. {} The damage: {damage}", member.damage_advice())
     }));
     advice.extend(member.repair_news());
     if let Some(silent) = member.disk_silence() {

@@ -98,7 +98,7 @@ async fn post(
     put_framed(&mut head, message);
     let bytes = head.len() as u64 + length;
     let body = Sent { head: Some(head.freeze()), pieces, left: length, checksum: Some(0), seal: None };
-    let mut headers = identity::introduction(settings);
+    let mut headers = hub.introduction(message.to.0);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(TRAILER, HeaderValue::from_name(DATABASE_CRC));
     let connected = Requests::connect(address, settings.credentials(), settings.limits()).await;

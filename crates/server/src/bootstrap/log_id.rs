@@ -54,6 +54,11 @@ pub(crate) fn check(metadata: &[u8], member_dir: &Path, wal_dir: &Path) -> Resul
     Err(StartError::NotOurs(wal_dir.to_owned(), what))
 }
 
+/// The random number of a restored directory.
+pub(crate) fn restored(member_dir: &Path) -> Option<u64> {
+    u64::from_str_radix(fs::read_to_string(member_dir.join(FILE)).ok()?.trim(), 16).ok()
+}
+
 fn name(id: u64) -> String {
     format!("{id:016x}")
 }

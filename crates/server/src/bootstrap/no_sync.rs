@@ -81,4 +81,8 @@ impl DiskFile for NoSyncFile {
     fn expect_small_writes(&self) {
         self.0.expect_small_writes();
     }
+
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        self.0.is_at(path)
+    }
 }

@@ -10,12 +10,10 @@ use std::path::{Path, PathBuf};
 
 use engine::Node;
 use raft::Recovery;
-use tokio::sync::mpsc::UnboundedSender;
 
 use crate::bootstrap::StartError;
 use crate::config::Config;
 use crate::member::Member;
-use crate::run::ThreadFailure;
 
 const LOST: &str = "this member lacks log entries that the leader believes it has: its disk was rolled back, or a copy of it \
                     has run";
@@ -23,10 +21,10 @@ const LOST: &str = "this member lacks log entries that the leader believes it ha
 const ADVICE: &str = "it catches up by itself once a quorum of the other members runs; if those are lost for good, start the \
                       member with the newest data with --force-new-cluster";
 
-const DIVERGED: &str = "this member has committed log entries that conflict with the leader's log: the leader was elected \
-                        by members that had lost them, for example after a disk was rolled back. This data directory may \
-                        have the only copy of acknowledged writes. Keep a copy of it, then remove the member and add it with \
-                        an empty data directory";
+const DIVERGED: &str = "this member has committed log entries that conflict with the leader's log, which a quorum shares: \
+                        this disk is from another cluster with the same IDs, or the others have lost these entries. This data \
+                        directory may have the only copy of acknowledged writes. Keep a copy of it, then remove the member \
+                        and add it with an empty data directory";
 
 fn path(config: &Config) -> PathBuf {
     config.data_dir.join("member").join("lost-entries")
@@ -92,14 +90,9 @@ pub(crate) fn set_record(path: &Path, exists: bool) -> io::Result<()> {
     path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
-/// Waits until a recovery fails, and then ends the member as damaged.
-pub(crate) async fn monitor(member: &Member, failures: &UnboundedSender<ThreadFailure>) {
+/// Ends with the reason once a recovery has failed.
+pub(crate) async fn monitor(member: &Member) -> String {
     let mut failure = member.leadership().recovery_failure.subscribe();
-    let Some(cause) = failure.wait_for(Option::is_some).await.ok().and_then(|cause| cause.clone()) else {
-        return;
-    };
-    member.note_damage(cause.clone());
-    // The receiver is gone once the process is ending.
-    let _ = failures.send(ThreadFailure { thread: "raft".to_owned(), cause });
-    member.stopping().await;
+    // The sender lives as long as the member.
+    failure.wait_for(Option::is_some).await.ok().and_then(|cause| cause.clone()).unwrap_or_default()
 }

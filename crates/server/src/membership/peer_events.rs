@@ -85,6 +85,20 @@ impl Events for PeerEvents {
         self.member().is_some_and(|member| member.first_state.accepts(id, restored_state, &member.cluster()))
     }
 
+    fn directories(&self, to: u64) -> peer::Directories {
+        self.member().map(|member| member.directories.present(to)).unwrap_or_default()
+    }
+
+    fn meets(&self, from: u64, urls: Vec<String>, directories: peer::Directories) -> bool {
+        let Some(member) = self.member() else { return true };
+        let cluster = member.cluster();
+        let is_member = cluster.members.contains_key(&from);
+        if !is_member && !cluster.removed.contains(&from) {
+            member.unknown_peers.note(from, urls, member.directories.is_known_by(directories));
+        }
+        member.directories.admit(from, directories, is_member)
+    }
+
     fn is_removed(&self, id: u64) -> bool {
         self.member().is_some_and(|member| member.cluster().removed.contains(&id))
     }

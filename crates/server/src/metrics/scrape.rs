@@ -117,6 +117,11 @@ fn read_elsewhere(member: &Member) -> Registry {
         flag(member.damage().is_some()),
     );
     to.gauge(
+        "cairn_server_vote_withheld",
+        "Whether this member withholds its vote: it has lost entries, is a copy, or has another history than a peer.",
+        flag(member.voting_obstacle().is_some()),
+    );
+    to.gauge(
         "cairn_server_quota_nearly_reached",
         "Whether the database has reached 80% of its quota.",
         flag(member.quota() > 0 && used >= quota::WARN),

@@ -54,7 +54,7 @@ pub(crate) async fn report_unrepaired(member: &Arc<Member>, id: u64) {
     }
     leader.set_blocked(id, true).await;
     if leader.blocked().contains(&id) {
-        let reason = "it reports damaged data, and is not being repaired; replace it, or use --auto-repair";
+        let reason = "it reports damaged data, and is not being repaired; `cairn status` shows what to do";
         tracing::error!("member-id" = format!("{id:x}"), reason, "the repair of a member is blocked");
     }
 }

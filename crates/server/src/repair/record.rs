@@ -69,6 +69,24 @@ pub(crate) enum Stage {
 }
 
 impl Record {
+    /// The record of the member `own` among `members`, without a repair.
+    pub(crate) fn of<'a>(
+        cluster: u64,
+        own: &apply::Member,
+        members: impl IntoIterator<Item = &'a apply::Member> + Clone,
+    ) -> Record {
+        let others = members.clone().into_iter().filter(|other| other.id != own.id);
+        Record {
+            cluster,
+            member: own.id,
+            peer_urls: own.peer_urls.clone(),
+            others: others.flat_map(|other| other.peer_urls.iter().cloned()).collect(),
+            voters: members.into_iter().filter(|member| !member.is_learner).count(),
+            is_learner: own.is_learner,
+            ..Record::default()
+        }
+    }
+
     /// Reads the record; an empty one if there is none, or if it is damaged too.
     pub(crate) fn read(data_dir: &Path) -> Record {
         let bytes = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
@@ -126,7 +144,9 @@ impl Record {
     pub(crate) fn obstacle(&self, now: i64, has_secret: bool) -> Option<String> {
         if self.member == 0 {
             return Some(
-                "it has not run with --auto-repair yet, and does not know the other members".to_owned(),
+                "it does not know its cluster, and no member that --join or --initial-cluster names responds and lists it; \
+                 start it again when they run"
+                    .to_owned(),
             );
         }
         if self.voters < MIN_VOTERS && !self.is_learner {
@@ -164,7 +184,7 @@ mod tests {
     fn a_member_repairs_itself_once_a_day_and_never_beside_a_single_other_one() {
         let refused = |record: &Record, now| record.obstacle(now, false).unwrap_or_default();
         assert_eq!(record(3).obstacle(0, false), None);
-        assert!(refused(&Record::default(), 0).contains("has not run with --auto-repair"));
+        assert!(refused(&Record::default(), 0).contains("does not know its cluster"));
         for voters in [1, 2] {
             assert!(refused(&record(voters), 0).contains("too few"));
         }

@@ -3,12 +3,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use joining::{Condition, Grant, Network as _, RepairError, RepairRequest};
+use futures_util::future::join_all;
+use joining::{Condition, Grant, Network as _, Probe, RepairError, RepairRequest};
 use peer::client::Credentials;
 use tls::Listener;
 
 use super::record::{Record, Repair, Stage};
 use super::set_aside;
+use crate::bootstrap;
 use crate::calls::members;
 use crate::calls::repair::ask_earlier_release;
 use crate::config::{ClusterState, Config};
@@ -26,6 +28,12 @@ pub fn begin_repair(config: &Config, damage: &str) -> bool {
     if !config.auto_repair || config.force_new_cluster {
         return false;
     }
+    if Record::read(&config.data_dir).member == 0
+        && let Err(error) = recover_record(config)
+    {
+        log_refusal(damage, &error);
+        return false;
+    }
     let Err(obstacle) = record_damage(config, damage) else { return true };
     log_refusal(damage, &obstacle);
     let record = Record::read(&config.data_dir);
@@ -34,6 +42,24 @@ pub fn begin_repair(config: &Config, damage: &str) -> bool {
     let _ =
         members::wait(joining::request_repair(record.cluster, &record.others, &request, &sockets(config)));
     false
+}
+
+/// Writes `repair.json` if it is lost or was never written, from the member list of a peer that the flags name. This member
+/// is the one with its peer URLs, or else with its name. The leader checks later that this process listens there.
+fn recover_record(config: &Config) -> Result<(), String> {
+    let urls = config.join.iter().chain(config.initial_cluster.values().flatten());
+    let network = sockets(config);
+    let probes = join_all(urls.filter(|url| !config.peer_urls.contains(url)).map(|url| network.probe(url)));
+    let find = |probe: Probe| {
+        let Probe::Member(known) = probe else { return None };
+        let started = || known.members.iter().filter(|member| !member.client_urls.is_empty());
+        let own = started().find(|own| own.peer_urls.iter().any(|url| config.peer_urls.contains(url)));
+        let own = own.or_else(|| started().find(|own| own.name == config.name))?;
+        Some(Record::of(known.cluster_id, own, &known.members))
+    };
+    let Some(found) = members::wait(probes).into_iter().flatten().find_map(find) else { return Ok(()) };
+    bootstrap::make_data_dir(&config.data_dir).map_err(|error| error.to_string())?;
+    Record::update(&config.data_dir, |record| *record = found)
 }
 
 /// Writes the beginning of a repair to `repair.json`, unless it is there.

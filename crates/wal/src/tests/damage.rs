@@ -185,6 +185,38 @@ fn a_scrub_finds_a_flipped_bit_in_any_segment_of_an_open_log() {
 }
 
 #[test]
+fn a_scrub_finds_every_deleted_truncated_or_zeroed_segment_of_an_open_log() {
+    use crate::Disk as _;
+    let (image, _) = small_log();
+    for (path, data) in &image {
+        let used = data.iter().rposition(|byte| *byte != 0).unwrap() as u64;
+        let cuts = (0..used).step_by(8).flat_map(|at| [Some((at, at)), Some((at, data.len() as u64))]);
+        for cut in cuts.chain([None]) {
+            let disk = MemoryDisk::from_image(&image);
+            let (wal, _) = open(&disk, SEGMENT, 9).unwrap();
+            wal.reader().check_files().unwrap();
+            match cut {
+                Some((at, length)) => {
+                    let file = disk.open(path).unwrap();
+                    file.set_len(at).and_then(|()| file.set_len(length)).unwrap();
+                }
+                None => disk.remove(path).unwrap(),
+            }
+            let mut scrub = wal.reader().scrub();
+            let mut pass = || {
+                while scrub.step(100)? {}
+                wal.reader().check_files()
+            };
+            match pass() {
+                Err(error) => assert!(error.is_damage(), "{cut:?} of {}: {error}", path.display()),
+                // Only a mark was lost, which is outside the checksum chain.
+                Ok(()) => assert!(cut.is_some_and(|(at, _)| used - at < 32), "{cut:?} of {}", path.display()),
+            }
+        }
+    }
+}
+
+#[test]
 fn an_unreadable_sector_is_damage() {
     let (image, _) = small_log();
     let disk = MemoryDisk::from_image(&image);

@@ -1,0 +1,242 @@
+//! Binds each member ID to one data directory.
+//!
+//! IDs follow from flags, so an emptied directory, or the disk of an earlier cluster, can have the ID of a member without its
+//! log. Raft cannot tell, and its vote could lose acknowledged writes. So each directory has a random ID, and each member
+//! remembers those of its peers. Requests present the IDs of both ends, and are refused if either has changed. A member that a
+//! majority refuses counts as damaged. The others are not affected.
+//!
+//! A directory of etcd or of an earlier release gets its ID late, and an older image of it gets another one. Such IDs are even,
+//! and are never refused. Those that a directory has had since its creation are odd.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use wal::Disk;
+
+use crate::bootstrap::{self, log_id};
+use crate::config::Config;
+use crate::member::Member;
+
+/// How long a request of a peer counts. Peers repeat a refused one ten times in a second.
+pub(super) const RECENT: Duration = Duration::from_secs(5);
+
+/// How often a member checks whether a peer that it has met has begun to take part.
+const INTERVAL: Duration = Duration::from_millis(50);
+
+/// The file that has the IDs. It exists from the first start on.
+pub(crate) fn path(config: &Config) -> PathBuf {
+    config.data_dir.join("member").join("directory-ids")
+}
+
+/// The contents of the file: this as JSON, and a line with its checksum.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ids {
+    own: u64,
+    /// By member ID. Removed members stay, so that one of an earlier cluster is refused before it hears of a removal.
+    peers: BTreeMap<u64, u64>,
+}
+
+impl Ids {
+    /// Reads the file, or creates it if it is missing or damaged. `is_new` is true at a member's first start.
+    pub(crate) fn open(config: &Config, is_new: bool) -> io::Result<Ids> {
+        let path = path(config);
+        match fs::read(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound && !platform::is_data_lost(&error) => {
+                return Err(error);
+            }
+            read => {
+                if let Some(ids) = read.ok().and_then(|bytes| Ids::decode(&bytes)) {
+                    return Ok(ids);
+                }
+            }
+        }
+        let random = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let own = match log_id::restored(&config.data_dir.join("member")) {
+            Some(restored) => restored | 1,
+            None if is_new => random | 1,
+            None => (random | 2) & !1,
+        };
+        let ids = Ids { own, peers: BTreeMap::new() };
+        // A member must start on a full disk. It presents no ID then.
+        Ok(ids.write(&*bootstrap::disk(config), &path).map(|()| ids).unwrap_or_default())
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Ids> {
+        let (json, checksum) = std::str::from_utf8(bytes).ok()?.split_once('\n')?;
+        let is_intact = checksum == format!("{:08x}\n", crc32c::crc32c(json.as_bytes()));
+        serde_json::from_str(json).ok().filter(|_| is_intact)
+    }
+
+    fn write(&self, disk: &dyn Disk, path: &Path) -> io::Result<()> {
+        let json = serde_json::to_string(self)?;
+        let text = format!("{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes()));
+        let beside = path.with_extension("new");
+        let mut file = File::create(&beside)?;
+        wal::own_as_directory(&file, &beside);
+        file.write_all(text.as_bytes())?;
+        disk.open(&beside)?.sync_data()?;
+        disk.rename(&beside, path)?;
+        path.parent().map_or(Ok(()), |directory| disk.sync_dir(directory))
+    }
+
+    /// True if a request of the member `from` shows that one of the two directories has changed.
+    fn contradicts(&self, from: u64, presented: peer::Directories) -> bool {
+        let has_changed = |remembered: u64, now: u64| remembered != 0 && remembered != now && now % 2 == 1;
+        has_changed(self.peers.get(&from).copied().unwrap_or(0), presented.sender)
+            || has_changed(presented.receiver, self.own)
+    }
+}
+
+/// What a running member knows about its own directory and those of its peers.
+#[derive(Default)]
+pub(crate) struct Directories {
+    state: Mutex<State>,
+    news: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    ids: Ids,
+    /// The IDs that members have presented, and that are not remembered yet.
+    presented: BTreeMap<u64, u64>,
+    /// When members were last refused.
+    refused: BTreeMap<u64, Instant>,
+}
+
+impl Directories {
+    pub(crate) fn load(&self, ids: Ids) {
+        self.state.lock().ids = ids;
+    }
+
+    /// What a request to the member `to` presents.
+    pub(super) fn present(&self, to: u64) -> peer::Directories {
+        let ids = &self.state.lock().ids;
+        peer::Directories { sender: ids.own, receiver: ids.peers.get(&to).copied().unwrap_or(0) }
+    }
+
+    /// True if the sender of a request has met this very directory.
+    pub(super) fn is_known_by(&self, presented: peer::Directories) -> bool {
+        presented.receiver != 0 && presented.receiver == self.state.lock().ids.own
+    }
+
+    /// Returns false if the request must be refused. Only those of members are noted, which bounds the memory.
+    pub(super) fn admit(&self, from: u64, presented: peer::Directories, is_member: bool) -> bool {
+        let mut state = self.state.lock();
+        let is_refused = state.ids.contradicts(from, presented);
+        if is_member && is_refused {
+            state.refused.insert(from, Instant::now());
+            self.news.notify_one();
+        } else if is_member {
+            state.refused.remove(&from);
+            if presented.sender != 0 && !state.ids.peers.contains_key(&from) {
+                state.presented.insert(from, presented.sender);
+                self.news.notify_one();
+            }
+        }
+        !is_refused
+    }
+
+    /// The members that were refused lately.
+    pub(crate) fn refused(&self) -> Vec<u64> {
+        let state = self.state.lock();
+        state.refused.iter().filter(|(_, at)| at.elapsed() < RECENT).map(|(id, _)| *id).collect()
+    }
+}
+
+/// Remembers the directories of the peers. Ends with the reason once a majority of the voters refuses this member.
+pub(crate) async fn monitor(member: &Arc<Member>) -> String {
+    loop {
+        let (voters, refused) = (member.cluster().voters(), member.directories.refused());
+        let against = voters.iter().filter(|id| refused.contains(id)).count();
+        if against > voters.len() / 2 && member.raft().leader() == 0 {
+            return format!(
+                "a majority of the voters has another cluster history than this data directory: member {:x} was started \
+                 with an emptied directory, or this disk is from an earlier cluster with the same IDs. If this is the right \
+                 disk and the others were emptied, start this member with --force-new-cluster. Otherwise remove it with \
+                 `etcdctl member remove`, and add it again with an empty data directory",
+                member.id()
+            );
+        }
+        if remember(member).await {
+            tokio::time::sleep(INTERVAL).await;
+        } else {
+            member.directories.news.notified().await;
+        }
+    }
+}
+
+/// Stores the IDs of the peers that take part in the cluster. Before that a directory has promised nothing, and may be emptied.
+/// Returns true if there were peers to look at.
+async fn remember(member: &Arc<Member>) -> bool {
+    let (cluster, has_leader) = (member.cluster(), member.raft().leader() != 0);
+    let (before, presented) = {
+        let mut state = member.directories.state.lock();
+        state.presented.retain(|id, _| cluster.members.contains_key(id));
+        (state.ids.clone(), state.presented.clone())
+    };
+    let takes_part =
+        |id: &u64| has_leader && cluster.members[id].has_started() && member.active_since(*id).is_some();
+    let mut ids = before.clone();
+    ids.peers.extend(presented.iter().filter(|(id, _)| takes_part(id)));
+    if ids != before {
+        {
+            let mut state = member.directories.state.lock();
+            state.presented.retain(|id, _| !ids.peers.contains_key(id));
+            state.ids = ids.clone();
+        }
+        let (disk, path) = (bootstrap::disk(member.config()), path(member.config()));
+        // Without an ID of its own the file would keep the next start from making one.
+        let write = move || if ids.own == 0 { Ok(()) } else { ids.write(&*disk, &path) };
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+            tracing::warn!(%error, "cannot write member/directory-ids");
+        }
+    }
+    !presented.is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn only_a_directory_that_was_created_with_another_id_is_refused() {
+        let ids = Ids { own: 11, peers: [(2, 21), (3, 30)].into() };
+        for (from, sender, receiver, is_refused, case) in [
+            (2, 21, 11, false, "unchanged"),
+            (2, 23, 0, true, "the sender was emptied"),
+            (3, 33, 0, true, "the sender had been upgraded, and was emptied"),
+            (4, 41, 13, true, "the receiver was emptied"),
+            (4, 41, 0, false, "they have not met"),
+            (2, 0, 0, false, "the sender runs etcd or an earlier release"),
+            (2, 22, 0, false, "the sender has run etcd meanwhile"),
+            (3, 32, 0, false, "an image from before the sender's upgrade"),
+        ] {
+            assert_eq!(ids.contradicts(from, peer::Directories { sender, receiver }), is_refused, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_file_gives_an_id_that_is_not_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = Config { no_fsync: true, ..Config::new(directory.path().into()) };
+        fs::create_dir(directory.path().join("member")).unwrap();
+        let created = Ids::open(&config, true).unwrap();
+        assert_eq!((created.own % 2, Ids::open(&config, false).unwrap()), (1, created));
+        let bytes = fs::read(path(&config)).unwrap();
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            fs::write(path(&config), damaged).unwrap();
+            assert_eq!(Ids::open(&config, false).unwrap().own % 2, 0, "byte {at}");
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Stops a member that serves from an outdated member list, such as an image from the time when it was the only voter.
+//!
+//! Such a member elects itself, and Raft refuses the real leader as a stranger. But a member starts only after its addition is
+//! committed. So if a peer has sent a request, and a later linearizable read shows that it was never added, there are two
+//! clusters. That holds whatever their terms are, and also while the other one has no leader.
+//!
+//! The peer may itself be left from an earlier cluster with the same IDs. So this member gives way only if the peer has met this
+//! very data directory, or if such peers are a quorum of their cluster and outnumber this one's voters. It never follows them: it
+//! counts as damaged, and the file `member/outdated` keeps it from starting again.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use apply::Cluster;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::directories::RECENT;
+use crate::bootstrap::StartError;
+use crate::calls::members::{self, Known};
+use crate::config::Config;
+use crate::leadership::lost_entries::set_record;
+use crate::member::Member;
+use crate::repair;
+
+/// The most unknown peers that are kept, and the most URLs of each: any request can add one.
+const MAX_PEERS: usize = 16;
+const MAX_URLS: usize = 4;
+
+/// The time limit for the member list of an unknown peer.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The pause between two checks.
+const INTERVAL: Duration = Duration::from_millis(50);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The peers that have sent requests, and that this member did not know then.
+#[derive(Default)]
+pub(crate) struct UnknownPeers {
+    peers: Mutex<BTreeMap<u64, Unknown>>,
+    news: Notify,
+}
+
+#[derive(Clone)]
+struct Unknown {
+    urls: Vec<String>,
+    /// It remembers this member's data directory.
+    has_met: bool,
+    at: Instant,
+}
+
+impl UnknownPeers {
+    pub(super) fn note(&self, id: u64, mut urls: Vec<String>, has_met: bool) {
+        let mut peers = self.peers.lock();
+        peers.retain(|_, peer| peer.at.elapsed() < RECENT);
+        if !urls.is_empty() && (peers.len() < MAX_PEERS || peers.contains_key(&id)) {
+            urls.truncate(MAX_URLS);
+            peers.insert(id, Unknown { urls, has_met, at: Instant::now() });
+            self.news.notify_one();
+        }
+    }
+}
+
+fn path(config: &Config) -> PathBuf {
+    config.data_dir.join("member").join("outdated")
+}
+
+fn reason(config: &Config) -> String {
+    format!(
+        "the cluster has members that this data directory does not know: it is an old image, or was emptied. Writes that this \
+         member has accepted since are not in the cluster. Remove it with `etcdctl member remove` at another member, and add it \
+         again with an empty data directory. To keep this data instead, stop the other members for good and delete {}",
+        path(config).display()
+    )
+}
+
+/// Refuses a directory that an earlier process has found outdated. `--force-new-cluster` accepts it.
+pub(crate) fn check_start(config: &Config) -> Result<(), StartError> {
+    let path = path(config);
+    let failed = |error| StartError::Io(path.clone(), error);
+    match path.try_exists().map_err(failed)? {
+        false => Ok(()),
+        true if config.force_new_cluster => set_record(&path, false).map_err(failed),
+        true => Err(StartError::Damaged(config.data_dir.clone(), reason(config))),
+    }
+}
+
+/// Ends with the reason once this member is known to be outdated.
+pub(crate) async fn monitor(member: &Arc<Member>) -> String {
+    let mut pause = INTERVAL;
+    let known = loop {
+        member.unknown_peers.news.notified().await;
+        if let Some(known) = find_newer_cluster(member).await {
+            break known;
+        }
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(MAX_INTERVAL);
+    };
+    let path = path(member.config());
+    if let Err(error) = set_record(&path, true) {
+        tracing::warn!(path = %path.display(), %error, "cannot create or remove the file");
+    }
+    repair::remember_newer(member, &known);
+    reason(member.config())
+}
+
+/// Waits before a restarted member serves. The only voter needs no peer to do so, and gives unknown ones the time to connect.
+/// Never ends if the member is outdated.
+pub(crate) async fn wait_for_unknown_peers(member: &Arc<Member>) {
+    let has_served =
+        member.cluster().members.get(&member.id()).is_some_and(|own| !own.client_urls.is_empty());
+    if member.raft().is_alone() && has_served && !member.config().lone_start_delay.is_zero() {
+        tokio::time::sleep(member.config().lone_start_delay).await;
+    }
+    while find_newer_cluster(member).await.is_some() {
+        tokio::time::sleep(MAX_INTERVAL).await;
+    }
+}
+
+/// The member list of the cluster that has gone on without this member, if there is one.
+async fn find_newer_cluster(member: &Arc<Member>) -> Option<Known> {
+    let mut peers = member.unknown_peers.peers.lock().clone();
+    let is_unknown =
+        |id: &u64, cluster: &Cluster| !cluster.members.contains_key(id) && !cluster.removed.contains(id);
+    peers.retain(|id, peer| peer.at.elapsed() < RECENT && is_unknown(id, &member.cluster()));
+    if peers.is_empty() || member.config().force_new_cluster || member.raft().leader() == 0 {
+        return None;
+    }
+    member.linearize().await.ok()?;
+    let cluster = member.cluster();
+    peers.retain(|id, _| is_unknown(id, &cluster));
+    let ask = async |id: u64, url: &String| {
+        let known = members::read(&members::ask(member.peer_tls(), url, TIMEOUT).await.ok()?).ok()?;
+        let lists = |id| known.members.iter().any(|other| other.id == id);
+        (known.cluster_id == member.cluster_id() && lists(id) && lists(member.id())).then_some((id, known))
+    };
+    let mut questions = Vec::new();
+    for (id, peer) in &peers {
+        for url in &peer.urls {
+            questions.push(ask(*id, url));
+        }
+    }
+    let answers: BTreeMap<u64, Known> = join_all(questions).await.into_iter().flatten().collect();
+    let responding: Vec<u64> = answers.keys().copied().collect();
+    let mut answers = answers.into_iter();
+    answers
+        .find(|(id, known)| gives_way(&cluster, known, peers[id].has_met, &responding))
+        .map(|(_, known)| known)
+}
+
+/// True if a member of `ours` must stop for `theirs`, the member list of one of the unknown peers that are `responding`.
+fn gives_way(ours: &Cluster, theirs: &Known, has_met: bool, responding: &[u64]) -> bool {
+    // Their list is the older one: `--force-new-cluster` has left them behind.
+    if theirs.members.iter().any(|other| ours.removed.contains(&other.id)) {
+        return false;
+    }
+    let voters = theirs.members.iter().filter(|other| !other.is_learner);
+    let running = voters.clone().filter(|other| responding.contains(&other.id)).count();
+    has_met || running > voters.count() / 2 && running > ours.voters().len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_gives_way_to_its_own_cluster_or_to_a_majority_only() {
+        let member = |id| apply::Member { id, ..apply::Member::default() };
+        let verdict = |ours: u64, removed: &[u64], theirs: u64, has_met, responding: &[u64]| {
+            let members = (1..=ours).map(|id| (id, member(id))).collect();
+            let ours = Cluster { members, removed: removed.iter().copied().collect(), ..Cluster::default() };
+            let theirs = Known { cluster_id: 1, members: (1..=theirs).map(member).collect() };
+            gives_way(&ours, &theirs, has_met, responding)
+        };
+        assert!(verdict(1, &[], 2, true, &[2]), "an old image");
+        assert!(verdict(3, &[], 5, true, &[5]), "old images of a former quorum");
+        assert!(verdict(1, &[], 3, false, &[2, 3]), "an emptied first member");
+        assert!(!verdict(1, &[], 3, false, &[2]), "one disk of an earlier cluster");
+        assert!(!verdict(3, &[], 4, false, &[4]), "one disk of an earlier cluster");
+        assert!(!verdict(1, &[2], 3, true, &[3]), "a forced cluster");
+    }
+}
