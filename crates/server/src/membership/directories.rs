@@ -30,6 +30,9 @@ pub(super) const RECENT: Duration = Duration::from_secs(5);
 /// How often a member checks whether a peer that it has met has begun to take part.
 const INTERVAL: Duration = Duration::from_millis(50);
 
+/// The most IDs of unknown peers that are kept: any request can add one.
+const MAX_PRESENTED: usize = 64;
+
 /// The file that has the IDs. It exists from the first start on.
 pub(crate) fn path(config: &Config) -> PathBuf {
     config.data_dir.join("member").join("directory-ids")
@@ -126,19 +129,20 @@ impl Directories {
         presented.receiver != 0 && presented.receiver == self.state.lock().ids.own
     }
 
-    /// Returns false if the request must be refused. Only those of members are noted, which bounds the memory.
+    /// Returns false if the request must be refused. A member that joins meets its peers before it knows them as members.
     pub(super) fn admit(&self, from: u64, presented: peer::Directories, is_member: bool) -> bool {
         let mut state = self.state.lock();
         let is_refused = state.ids.contradicts(from, presented);
-        if is_member && is_refused {
-            state.refused.insert(from, Instant::now());
-            self.news.notify_one();
-        } else if is_member {
+        if !is_refused {
             state.refused.remove(&from);
-            if presented.sender != 0 && !state.ids.peers.contains_key(&from) {
+            let has_room = is_member || state.presented.len() < MAX_PRESENTED;
+            if presented.sender != 0 && !state.ids.peers.contains_key(&from) && has_room {
                 state.presented.insert(from, presented.sender);
                 self.news.notify_one();
             }
+        } else if is_member {
+            state.refused.insert(from, Instant::now());
+            self.news.notify_one();
         }
         !is_refused
     }
@@ -176,13 +180,18 @@ pub(crate) async fn monitor(member: &Arc<Member>) -> String {
 /// Returns true if there were peers to look at.
 async fn remember(member: &Arc<Member>) -> bool {
     let (cluster, has_leader) = (member.cluster(), member.raft().leader() != 0);
+    let linked: Vec<u64> =
+        member.peers().status().iter().filter(|peer| peer.is_member).map(|peer| peer.id).collect();
     let (before, presented) = {
         let mut state = member.directories.state.lock();
-        state.presented.retain(|id, _| cluster.members.contains_key(id));
+        state.presented.retain(|id, _| cluster.members.contains_key(id) || linked.contains(id));
         (state.ids.clone(), state.presented.clone())
     };
-    let takes_part =
-        |id: &u64| has_leader && cluster.members[id].has_started() && member.active_since(*id).is_some();
+    let takes_part = |id: &u64| {
+        has_leader
+            && cluster.members.get(id).is_some_and(apply::Member::has_started)
+            && member.active_since(*id).is_some()
+    };
     let mut ids = before.clone();
     ids.peers.extend(presented.iter().filter(|(id, _)| takes_part(id)));
     if ids != before {

@@ -134,8 +134,14 @@ async fn find_newer_cluster(member: &Arc<Member>) -> Option<Known> {
     peers.retain(|id, _| is_unknown(id, &cluster));
     let ask = async |id: u64, url: &String| {
         let known = members::read(&members::ask(member.peer_tls(), url, TIMEOUT).await.ok()?).ok()?;
-        let lists = |id| known.members.iter().any(|other| other.id == id);
-        (known.cluster_id == member.cluster_id() && lists(id) && lists(member.id())).then_some((id, known))
+        // A repair may have given this member's address to a successor.
+        let is_here = |other: &apply::Member| {
+            other.id == member.id()
+                || other.peer_urls.iter().any(|url| member.config().peer_urls.contains(url))
+        };
+        let lists_both =
+            known.members.iter().any(|other| other.id == id) && known.members.iter().any(is_here);
+        (known.cluster_id == member.cluster_id() && lists_both).then_some((id, known))
     };
     let mut questions = Vec::new();
     for (id, peer) in &peers {
