@@ -302,7 +302,7 @@ fn an_interrupted_install_is_finished_at_the_start() {
         let state = raft::HardState { term: meta.term, vote: None, commit: meta.index };
         log.append_install(&meta, &state).and_then(|()| log.sync()).unwrap();
     }
-    assert!(matches!(refused(settings_of(&lost)), StartError::Io(..)));
+    assert!(refused(settings_of(&lost)).is_damage());
 }
 
 /// A member stops at a committed entry of a later version, reports entry and version, and keeps the entry. It does so
