@@ -49,7 +49,7 @@ fn for_clients(files: Option<u64>) -> Result<usize, String> {
     match files.checked_sub(RESERVED) {
         None | Some(0) => Err(format!(
             "file descriptor limit of etcd process is too low; please set higher: it is {files}, and {RESERVED} are \
-             kept for the log, the store and other members (LimitNOFILE=, ulimit -n)"
+             reserved for the WAL, the database and other members (LimitNOFILE=, ulimit -n)"
         )),
         Some(most) => Ok(usize::try_from(most).unwrap_or(usize::MAX)),
     }
