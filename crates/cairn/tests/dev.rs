@@ -153,6 +153,22 @@ fn a_killed_member_leaves_the_keys_of_its_lock_waiters() {
 }
 
 #[test]
+fn no_member_has_a_leader_once_a_control_has_ended_the_quorum() {
+    let cluster = start(5);
+    let status = (0..3).map(|_| cluster.kill("follower").unwrap()).last().unwrap();
+    let running = status.members.iter().filter(|member| member.state == "running");
+    assert_eq!(running.map(|member| has_leader(&member.endpoint)).collect::<Vec<_>>(), [false, false]);
+}
+
+#[test]
+fn a_member_does_not_restart_without_its_data() {
+    let cluster = start(1);
+    std::fs::remove_dir_all(Path::new(&cluster.kill("m1").unwrap().data_dir).join("m1")).unwrap();
+    let (code, message) = refusal(cluster.restart());
+    assert!(code == 409 && message.starts_with("the data of m1 is gone"), "{message}");
+}
+
+#[test]
 fn it_does_not_preallocate_files() {
     let cluster = start(1);
     let wal = Path::new(&cluster.status().unwrap().data_dir).join("m1/member/wal");

@@ -110,6 +110,10 @@ impl Cluster {
             self.nodes.iter().map(|node| (node.name.clone(), vec![node.peer_url()])).collect();
         let node = &mut self.nodes[index];
         let is_first_start = node.id == 0;
+        let data = self.directory.path().join(&node.name);
+        if !is_first_start && !data.join("member").exists() {
+            return Err(Error::Conflict(format!("the data of {} is gone: {}", node.name, data.display())));
+        }
         node.start(self.directory.path(), &founders)?;
         if let Some(process) = node.process.as_ref().filter(|_| founders.len() > 1 || !is_first_start) {
             let member = process.handle.member();
@@ -214,7 +218,8 @@ impl Cluster {
     }
 
     async fn inject(&mut self, fault: Fault, member: Option<&str>) -> Result<Effect, Error> {
-        if fault == Fault::Partitioned && self.nodes.len() == 1 {
+        let remaining = self.nodes.iter().filter(|node| node.state != State::Removed).count();
+        if fault == Fault::Partitioned && remaining == 1 {
             return Err(Error::Conflict(
                 "a single member cannot be partitioned; start with --members 3".to_owned(),
             ));
@@ -385,7 +390,10 @@ impl Cluster {
             if has_quorum && node.state == State::Running && is_running(follows) {
                 is_settled &= Some(follows) == leader;
             } else {
-                process.controls().suspect_leader();
+                // A leader that can be reached may have heartbeats on the way, which would undo the hint.
+                if follows == node.id || node.state != State::Running || !is_running(follows) {
+                    process.controls().suspect_leader();
+                }
                 is_settled &= follows == 0 && !(has_quorum && node.state == State::Running);
             }
         }

@@ -28,7 +28,7 @@ pub(super) const DEV: Command = Command {
     long: "Starts a throwaway cluster for tests on free ports, and prints one JSON line when it is ready. It exits and \
            deletes its data\nwhen standard input closes, when its parent process dies, or on SIGINT, SIGTERM or SIGHUP.\n\n\
            The subcommands control a running cluster. Each returns when clients can observe its effect. A <member> is a \
-           name such\nas m2, or leader, or follower.",
+           name such\nas m2, or leader, or follower. The output is always JSON, and the global flags do not apply.",
     flags: &[
         flag("members", Kind::Uint, "1", "number of members, from 1 to 9"),
         switch("verbose", "write the server log to standard error"),
