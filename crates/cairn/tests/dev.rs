@@ -155,7 +155,7 @@ fn a_killed_member_leaves_the_keys_of_its_lock_waiters() {
 #[test]
 fn no_member_has_a_leader_once_a_control_has_ended_the_quorum() {
     let cluster = start(5);
-    let status = (0..3).map(|_| cluster.kill("follower").unwrap()).last().unwrap();
+    let [_, _, status] = [(); 3].map(|()| cluster.kill("follower").unwrap());
     let running = status.members.iter().filter(|member| member.state == "running");
     assert_eq!(running.map(|member| has_leader(&member.endpoint)).collect::<Vec<_>>(), [false, false]);
 }
