@@ -247,7 +247,7 @@ fn overload_command() -> Command {
                 .help("run only these loads"),
         )
         .arg(count("members", "members of each system [default: 1, for the mix 3]"))
-        .arg(count("seconds", "duration of each load [default: 5]"))
+        .arg(count("seconds", "duration of each load [default: 6]"))
         .arg(flag("check", "exit with 1 when Cairn misses a target"))
 }
 
@@ -374,7 +374,7 @@ fn task(matches: &ArgMatches) -> Result<Task> {
             Ok(Task::Overload(overload::Task {
                 systems,
                 loads: matches.get_many("loads").map(|names| names.cloned().collect()),
-                window: Duration::from_secs(number(matches, "seconds").unwrap_or(5) as u64),
+                window: Duration::from_secs(number(matches, "seconds").unwrap_or(6) as u64),
                 cores: cores(),
                 check: matches.get_flag("check"),
             }))

@@ -24,30 +24,40 @@ const TICK: Duration = Duration::from_millis(10);
 const TICKS_PER_RENEWAL: i64 = 160;
 
 /// The latency of a request that fails or has no response within this time.
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The effect of a load on the modest clients.
 #[derive(Clone, Copy)]
 pub(super) struct Noticed {
     /// From the time at which a request was due.
     pub(super) p99: Duration,
-    /// The leases that were revoked by the end.
-    pub(super) lost: usize,
+    /// The leases that were revoked by the end. None if the server does not respond then.
+    pub(super) lost: Option<usize>,
 }
 
-/// Runs `load` beside the modest clients, which have a thread of their own.
-pub(super) fn beside<T>(target: &Target, load: impl FnOnce() -> Result<T>) -> Result<(T, Noticed)> {
+/// Runs `load` beside the modest clients, which have a thread of their own. Latency is measured from the time at which `load`
+/// calls its argument.
+pub(super) fn beside<T>(target: &Target, load: impl FnOnce(&dyn Fn()) -> Result<T>) -> Result<(T, Noticed)> {
     let (is_done, (ready, is_ready)) = (&AtomicBool::new(false), mpsc::channel());
+    let has_begun = &AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let clients = scope.spawn(move || run_calls(run(target, &ready, is_done)));
-        let result = is_ready.recv().context("the leases were not granted").and_then(|()| load());
+        let clients = scope.spawn(move || run_calls(run(target, &ready, has_begun, is_done)));
+        let result = is_ready
+            .recv()
+            .context("the leases were not granted")
+            .and_then(|()| load(&|| has_begun.store(true, Ordering::Relaxed)));
         is_done.store(true, Ordering::Relaxed);
         let noticed = clients.join().ok().context("the bystander has panicked")??;
         Ok((result?, noticed))
     })
 }
 
-async fn run(target: &Target, ready: &mpsc::Sender<()>, is_done: &AtomicBool) -> Result<Noticed> {
+async fn run(
+    target: &Target,
+    ready: &mpsc::Sender<()>,
+    has_begun: &AtomicBool,
+    is_done: &AtomicBool,
+) -> Result<Noticed> {
     let (leases, keys) = (target.connect().await?, target.connect().await?);
     tokio::task::spawn_local(renew(leases.clone()));
     let mut grants = JoinSet::new();
@@ -65,14 +75,18 @@ async fn run(target: &Target, ready: &mpsc::Sender<()>, is_done: &AtomicBool) ->
     let (mut ticks, mut requests) = (interval(TICK), JoinSet::new());
     while !is_done.load(Ordering::Relaxed) {
         let due = ticks.tick().await;
-        requests.spawn_local(request(keys.clone(), due, requests.len() % 2 == 0));
+        let (latency, is_measured) =
+            (request(keys.clone(), due, requests.len() % 2 == 0), has_begun.load(Ordering::Relaxed));
+        requests.spawn_local(async move { Some(latency.await).filter(|_| is_measured) });
     }
-    let mut latencies = requests.join_all().await;
+    let mut latencies: Vec<Duration> = requests.join_all().await.into_iter().flatten().collect();
     latencies.sort_unstable();
     let p99 = latencies.get(latencies.len() * 99 / 100).copied().unwrap_or(TIMEOUT);
-    let left = timeout(TIMEOUT, keys.lease().lease_leases(LeaseLeasesRequest {})).await??.into_inner().leases;
-    let kept = left.iter().filter(|lease| (1..=LEASES).contains(&lease.id)).count();
-    Ok(Noticed { p99, lost: LEASES as usize - kept })
+    let left =
+        timeout(TIMEOUT, keys.lease().lease_leases(LeaseLeasesRequest {})).await.ok().and_then(Result::ok);
+    let kept = left
+        .map(|left| left.get_ref().leases.iter().filter(|lease| (1..=LEASES).contains(&lease.id)).count());
+    Ok(Noticed { p99, lost: kept.map(|kept| LEASES as usize - kept) })
 }
 
 async fn request(connection: Connection, due: Instant, is_put: bool) -> Duration {

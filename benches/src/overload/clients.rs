@@ -13,14 +13,14 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_stream::StreamExt as _;
 use tonic::body::Body;
 
 use crate::client::{Connection, run_calls};
 
-/// The pause after a request that failed.
-const BACKOFF: Duration = Duration::from_millis(100);
+/// The pause after a request that failed. It doubles with each failure in a row.
+const BACKOFF: Duration = Duration::from_secs(1);
 
 /// The time after which [`Act::Once`] sends its request, so that watches exist by then.
 const HEAD_START: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ impl Target {
 pub(super) enum Act {
     /// Repeats a call. Each success is one unit of work.
     Call(&'static str, Bytes),
-    /// The same with a deadline of one second.
+    /// The same with a deadline of one second, and without a pause after it.
     Hurried(&'static str, Bytes),
     /// Repeats a call with a long response. Each received byte is one unit of work.
     List(&'static str, Bytes),
@@ -84,7 +84,13 @@ pub(super) fn framed(message: &impl prost::Message) -> Bytes {
 type Work = Rc<Cell<u64>>;
 
 /// Runs crowds for `window`, and returns the units of work per second of each. Then all connections are closed.
-pub(super) fn drive(target: &Target, crowds: &[Crowd], window: Duration) -> Result<Vec<f64>> {
+/// `begin` is called when the callers are ready.
+pub(super) fn drive(
+    target: &Target,
+    crowds: &[Crowd],
+    window: Duration,
+    begin: &dyn Fn(),
+) -> Result<Vec<f64>> {
     run_calls(async {
         let (mut callers, mut works) = (Vec::new(), Vec::new());
         for crowd in crowds {
@@ -109,7 +115,8 @@ pub(super) fn drive(target: &Target, crowds: &[Crowd], window: Duration) -> Resu
             }
             works.push(work);
         }
-        let began = std::time::Instant::now();
+        begin();
+        let began = Instant::now();
         callers.into_iter().for_each(|caller| drop(tokio::task::spawn_local(caller)));
         sleep(window).await;
         Ok(works.iter().map(|work| work.get() as f64 / began.elapsed().as_secs_f64()).collect())
@@ -127,7 +134,9 @@ impl Caller {
     async fn run(self, number: usize, act: Act, stream: Bytes) {
         let watch = async { read(self.send(WATCH, stream.clone(), None).await?, &Work::default()).await };
         let mut watch = std::pin::pin!(watch);
+        let mut backoff = BACKOFF;
         loop {
+            let began = Instant::now();
             let result = match &act {
                 Act::Call(path, request) => self.call(path, request, None).await,
                 Act::Hurried(path, request) => self.call(path, request, Some("1S")).await,
@@ -150,8 +159,13 @@ impl Caller {
                 }
                 Act::Watch(_) | Act::Once(..) => return drop(watch.as_mut().await),
             };
-            if result.is_err() {
-                sleep(BACKOFF).await;
+            match result {
+                Ok(()) => backoff = BACKOFF,
+                Err(_) if matches!(act, Act::Hurried(..)) => sleep_until(began + BACKOFF).await,
+                Err(_) => {
+                    sleep(backoff).await;
+                    backoff *= 2;
+                }
             }
         }
     }

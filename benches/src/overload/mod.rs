@@ -8,20 +8,22 @@
 mod bystander;
 mod clients;
 mod loads;
+mod table;
 
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use api::etcdserverpb::StatusRequest;
 use testkit::Signal;
 
-use self::bystander::{LEASES, Noticed};
+use self::bystander::Noticed;
 use self::clients::{Crowd, Target, drive};
 pub(crate) use self::loads::LOADS;
 use self::loads::{Data, Load, MIX};
+use self::table::{Figures, Table};
 use crate::client::ask_any;
 use crate::compare::CAIRN;
 use crate::process::{First, Program, Server};
@@ -33,13 +35,14 @@ const LIMIT_MIB: u64 = 256;
 /// A server is killed when it has more memory, as a container would be.
 const KILL_BYTES: u64 = 4 << 30;
 
-/// The other targets.
-const MAX_P99: Duration = Duration::from_millis(100);
-const MIN_USEFUL: f64 = 0.8;
+/// A server is also killed when a load has not ended so long after its window, so that no request can hang for ever.
+const KILL_AFTER: Duration = Duration::from_secs(60);
+
+/// The target for the cost of `--overload enforce`.
 const MAX_COST: f64 = 0.02;
 
 /// How long the peak of a load is measured.
-const PEAK_WINDOW: Duration = Duration::from_millis(800);
+const PEAK_WINDOW: Duration = Duration::from_secs(1);
 
 /// The name that selects the comparison of `--overload enforce` with `off`.
 const COST: &str = "cost";
@@ -61,56 +64,54 @@ pub(crate) fn names() -> Vec<&'static str> {
     LOADS.iter().map(|load| load.name).chain([MIX, COST]).collect()
 }
 
-/// Measures and prints. Returns false if `check` is set and Cairn misses a target.
+impl Task {
+    fn has(&self, name: &str, by_default: bool) -> bool {
+        self.loads.as_ref().map_or(by_default, |names| names.iter().any(|chosen| chosen == name))
+    }
+}
+
+/// Measures, and prints tables in Markdown. Returns false if `check` is set and Cairn misses a target.
 ///
 /// # Errors
-/// A server does not start, or does not accept its data.
+/// Cairn does not start for the comparison of costs. Other failures are reported with the table.
 pub(crate) fn run(task: &Task) -> Result<bool> {
-    let is_chosen = |name: &str, by_default: bool| {
-        task.loads.as_ref().map_or(by_default, |names| names.iter().any(|chosen| chosen == name))
-    };
-    println!(
-        "| load | server | peak memory | leases lost of {LEASES} | elections | bystander's p99 | useful throughput | missed |"
-    );
-    println!("|---|---|---|---|---|---|---|---|");
-    let mut is_met = true;
+    let mut table = Table::default();
     for (system, program) in &task.systems {
         let is_cairn = *system == CAIRN;
         let mut program = program.clone();
         program.flags.extend(is_cairn.then(|| format!("--memory-limit={LIMIT_MIB}MiB")));
-        let mut print = |name: &str, figures: Result<Figures>| {
-            let missed = figures.as_ref().map_or_else(|error| format!("failed: {error:#}"), Figures::missed);
-            is_met &= !is_cairn || missed.is_empty();
-            let cells = figures.map_or_else(|_| " | | | |".to_owned(), |figures| figures.cells());
-            println!("| {name} | {system} | {cells} | {missed} |");
-        };
         let served = || LOADS.iter().filter(|load| is_cairn || !load.needs_cairn);
         for data in [Data::Pods, Data::Keys] {
-            let loads: Vec<&Load> = served()
-                .filter(|load| load.data == data && is_chosen(load.name, !load.is_optional))
-                .collect();
-            if loads.is_empty() {
-                continue;
-            }
-            let mut server = Server::start(&program)?;
-            data.fill(server.addresses()?[0])?;
-            save(&mut server)?;
-            for load in loads {
-                restore(&mut server)?;
-                print(load.name, measure(task, &server, &[load]));
+            let mut loads = served()
+                .filter(|load| load.data == data && task.has(load.name, !load.is_optional))
+                .peekable();
+            let Some(first) = loads.peek() else { continue };
+            match filled(&program, data).and_then(|mut server| save(&mut server).map(|()| server)) {
+                Ok(mut server) => loads.for_each(|load| {
+                    let figures = restore(&mut server).and_then(|()| measure(task, &server, &[load]));
+                    table.add(load.name, system, figures);
+                }),
+                Err(error) => table.add(first.name, system, Err(error)),
             }
         }
-        if is_chosen(MIX, true) {
-            let mut server = Server::start(&Program { members: program.members.max(3), ..program.clone() })?;
-            Data::Mix.fill(server.addresses()?[0])?;
-            server.start_again(First::Read)?;
-            print(MIX, measure(task, &server, &served().filter(|load| load.is_in_mix).collect::<Vec<_>>()));
+        if task.has(MIX, true) {
+            let loads: Vec<&Load> = served().filter(|load| load.is_in_mix).collect();
+            let cluster = filled(&Program { members: program.members.max(3), ..program.clone() }, Data::Mix);
+            table.add(MIX, system, cluster.and_then(|cluster| measure(task, &cluster, &loads)));
         }
     }
-    for (_, program) in task.systems.iter().filter(|(system, _)| *system == CAIRN && is_chosen(COST, true)) {
+    let mut is_met = table.print(&task.systems.iter().map(|(system, _)| *system).collect::<Vec<_>>());
+    for (_, program) in task.systems.iter().filter(|(system, _)| *system == CAIRN && task.has(COST, true)) {
         is_met &= cost(task, program)?;
     }
     Ok(is_met || !task.check)
+}
+
+/// A new server with this data.
+fn filled(program: &Program, data: Data) -> Result<Server> {
+    let server = Server::start(program)?;
+    data.fill(server.addresses()?[0])?;
+    Ok(server)
 }
 
 /// Stops the server, and keeps a copy of its data.
@@ -137,74 +138,17 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The result of one load.
-struct Figures {
-    /// The most anonymous memory of a member, in bytes.
-    memory: u64,
-    /// None if the server was killed.
-    noticed: Option<Noticed>,
-    /// None for a single member, which needs no election.
-    elections: Option<u64>,
-    /// The fraction of the peak; none for loads that do no repeatable work.
-    useful: Option<f64>,
-}
-
-impl Figures {
-    fn cells(&self) -> String {
-        let Some(Noticed { p99, lost }) = self.noticed else {
-            return format!("killed at {} GiB | - | - | - | -", KILL_BYTES >> 30);
-        };
-        let elections = self.elections.map_or("-".to_owned(), |elections| elections.to_string());
-        let useful = self.useful.map_or("-".to_owned(), |useful| format!("{:.0}%", 100.0 * useful));
-        format!(
-            "{} MiB | {lost} | {elections} | {:.0} ms | {useful}",
-            self.memory >> 20,
-            p99.as_secs_f64() * 1e3
-        )
-    }
-
-    fn missed(&self) -> String {
-        let missed = [
-            ("memory", self.memory > LIMIT_MIB << 20),
-            ("leases", self.noticed.is_some_and(|noticed| noticed.lost > 0)),
-            ("elections", self.elections.is_some_and(|elections| elections > 0)),
-            ("p99", self.noticed.is_some_and(|noticed| noticed.p99 > MAX_P99)),
-            ("throughput", self.useful.is_some_and(|useful| useful < MIN_USEFUL)),
-        ];
-        missed
-            .iter()
-            .filter(|(_, is_missed)| *is_missed)
-            .map(|(name, _)| *name)
-            .collect::<Vec<_>>()
-            .join(", ")
-    }
-}
-
 /// Runs these loads at once against the leader.
 fn measure(task: &Task, server: &Server, loads: &[&Load]) -> Result<Figures> {
     let mut target = Target { address: server.addresses()?[0], token: None };
-    for load in loads {
-        (load.prepare)(&mut target)?;
-    }
-    let term = || {
-        Ok::<_, anyhow::Error>(
-            ask_any(&[target.address], async |connection| {
-                connection
-                    .clone()
-                    .with_token(target.token.clone())
-                    .maintenance()
-                    .status(StatusRequest {})
-                    .await
-            })?
-            .into_inner()
-            .raft_term,
-        )
-    };
-    let (first_term, is_done) = (term()?, AtomicBool::new(false));
+    let (is_done, deadline) = (AtomicBool::new(false), Instant::now() + task.window + KILL_AFTER);
     let (memory, outcome) = std::thread::scope(|scope| {
         let (probe, is_done) = (server.probe(), &is_done);
-        let memory = scope.spawn(move || watch_memory(&probe, is_done));
-        let outcome = overload(task, &target, loads);
+        let memory = scope.spawn(move || watch_memory(&probe, is_done, deadline));
+        let outcome = loads.iter().try_for_each(|load| (load.prepare)(&mut target)).and_then(|()| {
+            let first_term = term(&target)?;
+            Ok((first_term, overload(task, &target, loads)?))
+        });
         is_done.store(true, Ordering::Relaxed);
         (memory.join().ok(), outcome)
     });
@@ -212,48 +156,62 @@ fn measure(task: &Task, server: &Server, loads: &[&Load]) -> Result<Figures> {
     if memory > KILL_BYTES {
         return Ok(Figures { memory, noticed: None, elections: None, useful: None });
     }
-    let (noticed, useful) = outcome?;
-    let elections = if server.size() > 1 { Some(term()? - first_term) } else { None };
+    let (first_term, (noticed, useful)) = outcome?;
+    let elections = if server.size() > 1 { Some(term(&target)? - first_term) } else { None };
     Ok(Figures { memory, noticed: Some(noticed), elections, useful })
 }
 
-/// Measures the peak of each load, and then runs all. Returns the sum of their fractions of their peaks.
+fn term(target: &Target) -> Result<u64> {
+    let status = ask_any(&[target.address], async |connection| {
+        connection.clone().with_token(target.token.clone()).maintenance().status(StatusRequest {}).await
+    });
+    Ok(status?.into_inner().raft_term)
+}
+
+/// Measures the peak of each load, and then runs all. Returns the sum of their fractions of their peaks. The modest clients
+/// run in both phases, since they need CPU time too.
 fn overload(task: &Task, target: &Target, loads: &[&Load]) -> Result<(Noticed, Option<f64>)> {
     let mut crowds: Vec<Crowd> = loads.iter().map(|load| (load.crowd)()).collect();
-    let mut peaks = Vec::new();
-    for crowd in &crowds {
-        let few = Crowd { callers: task.cores, connections: task.cores, ..crowd.clone() };
-        peaks.push(if crowd.is_repeatable() { drive(target, &[few], PEAK_WINDOW)?[0] } else { 0.0 });
-    }
     if loads.len() > 1 {
         // One caller per core uses the whole capacity.
         crowds.iter_mut().for_each(|crowd| crowd.callers = crowd.callers.max(5 * task.cores));
     }
-    let (rates, noticed) = bystander::beside(target, || drive(target, &crowds, task.window))?;
-    let fractions = rates.iter().zip(peaks).filter(|(_, peak)| *peak > 0.0).map(|(rate, peak)| rate / peak);
+    let (fractions, noticed) = bystander::beside(target, |begin| {
+        let mut peaks = Vec::new();
+        for crowd in &crowds {
+            let few = Crowd { callers: task.cores, connections: task.cores, ..crowd.clone() };
+            peaks.push(if crowd.is_repeatable() {
+                drive(target, &[few], PEAK_WINDOW, &|| ())?[0]
+            } else {
+                0.0
+            });
+        }
+        let rates = drive(target, &crowds, task.window, begin)?.into_iter();
+        Ok(rates.zip(peaks).filter(|(_, peak)| *peak > 0.0).map(|(rate, peak)| rate / peak))
+    })?;
     Ok((noticed, fractions.reduce(|sum, fraction| sum + fraction)))
 }
 
-/// Returns the most anonymous memory of any member until `is_done`. Kills a member that passes [`KILL_BYTES`].
-fn watch_memory(probe: &Probe, is_done: &AtomicBool) -> u64 {
+/// Returns the most anonymous memory of any member until `is_done`. Kills all members when one passes [`KILL_BYTES`], or at
+/// the deadline.
+fn watch_memory(probe: &Probe, is_done: &AtomicBool, deadline: Instant) -> u64 {
     let mut peak = 0;
-    while !is_done.load(Ordering::Relaxed) && peak <= KILL_BYTES {
-        for &pid in &probe.pids {
-            let bytes = Probe { pids: vec![pid], data_dirs: Vec::new() }.anonymous().unwrap_or(0);
-            peak = peak.max(bytes);
-            if bytes > KILL_BYTES {
-                // The id is still that of the member, since nothing waits for the process meanwhile.
-                let _ = testkit::signal(pid, Signal::KILL);
-            }
+    while !is_done.load(Ordering::Relaxed) {
+        let memory = |&pid: &u32| Probe { pids: vec![pid], data_dirs: Vec::new() }.anonymous();
+        peak = probe.pids.iter().filter_map(memory).fold(peak, u64::max);
+        if peak > KILL_BYTES || Instant::now() > deadline {
+            // The ids are still those of the members, since nothing waits for the processes meanwhile.
+            probe.pids.iter().for_each(|&pid| drop(testkit::signal(pid, Signal::KILL)));
+            break;
         }
-        std::thread::sleep(Duration::from_millis(5));
+        std::thread::sleep(Duration::from_millis(10));
     }
     peak
 }
 
 /// Compares the work per CPU second with `--overload enforce` and `off`, without overload. True if the target is met.
 fn cost(task: &Task, program: &Program) -> Result<bool> {
-    const ROUNDS: usize = 5;
+    const ROUNDS: usize = 11;
     let start = |mode: &str| {
         let flags = [format!("--memory-limit={LIMIT_MIB}MiB"), format!("--overload={mode}")];
         let server =
@@ -264,7 +222,7 @@ fn cost(task: &Task, program: &Program) -> Result<bool> {
     };
     let servers = [start("enforce")?, start("off")?];
     println!(
-        "\n| without overload | cost of `--overload enforce` in CPU time, median | lowest | highest |\n|---|---|---|---|"
+        "\n| Without overload | CPU time with `enforce`, relative to `off`: median | First quartile | Third quartile |\n|---|---|---|---|"
     );
     let mut is_met = true;
     for (name, crowd) in loads::modest() {
@@ -275,14 +233,14 @@ fn cost(task: &Task, program: &Program) -> Result<bool> {
                 let (server, target) = &servers[at];
                 let cpu = || server.probe().cpu_seconds().context("the CPU time cannot be read");
                 let before = cpu()?;
-                let rate = drive(target, std::slice::from_ref(&crowd), task.window / 5)?[0];
+                let rate = drive(target, std::slice::from_ref(&crowd), task.window / 10, &|| ())?[0];
                 efficiency[at] = rate / (cpu()? - before);
             }
             costs.push(efficiency[1] / efficiency[0] - 1.0);
         }
         costs.sort_by(f64::total_cmp);
-        let [median, lowest, highest] = [ROUNDS / 2, 0, ROUNDS - 1].map(|at| 100.0 * costs[at]);
-        println!("| {name} | {median:+.1}% | {lowest:+.1}% | {highest:+.1}% |");
+        let [median, lower, upper] = [ROUNDS / 2, ROUNDS / 4, ROUNDS * 3 / 4].map(|at| 100.0 * costs[at]);
+        println!("| {name} | {median:+.1}% | {lower:+.1}% | {upper:+.1}% |");
         is_met &= costs[ROUNDS / 2] <= MAX_COST;
     }
     Ok(is_met)
