@@ -17,7 +17,7 @@ const MAX_WAITING: usize = 1_024;
 /// From so many waiting passwords on, the newest go first: the oldest are close to their deadlines, and would be checked for
 /// clients that have given up by the end. Every so many turns the oldest goes first all the same, so that none waits for ever.
 const CROWD: usize = 8;
-const OLDEST_EVERY: usize = 4;
+const OLDEST_EVERY: usize = 16;
 
 /// The valid costs of bcrypt.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
@@ -297,7 +297,7 @@ mod tests {
         }
         shared.state.lock().closed = true;
         shared.work();
-        assert_eq!(*order.lock(), [0, 12, 11, 10, 1, 9, 2, 3, 4, 5, 6, 7, 8]);
+        assert_eq!(*order.lock(), [0, 12, 11, 10, 9, 8, 1, 2, 3, 4, 5, 6, 7]);
     }
 
     #[test]
