@@ -18,12 +18,18 @@ use crate::leases;
 use crate::lost_leader;
 use crate::proposal::{Answer, Applying, RequestId, internal_proposal};
 
+/// A run ends once its events have so many bytes. Short entries can make large ones, by puts that keep their values, and the
+/// write buffer makes room only between runs.
+const RUN_BYTES: usize = 8 << 20;
+
 /// The only writer of the replicated state, and the results of the present run.
 pub(crate) struct ApplyWorker {
     machine: Machine,
     /// By shard.
     answers: Vec<Vec<(RequestId, Answer)>>,
     events: mvcc::Events,
+    /// Their [weight](crate::mailbox::weight).
+    event_bytes: usize,
     conf_changes: Vec<ConfChangeV2>,
     /// Answers to writes that exceeded the quota. They wait until the alarm is in force, so that a client finds it once
     /// it has the answer (etcd does the same).
@@ -39,6 +45,7 @@ impl ApplyWorker {
             machine,
             answers: (0..shards).map(|_| Vec::new()).collect(),
             events: mvcc::Events::default(),
+            event_bytes: 0,
             conf_changes: Vec::new(),
             over_quota: Vec::new(),
             compacts: false,
@@ -64,18 +71,27 @@ impl ApplyWorker {
         Ok(())
     }
 
-    /// Applies a run of entries, and sends their results.
-    pub(crate) fn apply<H: Host>(&mut self, host: &H, run: &[Entry]) -> Result<(), Failure> {
+    /// Applies entries in one run, or in several if their events are large, and sends their results.
+    pub(crate) fn apply<H: Host>(&mut self, host: &H, mut entries: &[Entry]) -> Result<(), Failure> {
+        while !entries.is_empty() {
+            entries = &entries[self.apply_run(host, entries)?..];
+        }
+        Ok(())
+    }
+
+    /// Applies the first entries, at least one, and returns their number.
+    fn apply_run<H: Host>(&mut self, host: &H, entries: &[Entry]) -> Result<usize, Failure> {
         let engine = host.engine();
-        let Some(last) = run.last().map(|entry| entry.index) else { return Ok(()) };
         engine.backend.wait_for_room().map_err(Failure::Backend)?;
         host.pause(Pause::Apply);
         let now = host.now();
-        let mut clock = now;
-        for entry in run {
-            self.apply_entry(host, entry, now, &mut clock)?;
+        let (mut clock, mut count) = (now, 0);
+        while count < entries.len() && self.event_bytes < RUN_BYTES {
+            self.apply_entry(host, &entries[count], now, &mut clock)?;
+            count += 1;
             host.pause(Pause::Step);
         }
+        let last = entries[count - 1].index;
         if !self.over_quota.is_empty() {
             if engine.shared.alarms.get().no_space() {
                 for (id, answer) in std::mem::take(&mut self.over_quota) {
@@ -98,7 +114,7 @@ impl ApplyWorker {
         if let Some(term) = self.begins.take() {
             lost_leader::term_begun(engine, term);
         }
-        Ok(())
+        Ok(count)
     }
 
     /// The time of an entry begins at the end of the one before, which `clock` has, so the clock is read once for each.
@@ -126,6 +142,7 @@ impl ApplyWorker {
         }
         self.compacts |= matches!(&applied.outcome, Ok(reply) if matches!(reply.body, Body::Compaction(_)));
         if let Some((_, mut events)) = applied.events {
+            self.event_bytes += crate::mailbox::weight(&events);
             self.events.append(&mut events);
         }
         self.conf_changes.extend(applied.conf_change.map(ConfChangeV2::from));
@@ -173,7 +190,7 @@ impl ApplyWorker {
 
     /// Sends answers and events to the shards.
     fn send_results<H: Host>(&mut self, host: &H) {
-        let bytes = crate::mailbox::weight(&self.events);
+        let bytes = std::mem::take(&mut self.event_bytes);
         let batch = Batch::new(std::mem::take(&mut self.events)).map(Arc::new);
         for (mailbox, answers) in host.engine().mailboxes.iter().zip(&mut self.answers) {
             mailbox.post_answers(answers);
