@@ -9,7 +9,10 @@ use etcd_client::{DeleteOptions, GetOptions, LeaseTimeToLiveOptions, PutOptions,
 use prost::Message as _;
 use tests::{Server, wait_for};
 
-use crate::frames::{DATA, END_HEADERS, END_STREAM, HEADERS, Http2, block, call, frame, message};
+use crate::frames::{
+    ACK, DATA, END_HEADERS, END_STREAM, HEADERS, Http2, INITIAL_WINDOW, PING, PREFACE, RST_STREAM, SETTINGS,
+    WINDOW_UPDATE, block, call, frame, message,
+};
 use crate::no_panics;
 use crate::other_client::OtherClient;
 use crate::support::{get, refusal};
@@ -73,14 +76,8 @@ async fn status_and_top_name_the_client_that_waits() -> Result<()> {
     wait_for("the client is listed", waits).await
 }
 
-/// Sends the same request `calls` times on each of `connections`, and reads nothing.
-fn never_read(
-    server: &Server,
-    path: &str,
-    request: &[u8],
-    connections: usize,
-    calls: u32,
-) -> Result<Vec<Http2>> {
+/// The frames of the first calls of a connection, all with the same request.
+fn same_calls(path: &str, request: &[u8], calls: u32) -> Vec<u8> {
     let end = if path.ends_with("Watch") { 0 } else { END_STREAM };
     let frames = (0..calls).flat_map(|number| {
         let stream = 2 * number + 1;
@@ -90,7 +87,18 @@ fn never_read(
         ]
         .concat()
     });
-    let frames: Vec<u8> = frames.collect();
+    frames.collect()
+}
+
+/// Sends the same request `calls` times on each of `connections`, and reads nothing.
+fn never_read(
+    server: &Server,
+    path: &str,
+    request: &[u8],
+    connections: usize,
+    calls: u32,
+) -> Result<Vec<Http2>> {
+    let frames = same_calls(path, request, calls);
     let connect = |_| {
         let mut connection = Http2::connect(server.client_port(), &[])?;
         connection.send(&frames)?;
@@ -168,6 +176,166 @@ async fn a_client_that_does_not_read_loses_its_call_to_one_that_waits() -> Resul
     wait_for("a call waits", async || (responses(&server, "waiting_requests") > 0.0).then_some(())).await?;
     assert_whole_list(&server).await?;
     assert!(metric(&server, "cairn_budget_stalled_readers_total") > 0.0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stalled_stream_is_reset_and_a_blocked_connection_is_closed() -> Result<()> {
+    use std::io::{Read as _, Write as _};
+    let directory = tempfile::tempdir()?;
+    let server = start(directory.path()).await?;
+    // More than one connection may have, so that requests wait whatever the other one does.
+    let lists = same_calls("/etcdserverpb.KV/Range", &all_pods().encode_to_vec(), 20);
+    let window = |bytes: u32| frame(WINDOW_UPDATE, 0, 0, &bytes.to_be_bytes());
+    let mut blocked = Http2::connect(server.client_port(), &[(INITIAL_WINDOW, 1 << 30)])?;
+    blocked.send(&[&window(1 << 30)[..], &lists].concat())?;
+    // This client reads its socket, but never opens the window of a stream.
+    let mut stalled = std::net::TcpStream::connect(("127.0.0.1", server.client_port()))?;
+    stalled.set_read_timeout(Some(tests::TIMEOUT))?;
+    stalled
+        .write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[]), &frame(SETTINGS, ACK, 0, &[]), &lists].concat())?;
+    for expected in [RST_STREAM, PING] {
+        let mut head = [0; 9];
+        while head[3] != expected {
+            stalled.read_exact(&mut head)?;
+            stalled.read_exact(&mut vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize])?;
+        }
+        stalled.write_all(&frame(PING, 0, 0, &[0; 8]))?;
+    }
+    drop(stalled);
+    wait_for("the blocked connection is closed", async || blocked.send(&window(1)).err().map(drop)).await?;
+    wait_for("the budget is free", async || (responses(&server, "used") == 0.0).then_some(())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_responses_that_are_not_read_do_not_keep_the_budget() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
+    server.client().await?.put("large", vec![7; 200_000], None).await?;
+    let get = RangeRequest { key: "large".into(), ..RangeRequest::default() };
+    let _connection = never_read(&server, "/etcdserverpb.KV/Range", &get.encode_to_vec(), 1, 25)?;
+    let is_ended = || metric(&server, "cairn_budget_stalled_readers_total") > 0.0;
+    wait_for("no call waits", async || {
+        (is_ended() && responses(&server, "waiting_requests") == 0.0).then_some(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_modest_client_reads_history_and_lists_while_stalled_replays_wait() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = start(directory.path()).await?;
+    let mut client = server.client().await?;
+    let values: Vec<Vec<u8>> =
+        (0..50).map(|at| vec![at; if at % 25 == 7 { 100_000 } else { 2_000 }]).collect();
+    for value in &values {
+        client.put("modest", value.clone(), None).await?;
+    }
+    let RangeRequest { key, range_end, .. } = all_pods();
+    let create = WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
+    let replay = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    // Three of them fit at a time, and each holds its memory for ten seconds.
+    let _connections = never_read(&server, "/etcdserverpb.Watch/Watch", &replay.encode_to_vec(), 100, 1)?;
+    wait_for("replays wait", async || (responses(&server, "waiting_requests") >= 60.0).then_some(())).await?;
+    let mut stream = client.watch("modest", Some(WatchOptions::new().with_start_revision(1))).await?;
+    let mut seen = Vec::new();
+    while seen.len() < values.len() {
+        let response = tokio::time::timeout(tests::TIMEOUT, stream.message()).await??.unwrap();
+        seen.extend(response.events().iter().map(|event| event.kv().unwrap().value().to_vec()));
+    }
+    assert!(seen == values);
+    let page = GetOptions::new().with_prefix().with_limit(200);
+    let page = client.get("/pods/", Some(page)).await?;
+    assert!(
+        page.kvs()
+            .iter()
+            .map(|pair| pair.value())
+            .eq(&(0..200).map(|key| vec![key; VALUE]).collect::<Vec<_>>())
+    );
+    assert!(responses(&server, "waiting_requests") >= 30.0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lists_of_leases_and_of_their_keys_wait_within_the_budget() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
+    let mut client = server.client().await?;
+    let grant = |_| {
+        let mut client = client.clone();
+        async move { client.lease_grant(600, None).await }
+    };
+    let id = futures_util::future::try_join_all((0..400).map(grant)).await?[0].id();
+    let keys: Vec<String> = (0..1_200).map(|at| format!("{at:0200}")).collect();
+    for part in keys.chunks(120) {
+        let puts = part.iter().map(|key| TxnOp::put(key.clone(), "", Some(PutOptions::new().with_lease(id))));
+        client.txn(Txn::new().and_then(puts.collect::<Vec<_>>())).await?;
+    }
+    let listed = client.lease_time_to_live(id, Some(LeaseTimeToLiveOptions::new().with_keys())).await?;
+    assert!(listed.keys().iter().eq(keys.iter().map(String::as_bytes)));
+    assert_eq!(client.leases().await?.leases().len(), 400);
+    let with_keys = api::etcdserverpb::LeaseTimeToLiveRequest { id, keys: true }.encode_to_vec();
+    for (path, request) in [("LeaseTimeToLive", with_keys), ("LeaseLeases", Vec::new())] {
+        let delayed = responses(&server, "delayed_total");
+        let calls = if request.is_empty() { 1_000 } else { 50 };
+        let _connection = never_read(&server, &format!("/etcdserverpb.Lease/{path}"), &request, 1, calls)?;
+        wait_for(path, async || (responses(&server, "delayed_total") > delayed).then_some(())).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_values_that_are_copied_count_against_the_budget() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
+    let mut client = server.client().await?;
+    for key in 0..26 {
+        client.put(key.to_string(), vec![7; 1_000_000], None).await?;
+    }
+    let create = WatchCreateRequest { key: "0".into(), prev_kv: true, ..Default::default() };
+    let watch = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let _connections = never_read(&server, "/etcdserverpb.Watch/Watch", &watch.encode_to_vec(), 20, 1)?;
+    let watchers = || metric(&server, "etcd_debugging_mvcc_watcher_total");
+    wait_for("the watchers exist", async || (watchers() == 20.0).then_some(())).await?;
+    let touch = |keys: usize| {
+        let puts =
+            (0..keys).map(|key| TxnOp::put(key.to_string(), "", Some(PutOptions::new().with_ignore_value())));
+        Txn::new().and_then(puts.collect::<Vec<_>>())
+    };
+    let (code, text) = refusal(client.txn(touch(26)).await);
+    assert!(code == 8 && text.starts_with("the transaction needs about 49 MiB"), "{text}");
+    client.txn(touch(2)).await?;
+    assert_eq!(client.get("1", None).await?.kvs()[0].version(), 2);
+    wait_for("previous values wait", async || (responses(&server, "delayed_total") > 0.0).then_some(())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn campaigns_that_wait_do_not_hold_the_memory_of_requests() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
+    let mut campaigns = tokio::task::JoinSet::new();
+    for _ in 0..20 {
+        let mut client = server.client().await?;
+        let lease = client.lease_grant(600, None).await?.id();
+        campaigns.spawn(async move { client.campaign("election", vec![7; 100_000], lease).await });
+    }
+    let mut client = server.client().await?;
+    let count = GetOptions::new().with_prefix().with_count_only();
+    let are_waiting =
+        async || (client.get("election", Some(count.clone())).await.ok()?.count() == 20).then_some(());
+    wait_for("all campaigns wait", are_waiting).await?;
+    assert_eq!(metric(&server, "cairn_budget_used{resource=\"request_bytes\"}"), 0.0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_streams_beyond_the_budget_are_refused() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--memory-limit=64MiB"])?;
+    let _connection = never_read(&server, "/etcdserverpb.Watch/Watch", &[], 1, 1_000)?;
+    let refused = || metric(&server, "cairn_budget_refused_total{resource=\"watcher_bytes\"}");
+    wait_for("streams are refused", async || (refused() > 0.0).then_some(())).await?;
+    assert!(!server.client().await?.watch("a", None).await?.message().await?.unwrap().canceled());
     Ok(())
 }
 

@@ -2,16 +2,12 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use serde::Deserialize;
 
+use crate::connection::{Allowance, Connection, SMALL};
 use crate::pool::{Demand, Grant, Pool, Usage, Waiting};
 use crate::refusals::Refusals;
-
-/// The bytes that a connection may hold without a reservation in a pool, and the most for one permit.
-const ALLOWANCE: usize = 128 << 10;
-const SMALL: usize = 48 << 10;
 
 /// `--overload`: what happens to work that exceeds the budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -61,7 +57,8 @@ impl Resource {
         }
     }
 
-    fn has_allowance(self) -> bool {
+    /// Whether it is the memory of messages, which are of all sizes.
+    pub(crate) fn is_for_messages(self) -> bool {
         matches!(self, Resource::Requests | Resource::Responses)
     }
 }
@@ -74,42 +71,6 @@ pub enum Class {
     /// All other requests.
     #[default]
     Normal,
-}
-
-/// A client connection. Clones are the same connection.
-#[derive(Clone, Debug)]
-pub struct Connection(Arc<Account>);
-
-#[derive(Debug)]
-struct Account {
-    id: u64,
-    /// The address of the client, for operators.
-    address: String,
-    allowance_used: AtomicUsize,
-}
-
-impl Connection {
-    /// A new connection from `address`.
-    pub fn new(address: String) -> Connection {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let id = NEXT.fetch_add(1, Ordering::Relaxed);
-        Connection(Arc::new(Account { id, address, allowance_used: AtomicUsize::new(0) }))
-    }
-
-    pub(crate) fn id(&self) -> u64 {
-        self.0.id
-    }
-
-    pub(crate) fn address(&self) -> &str {
-        &self.0.address
-    }
-
-    fn try_allowance(&self, bytes: usize) -> Option<Permit> {
-        let add = |used: usize| Some(used + bytes).filter(|&sum| sum <= ALLOWANCE);
-        let is_taken = bytes <= SMALL
-            && self.0.allowance_used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
-        is_taken.then(|| Permit(Held::Allowance(self.clone(), bytes)))
-    }
 }
 
 /// The sender of a request.
@@ -144,19 +105,26 @@ pub struct Permit(Held);
 enum Held {
     #[default]
     Nothing,
-    Allowance(Connection, usize),
+    Allowance(Allowance),
     Pool(Grant),
 }
 
 impl Permit {
+    /// Reserves bytes from the allowance of a connection, if it has room.
+    pub fn try_small(connection: &Connection, bytes: usize) -> Option<Permit> {
+        connection.try_allowance(bytes).map(Held::Allowance).map(Permit)
+    }
+
+    /// Waits for at most [`SMALL`] bytes from the allowance of a connection.
+    pub async fn small(connection: &Connection, bytes: usize) -> Permit {
+        Permit(Held::Allowance(connection.allowance(bytes).await))
+    }
+
     /// Corrects the reservation to what is in use. This never waits: more than was reserved delays later requests.
     pub fn resize(&mut self, amount: usize) {
         match &mut self.0 {
             Held::Nothing => {}
-            Held::Allowance(connection, held) => {
-                connection.0.allowance_used.fetch_add(amount, Ordering::Relaxed);
-                connection.0.allowance_used.fetch_sub(std::mem::replace(held, amount), Ordering::Relaxed);
-            }
+            Held::Allowance(allowance) => allowance.resize(amount),
             Held::Pool(grant) => grant.resize(amount),
         }
     }
@@ -169,13 +137,10 @@ impl Permit {
             Held::Pool(grant) => grant.try_grow(more),
         }
     }
-}
 
-impl Drop for Permit {
-    fn drop(&mut self) {
-        if let Held::Allowance(connection, held) = &self.0 {
-            connection.0.allowance_used.fetch_sub(*held, Ordering::Relaxed);
-        }
+    /// Whether other connections may have to wait for it, since it is not from the allowance of its own.
+    pub fn is_shared(&self) -> bool {
+        matches!(self.0, Held::Pool(_))
     }
 }
 
@@ -190,7 +155,7 @@ pub struct Budget {
 impl Budget {
     /// A budget of `bytes` for the work in flight, with so many threads for long reads.
     pub fn new(mode: Mode, bytes: usize, readers: usize) -> Budget {
-        let pools = Arc::new(Resource::ALL.map(|_| Pool::new(mode == Mode::Enforce)));
+        let pools = Arc::new(Resource::ALL.map(|resource| Pool::new(resource, mode == Mode::Enforce)));
         let budget = Budget { mode, pools, refusals: Arc::default() };
         budget.set_bytes(bytes);
         budget.set_watcher_bytes(bytes);
@@ -228,8 +193,7 @@ impl Budget {
         }
         let Some(more) = self.try_reserve(Resource::Watchers, &client.connection, client.class, bytes - held)
         else {
-            self.pool(Resource::Watchers).count_refusal();
-            self.refusals.record(client);
+            self.count_refusal(Resource::Watchers, client);
             return Err(Overloaded);
         };
         match permit.0 {
@@ -239,9 +203,20 @@ impl Budget {
         Ok(())
     }
 
+    /// Records that a request of this client was refused for lack of a resource.
+    pub fn count_refusal(&self, resource: Resource, client: &Client) {
+        self.pool(resource).count_refusal();
+        self.refusals.record(client);
+    }
+
     /// How much of a resource is in use.
     pub fn usage(&self, resource: Resource) -> Usage {
         self.pool(resource).usage()
+    }
+
+    /// Whether any request waits for a resource.
+    pub fn is_contended(&self, resource: Resource) -> bool {
+        self.pool(resource).is_contended()
     }
 
     /// The connections that wait for a resource.
@@ -265,9 +240,23 @@ impl Budget {
         if self.mode == Mode::Off {
             return Some(Permit::default());
         }
-        let allowance = resource.has_allowance().then(|| connection.try_allowance(bytes)).flatten();
-        allowance
-            .or_else(|| Some(Permit(Held::Pool(self.pool(resource).try_grant(connection, class, bytes)?))))
+        let allowance = resource.is_for_messages().then(|| connection.try_allowance(bytes)).flatten();
+        let grant = || self.pool(resource).try_grant(connection, class, bytes).map(Held::Pool);
+        allowance.map(Held::Allowance).or_else(grant).map(Permit)
+    }
+
+    /// Reserves `bytes` for a response that can also proceed with [`SMALL`] bytes from the allowance, whichever is free first.
+    /// Returns the bytes that were reserved.
+    pub async fn reserve_or_small(&self, client: &Client, bytes: usize) -> (Permit, usize) {
+        if let Some(permit) = self.try_reserve(Resource::Responses, &client.connection, client.class, bytes) {
+            return (permit, bytes);
+        }
+        let demand = Demand { amount: bytes, cost: bytes };
+        tokio::select! {
+            biased;
+            small = client.connection.allowance(SMALL) => (Permit(Held::Allowance(small)), SMALL),
+            grant = self.pool(Resource::Responses).grant(client, demand) => (Permit(Held::Pool(grant)), bytes),
+        }
     }
 
     /// Reserves bytes. While the request waits, it occupies `queued` bytes of [`Resource::Queue`].
@@ -313,14 +302,18 @@ impl Budget {
             0 => None,
             bytes => match self.try_reserve(Resource::Queue, &client.connection, client.class, bytes) {
                 None => {
-                    pool.count_refusal();
-                    self.refusals.record(client);
+                    self.count_refusal(resource, client);
                     return Err(Overloaded);
                 }
                 place => place,
             },
         };
-        Ok(Permit(Held::Pool(pool.grant(client, demand).await)))
+        let is_small = resource.is_for_messages() && demand.amount <= SMALL;
+        Ok(Permit(tokio::select! {
+            biased;
+            grant = pool.grant(client, demand) => Held::Pool(grant),
+            allowance = client.connection.allowance(demand.amount), if is_small => Held::Allowance(allowance),
+        }))
     }
 
     fn pool(&self, resource: Resource) -> &Arc<Pool> {

@@ -15,17 +15,19 @@
 //! | `Queue` | bytes | a request that waits for any other resource. If this one is full, the request is refused |
 //! | `Reads` | threads | a long walk through the index, or one part of a long list |
 //! | `Writes` | entries | a write that visits many keys, for which all other entries have to wait |
-//! | `Watchers` | bytes | a watcher, until it is canceled. One that does not fit is refused at once |
+//! | `Watchers` | bytes | a watcher, or the receive buffer of a stream, until it ends. One that does not fit is refused at once |
 //!
 //! A request takes resources in the order `Requests`, `Responses`, then `Reads` or `Writes`, and waits for each at most once
 //! while it holds an earlier one. So requests cannot wait for each other in a circle.
 //!
 //! Four rules keep one client from affecting the others:
 //!
-//! - **A modest client never waits.** Each connection has a small allowance of its own, which it uses without a lock.
+//! - **A modest client never waits.** Each connection has a small allowance of its own, which no other one can use.
 //! - **A connection holds no more than it leaves free.** One connection gets half of a pool, two get a third each, and so
 //!   on. So there is room for a new client even if the others have stopped reading, and the heaviest is refused first.
+//!   Long messages leave room for shorter ones.
 //! - **Waiting requests take turns**, by user and then by connection, weighted by their cost (start-time fair queueing).
+//!   Every second response is the newest one, which therefore does not wait for a whole round of stalled readers.
 //! - **[`Class::Priority`] goes first**, for three of four turns, and has an eighth of each pool that the others cannot use.
 //!
 //! # Left out
@@ -33,13 +35,17 @@
 //! ends the call of a client that does not read. Raft, lease renewals and health checks never come here.
 
 mod budget;
+mod connection;
 mod limit;
 mod pool;
 mod refusals;
+mod stream_buffer;
 #[cfg(test)]
 mod tests;
 
-pub use budget::{Budget, Class, Client, Connection, Mode, Overloaded, Permit, Resource};
+pub use budget::{Budget, Class, Client, Mode, Overloaded, Permit, Resource};
+pub use connection::{Connection, SMALL};
 pub use limit::{MemoryLimit, Shares, system_limit};
 pub use pool::{Usage, Waiting};
 pub use refusals::{Refusals, Refused};
+pub use stream_buffer::StreamBuffer;

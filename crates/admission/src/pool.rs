@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::budget::{Class, Client, Connection};
+use crate::budget::{Class, Client, Resource};
+use crate::connection::Connection;
 
 /// The part of a pool that only [`Class::Priority`] can use.
 const PRIORITY_SHARE: usize = 8;
@@ -53,6 +55,8 @@ pub(crate) struct Pool {
     state: Mutex<State>,
     /// False if every request is granted at once.
     enforces: bool,
+    /// Whether any request waits. It can be read without the lock.
+    is_contended: AtomicBool,
 }
 
 /// The requests of one class on one connection.
@@ -64,6 +68,14 @@ type Turn = (Class, u128, u64);
 /// Invariants: `usage.used` is the sum of `held`; `turns` has exactly the flows with waiters; `users` counts them by user.
 #[derive(Default)]
 struct State {
+    /// Whether a request leaves as much free as it takes, so that smaller ones still fit.
+    leaves_room: bool,
+    /// Whether every second turn goes to the newest request. Clients that have stopped reading hold their memory for seconds
+    /// each, and a client that reads must not wait for a whole round of them.
+    serves_newest: bool,
+    is_newest_next: bool,
+    /// No first waiter of a flow needs less. If this does not fit, the turns need not be searched.
+    least: usize,
     usage: Usage,
     used_by_priority: usize,
     flows: BTreeMap<FlowId, Flow>,
@@ -103,8 +115,13 @@ pub(crate) struct Grant {
 }
 
 impl Pool {
-    pub(crate) fn new(enforces: bool) -> Arc<Pool> {
-        Arc::new(Pool { state: Mutex::default(), enforces })
+    pub(crate) fn new(resource: Resource, enforces: bool) -> Arc<Pool> {
+        let (leaves_room, serves_newest) = (resource.is_for_messages(), resource == Resource::Responses);
+        Arc::new(Pool {
+            state: Mutex::new(State { leaves_room, serves_newest, ..State::default() }),
+            enforces,
+            is_contended: AtomicBool::new(false),
+        })
     }
 
     pub(crate) fn set_capacity(self: &Arc<Self>, capacity: usize) {
@@ -113,6 +130,10 @@ impl Pool {
 
     pub(crate) fn usage(&self) -> Usage {
         self.state.lock().usage
+    }
+
+    pub(crate) fn is_contended(&self) -> bool {
+        self.is_contended.load(Ordering::Relaxed)
     }
 
     pub(crate) fn count_refusal(&self) {
@@ -133,7 +154,7 @@ impl Pool {
         waiting.collect()
     }
 
-    /// Grants `amount` if there is room and no request waits.
+    /// Grants `amount` if there is room and no earlier request of the flow waits. Those of other flows wait because they do not fit.
     pub(crate) fn try_grant(
         self: &Arc<Self>,
         connection: &Connection,
@@ -141,7 +162,7 @@ impl Pool {
         amount: usize,
     ) -> Option<Grant> {
         let (mut state, flow) = (self.state.lock(), (connection.id(), class));
-        if !state.turns.is_empty() || !state.fits(flow, amount) {
+        if state.flows.get(&flow).is_some_and(|flow| flow.turn.is_some()) || !state.fits(flow, amount) {
             if self.enforces {
                 return None;
             }
@@ -166,6 +187,7 @@ impl Pool {
         let mut state = self.state.lock();
         let result = change(&mut state);
         let served: Vec<(FlowId, Waiter)> = std::iter::from_fn(|| state.serve_next()).collect();
+        self.is_contended.store(state.usage.waiting > 0, Ordering::Relaxed);
         // A grant that its waiter no longer wants is dropped here, which takes the lock.
         drop(state);
         for (flow, Waiter { demand, granted, .. }) in served {
@@ -176,15 +198,19 @@ impl Pool {
 }
 
 impl State {
-    /// Whether a flow may hold `amount` more: afterwards it holds no more than was free before. An amount above half of
-    /// the pool counts as half, so that every request fits at some time.
+    /// Whether a flow may hold `amount` more.
     fn fits(&self, flow: FlowId, amount: usize) -> bool {
+        self.fits_beside(self.flows.get(&flow).map_or(0, |flow| flow.held), flow.1, amount)
+    }
+
+    /// The same for a flow that holds `held`: afterwards it holds no more than is free, or than was free before. No request
+    /// needs more than half of the pool, so that each fits at some time.
+    fn fits_beside(&self, held: usize, class: Class, amount: usize) -> bool {
         let Usage { capacity, used, .. } = self.usage;
         let reserved = (capacity / PRIORITY_SHARE).saturating_sub(self.used_by_priority);
-        let amount = amount.min(capacity.div_ceil(2));
-        let held = self.flows.get(&flow).map_or(0, |flow| flow.held);
-        flow.1 == Class::Priority && amount <= reserved
-            || held + amount <= capacity.saturating_sub(used + reserved)
+        let needed = amount.saturating_mul(1 + usize::from(self.leaves_room)).min(capacity.div_ceil(2));
+        class == Class::Priority && amount <= reserved
+            || held + needed <= capacity.saturating_sub(used + reserved)
     }
 
     fn add(&mut self, flow: FlowId, amount: usize) {
@@ -231,27 +257,47 @@ impl State {
         let Some(flow) = self.flows.get_mut(&id) else { return };
         if flow.waiters.remove(&arrival).is_some() {
             self.usage.waiting -= 1;
+            // The next waiter of the flow may need less.
+            self.least = 0;
             if flow.waiters.is_empty() {
                 self.schedule(id);
             }
         }
     }
 
-    /// Takes the first waiter in the order of turns that fits.
-    fn serve_next(&mut self) -> Option<(FlowId, Waiter)> {
-        let fits = |id: FlowId| {
-            self.flows[&id].waiters.values().next().is_some_and(|first| self.fits(id, first.demand.amount))
-        };
+    /// The first turn whose request fits.
+    fn next_turn(&mut self) -> Option<(Turn, FlowId)> {
+        let (&(best_class, ..), _) = self.turns.first_key_value()?;
+        if !self.fits_beside(0, best_class, self.least) {
+            return None;
+        }
+        let head =
+            |id: &FlowId| self.flows[id].waiters.values().next().map_or(0, |first| first.demand.amount);
+        let fits = |(_, id): &(&Turn, &FlowId)| self.fits(**id, head(id));
         let first = if self.priority_turns < PRIORITY_TURNS { Class::Priority } else { Class::Normal };
         let mut turns = self.turns.range((first, 0, 0)..).chain(self.turns.range(..(first, 0, 0)));
-        let (&(class, start, _), &id) = turns.find(|(_, id)| fits(**id))?;
+        let Some((&turn, &id)) = turns.find(fits) else {
+            self.least = self.turns.values().map(head).min().unwrap_or(0);
+            return None;
+        };
+        let alternates = self.serves_newest && id.1 == Class::Normal;
+        let newest = || self.turns.range((Class::Normal, 0, 0)..).filter(fits).max_by_key(|(turn, _)| turn.2);
+        let newest =
+            (alternates && self.is_newest_next).then(newest).flatten().map(|(&turn, &id)| (turn, id));
+        self.is_newest_next ^= alternates;
+        self.now = self.now.max(turn.1);
+        newest.or(Some((turn, id)))
+    }
+
+    /// Takes the waiter of the next turn.
+    fn serve_next(&mut self) -> Option<(FlowId, Waiter)> {
+        let ((class, start, _), id) = self.next_turn()?;
         self.priority_turns = if class == Class::Priority { self.priority_turns + 1 } else { 0 };
         let flow = self.flows.get_mut(&id)?;
         let (_, waiter) = flow.waiters.pop_first()?;
         // The connections of a user share the turns that one connection of another user gets.
         let sharing = flow.turn.as_ref().map_or(1, |(_, user)| self.users[user]);
         flow.finish = start + waiter.demand.cost.max(1) as u128 * sharing as u128;
-        self.now = self.now.max(start);
         self.usage.waiting -= 1;
         self.add(id, waiter.demand.amount);
         self.schedule(id);
@@ -271,6 +317,7 @@ impl State {
         if let Some((&arrival, first)) = flow.waiters.first_key_value() {
             let turn = (id.1, flow.finish.max(self.now), arrival);
             self.turns.insert(turn, id);
+            self.least = self.least.min(first.demand.amount);
             *self.users.entry(first.client.user.clone()).or_default() += 1;
             flow.turn = Some((turn, first.client.user.clone()));
         }

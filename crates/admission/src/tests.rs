@@ -4,7 +4,7 @@
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
-use crate::{Budget, Class, Client, Connection, Mode, Overloaded, Permit, Resource};
+use crate::{Budget, Class, Client, Connection, Mode, Overloaded, Permit, Resource, SMALL, StreamBuffer};
 
 const MIB: usize = 1 << 20;
 
@@ -33,7 +33,7 @@ fn fill(budget: &Budget, client: &Client) -> Vec<Permit> {
 fn a_connection_leaves_as_much_free_as_it_holds() {
     let budget = budget(Mode::Enforce);
     let held: Vec<Vec<Permit>> = (0..4).map(|_| fill(&budget, &client(""))).collect();
-    assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [28, 14, 7, 4]);
+    assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [28, 14, 7, 3]);
     drop(held);
     assert_eq!(budget.usage(Resource::Responses).used, 0);
 }
@@ -46,6 +46,67 @@ fn modest_and_priority_requests_pass_a_full_pool() {
     assert!((&mut waits).now_or_never().is_none());
     assert!(reserve(&budget, &client(""), 30_000, 0).now_or_never().is_some());
     assert_eq!(fill(&budget, &Client { class: Class::Priority, ..client("") }).len(), 8);
+}
+
+#[test]
+fn long_responses_leave_room_for_shorter_ones() {
+    let budget = budget(Mode::Enforce);
+    let _held: Vec<Vec<Permit>> = (0..20).map(|_| fill(&budget, &client(""))).collect();
+    let mut waits = reserve(&budget, &client(""), MIB, 0);
+    assert!((&mut waits).now_or_never().is_none());
+    let _queue = [(); 2].map(|()| {
+        budget.try_reserve(Resource::Queue, &client("").connection, Class::Normal, 14 * MIB).unwrap()
+    });
+    // It does not wait, so it needs no room in the queue.
+    assert!(reserve(&budget, &client(""), MIB / 2, MIB).now_or_never().unwrap().is_ok());
+}
+
+#[test]
+fn a_small_request_waits_only_for_its_own_connection() {
+    let (budget, modest) = (budget(Mode::Enforce), client(""));
+    let mut held = reserve(&budget, &client(""), MIB, 0).now_or_never().unwrap().unwrap();
+    held.resize(64 * MIB);
+    let small = || Box::pin(budget.reserve_or_small(&modest, MIB));
+    let [first, _second] = [(); 2].map(|()| small().now_or_never().unwrap());
+    assert_eq!(first.1, SMALL);
+    let mut waits = reserve(&budget, &modest, SMALL, 0);
+    assert!((&mut waits).now_or_never().is_none());
+    drop(first);
+    let _third = waits.now_or_never().unwrap();
+    let mut waits = small();
+    assert!((&mut waits).now_or_never().is_none());
+    drop(held);
+    assert_eq!(waits.now_or_never().unwrap().1, MIB);
+}
+
+#[test]
+fn the_newest_and_the_oldest_response_are_served_in_turn() {
+    let budget = budget(Mode::Enforce);
+    let mut held: Vec<Permit> = (0..20).flat_map(|_| fill(&budget, &client(""))).collect();
+    let mut waits: Vec<(usize, Wait)> =
+        (0..100).map(|at| (at, reserve(&budget, &client(""), MIB, 0))).collect();
+    let mut served = Vec::new();
+    for _ in 0..5 {
+        let mut serve = |at, permit| served.push((at, permit));
+        waits.retain_mut(|(at, wait)| wait.now_or_never().map(|permit| serve(*at, permit)).is_none());
+        held.pop();
+    }
+    assert_eq!(served.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [0, 99, 1, 98]);
+}
+
+#[test]
+fn a_stream_holds_its_longest_message() {
+    let budget = budget(Mode::Enforce);
+    let used = || budget.usage(Resource::Watchers).used;
+    let mut buffer = StreamBuffer::new(&budget, None);
+    assert_eq!(
+        [1_000, MIB, 1_000].map(|message| buffer.fit(message).map(|()| used())),
+        [0, 2 * MIB, 2 * MIB].map(Ok)
+    );
+    budget.set_watcher_bytes(4 * MIB);
+    assert_eq!(buffer.fit(2 * MIB), Err(Overloaded));
+    drop(buffer);
+    assert_eq!(used(), 0);
 }
 
 #[test]

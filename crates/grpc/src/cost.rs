@@ -2,7 +2,7 @@
 
 use api::etcdserverpb::compare::CompareTarget;
 use api::etcdserverpb::request_op::Request;
-use api::etcdserverpb::{Compare, DeleteRangeRequest, TxnRequest};
+use api::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use mvcc::{Cost, KeyRange, RangeQuery, Store};
 
 /// Deleting a key or reading its value takes about as long as visiting so many in the index.
@@ -18,6 +18,32 @@ fn all_of(store: &Store, key: &bytes::Bytes, range_end: &bytes::Bytes) -> Cost {
 pub(crate) fn delete(store: &Store, request: &DeleteRangeRequest) -> Cost {
     let all = all_of(store, &request.key, &request.range_end);
     Cost { keys: all.keys * STORED_KEY, ..if request.prev_kv { all } else { Cost::default() } }
+}
+
+/// The bytes of the stored value that a put keeps, and so copies.
+fn kept_by_put(store: &Store, put: &PutRequest) -> usize {
+    let stored =
+        put.ignore_value.then(|| store.select(&RangeQuery::new(KeyRange::Key(put.key.clone()))).ok());
+    stored.flatten().map_or(0, |stored| stored.records.bytes())
+}
+
+/// The same for the larger branch of a transaction. All of them are in memory while it is applied.
+pub(crate) fn kept_values(store: &Store, request: &TxnRequest) -> usize {
+    let kept = |op: &RequestOp| match &op.request {
+        Some(Request::RequestPut(put)) => kept_by_put(store, put),
+        Some(Request::RequestTxn(nested)) => kept_values(store, nested),
+        _ => 0,
+    };
+    [&request.success, &request.failure]
+        .map(|ops| ops.iter().map(kept).sum::<usize>())
+        .into_iter()
+        .max()
+        .unwrap_or(0)
+}
+
+/// The cost of copying so many bytes of values.
+pub(crate) fn copy(bytes: usize) -> Cost {
+    Cost { keys: bytes / 100, ..Cost::default() }
 }
 
 fn compare(store: &Store, compare: &Compare) -> Cost {

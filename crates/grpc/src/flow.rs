@@ -2,8 +2,9 @@
 
 use std::sync::LazyLock;
 
-use admission::{Budget, Class, Client, Connection, Overloaded, Permit, Resource};
+use admission::{Budget, Class, Client, Connection, Mode, Overloaded, Permit, Resource};
 use api::error::Error as Etcd;
+use futures_util::future::BoxFuture;
 use mvcc::Cost;
 use server::Member;
 use tonic::{Extensions, Status};
@@ -40,7 +41,7 @@ pub(crate) fn interrupted() -> Status {
     Status::internal("the read was interrupted")
 }
 
-fn overloaded(_: Overloaded) -> Status {
+pub(crate) fn overloaded(_: Overloaded) -> Status {
     status::etcd(Etcd::RequestTooManyRequests)
 }
 
@@ -69,9 +70,19 @@ impl Flow {
         Flow { may_be_refused: false, ..self }
     }
 
+    /// The connection of the call.
+    pub(crate) fn connection(&self) -> &Connection {
+        &self.client.connection
+    }
+
+    /// Records that the call was refused for lack of a resource, so that operators see its client.
+    pub(crate) fn count_refusal(&self, resource: Resource) {
+        self.budget.count_refusal(resource, &self.client);
+    }
+
     /// Whether any request waits for this resource.
     pub(crate) fn is_contended(&self, resource: Resource) -> bool {
-        self.budget.usage(resource).waiting > 0
+        self.budget.is_contended(resource)
     }
 
     fn queued(&self, held: usize) -> usize {
@@ -81,6 +92,11 @@ impl Flow {
     /// Reserves bytes for a response, if that needs no waiting.
     pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Permit> {
         self.budget.try_reserve(Resource::Responses, &self.client.connection, self.client.class, bytes)
+    }
+
+    /// Reserves bytes for a response, or fewer if those are free first. Returns how many.
+    pub(crate) async fn reserve_or_small(&self, bytes: usize) -> (Permit, usize) {
+        self.budget.reserve_or_small(&self.client, bytes).await
     }
 
     /// Makes `permit` hold the memory of a stream's watchers. False if there is no room for more.
@@ -137,14 +153,34 @@ impl Flow {
     }
 }
 
+/// Refuses a transaction that would exceed the memory limit even if it ran alone. `kept` are the bytes of the values that it
+/// copies, which exist twice until they are flushed.
+pub(crate) fn check_txn(member: &Member, cost: Cost, kept: usize) -> Result<(), Status> {
+    let needed = cost.memory.saturating_add(2 * kept);
+    match member.memory().limit() {
+        Some(limit) if needed > limit / 4 * 3 && member.config().overload == Mode::Enforce => {
+            let (needed, limit) = (needed >> 20, limit >> 20);
+            Err(Status::resource_exhausted(format!(
+                "the transaction needs about {needed} MiB of memory, which is too much for a --memory-limit of {limit} MiB; split it"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// What a long write holds until it is applied.
 #[derive(Default)]
 pub(crate) struct WritePermits {
     response: Option<Permit>,
-    _turn: Option<Permit>,
+    turn: Option<Permit>,
 }
 
 impl WritePermits {
+    /// Whether the write is short, and holds nothing.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.response.is_none() && self.turn.is_none()
+    }
+
     /// Ends the turn, and returns the memory for the response if it was reserved.
     pub(crate) fn applied(self) -> Option<Permit> {
         self.response
@@ -164,8 +200,44 @@ pub(crate) async fn admit_write(
     let flow = Flow::of(member, extensions, key);
     let response = flow.reserve_lists(cost).await?;
     if cost.keys <= LONG_WRITE_KEYS {
-        return Ok(WritePermits { response, _turn: None });
+        return Ok(WritePermits { response, turn: None });
     }
     let turn = flow.budget.turn(Resource::Writes, &flow.client, cost.keys, flow.queued(0)).await;
-    Ok(WritePermits { response, _turn: Some(turn.map_err(overloaded)?) })
+    Ok(WritePermits { response, turn: Some(turn.map_err(overloaded)?) })
+}
+
+/// Runs `work`. If the call is canceled after that has begun, it continues in a task of its own.
+pub(crate) async fn to_the_end<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
+    struct Unfinished<T: Send + 'static>(Option<BoxFuture<'static, T>>);
+
+    impl<T: Send + 'static> Drop for Unfinished<T> {
+        fn drop(&mut self) {
+            if let (Some(work), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current())
+                && !std::thread::panicking()
+            {
+                runtime.spawn(work);
+            }
+        }
+    }
+
+    let mut unfinished = Unfinished(None);
+    let result = unfinished.0.insert(Box::pin(work)).await;
+    unfinished.0 = None;
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn work_that_has_begun_continues_when_its_call_is_canceled() {
+        let ((apply, applied), (release, released)) = (oneshot::channel::<u8>(), oneshot::channel());
+        assert_eq!(to_the_end(async { release.send(applied.await) }).now_or_never(), None);
+        assert_eq!(apply.send(7), Ok(()));
+        assert_eq!(released.await, Ok(Ok(7)));
+    }
 }

@@ -3,10 +3,11 @@
 //! A gRPC message begins with its length. While a request waits, HTTP/2's window of its stream holds back the rest of it.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use admission::{Permit, Resource};
+use admission::{Overloaded, Permit, Resource, StreamBuffer};
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
 use http_body_util::Either;
@@ -17,7 +18,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::flow::Flow;
+use crate::flow::{Flow, overloaded};
 use crate::segments::PREFIX;
 
 /// A request of at most so many bytes needs no reservation.
@@ -29,6 +30,10 @@ const COPIES: usize = 3;
 /// How long an admitted request may take to arrive while others wait for its memory.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The memory of a long request, as an extension of the request. A write keeps it until it is applied.
+#[derive(Clone)]
+pub struct RequestMemory(pub Arc<parking_lot::Mutex<Permit>>);
+
 type Error = Box<dyn std::error::Error + Send + Sync>;
 type Next = Option<Result<Frame<Bytes>, Error>>;
 
@@ -39,11 +44,42 @@ pub(crate) struct RequestBody {
     after_head: Option<Box<Next>>,
     rest: Either<Incoming, Body>,
     timeout: Option<(Pin<Box<Sleep>>, Flow)>,
+    stream: Option<Box<Messages>>,
+}
+
+/// Finds the length of each message of a stream, and reserves the buffer for it.
+struct Messages {
+    buffer: StreamBuffer,
+    limit: usize,
+    /// The start of a prefix.
+    prefix: Vec<u8>,
+    /// The bytes of the current message that have not arrived.
+    left: usize,
+}
+
+impl Messages {
+    fn pass(&mut self, mut data: &[u8]) -> Result<(), Overloaded> {
+        while !data.is_empty() {
+            let skipped = self.left.min(data.len());
+            self.left -= skipped;
+            let (prefix, rest) =
+                data[skipped..].split_at((PREFIX - self.prefix.len()).min(data.len() - skipped));
+            self.prefix.extend_from_slice(prefix);
+            data = rest;
+            if let Some(&[_, length @ ..]) = self.prefix.first_chunk::<PREFIX>() {
+                self.left = u32::from_be_bytes(length) as usize;
+                self.prefix.clear();
+                // tonic refuses a message that is too long, without reading it.
+                self.buffer.fit(if self.left <= self.limit { self.left } else { 0 })?;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl RequestBody {
     pub(crate) fn new(rest: Either<Incoming, Body>) -> RequestBody {
-        RequestBody { head: Bytes::new(), after_head: None, rest, timeout: None }
+        RequestBody { head: Bytes::new(), after_head: None, rest, timeout: None, stream: None }
     }
 
     /// The length of the first message, which is `limit` for a compressed one. None if there is no message.
@@ -68,7 +104,7 @@ impl RequestBody {
 
 /// Waits until there is memory for the one message of a request, of at most `limit` bytes. Hold the permit until the request
 /// is executed.
-pub(crate) async fn admit(
+async fn admit_one(
     member: &Member,
     request: &mut http::Request<RequestBody>,
     limit: usize,
@@ -92,6 +128,72 @@ pub(crate) async fn admit(
     Ok(permit)
 }
 
+/// Reserves the memory of a request that may wait for days, such as a campaign. It must not delay other requests meanwhile, so
+/// it counts like a stream. Hold the buffer until the call ends.
+async fn admit_waiting(
+    member: &Member,
+    request: &mut http::Request<RequestBody>,
+    limit: usize,
+) -> Result<StreamBuffer, Status> {
+    let mut buffer = StreamBuffer::new(member.memory().budget(), request.extensions().get());
+    let length = request.body_mut().message_length(limit).await.filter(|&length| length <= limit);
+    buffer.fit(length.unwrap_or(0)).map_err(overloaded)?;
+    if let Some(RequestMemory(of_gateway)) = request.extensions_mut().remove() {
+        *of_gateway.lock() = Permit::default();
+    }
+    Ok(buffer)
+}
+
+/// What a call holds until it is executed.
+#[derive(Default)]
+pub(crate) struct Admitted {
+    _allowance: Permit,
+    _memory: Option<RequestMemory>,
+    _buffer: Option<Box<StreamBuffer>>,
+}
+
+/// Reserves the memory for the requests of a call of `method`, each of at most `limit` bytes.
+pub(crate) async fn admit(
+    member: &Member,
+    method: &str,
+    request: &mut http::Request<RequestBody>,
+    limit: usize,
+) -> Result<Admitted, Status> {
+    let mut admitted = Admitted::default();
+    match method {
+        "Watch" | "LeaseKeepAlive" => admit_stream(member, request, limit, method == "Watch")?,
+        "Lock" | "Campaign" => {
+            admitted._buffer = Some(Box::new(Box::pin(admit_waiting(member, request, limit)).await?))
+        }
+        _ => match admit_one(member, request, limit).await? {
+            permit if permit.is_shared() => {
+                let memory = RequestMemory(Arc::new(permit.into()));
+                request.extensions_mut().insert(memory.clone());
+                admitted._memory = Some(memory);
+            }
+            permit => admitted._allowance = permit,
+        },
+    }
+    Ok(admitted)
+}
+
+/// Makes a stream of requests reserve its buffer, for messages of at most `limit` bytes. A watch stream also reserves its own
+/// memory; lease renewals are never refused for that.
+fn admit_stream(
+    member: &Member,
+    request: &mut http::Request<RequestBody>,
+    limit: usize,
+    is_watch: bool,
+) -> Result<(), Status> {
+    // The JSON gateway has a buffer of its own.
+    if matches!(request.body().rest, Either::Left(_)) {
+        let buffer = StreamBuffer::new(member.memory().budget(), request.extensions().get());
+        let buffer = if is_watch { buffer.with_stream().map_err(overloaded)? } else { buffer };
+        request.body_mut().stream = Some(Box::new(Messages { buffer, limit, prefix: Vec::new(), left: 0 }));
+    }
+    Ok(())
+}
+
 impl http_body::Body for RequestBody {
     type Data = Bytes;
     type Error = Error;
@@ -104,6 +206,11 @@ impl http_body::Body for RequestBody {
             return Poll::Ready(*next);
         }
         let next = Pin::new(&mut self.rest).poll_frame(context);
+        if let (Poll::Ready(Some(Ok(frame))), Some(messages)) = (&next, &mut self.stream)
+            && let Some(Err(refusal)) = frame.data_ref().map(|data| messages.pass(data))
+        {
+            return Poll::Ready(Some(Err(overloaded(refusal).into())));
+        }
         if let (Poll::Pending, Some((timeout, flow))) = (&next, &mut self.timeout) {
             while timeout.as_mut().poll(context).is_ready() {
                 if flow.is_contended(Resource::Requests) {
@@ -114,5 +221,25 @@ impl http_body::Body for RequestBody {
             }
         }
         next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use admission::{Budget, Mode};
+
+    use super::*;
+
+    #[test]
+    fn the_longest_message_of_a_stream_is_found_whatever_the_frames() {
+        let message = |length: u32| [&[0][..], &length.to_be_bytes(), &vec![0xff; length as usize]].concat();
+        let stream = [3, 0, 20_000, 30_000, 7, 40_001, 25_000].map(message).concat();
+        for size in [1, 2, 5, 7, 16_384, stream.len()] {
+            let budget = Budget::new(Mode::Enforce, 1 << 20, 1);
+            let buffer = StreamBuffer::new(&budget, None);
+            let mut messages = Messages { buffer, limit: 40_000, prefix: Vec::new(), left: 0 };
+            assert_eq!(stream.chunks(size).try_for_each(|data| messages.pass(data)), Ok(()));
+            assert_eq!(budget.usage(Resource::Watchers).used, 2 * 30_000, "frames of {size} bytes");
+        }
     }
 }

@@ -29,8 +29,9 @@ use ports::calls::{self, Messages};
 /// The most requests that are renewed together.
 const MAX_BATCH: usize = 1_000;
 
-/// The batches under way. Those behind the first share its entry in the log, or the next one.
-const MAX_BATCHES: usize = 8;
+/// The batches under way. Those behind the first share its entry in the log, or the next one. While a long entry is
+/// applied they all wait, and renewals that are not read meanwhile would wait for the next one too.
+const MAX_BATCHES: usize = 64;
 
 /// The most expired leases whose end a stream waits for, before it reads no further requests.
 const MAX_EXPIRED: usize = 100_000;

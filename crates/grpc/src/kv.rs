@@ -9,6 +9,7 @@ use api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
+use api::raft_request::Command;
 use apply::{Body, LongBody, Reply, permission};
 use ports::calls::Stats;
 use server::Member;
@@ -16,7 +17,8 @@ use tonic::{Extensions, Request, Response, Status};
 
 use crate::access::{LongCall, Reader, Right};
 use crate::facts::{self, TxnOperations};
-use crate::flow::{self, Flow, LONG_READ_KEYS};
+use crate::flow::{self, Flow, LONG_READ_KEYS, WritePermits};
+use crate::incoming::RequestMemory;
 use crate::long_response::LongResponse;
 use crate::segments::Segments;
 use crate::trace::Trace;
@@ -60,9 +62,9 @@ impl Kv for KvService {
         facts::note(&extensions, |learned| learned.operation(facts::put(&request.key)));
         apply::check::put(&request).map_err(status::rejection)?;
         crate::quota::check(&self.member, apply::quota::put_cost(&request)).await?;
-        let (header, body, stats) = propose_counted(&self.member, &extensions, request).await?;
-        facts::note(&extensions, |learned| learned.bytes += body.size());
-        self.respond(&extensions, Executed { header, body, stats, permit: None }).await
+        let executed = self.write(&extensions, request, WritePermits::default()).await?;
+        facts::note(&extensions, |learned| learned.bytes += executed.body.size());
+        self.respond(&extensions, executed).await
     }
 
     async fn delete_range(&self, request: Request<DeleteRangeRequest>) -> Answer<DeleteRangeResponse> {
@@ -71,15 +73,14 @@ impl Kv for KvService {
         apply::check::delete_range(&request).map_err(status::rejection)?;
         let cost = cost::delete(self.member.store(), &request);
         let permits = flow::admit_write(&self.member, &extensions, &request.key, cost).await?;
-        let (header, body, stats) = propose_counted(&self.member, &extensions, request).await?;
-        let permit = permits.applied();
-        if let Body::DeleteRange(response) = body.outline() {
+        let executed = self.write(&extensions, request, permits).await?;
+        if let Body::DeleteRange(response) = executed.body.outline() {
             facts::note(&extensions, |learned| {
                 learned.operations.iter_mut().for_each(|delete| delete.deleted = response.deleted);
-                learned.bytes += body.size();
+                learned.bytes += executed.body.size();
             });
         }
-        self.respond(&extensions, Executed { header, body, stats, permit }).await
+        self.respond(&extensions, executed).await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Answer<TxnResponse> {
@@ -117,17 +118,36 @@ impl KvService {
         if apply::txn::is_read_only(&request) {
             return self.read_txn(extensions, &request).await;
         }
-        let work = cost::txn(self.member.store(), &request);
+        let kept = cost::kept_values(self.member.store(), &request);
+        let work = [cost::txn(self.member.store(), &request), cost::copy(kept)].into_iter().sum();
+        flow::check_txn(&self.member, work, kept)?;
         let permits = flow::admit_write(&self.member, extensions, cost::first_key(&request), work).await?;
         let cost = apply::quota::txn_cost(&request);
-        let outcome = if apply::quota::counts(&request) && self.member.makes_exception(cost) {
-            self.member.despite_quota(propose_counted(&self.member, extensions, request)).await
-        } else {
-            crate::quota::check(&self.member, cost).await?;
-            propose_counted(&self.member, extensions, request).await
-        };
-        let (header, body, stats) = outcome?;
-        Ok(Executed { header, body, stats, permit: permits.applied() })
+        if apply::quota::counts(&request) && self.member.makes_exception(cost) {
+            return self.member.despite_quota(self.write(extensions, request, permits)).await;
+        }
+        crate::quota::check(&self.member, cost).await?;
+        self.write(extensions, request, permits).await
+    }
+
+    /// Proposes a write. An entry stays in the log when its call is canceled, so a long one keeps its turn and its memory
+    /// until it is applied. Otherwise clients with short deadlines could fill the log.
+    async fn write(
+        &self,
+        extensions: &Extensions,
+        request: impl Command + Send + Sync + 'static,
+        permits: WritePermits,
+    ) -> Result<Executed, Status> {
+        if permits.is_empty() && extensions.get::<RequestMemory>().is_none() {
+            let (header, body, stats) = propose_counted(&self.member, extensions, request).await?;
+            return Ok(Executed { header, body, stats, permit: None });
+        }
+        let (member, extensions) = (Arc::clone(&self.member), extensions.clone());
+        flow::to_the_end(async move {
+            let (header, body, stats) = propose_counted(&member, &extensions, request).await?;
+            Ok(Executed { header, body, stats, permit: permits.applied() })
+        })
+        .await
     }
 
     async fn read_txn(&self, extensions: &Extensions, request: &TxnRequest) -> Result<Executed, Status> {
@@ -171,6 +191,7 @@ impl KvService {
         let reader = Reader::of(&self.member, extensions, &permission::txn(request))?;
         *permitted = Instant::now();
         let cost = cost::txn(self.member.store(), request);
+        flow::check_txn(&self.member, cost, 0)?;
         let (reply, permit) = if cost.keys <= LONG_READ_KEYS {
             (apply::txn::read_only(self.member.store(), request), None)
         } else {

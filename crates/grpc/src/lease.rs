@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use admission::Resource;
 use api::error::Error as Etcd;
 use api::etcdserverpb::lease_server::Lease;
 use api::etcdserverpb::{
@@ -21,11 +22,19 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::Reader;
-use crate::{Answer, facts, flow, keep_alive, propose, status};
+use crate::flow::{self, Flow};
+use crate::{Answer, facts, keep_alive, long_response, outgoing, propose, status};
 use ports::calls::Messages;
 
 /// Keys that are read at a time while the lock of the leases is held.
 const KEYS: usize = 1_000;
+
+/// The memory of a key while it is listed, beside two copies of its bytes, and that of a lease.
+const KEY_BYTES: usize = 96;
+const LEASE_BYTES: usize = 48;
+
+/// A list that occupies more reserves its memory.
+const SHORT: usize = 16 << 10;
 
 /// Grants, renews and ends leases.
 pub(crate) struct LeaseService {
@@ -93,7 +102,18 @@ impl Lease for LeaseService {
         let lease = Need::Lease(Access::Read, LeaseId(request.id));
         let needs = if request.keys { vec![lease] } else { Vec::new() };
         let reader = Reader::of(&self.member, &extensions, &needs)?;
-        let response = match self.member.lease_time_to_live(request).await {
+        let (keys, bytes) = if request.keys { self.extent(LeaseId(request.id)) } else { (0, 0) };
+        let member = Arc::clone(&self.member);
+        let ask = async move { member.lease_time_to_live(request).await };
+        let flow = (bytes > SHORT).then(|| Flow::of(&self.member, &extensions, b""));
+        let (response, permit) = match &flow {
+            Some(flow) => {
+                let permit = flow.reserve(Resource::Responses, bytes, 0).await?;
+                flow::to_the_end(async move { (ask.await, permit) }).await
+            }
+            None => (ask.await, admission::Permit::default()),
+        };
+        let response = match response {
             Ok(response) => response,
             Err(LeaseError::NotFound) => {
                 LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() }
@@ -105,13 +125,17 @@ impl Lease for LeaseService {
             // The leader may have applied keys that this member has not.
             reader.may_read(&self.member, &response.keys)?;
         }
-        Ok(Response::new(LeaseTimeToLiveResponse { header: Some(self.member.header(0)), ..response }))
+        let response = LeaseTimeToLiveResponse { header: Some(self.member.header(0)), ..response };
+        let Some(flow) = flow else { return Ok(Response::new(response)) };
+        let body = long_response::encoded(&self.member, flow, response, permit, keys).await?;
+        Ok(outgoing::replace(LeaseTimeToLiveResponse::default(), body))
     }
 
     async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> Answer<LeaseLeasesResponse> {
         // Every lease that was granted before this call is in the list.
         self.member.linearize().await.map_err(status::server)?;
         let (member, (_, extensions, _)) = (Arc::clone(&self.member), request.into_parts());
+        let (flow, count) = (Flow::of(&member, &extensions, b""), member.lessor().lock().len());
         let list = move || {
             let leases = member.leases();
             if member.auth().is_enabled() {
@@ -121,13 +145,25 @@ impl Lease for LeaseService {
             }
             Ok::<_, Status>(leases.into_iter().map(|id| LeaseStatus { id: id.0 }).collect())
         };
-        // There may be a million, and this thread serves other clients too.
-        let leases = tokio::task::spawn_blocking(list).await.map_err(|_| flow::interrupted())??;
-        Ok(Response::new(LeaseLeasesResponse { header: Some(self.member.header(0)), leases }))
+        let response = |leases| LeaseLeasesResponse { header: Some(self.member.header(0)), leases };
+        if count * LEASE_BYTES <= SHORT {
+            return Ok(Response::new(response(list()?)));
+        }
+        let permit = flow.reserve(Resource::Responses, count * LEASE_BYTES, 0).await?;
+        let (leases, permit) = flow.read(count, move || (list(), permit)).await?;
+        let body = long_response::encoded(&self.member, flow, response(leases?), permit, count).await?;
+        Ok(outgoing::replace(LeaseLeasesResponse::default(), body))
     }
 }
 
 impl LeaseService {
+    /// The number of keys of a lease, and the memory for listing them if they are as long as its first ones.
+    fn extent(&self, id: LeaseId) -> (usize, usize) {
+        let lessor = self.member.lessor().lock();
+        let longest = lessor.keys_after(id, None, 16).iter().map(|key| key.len()).max().unwrap_or(0);
+        (lessor.key_count(id), lessor.key_count(id) * (KEY_BYTES + 2 * longest))
+    }
+
     /// The deletions of the keys of a lease, which end with it.
     fn keys(&self, id: LeaseId) -> Vec<KeyOperation> {
         let mut keys: Vec<Box<[u8]>> = Vec::new();

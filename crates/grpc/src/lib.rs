@@ -94,6 +94,7 @@ use server::Member;
 use tonic::{Extensions, Response, Status};
 
 pub use access::{ClientAddress, ClientCertificate};
+pub use incoming::RequestMemory;
 pub use service::Services;
 
 use ports::calls::Stats;

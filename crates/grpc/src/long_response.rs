@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admission::{Permit, Resource};
+use admission::{Permit, Resource, SMALL};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use mvcc::RecordList;
@@ -13,7 +13,7 @@ use tonic::body::Body;
 
 use crate::flow::Flow;
 use crate::outgoing::{self, LIST_TIMEOUT, PIECE, Window, Windows};
-use crate::segments::Segments;
+use crate::segments::{self, Segments};
 use crate::status;
 
 /// The bytes that are read at a time.
@@ -21,6 +21,10 @@ const PART: usize = 256 << 10;
 
 /// The bytes of parts that are being read or wait in HTTP/2's buffer, if no record is long.
 const WINDOW: usize = 4 * PART;
+
+/// If the budget has no room for its window, a modest list is sent within the allowance of its connection, in parts of this
+/// size. So it does not wait for slow readers. Its list occupies as much at most, and no record is longer than a piece.
+const SMALL_PART: usize = SMALL / 2;
 
 /// A response with more records or more bytes is read on other threads.
 const MANY_RECORDS: usize = 1_001;
@@ -35,6 +39,34 @@ const BYTES_PER_KEY: usize = 100;
 /// The memory that sending `bytes` occupies at a time, if the longest record has `record` bytes.
 pub(crate) fn window(bytes: usize, record: usize) -> usize {
     bytes.min(WINDOW + 2 * record)
+}
+
+/// Encodes a long message on another thread, and returns the body that sends it. `permit` has the memory for both.
+pub(crate) async fn encoded(
+    member: &Arc<Member>,
+    flow: Flow,
+    message: impl prost::Message + 'static,
+    mut permit: Permit,
+    keys: usize,
+) -> Result<Body, Status> {
+    let encode = move || {
+        let length = message.encoded_len();
+        let mut framed = Vec::with_capacity(segments::PREFIX + length);
+        framed.extend(segments::prefix(length)?);
+        message.encode_raw(&mut framed);
+        drop(message);
+        permit.resize(framed.len());
+        Ok::<_, Status>((Bytes::from(framed), permit))
+    };
+    let flow = flow.started();
+    let (framed, permit) = flow.read(keys, encode).await??;
+    Ok(outgoing::watched(member, flow.connection().clone(), |windows| {
+        let window = windows.open(permit, LIST_TIMEOUT);
+        let rest = window.charge(framed);
+        outgoing::body(stream::unfold((rest, window), |(mut rest, window)| async move {
+            (!rest.is_empty()).then(|| (Ok(rest.split_to(PIECE.min(rest.len()))), (rest, window)))
+        }))
+    }))
 }
 
 /// Gets the time that reading a response on other threads took, without the time that it waited.
@@ -61,13 +93,32 @@ impl LongResponse {
         let segments = message.framed()?;
         let length = segments.length();
         let lists: usize = segments.lists().map(RecordList::memory).sum();
-        let bytes = lists + window(length, segments.lists().flat_map(RecordList::lengths).max().unwrap_or(0));
-        let mut permit = match permit {
-            Some(mut permit) => {
-                permit.resize(bytes);
-                permit
+        let record = segments.lists().flat_map(RecordList::lengths).max().unwrap_or(0);
+        let bytes = lists + window(length, record);
+        let resized = |mut permit: Permit| {
+            permit.resize(bytes);
+            permit
+        };
+        let mut permit = match permit.map(resized).or_else(|| flow.try_reserve(bytes)) {
+            Some(permit) => permit,
+            None => {
+                let is_modest = lists <= SMALL_PART && record <= PIECE && length > SMALL;
+                if let Some(mut permit) =
+                    is_modest.then(|| Permit::try_small(flow.connection(), SMALL)).flatten()
+                {
+                    permit.resize(lists);
+                    let (flow, part) = (flow.started(), SMALL_PART);
+                    return Ok(LongResponse {
+                        segments,
+                        flow,
+                        permit,
+                        part,
+                        is_read_here: true,
+                        on_read: None,
+                    });
+                }
+                flow.reserve(Resource::Responses, bytes, lists).await?
             }
-            None => flow.reserve(Resource::Responses, bytes, lists).await?,
         };
         let is_read_here =
             length <= MANY_BYTES && segments.lists().map(RecordList::len).sum::<usize>() <= MANY_RECORDS;
@@ -80,11 +131,12 @@ impl LongResponse {
 
     /// The body of a call that has this one message.
     pub(crate) fn into_body(mut self, member: &Arc<Member>) -> Result<Body, Status> {
-        if self.is_read_here && self.segments.length() <= PART {
+        if self.is_read_here && self.segments.length() <= self.part.min(PART) {
             let whole = self.segments.read(PART).map_err(status::store)?;
-            return Ok(outgoing::body(stream::iter([Ok(outgoing::charged(whole, self.permit))])));
+            return Ok(outgoing::whole(member, self.flow.connection(), whole, self.permit));
         }
-        Ok(outgoing::watched(member, |windows| outgoing::body(self.into_pieces(&windows))))
+        let connection = self.flow.connection().clone();
+        Ok(outgoing::watched(member, connection, |windows| outgoing::body(self.into_pieces(&windows))))
     }
 
     /// The pieces of the message, for a body with several.
@@ -130,8 +182,18 @@ impl Sender {
             if self.segments.length() == 0 {
                 return Ok(None);
             }
-            let part = self.read_part().await?;
-            self.read = self.window.charge(part);
+            self.read = match self.part {
+                SMALL_PART => {
+                    let mut permit = Permit::small(self.flow.connection(), SMALL_PART).await;
+                    let part = self.read_part().await?;
+                    permit.resize(part.len());
+                    self.window.charge_beside(part, permit)
+                }
+                _ => {
+                    let part = self.read_part().await?;
+                    self.window.charge(part)
+                }
+            };
         }
         Ok(Some(self.read.split_to(PIECE.min(self.read.len()))))
     }

@@ -172,7 +172,13 @@ impl Maintenance for MaintenanceService {
         let member = Arc::clone(&self.member);
         let mut caller = LongCall::of(&member, request.extensions(), Right::Root)?;
         let facts = facts::of(request.extensions()).cloned();
-        let pieces = member.backup().map_err(status::backup)?;
+        let pieces = member.backup().map_err(|error| {
+            if matches!(error, server::BackupError::TooMany) {
+                crate::flow::Flow::of(&member, request.extensions(), b"")
+                    .count_refusal(admission::Resource::Reads);
+            }
+            status::backup(error)
+        })?;
         let responses = ReceiverStream::new(pieces).map(move |piece| {
             caller.check_again(&member)?;
             let Piece { bytes, remaining, version } = piece.map_err(status::backup)?;

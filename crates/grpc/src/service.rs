@@ -254,10 +254,9 @@ impl Services {
         if credentials != Credentials::default() {
             request.extensions_mut().insert(credentials);
         }
-        let takes_stream = matches!(method, "Watch" | "LeaseKeepAlive");
-        let _memory = match known && !takes_stream {
-            true => match incoming::admit(&self.member, &mut request, self.request_limit()).await {
-                Ok(permit) => Some(permit),
+        let _memory = match known {
+            true => match incoming::admit(&self.member, method, &mut request, self.request_limit()).await {
+                Ok(admitted) => Some(admitted),
                 Err(refusal) => return refusal.into_http(),
             },
             false => None,
@@ -300,7 +299,9 @@ impl Services {
             ("etcdserverpb.KV", _) if known => {
                 outgoing::attach(answered(self.kv.clone().call(*request).await))
             }
-            ("etcdserverpb.Lease", _) if known => answered(self.lease.clone().call(*request).await),
+            ("etcdserverpb.Lease", _) if known => {
+                outgoing::attach(answered(self.lease.clone().call(*request).await))
+            }
             ("etcdserverpb.Cluster", _) if known => answered(self.cluster.clone().call(*request).await),
             ("etcdserverpb.Maintenance", _) if known => {
                 answered(self.maintenance.clone().call(*request).await)
@@ -339,7 +340,7 @@ impl Services {
             Err(refusal) => return refusal.into_http(),
         };
         answered(self.inspect.clone().call(request).await).map(|body| {
-            outgoing::watched(&self.member, |windows| {
+            outgoing::watched(&self.member, flow.connection().clone(), |windows| {
                 let window = windows.open(permit, Duration::MAX);
                 Body::new(body.map_frame(move |frame| frame.map_data(|data| window.charge(data))))
             })

@@ -48,6 +48,7 @@ pub(crate) fn chunks(
     let limit = if request.limit == 0 { i64::MAX } else { request.limit };
     request.limit = FIRST_CHUNK.min(limit);
     let flow = Flow::of_facts(&member, facts.as_ref(), &request.key);
+    let connection = flow.connection().clone();
     let progress = Progress {
         member: Arc::clone(&member),
         caller,
@@ -62,7 +63,7 @@ pub(crate) fn chunks(
     let chunks = futures_util::stream::try_unfold(progress, |mut progress| async move {
         Ok::<_, Status>(if progress.done { None } else { Some((progress.next().await?, progress)) })
     });
-    outgoing::watched(&member, |windows| {
+    outgoing::watched(&member, connection, |windows| {
         outgoing::body(chunks.map_ok(move |chunk| chunk.into_pieces(&windows)).try_flatten())
     })
 }

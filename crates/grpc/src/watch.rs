@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use ::watch::{Frame, WatchRequest as Create};
+use ::watch::{Frame, Hub, LongRevision, StreamId, WatchRequest as Create};
 use api::error::Error as Etcd;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -97,6 +97,8 @@ pub(crate) enum Next {
     Frame(Frame),
     /// The next frame needs a step through history, which was not permitted.
     NeedsHistory,
+    /// The next frame needs a revision that is too long for a step.
+    NeedsRevision(LongRevision),
     /// The other tasks of the thread should run first.
     Yield,
 }
@@ -105,6 +107,11 @@ impl WatchFrames {
     /// The stream in the memory budget.
     pub(crate) fn flow(&self) -> Flow {
         Flow::of_facts(&self.member, self.facts.as_ref(), b"").started()
+    }
+
+    /// Calls `f` with the watchers of this thread, and the id of this stream.
+    pub(crate) fn hub<T>(&self, f: impl FnOnce(&mut Hub, StreamId) -> T) -> T {
+        self.watchers.with(|hub, stream, _| f(hub, stream))
     }
 
     /// True if frames are queued, or watchers have history left to read.
@@ -264,8 +271,13 @@ impl WatchFrames {
             self.handled = 0;
             return Poll::Ready(Ok(Next::Yield));
         }
-        if !may_read_history && self.watchers.is_catch_up_due() {
-            return Poll::Ready(Ok(Next::NeedsHistory));
+        if self.watchers.is_catch_up_due() {
+            if let Some(long) = self.hub(Hub::take_long_revision) {
+                return Poll::Ready(Ok(Next::NeedsRevision(long)));
+            }
+            if !may_read_history {
+                return Poll::Ready(Ok(Next::NeedsHistory));
+            }
         }
         let next = self.watchers.poll_next(context);
         let frame = match &next {

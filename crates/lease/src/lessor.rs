@@ -502,6 +502,11 @@ impl Lessor {
         Some(self.leases.get(&id)?.keys.iter().map(AsRef::as_ref).collect())
     }
 
+    /// The number of keys of a lease; 0 if it does not exist.
+    pub fn key_count(&self, id: LeaseId) -> usize {
+        self.leases.get(&id).map_or(0, |lease| lease.keys.len())
+    }
+
     /// Up to `limit` keys of a lease behind `after`, in byte order. Reading them in pages avoids holding the
     /// lessor's lock for long. Keys that are attached or detached between two pages may be in the list or
     /// not. Empty if the lease does not exist.

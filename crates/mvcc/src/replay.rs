@@ -3,7 +3,8 @@
 use std::ops::ControlFlow;
 
 use crate::chunks::Chunks;
-use crate::deletions::Packer;
+use crate::cost::Cost;
+use crate::deletions::{MIN_PACKED, Packer};
 use crate::error::{ReadError, malformed_row};
 use crate::event::Event;
 use crate::events::Events;
@@ -28,6 +29,12 @@ const ROWS_PER_CALL: usize = 4_096;
 /// The same in bytes: rows that the filter refuses are read, too.
 const BYTES_PER_CALL: usize = 4 << 20;
 
+/// The memory of a listed event beside its record: the event, its copy in a delivery, and its encoding.
+const EVENT_BYTES: usize = 2 * size_of::<Event>() + 32;
+
+/// The memory of a packed deletion beside its record: its offset, and the position of its previous record.
+const PACKED_BYTES: usize = 32;
+
 impl Store {
     /// Returns the events from revision `from` up to and including `to` or the current one, but not more than
     /// `max_bytes` of records, rounded up to a whole revision. The rest begins at [`History::next`].
@@ -42,21 +49,78 @@ impl Store {
         max_bytes: usize,
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<History, ReadError> {
+        self.read_piece(from, to, Piece { max_bytes, max_memory: None, ..Piece::default() }, filter)
+    }
+
+    /// As [`Store::history`], but never rounds up: the events occupy at most `max_memory` bytes, and few rows are visited.
+    /// If the first revision exceeds that, [`History::next`] is `from`.
+    ///
+    /// # Errors
+    /// As for [`Store::history`].
+    pub fn short_history(
+        &self,
+        from: i64,
+        to: i64,
+        max_memory: usize,
+        filter: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<History, ReadError> {
+        // Stops at half, so that a revision is seldom begun in vain.
+        let piece = Piece { max_bytes: max_memory / 2, max_memory: Some(max_memory), ..Piece::default() };
+        self.read_piece(from, to, piece, filter)
+    }
+
+    /// The rows of a revision, and the memory of those of its events that pass the filter. This reads no long value.
+    ///
+    /// # Errors
+    /// As for [`Store::history`].
+    pub fn revision_cost(
+        &self,
+        revision: i64,
+        filter: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<Cost, ReadError> {
+        let (_, view) = self.view_from(revision)?;
+        let (mut cost, mut deletions) = (Cost::default(), 0);
+        let bounds = (Revision::new(revision, 0).to_row_key(), Revision::new(revision + 1, 0).to_row_key());
+        view.for_each_head(bounds.0, bounds.1, |_, tombstone, head, length| {
+            cost.keys += 1;
+            // A malformed row is reported when it is read.
+            if Header::parse(head).is_ok_and(|header| filter(header.key)) {
+                deletions = if tombstone { deletions + 1 } else { 0 };
+                // The buffer of packed deletions grows by doubling, and short records are copied when they are encoded.
+                let copies = if tombstone || length < 4 << 10 { 2 } else { 1 };
+                cost.memory +=
+                    copies * length + if deletions > MIN_PACKED { PACKED_BYTES } else { EVENT_BYTES };
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(cost)
+    }
+
+    /// The current revision, and a view that has all revisions from `from` on.
+    fn view_from(&self, from: i64) -> Result<(i64, backend::View), ReadError> {
         // The view is taken under the same lock as the compacted revision, so a later compaction removes
         // nothing from it.
-        let (current, compact_revision, view) = {
-            let state = self.shared.state.read();
-            (state.current, state.compact, self.shared.backend.view()?)
-        };
-        if from < compact_revision {
-            return Err(ReadError::Compacted { compact_revision });
+        let state = self.shared.state.read();
+        if from < state.compact {
+            return Err(ReadError::Compacted { compact_revision: state.compact });
         }
+        Ok((state.current, self.shared.backend.view()?))
+    }
+
+    fn read_piece(
+        &self,
+        from: i64,
+        to: i64,
+        mut piece: Piece,
+        filter: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<History, ReadError> {
+        let (current, view) = self.view_from(from)?;
         let from = from.max(0);
         let to = to.min(current);
         if from > to {
             return Ok(History { events: Events::default(), next: from });
         }
-        let mut piece = Piece { next: to + 1, max_bytes, ..Piece::default() };
+        piece.next = to + 1;
         let bounds = (Revision::new(from, 0).to_row_key(), Revision::new(to + 1, 0).to_row_key());
         view.for_each_row(bounds.0, bounds.1, |key, tombstone, record| {
             piece.row(Revision::from_row_key(key), tombstone, record, filter)
@@ -64,13 +128,16 @@ impl Store {
         if piece.malformed {
             return Err(malformed_row(piece.last));
         }
-        piece.deletions.finish(&mut piece.events);
-        Ok(History { events: piece.events, next: piece.next })
+        piece.close_revision();
+        Ok(History { events: piece.whole, next: piece.next })
     }
 }
 
 #[derive(Default)]
 struct Piece {
+    /// The events of complete revisions.
+    whole: Events,
+    /// Those of the revision that is being read.
     events: Events,
     /// The deletions after `events`.
     deletions: Packer,
@@ -80,6 +147,9 @@ struct Piece {
     /// The bytes of all these rows.
     read: usize,
     max_bytes: usize,
+    /// The memory of all events, and the limit at which a revision is abandoned.
+    memory: usize,
+    max_memory: Option<usize>,
     /// The last row.
     last: Revision,
     next: i64,
@@ -94,16 +164,32 @@ impl Piece {
         record: &[u8],
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> ControlFlow<()> {
-        let full = self.bytes >= self.max_bytes || self.rows >= ROWS_PER_CALL || self.read >= BYTES_PER_CALL;
-        if full && at.main != self.last.main && self.rows > 0 {
-            self.next = at.main;
-            return ControlFlow::Break(());
+        if at.main != self.last.main && self.rows > 0 {
+            self.close_revision();
+            if self.bytes >= self.max_bytes || self.rows >= ROWS_PER_CALL || self.read >= BYTES_PER_CALL {
+                self.next = at.main;
+                return ControlFlow::Break(());
+            }
         }
         self.rows += 1;
         self.read += record.len();
         self.last = at;
         self.malformed = self.add(at, tombstone, record, filter).is_err();
+        if self.is_exceeded() {
+            (self.events, self.deletions, self.next) = (Events::default(), Packer::default(), at.main);
+            return ControlFlow::Break(());
+        }
         if self.malformed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    fn is_exceeded(&self) -> bool {
+        let is_long = self.rows > 2 * ROWS_PER_CALL || self.read > 2 * BYTES_PER_CALL;
+        self.max_memory.is_some_and(|max_memory| self.memory > max_memory || is_long)
+    }
+
+    fn close_revision(&mut self) {
+        self.deletions.finish(&mut self.events);
+        self.whole.append(&mut self.events);
     }
 
     fn add(
@@ -118,6 +204,10 @@ impl Piece {
         }
         let header = Header::parse(record)?;
         if !filter(header.key) {
+            return Ok(());
+        }
+        self.memory += record.len() + EVENT_BYTES;
+        if self.is_exceeded() {
             return Ok(());
         }
         if tombstone {

@@ -184,8 +184,8 @@ impl Connections {
             ),
         });
         let is_secure = client.is_secure;
-        let (in_flight, remote, revoked) = (InFlight::default(), client.remote, stream.revoked());
-        let stream = self.layered(stream, protocols, in_flight.clone());
+        let (in_flight, peer, revoked) = (InFlight::default(), Arc::clone(&client), stream.revoked());
+        let stream = self.layered(stream, protocols, in_flight.clone(), client.connection.clone());
         let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
             let in_flight = in_flight.begin_http1(&mut request);
             let response = respond(&answer, &client, protocols, request);
@@ -194,7 +194,7 @@ impl Connections {
         match protocols {
             Protocols::Grpc => {
                 let connection = self.builders.http2.serve_connection(stream, service);
-                serve_to_the_end(self.open.watch(connection.into_owned()), remote, revoked);
+                serve_to_the_end(self.open.watch(connection.into_owned()), peer, revoked);
             }
             Protocols::Http if !is_secure => {
                 let connection = self.builders.http1.serve_connection(stream, service).with_upgrades();
@@ -210,22 +210,28 @@ impl Connections {
                     }
                     connection.await
                 };
-                serve_to_the_end(connection, remote, revoked);
+                serve_to_the_end(connection, peer, revoked);
             }
             Protocols::All | Protocols::Http => {
                 let connection = self.builders.either.serve_connection_with_upgrades(stream, service);
-                serve_to_the_end(self.open.watch(connection.into_owned()), remote, revoked);
+                serve_to_the_end(self.open.watch(connection.into_owned()), peer, revoked);
             }
         }
     }
 
     /// Puts all layers on a connection.
-    fn layered(&self, stream: Stream, protocols: Protocols, in_flight: InFlight) -> Layered {
+    fn layered(
+        &self,
+        stream: Stream,
+        protocols: Protocols,
+        in_flight: InFlight,
+        account: admission::Connection,
+    ) -> Layered {
         // As in etcd, where another server of Go has the connections with TLS and does not limit pings.
         let has_ping_limit = !stream.is_secure() || protocols == Protocols::Grpc;
         let ping_interval = if has_ping_limit { self.http2.keepalive_min_time } else { Duration::ZERO };
         let inner = HeadTimeout::new(CorrectedAuthority::new(stream), in_flight);
-        let counted = Counted::new(inner, self.counters.clone());
+        let counted = Counted::new(inner, self.counters.clone(), account);
         TokioIo::new(PingLimited::new(Coalesced::new(counted), ping_interval))
     }
 }
@@ -233,10 +239,10 @@ impl Connections {
 /// A connection with all layers, for hyper.
 type Layered = TokioIo<PingLimited<Coalesced<Counted<HeadTimeout<CorrectedAuthority<Stream>>>>>>;
 
-/// Serves a connection until it ends, or its certificate is revoked.
+/// Serves a connection until it ends, its certificate is revoked, or the memory budget closes it.
 fn serve_to_the_end<E: std::fmt::Display>(
     connection: impl Future<Output = Result<(), E>> + Send + 'static,
-    remote: Option<SocketAddr>,
+    client: Arc<Client>,
     revoked: impl Future<Output = ()> + Send + 'static,
 ) {
     tokio::spawn(async move {
@@ -245,8 +251,9 @@ fn serve_to_the_end<E: std::fmt::Display>(
             ended = connection => if let Err(error) = ended {
                 tracing::debug!(%error, "connection ended");
             },
+            () = client.connection.closed() => {}
             () = revoked => {
-                let remote = remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
+                let remote = client.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
                 tracing::warn!("remote-addr" = remote, "closed a connection whose certificate was revoked");
             }
         }

@@ -36,11 +36,12 @@
 use std::time::Duration;
 
 use hyper::server::conn::http1;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use hyper_util::server::conn::auto::Builder;
 use serde::Deserialize;
 
 use crate::frames::MAX_FRAME_SIZE;
+use crate::streams::Streams;
 
 /// If this process pauses, a client may time out and cancel all its calls, and the resets are read at once. Each costs some
 /// two kilobytes until then.
@@ -99,14 +100,14 @@ impl Default for Http2 {
 
 /// The builders of connections, by the versions of HTTP that they accept.
 pub(crate) struct Builders {
-    pub(crate) either: Builder<TokioExecutor>,
+    pub(crate) either: Builder<Streams>,
     pub(crate) http1: http1::Builder,
-    pub(crate) http2: Builder<TokioExecutor>,
+    pub(crate) http2: Builder<Streams>,
 }
 
 impl Builders {
     pub(crate) fn new(settings: &Http2) -> Builders {
-        let mut either = Builder::new(TokioExecutor::new());
+        let mut either = Builder::new(Streams);
         either
             .http1()
             .timer(TokioTimer::new())

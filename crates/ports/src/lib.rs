@@ -18,6 +18,7 @@
 //! |---|---|
 //! | `listen` | binds sockets |
 //! | `connections` | accepts, and serves connections |
+//! | `streams` | runs each HTTP/2 stream in a task that can be aborted |
 //! | `http_limits` | the limits of hyper, h2, tonic and rustls |
 //! | `calls` | gRPC calls: deadlines, counts, log |
 //! | `profile`, `thread_times` | `/debug/pprof/` |
@@ -30,7 +31,7 @@
 //! | `authority`, `huffman` | corrects authorities that h2 refuses |
 //! | `join_frames` | joins small frames, for which h2 closes a connection |
 //! | `head_timeout` | closes connections whose requests do not arrive |
-//! | `traffic` | counts bytes |
+//! | `traffic` | counts bytes, and records blocked writes |
 //! | `coalesce` | gathers small writes |
 //! | `keepalive_limits` | closes connections that ping too often; `frames` parses HTTP/2 frames |
 
@@ -47,6 +48,7 @@ mod join_frames;
 mod keepalive_limits;
 mod listen;
 pub mod profile;
+mod streams;
 mod thread_times;
 mod traffic;
 
@@ -54,4 +56,5 @@ pub use connections::{Answer, Client, Connections, Dealer, Port, Protocols, Queu
 pub use head_timeout::OpenRequest;
 pub use http_limits::Http2;
 pub use listen::{bind, bind_to};
+pub use streams::current_stream;
 pub use traffic::TrafficCounters;

@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use admission::Connection;
 use prometheus::{IntCounter, IntGauge};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -22,6 +23,7 @@ pub struct TrafficCounters {
 pub(crate) struct Counted<T> {
     inner: T,
     counters: TrafficCounters,
+    connection: Connection,
 }
 
 impl<T> Drop for Counted<T> {
@@ -31,9 +33,9 @@ impl<T> Drop for Counted<T> {
 }
 
 impl<T> Counted<T> {
-    pub(crate) fn new(inner: T, counters: TrafficCounters) -> Self {
+    pub(crate) fn new(inner: T, counters: TrafficCounters, connection: Connection) -> Self {
         counters.open.inc();
-        Self { inner, counters }
+        Self { inner, counters, connection }
     }
 }
 
@@ -43,6 +45,7 @@ impl<T: Unpin> Counted<T> {
         write: impl FnOnce(Pin<&mut T>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         let written = write(Pin::new(&mut self.inner));
+        self.connection.record_write(written.is_pending());
         if let Poll::Ready(Ok(bytes)) = written {
             self.counters.sent.inc_by(bytes as u64);
         }
@@ -108,7 +111,7 @@ mod tests {
         let open = IntGauge::new("open", "connections").unwrap();
         let counters =
             TrafficCounters { received: counter("received"), sent: counter("sent"), open: open.clone() };
-        let mut near = Counted::new(near, counters);
+        let mut near = Counted::new(near, counters, Connection::new(String::new()));
         far.write_all(b"hello").await.unwrap();
         let mut five = [0; 5];
         near.read_exact(&mut five).await.unwrap();

@@ -99,7 +99,8 @@ impl Server {
             "opened data directory"
         );
         let (forced, applied) = (config.force_new_cluster, machine.applied().0);
-        let (shards, settings) = (config.shards, Settings::default());
+        let (shards, mut settings) = (config.shards, Settings::default());
+        settings.mailbox_bytes = settings.mailbox_bytes.min(crate::memory::shares(&config).events);
         let last = node.raft().status().last;
         let engine = engine::Parts { id, cluster_id, backend, machine, shared, node, shards, settings };
         let member = Arc::new_cyclic(|this| Member::new(config, Engine::new(engine), Weak::clone(this)));

@@ -35,8 +35,17 @@ impl Hub {
             rows += 1;
             members.matches(name)
         };
-        let chunk = match history.events(from, to, self.options.step_bytes, &mut filter) {
+        let limit = self.streams[stream].step_limit;
+        let chunk = match limit {
+            Some(limit) => history.short_events(from, to, limit, &mut filter),
+            None => history.events(from, to, self.options.step_bytes, &mut filter),
+        };
+        let chunk = match chunk {
             Ok(chunk) if chunk.next > from => chunk,
+            Ok(_) if limit.is_some() => {
+                self.streams[stream].stopped = Some(key);
+                return Ok(());
+            }
             Ok(_) => {
                 return Err(HistoryError::Failed(format!("no history was returned for revision {from}")));
             }
@@ -49,10 +58,15 @@ impl Hub {
             Err(failure) => return Err(failure),
         };
         self.adapt_span(rows, chunk.next - from, to + 1 - from);
-        self.enqueue(stream, key, &chunk);
+        self.finish_step(stream, key, &chunk);
+        Ok(())
+    }
 
+    /// Queues the events that were read for a group, and moves the group behind them.
+    pub(crate) fn finish_step(&mut self, stream: Key, key: Key, chunk: &Chunk) {
+        self.enqueue(stream, key, chunk);
         if chunk.next > self.revision {
-            let Some(done) = self.streams[stream].unsynced.remove(key) else { return Ok(()) };
+            let Some(done) = self.streams[stream].unsynced.remove(key) else { return };
             for watcher in done.members.watchers() {
                 let state = &mut self.watchers[watcher];
                 state.min_revision = state.min_revision.max(chunk.next);
@@ -61,7 +75,6 @@ impl Hub {
         } else {
             self.move_to(stream, key, chunk.next);
         }
-        Ok(())
     }
 
     /// Merges the groups at positions above `from` and up to `to` into this one.

@@ -11,6 +11,9 @@ use crate::history::{History, HistoryError, Previous};
 /// The most bytes that the encoding of a deletion has beside its stored record.
 const PACKED_OVERHEAD: usize = 24;
 
+/// The most bytes of previous pairs that a delivery from history keeps in memory. No other stream shares them.
+const HISTORY_PREVIOUS: usize = 16 << 10;
+
 /// The events of some complete revisions for one group of watchers.
 #[derive(Debug)]
 pub(crate) struct Delivery {
@@ -25,6 +28,8 @@ pub(crate) struct Delivery {
     pub(crate) events: Arc<Events>,
     /// Memory use, in bytes.
     pub(crate) weight: usize,
+    /// Whether it was made for one stream.
+    is_private: bool,
     plain: OnceLock<Body>,
     with_previous: OnceLock<WithPrevious>,
 }
@@ -60,6 +65,7 @@ impl Delivery {
             first,
             last,
             header: header.unwrap_or(last),
+            is_private: header.is_some(),
             events: events.into(),
             weight,
             plain: OnceLock::new(),
@@ -154,7 +160,11 @@ impl Delivery {
             .iter()
             .enumerate()
             .map(|(at, event)| element_len(event, previous.length(at)));
-        let found = if self.events.has_packed() || lengths.sum::<usize>() > max_bytes {
+        let pairs = (0..self.events.len()).filter_map(|at| previous.length(at));
+        let is_long = self.events.has_packed()
+            || lengths.sum::<usize>() > max_bytes
+            || self.is_private && pairs.sum::<usize>() > HISTORY_PREVIOUS;
+        let found = if is_long {
             WithPrevious::Long(previous.into())
         } else {
             let pairs = previous.read(0..self.events.len())?;

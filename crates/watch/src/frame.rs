@@ -125,6 +125,14 @@ pub struct Pieces {
     long: Option<Box<LongEvents>>,
 }
 
+impl Pieces {
+    /// The bytes that the next piece allocates. None for a piece that exists already.
+    pub fn next_allocation(&self) -> Option<usize> {
+        let long = self.long.as_ref().filter(|_| self.encoded.len() == 0)?;
+        Some(long.next_len()).filter(|&length| length > 0)
+    }
+}
+
 impl Iterator for Pieces {
     type Item = Result<Bytes, HistoryError>;
 

@@ -24,6 +24,21 @@ pub trait History {
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<Chunk, HistoryError>;
 
+    /// As [`History::events`], but stops before a revision with which the events would occupy more than `max_memory` bytes,
+    /// even before the first one. By default no revision is too long.
+    ///
+    /// # Errors
+    /// As for [`History::events`].
+    fn short_events(
+        &self,
+        from: i64,
+        to: i64,
+        max_memory: usize,
+        filter: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<Chunk, HistoryError> {
+        self.events(from, to, max_memory, filter)
+    }
+
     /// Finds the pair that each of `events` has replaced.
     ///
     /// # Errors

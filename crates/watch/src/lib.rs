@@ -27,7 +27,8 @@
 //!   first sent. Each watcher only adds an entry in a queue and a prefix of some thirty bytes.
 //! * **Unsynced**: it reads history, in steps that [`Hub::next`] takes when its stream has nothing else to
 //!   send. Watchers of one stream at the same position read together. The number of rows per step is limited,
-//!   so that half a million revisions block the thread a thousand times briefly, not once for long.
+//!   so that half a million revisions block the thread a thousand times briefly, not once for long. A revision
+//!   that is too long for a step is read by the caller ([`LongRevision`]).
 //!
 //! ```text
 //!                    start ≤ published                       caught up
@@ -75,6 +76,7 @@ mod hub;
 mod interest;
 mod intervals;
 mod long;
+mod long_revision;
 mod mix;
 mod options;
 mod progress;
@@ -93,6 +95,7 @@ pub use frame::{Frame, Identity, Pieces};
 pub use history::{Chunk, History, HistoryError, Previous};
 pub use hub::{Counts, Hub, StreamId};
 pub use interest::Interest;
+pub use long_revision::LongRevision;
 pub use mvcc::{Event, Events};
 pub use options::Options;
 pub use request::{Filters, WatchRequest};

@@ -10,7 +10,7 @@ use crate::frame::{Body, element_len_of};
 use crate::history::{HistoryError, Previous};
 
 /// The bytes that are read and encoded at a time, unless one event has more.
-const PIECE: usize = 64 << 10;
+const PIECE: usize = 32 << 10;
 
 /// Consecutive events of a delivery with their previous pairs. It yields their encoding piece by piece.
 #[derive(Clone, Debug)]
@@ -38,6 +38,11 @@ impl LongEvents {
     /// The encoded size of the events that are left.
     pub(crate) fn encoded_len(&self) -> usize {
         self.left.clone().map(|at| self.element_len(at)).sum()
+    }
+
+    /// The length of the next piece; 0 at the end.
+    pub(crate) fn next_len(&self) -> usize {
+        if self.left.is_empty() { 0 } else { self.clone().take_events(PIECE).encoded_len() }
     }
 
     /// Takes the first events: as many as have at most `bytes` bytes, but at least one.

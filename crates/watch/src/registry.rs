@@ -210,6 +210,11 @@ impl Registry {
         &self.groups[group as usize].members
     }
 
+    /// The ranges of all groups.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
+        self.groups.iter().filter(|group| !group.members.is_empty()).map(|group| &group.range)
+    }
+
     /// All watchers, group by group.
     pub(crate) fn watchers(&self) -> impl Iterator<Item = Key> {
         self.groups.iter().flat_map(|group| group.members.iter().copied())

@@ -19,6 +19,17 @@ impl History for Store {
         Ok(Chunk { events: piece.events, next: piece.next })
     }
 
+    fn short_events(
+        &self,
+        from: i64,
+        to: i64,
+        max_memory: usize,
+        filter: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<Chunk, HistoryError> {
+        let piece = self.short_history(from, to, max_memory, filter).map_err(HistoryError::from)?;
+        Ok(Chunk { events: piece.events, next: piece.next })
+    }
+
     fn previous(&self, events: &Events) -> Result<Box<dyn Previous>, HistoryError> {
         Ok(Box::new(Store::previous(self, events)))
     }

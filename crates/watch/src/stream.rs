@@ -38,6 +38,10 @@ pub(crate) struct Stream {
     pub(crate) is_within_response: bool,
     pub(crate) memory: QueueMemory,
     pub(crate) unsynced: Unsynced,
+    /// The most memory for the events of a step, if there is a limit.
+    pub(crate) step_limit: Option<usize>,
+    /// The group whose next revision has exceeded that limit.
+    pub(crate) stopped: Option<Key>,
     pub(crate) progress_requests: ProgressRequests,
     /// The number of control responses in `queue`.
     pub(crate) controls: usize,

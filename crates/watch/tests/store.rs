@@ -380,3 +380,90 @@ fn packed_deletions_give_the_same_responses_as_single_events() {
     assert!(responses(Some(packed), 400) == expected);
     assert!(responses(None, 0) == expected);
 }
+
+/// Short puts, a long value, a long deletion, and short puts again.
+fn with_long_revisions(folder: &std::path::Path) -> State {
+    let mut state = State::new(folder.join("db"));
+    let short =
+        |state: &mut State| (0..20).for_each(|at| state.commit(&[Change::Put("a".into(), at.to_string())]));
+    short(&mut state);
+    state.commit(&[Change::Put("a".into(), "short".into()), Change::Put("b".into(), "v".repeat(100_000))]);
+    let mut txn = state.writer.begin();
+    (0..9_000).for_each(|at| _ = txn.put(format!("k{at:04}").into(), "old".into(), 0));
+    txn.commit();
+    let mut txn = state.writer.begin();
+    txn.delete_range(&KeyRange::prefix(&"k".into()), drop);
+    txn.put("a".into(), "beside".into(), 0);
+    txn.commit();
+    let mut txn = state.writer.begin();
+    txn.put("a".into(), "last".into(), 0);
+    txn.commit();
+    state
+}
+
+#[test]
+fn limited_steps_leave_long_revisions_to_the_caller_and_give_the_same_events() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = with_long_revisions(folder.path()).store;
+    // Returns the events of each watcher, and the memory of each long revision.
+    let replay = |ranges: &[KeyRange], limit: Option<usize>| {
+        let mut hub = Hub::new(store.current_revision());
+        let stream = hub.open_stream();
+        limit.into_iter().for_each(|limit| hub.limit_steps(stream, limit));
+        for (start_revision, range) in (2..).step_by(7).zip(ranges) {
+            hub.create(
+                stream,
+                WatchRequest { start_revision, prev_kv: true, ..WatchRequest::new(range.clone()) },
+                0,
+            );
+        }
+        let (mut events, mut long_ones) = (BTreeMap::<i64, Vec<_>>::new(), Vec::new());
+        while hub.has_more(stream) {
+            let mut room = limit.unwrap_or(usize::MAX);
+            if let Some(long) = hub.is_catch_up_due(stream).then(|| hub.take_long_revision(stream)).flatten()
+            {
+                room = long.measure(&store).unwrap().memory;
+                long_ones.push(room);
+                hub.supply(stream, &long, &long.read(&store).unwrap().unwrap());
+            } else if let Some(frame) = hub.next(stream, &store).unwrap() {
+                events.entry(frame.watch_id()).or_default().extend(frame.to_message().events);
+            }
+            assert!(
+                ranges.len() > 1 || hub.counts().pending_bytes / 2 <= room,
+                "{:?} of {room}",
+                hub.counts()
+            );
+        }
+        (events, long_ones)
+    };
+    let (a, k) = (KeyRange::Key("a".into()), KeyRange::Key("k0007".into()));
+    for ranges in [&[KeyRange::all()][..], &[a.clone(), k, KeyRange::Key("b".into())]] {
+        let expected = replay(ranges, None).0;
+        for limit in [1, 10_000] {
+            assert!(replay(ranges, Some(limit)).0 == expected, "{limit}");
+        }
+    }
+    let long_ones = replay(&[KeyRange::all()], Some(10_000)).1;
+    assert!(matches!(long_ones[..], [100_000..110_000, _, 200_000..1_000_000]), "{long_ones:?}");
+    // A step does not visit 9,000 rows, even if it keeps few of them. Only those need memory.
+    let long_ones = replay(&[a], Some(10_000)).1;
+    assert!(matches!(long_ones[..], [0, 1..1_000]), "{long_ones:?}");
+}
+
+#[test]
+fn a_long_revision_that_is_compacted_while_it_waits_cancels_its_watchers() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut state = with_long_revisions(folder.path());
+    let current = state.store.current_revision();
+    let mut hub = Hub::new(current);
+    let stream = hub.open_stream();
+    hub.limit_steps(stream, 1);
+    hub.create(stream, WatchRequest { start_revision: 2, ..WatchRequest::new(KeyRange::all()) }, current);
+    assert!(hub.next(stream, &state.store).unwrap().unwrap().to_message().created);
+    assert!(hub.next(stream, &state.store).unwrap().is_none());
+    let long = hub.take_long_revision(stream).unwrap();
+    state.compact(10);
+    assert_eq!(long.measure(&state.store).unwrap().memory, 0);
+    assert!(long.read(&state.store).unwrap().is_none());
+    assert_eq!(hub.next(stream, &state.store).unwrap().unwrap().to_message().compact_revision, 10);
+}

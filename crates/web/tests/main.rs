@@ -14,6 +14,7 @@ mod metrics;
 mod revoked;
 mod scrape;
 mod sockets;
+mod stream_buffers;
 mod tls;
 mod traces;
 mod wire;

@@ -97,7 +97,7 @@ impl Member {
         self.linearize().await?;
         let id = LeaseId(request.id);
         let left = self.lessor().lock().time_to_live(id, self.now())?;
-        let keys = if request.keys { self.lease_keys(id) } else { Vec::new() };
+        let keys = if request.keys { self.lease_keys(id).await? } else { Vec::new() };
         Ok(LeaseTimeToLiveResponse {
             header: None,
             id: request.id,
@@ -107,15 +107,20 @@ impl Member {
         })
     }
 
-    /// The keys of a lease at one moment.
-    fn lease_keys(&self, id: LeaseId) -> Vec<Bytes> {
-        let mut list = self.lessor().lock().begin_key_list(id);
-        loop {
-            let complete = self.lessor().lock().list_keys(&mut list, KEYS_PER_LOOK);
-            if let Some(keys) = complete {
-                return keys.into_iter().map(Bytes::from).collect();
+    /// The keys of a lease at one moment. Many are listed on another thread.
+    async fn lease_keys(&self, id: LeaseId) -> Result<Vec<Bytes>, Error> {
+        let lessor = Arc::clone(&self.shared().lessor);
+        let is_long = lessor.lock().key_count(id) > KEYS_PER_LOOK;
+        let list = move || {
+            let mut list = lessor.lock().begin_key_list(id);
+            loop {
+                let complete = lessor.lock().list_keys(&mut list, KEYS_PER_LOOK);
+                if let Some(keys) = complete {
+                    return keys.into_iter().map(Bytes::from).collect();
+                }
             }
-        }
+        };
+        if is_long { tokio::task::spawn_blocking(list).await.map_err(|_| Error::Stopped) } else { Ok(list()) }
     }
 
     /// Asks the leader to promote a learner.

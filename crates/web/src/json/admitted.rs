@@ -24,6 +24,11 @@ const COPIES: usize = 3;
 /// How long an admitted request may take to arrive while others wait for its memory.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The error of a request for which the budget has no room.
+pub(super) fn refusal(_: Overloaded) -> Status {
+    Status::resource_exhausted(Etcd::RequestTooManyRequests.to_string())
+}
+
 /// The memory of a request. Keep it until the request is executed.
 pub(super) type Reservation = Arc<Mutex<Permit>>;
 
@@ -95,7 +100,6 @@ where
             if let State::Waiting(permit, frame) = &mut this.state {
                 let (permit, frame) = (ready!(permit.as_mut().poll(context)), frame.take());
                 this.state = State::Reserved(Box::pin(sleep(SEND_TIMEOUT)));
-                let refusal = |_| Status::resource_exhausted(Etcd::RequestTooManyRequests.to_string());
                 *this.reservation.lock() = permit.map_err(refusal)?;
                 return Poll::Ready(frame.map(Ok));
             }
@@ -111,7 +115,7 @@ where
         while let State::Reserved(timeout) = &mut this.state
             && timeout.as_mut().poll(context).is_ready()
         {
-            if this.budget.usage(Resource::Requests).waiting > 0 {
+            if this.budget.is_contended(Resource::Requests) {
                 let text = "the request arrives too slowly, and other requests wait for its memory";
                 return Poll::Ready(Some(Err(Status::unavailable(text))));
             }

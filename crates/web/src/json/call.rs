@@ -5,7 +5,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
-use grpc::{ClientAddress, ClientCertificate, Services};
+use grpc::{ClientAddress, ClientCertificate, RequestMemory, Services};
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, TE, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version};
 use http_body::Body as _;
@@ -35,7 +35,13 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 const PART: usize = 64 << 10;
 
 /// Begins a call.
-pub(super) async fn begin(services: &Services, route: &Route, asked: &Request<()>, body: Body) -> Answers {
+pub(super) async fn begin(
+    services: &Services,
+    route: &Route,
+    asked: &Request<()>,
+    body: Body,
+    memory: Option<RequestMemory>,
+) -> Answers {
     let headers = asked.headers();
     let deadline = match headers.get(TIMEOUT).map_or(Ok(None), timeout) {
         // A time beyond the clock's range is no deadline.
@@ -58,6 +64,9 @@ pub(super) async fn begin(services: &Services, route: &Route, asked: &Request<()
     }
     if let Some(connection) = asked.extensions().get::<admission::Connection>() {
         request.extensions_mut().insert(connection.clone());
+    }
+    if let Some(memory) = memory {
+        request.extensions_mut().insert(memory);
     }
     let call = services.call(request);
     let response = match deadline {

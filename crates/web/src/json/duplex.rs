@@ -12,13 +12,13 @@ use std::task::{Poll, ready};
 
 use bytes::{Buf as _, BufMut as _};
 use futures_util::{SinkExt as _, StreamExt as _};
-use hyper::upgrade::Upgraded;
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::AsyncWrite as _;
 use tokio_websockets::{Error, Message, WebSocketStream};
 
-type Stream = WebSocketStream<TokioIo<Upgraded>>;
+use crate::json::metered::Metered;
+
+type Stream = WebSocketStream<Metered>;
 
 /// The opcodes of a frame, and the bit that marks the last one of a message.
 const CONTINUATION: u8 = 0;
@@ -45,10 +45,16 @@ impl Duplex {
             false => self.stream.lock().poll_next_unpin(context),
         });
         let next = next.await;
-        if !matches!(&next, Some(Ok(message)) if !message.is_close()) {
+        self.stream.lock().get_mut().end_message();
+        if !matches!(&next, Some(Ok(message)) if !message.is_close()) && !self.is_refused() {
             self.is_closing.store(true, Ordering::Relaxed);
         }
         next
+    }
+
+    /// Whether reading has failed because the budget had no room for a message.
+    pub(super) fn is_refused(&self) -> bool {
+        self.stream.lock().get_ref().is_refused()
     }
 
     /// Sends a part of a text message. A character may be split between two parts.

@@ -23,6 +23,7 @@ mod call;
 mod duplex;
 mod lenient;
 mod long;
+mod metered;
 mod refusal;
 mod requests;
 mod results;
@@ -124,13 +125,18 @@ impl Json {
             return refusal::whole(&Status::internal("the request has been read"));
         };
         let answers = if route.takes_stream {
-            let requests = Requests::new(body, route.input.clone(), self.limit);
-            call::begin(services, route, request, Body::new(requests)).await
+            let buffer = admission::StreamBuffer::new(&self.budget, request.extensions().get());
+            let requests = Requests::new(body, route.input.clone(), self.limit).within(buffer);
+            call::begin(services, route, request, Body::new(requests), None).await
         } else {
-            let (body, _reservation) = Admitted::new(body, request, &self.budget, self.limit);
+            let (body, reservation) = Admitted::new(body, request, &self.budget, self.limit);
             // Further values are ignored.
             match Requests::new(body, route.input.clone(), self.limit).first().await {
-                Ok(message) => call::begin(services, route, request, Body::new(Full::new(message))).await,
+                Ok(message) => {
+                    let is_long = reservation.lock().is_shared();
+                    let memory = is_long.then(|| grpc::RequestMemory(std::sync::Arc::clone(&reservation)));
+                    call::begin(services, route, request, Body::new(Full::new(message)), memory).await
+                }
                 Err(status) => return refusal::whole(&status),
             }
         };

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use admission::StreamBuffer;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http_body::{Body, Frame};
 use prost_reflect::MessageDescriptor;
@@ -10,7 +11,7 @@ use prost_reflect::prost::Message as _;
 use tonic::Status;
 
 use crate::json::split::Splitter;
-use crate::json::translate;
+use crate::json::{admitted, translate};
 
 /// The bytes before a message in gRPC: a flag for compression, and the length.
 pub(super) const FRAME: usize = 5;
@@ -21,6 +22,8 @@ pub(crate) struct Requests<B> {
     body: Option<B>,
     values: Splitter,
     kind: MessageDescriptor,
+    /// None for a single value, whose body reserves its memory.
+    buffer: Option<StreamBuffer>,
 }
 
 impl<B> Requests<B>
@@ -30,7 +33,12 @@ where
 {
     /// For values of up to `limit` bytes, each for a message of this kind.
     pub(super) fn new(body: B, kind: MessageDescriptor, limit: usize) -> Self {
-        Self { body: Some(body), values: Splitter::new(limit), kind }
+        Self { body: Some(body), values: Splitter::new(limit), kind, buffer: None }
+    }
+
+    /// Reserves the memory of the longest value, and fails if there is no room.
+    pub(super) fn within(self, buffer: StreamBuffer) -> Self {
+        Self { buffer: Some(buffer), ..self }
     }
 
     /// The first message; an empty one if there is none.
@@ -47,6 +55,9 @@ where
                 Ok(Some(value)) => return Poll::Ready(Some(self.framed(&value))),
                 Ok(None) => {}
                 Err(status) => return Poll::Ready(Some(Err(status))),
+            }
+            if let Some(buffer) = &mut self.buffer {
+                buffer.fit(self.values.incomplete()).map_err(admitted::refusal)?;
             }
             let Some(body) = &mut self.body else { return Poll::Ready(None) };
             match std::task::ready!(Pin::new(body).poll_frame(context)) {

@@ -3,9 +3,9 @@
 //! As in etcd, a connection is one call of any method. Each message of the client is a JSON value of the request, and each
 //! line of the answer is a message to the client. The connection ends after the last answer.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
+use admission::{Connection, Overloaded, StreamBuffer};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
@@ -21,11 +21,13 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use tokio_websockets::{Limits, ServerBuilder};
+use tonic::Status;
 use tonic::body::Body;
 
 use crate::endpoints;
-use crate::json::Json;
 use crate::json::duplex::Duplex;
+use crate::json::metered::Metered;
+use crate::json::{Json, admitted};
 
 /// The constant in the proof of a WebSocket server (RFC 6455, section 1.3).
 const ACCEPT_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -84,16 +86,27 @@ impl WebSocket {
         if let Some(address) = request.extensions().get::<grpc::ClientAddress>().copied() {
             call.extensions_mut().insert(address);
         }
-        if let Some(connection) = request.extensions().get::<admission::Connection>().cloned() {
+        if let Some(connection) = request.extensions().get::<Connection>().cloned() {
             call.extensions_mut().insert(connection);
         }
         (response, Some(WebSocket { call, upgrade: hyper::upgrade::on(request) }))
     }
 
-    /// Makes the call and sends its answers, until there are no more or the client has gone.
+    /// Makes the call and sends its responses, until there are no more or the connection is closed.
     pub(crate) async fn serve(self, json: &Json, services: &Services) {
+        let connection =
+            self.call.extensions().get().cloned().unwrap_or_else(|| Connection::new(String::new()));
+        tokio::select! {
+            () = self.call(json, services, &connection) => {}
+            () = connection.closed() => {}
+        }
+    }
+
+    async fn call(self, json: &Json, services: &Services, connection: &Connection) {
         let upgraded = match self.upgrade.await {
-            Ok(upgraded) => TokioIo::new(upgraded),
+            Ok(upgraded) => {
+                Metered::new(TokioIo::new(upgraded), StreamBuffer::new(&json.budget, Some(connection)))
+            }
             Err(error) => return tracing::debug!(%error, "no WebSocket came of a connection"),
         };
         let limits = Limits::default().max_payload_len(Some(json.limit));
@@ -115,7 +128,7 @@ impl WebSocket {
 }
 
 /// Reads the client's messages until there are no more, and passes them on as long as the call takes them.
-async fn read(messages: &Duplex, sender: Sender<Bytes, Infallible>) {
+async fn read(messages: &Duplex, sender: Sender<Bytes, Status>) {
     let mut sender = Some(sender);
     while let Some(Ok(message)) = messages.next().await {
         if !message.is_text() && !message.is_binary() {
@@ -129,6 +142,11 @@ async fn read(messages: &Duplex, sender: Sender<Bytes, Infallible>) {
         {
             sender = None;
         }
+    }
+    if let Some(sender) = sender.filter(|_| messages.is_refused()) {
+        // The call ends with this error, which closes the socket.
+        sender.abort(admitted::refusal(Overloaded));
+        std::future::pending().await
     }
 }
 

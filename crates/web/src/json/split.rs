@@ -42,6 +42,11 @@ impl Splitter {
         self.buffer.extend_from_slice(piece);
     }
 
+    /// The bytes of the incomplete value, after [`Splitter::next`] has returned none.
+    pub(super) fn incomplete(&self) -> usize {
+        self.seen
+    }
+
     /// The next complete value.
     ///
     /// # Errors

@@ -1,0 +1,51 @@
+//! The receive buffer of a stream of requests, such as a watch stream or a WebSocket.
+
+use crate::budget::{Budget, Class, Client, Overloaded, Permit};
+use crate::connection::Connection;
+
+/// A message of at most so many bytes needs no reservation.
+const SHORT: usize = 16 << 10;
+
+/// The copies of a message that exist at a time: as received, and decoded.
+const COPIES: usize = 2;
+
+/// The memory of an open watch stream: its task, its headers and its queues.
+const STREAM_BYTES: usize = 8 << 10;
+
+/// Reserves the memory for the longest message of a stream. A buffer does not shrink while its stream is open, which may be
+/// for days, so it counts as [`Resource::Watchers`](crate::Resource::Watchers) and never waits.
+pub struct StreamBuffer {
+    budget: Budget,
+    client: Client,
+    permit: Permit,
+    longest: usize,
+}
+
+impl StreamBuffer {
+    /// The buffer of a new stream on this connection.
+    pub fn new(budget: &Budget, connection: Option<&Connection>) -> StreamBuffer {
+        let connection = connection.cloned().unwrap_or_else(|| Connection::new(String::new()));
+        let client = Client { connection, user: String::new(), class: Class::Normal };
+        StreamBuffer { budget: budget.clone(), client, permit: Permit::default(), longest: SHORT }
+    }
+
+    /// Also reserves the memory of an open stream without messages, for a kind of which one connection may have many.
+    ///
+    /// # Errors
+    /// The budget has no room. The stream must end.
+    pub fn with_stream(mut self) -> Result<StreamBuffer, Overloaded> {
+        self.budget.hold_watchers(&self.client, &mut self.permit, STREAM_BYTES).map(|()| self)
+    }
+
+    /// Makes room for a message of so many bytes.
+    ///
+    /// # Errors
+    /// The budget has no room. The stream must end.
+    pub fn fit(&mut self, message: usize) -> Result<(), Overloaded> {
+        if message > self.longest {
+            self.budget.hold_watchers(&self.client, &mut self.permit, COPIES * message)?;
+            self.longest = message;
+        }
+        Ok(())
+    }
+}
