@@ -77,7 +77,7 @@ fn slow_requests_and_changes_of_users_are_logged_without_secrets() {
     with_config(Access::default(), true, change, async |client, _peer, _stop| {
         let channel = Endpoint::from_shared(format!("http://{client}")).unwrap().connect().await.unwrap();
         let mut kv = KvClient::new(channel.clone());
-        let put = PutRequest { key: "k".into(), value: "secret".into(), ..PutRequest::default() };
+        let put = PutRequest { key: "k".into(), value: "sesame".into(), ..PutRequest::default() };
         kv.put(put.clone()).await.unwrap();
         let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
         kv.range(range.clone()).await.unwrap();
@@ -89,7 +89,7 @@ fn slow_requests_and_changes_of_users_are_logged_without_secrets() {
         let mut auth = AuthClient::new(channel);
         auth.role_add(AuthRoleAddRequest { name: "reader".into() }).await.unwrap();
         let user =
-            AuthUserAddRequest { name: "ann".into(), password: "pass-secret".into(), ..Default::default() };
+            AuthUserAddRequest { name: "ann".into(), password: "pass-sesame".into(), ..Default::default() };
         auth.user_add(user).await.unwrap();
         let grant = AuthUserGrantRoleRequest { user: "ann".into(), role: "reader".into() };
         auth.user_grant_role(grant).await.unwrap();
@@ -97,13 +97,13 @@ fn slow_requests_and_changes_of_users_are_logged_without_secrets() {
         auth.user_revoke_role(revoke).await.unwrap();
 
         let root = || "root".to_owned();
-        let add = AuthUserAddRequest { name: root(), password: "root-secret".into(), ..Default::default() };
+        let add = AuthUserAddRequest { name: root(), password: "root-sesame".into(), ..Default::default() };
         auth.user_add(add).await.unwrap();
         auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
         auth.auth_enable(AuthEnableRequest {}).await.unwrap();
-        let wrong = AuthenticateRequest { name: "ann".into(), password: "no-secret".into() };
+        let wrong = AuthenticateRequest { name: "ann".into(), password: "no-sesame".into() };
         auth.authenticate(wrong).await.unwrap_err();
-        let wrong = r#"{"name": "bob", "password": "no-secret"}"#;
+        let wrong = r#"{"name": "bob", "password": "no-sesame"}"#;
         assert_ne!(ask(client, "POST /v3/auth/authenticate", wrong).await.0, 200);
     });
     let stats = "message=request stats";
@@ -132,5 +132,6 @@ fn slow_requests_and_changes_of_users_are_logged_without_secrets() {
     ] {
         assert!(log.has(parts), "{parts:?} in {:#?}", log.0.lock().unwrap());
     }
-    assert!(!log.has(&["secret"]), "{:#?}", log.0.lock().unwrap());
+    // The log has the lines of all tests of this process, so no other one may use this word.
+    assert!(!log.has(&["sesame"]), "{:#?}", log.0.lock().unwrap());
 }
