@@ -7,6 +7,9 @@ use serde_json::{Map, Value};
 /// The annotation in which `kubectl apply` keeps a copy of the object, data included.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
+/// The beginnings of the annotations that are shown. Any other can be a copy of the data, which deployment tools keep.
+const HARMLESS: [&str; 3] = ["kubernetes.io/service-account.", "meta.helm.sh/", "cert-manager.io/"];
+
 pub(crate) fn is_secret(object: &Map<String, Value>) -> bool {
     object.get("kind").is_some_and(|kind| kind == "Secret")
 }
@@ -30,8 +33,8 @@ pub(crate) fn secret(object: &mut Map<String, Value>, previous: Option<&Map<Stri
                     let old = old.and_then(|old| old.get(name));
                     if name.parse::<u32>().is_ok() {
                         hide(value, old, false);
-                    } else if let Some(copy) = value.get_mut(LAST_APPLIED) {
-                        hide(copy, old.and_then(|old| old.get(LAST_APPLIED)), false);
+                    } else if name == "annotations" {
+                        hide_annotations(value, old);
                     }
                 }
             }
@@ -41,6 +44,15 @@ pub(crate) fn secret(object: &mut Map<String, Value>, previous: Option<&Map<Stri
                 }
             }
             (_, value) => hide(value, old, false),
+        }
+    }
+}
+
+fn hide_annotations(annotations: &mut Value, previous: Option<&Value>) {
+    let Value::Object(entries) = annotations else { return hide(annotations, previous, false) };
+    for (name, value) in entries {
+        if !HARMLESS.iter().any(|start| name.starts_with(start)) {
+            hide(value, previous.and_then(|previous| previous.get(name)), false);
         }
     }
 }

@@ -112,6 +112,7 @@ fn unknown_kinds_and_fields_keep_their_numbers() {
 fn secrets_are_masked_in_every_place_and_encoding() {
     let secret = |password: &str| {
         let copy = entry(12, "kubectl.kubernetes.io/last-applied-configuration", password);
+        let copy = [copy, entry(12, "kapp.k14s.io/original", password)].concat();
         let data = [entry(2, "password", password), entry(2, "user", "ann"), entry(4, "plain", password)];
         stored("v1", "Secret", &[&field(1, &[&copy]), &data.concat(), &field(15, &[password.as_bytes()])])
     };
