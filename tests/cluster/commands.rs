@@ -353,6 +353,10 @@ async fn commands_say_what_they_understood_and_fit_a_terminal() -> Result<()> {
         let ran = run(&format!("cairn {at} {typo}"))?;
         ensure!(ran.code != 0 && ran.err.contains(&format!("Did you mean {meant}?")), "{ran:?}");
     }
+    for guard in ["cluster-id", "plan", "only", "written"] {
+        run(&format!("cairn {at} undo /shop/ --to 1 --yes --{guard} ''"))?
+            .fails_with(&format!("--{guard} is empty"))?;
+    }
     let folder = run(&format!("cairn {at} history /shop/"))?;
     ensure!(
         run(&printed_after(&folder.err, "1 key begins with it. For their changes: ")?)?
@@ -426,6 +430,11 @@ async fn keys_are_found_by_size_by_name_and_by_load() -> Result<()> {
         ensure!(cairn(&format!("{command} --raw"))?.ok()?.contains("bmV3"));
         ensure!(!cairn(&format!("{command} --show-secrets"))?.ok()?.contains("hidden"));
     }
+    let get = format!("cairn get /registry/secrets/a --endpoints {}", server.endpoint());
+    let masked = on_terminal(&get, "")?.ok()?;
+    ensure!(masked.contains("pw: (hidden") && !masked.contains("bmV3"), "{masked}");
+    ensure!(on_terminal(&format!("{get} --show-secrets"), "")?.ok()?.contains("bmV3"));
+    ensure!(run(&get)?.ok()?.contains("bmV3"));
     put(client, "/registry/secrets/a", r#"{"apiVersion":"v1","data":{"pw":"Y3V0"#).await?;
     for command in ["history /registry/secrets/a --values", "diff /registry/ --from 9 --values"] {
         ensure!(!cairn(command)?.ok()?.contains("Y3V0"));
@@ -535,4 +544,44 @@ async fn no_command_goes_on_in_another_history_with_the_same_id() -> Result<()> 
     }
     assert_eq!(put(&mut twin.client().await?, "next", "v").await?, 7, "nothing was written");
     Ran::of(follow.wait_with_output()?)?.fails_with("the same ID but another history")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn endpoints_of_two_clusters_with_one_id_are_refused() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let meant = Server::start(directories[0].path(), &[])?;
+    let twin = twin_of(&meant, directories[1].path())?;
+    for (server, name) in [(&meant, "meant"), (&twin, "twin")] {
+        put(&mut server.client().await?, "/a", name).await?;
+    }
+    let (second_address, _) = tunnel(meant.client_port()).await?;
+    for command in ["status", "undo /a --to 1"] {
+        let line = format!(
+            "cairn {command} --command-timeout 1m --dial-timeout 1m --endpoints {}",
+            meant.endpoint()
+        );
+        // Under load, an endpoint can be too slow to be compared.
+        wait_for(command, async || {
+            run(&format!("{line},{}", twin.endpoint()))
+                .ok()?
+                .fails_with("different clusters with the same ID")
+                .ok()
+        })
+        .await?;
+        run(&format!("{line},{second_address}"))?.ok()?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_about_members_refuse_a_grpc_proxy() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let advertised = ["--advertise-client-url", &server.endpoint()];
+    let proxy = tests::Proxy::start("grpc-proxy", &[server.endpoint()], &advertised)?;
+    let at = format!("--endpoints {} --command-timeout 1m --dial-timeout 1m", proxy.endpoint());
+    for command in ["status", "top --once", "check cluster"] {
+        run(&format!("cairn {command} {at}"))?.fails_with("is a gRPC proxy")?;
+    }
+    run(&format!("cairn du {at}"))?.ok().map(drop)
 }

@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Barrier;
 
 use crate::commands::{
-    Ran, count, on_terminal, printed_after, put, run, shell, type_and_wait, until_question,
+    Ran, count, on_terminal, printed_after, put, run, shell, twin_of, type_and_wait, until_question,
 };
 
 /// Runs a command of the binary under test. Returns what it prints, and whether it has succeeded.
@@ -355,16 +355,29 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     let plan = wait_for("the increment", async || run(&undo).ok()?.ok().ok()).await?;
     ensure!(plan.contains("200 would be put back, 1 changed, 1 deleted"), "{plan}");
     run(&format!("{undo} --backup-cluster 123 --yes"))?.fails_with("nothing was done")?;
-    // The command outlives a compaction, as long as its keys stay the same.
+    // A compaction hides whether a missing key was created and deleted again.
     let line = printed_after(&plan, "To write it: ")?;
+    put(client, "/shop/0-0", "new").await?;
+    client.delete("/shop/0-0", None).await?;
     let unrelated = put(client, "unrelated", "v").await?;
     client.compact(unrelated, None).await?;
-    run(&format!("TMPDIR=/nonexistent {line}"))?.ok()?;
+    let refused = run(&line)?;
+    refused.fails_with("the keys may have changed since")?;
+    assert_eq!(count(client, "/shop/0-").await?, 0);
+    let plan = run(&printed_after(&refused.err, "To see a new plan: ")?)?.ok()?;
+    run(&format!("TMPDIR=/nonexistent {}", printed_after(&plan, "To write it: ")?))?.ok()?;
     assert_eq!(shop(client, 0).await?, wanted);
     put(client, "/shop/3-3", "newer").await?;
     let refused = run(&line)?;
     refused.fails_with("the keys may have changed since")?;
-    ensure!(run(&printed_after(&refused.err, "To see a new plan: ")?)?.ok()?.contains("1 changed"));
+    let plan = run(&printed_after(&refused.err, "To see a new plan: ")?)?.ok()?;
+    ensure!(plan.contains("1 changed"), "{plan}");
+    // A command that revives nothing outlives a compaction, as long as its keys stay the same.
+    let line = printed_after(&plan, "To write it: ")?;
+    let unrelated = put(client, "unrelated", "v").await?;
+    client.compact(unrelated, None).await?;
+    run(&line)?.ok()?;
+    assert_eq!(shop(client, 0).await?, wanted);
     assert_eq!(client.get("/shopping", None).await?.kvs()[0].value(), b"new");
 
     let get = format!("cairn backup get secret --print-value-only --revision {good} --url {url}");
@@ -511,5 +524,33 @@ async fn a_printed_command_adapts_to_the_limits_of_the_members() -> Result<()> {
     assert_eq!(count(client, "/shop/").await?, 4);
     run(&line)?.ok()?;
     assert_eq!(count(client, "/shop/").await?, 5);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_another_history_is_only_used_on_request() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?, tempfile::tempdir()?];
+    let url = format!("file://{}/backups", directories[2].path().display());
+    let abandoned = Server::start(directories[0].path(), &["--backup-url", &url])?;
+    put(&mut abandoned.client().await?, "/shop/a", "abandoned").await?;
+    let back_up = format!("cairn backup now --endpoints {}", abandoned.endpoint());
+    wait_for("a backup", async || run(&back_up).ok()?.ok().ok().filter(|out| out.contains("revision 2,")))
+        .await?;
+    let live = twin_of(&abandoned, directories[1].path())?;
+    let client = &mut live.client().await?;
+    let flags = format!("--command-timeout 1m --dial-timeout 1m --endpoints {}", live.endpoint());
+    let undo = format!("cairn undo /shop/ --to 2 --from-backup {url} --yes {flags}");
+    // The cluster's own revision 2 is in the future, then readable, then compacted.
+    run(&undo)?.fails_with("another history")?;
+    put(client, "/shop/b", "precious").await?;
+    run(&undo)?.fails_with("another history")?;
+    let last = put(client, "/shop/b", "more precious").await?;
+    client.compact(last, None).await?;
+    let refused = run(&undo)?;
+    refused.fails_with("another history")?;
+    assert_eq!(Vec::from_iter(shop(client, 0).await?.into_keys()), [b"/shop/b"]);
+    let advice = printed_after(&refused.err, "add --life ")?;
+    run(&format!("{undo} --life {}", advice.split(' ').next().context("a life")?))?.ok()?;
+    assert_eq!(Vec::from_iter(shop(client, 0).await?.into_keys()), [b"/shop/a"]);
     Ok(())
 }

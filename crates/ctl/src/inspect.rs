@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `cluster` | connects to the named cluster, checks its identity, and knows whether answers are current |
 //! | `landmark` | recognizes the cluster's history on a new connection |
+//! | `twins` | tells apart clusters that have the same IDs |
 //! | `moment` | revisions and times in flags |
 //! | `sheet`, `shell` | prints tables, keys and sizes; prints commands for pasting |
 //! | `overview` | `status`: all members on one screen |
@@ -30,6 +31,7 @@ pub(crate) mod sheet;
 mod shell;
 mod top;
 mod trial;
+mod twins;
 mod undo;
 mod usage;
 mod versions;
@@ -47,7 +49,8 @@ pub(crate) static ROOT: Command =
 static SHARED: [Flag; GLOBAL.len() + 1] =
     prepended(text("cluster-id", "refuse to work on any cluster but the one with this ID"), &GLOBAL);
 
-static GET_FLAGS: [Flag; kv::GET_FLAGS.len() + 1] = prepended(text("at", AT), &kv::GET_FLAGS);
+static GET_FLAGS: [Flag; kv::GET_FLAGS.len() + 2] =
+    prepended(text("at", AT), &prepended::<{ kv::GET_FLAGS.len() + 1 }>(SHOW_SECRETS, &kv::GET_FLAGS));
 
 const AT: &str = "a revision, or a time such as \"10 minutes ago\", 14:05 or \"2026-12-20 14:05 UTC\"";
 
@@ -93,7 +96,8 @@ const HISTORY: &str = r#"Shows the versions of a key that have not been compacte
 const GET: &str = r#"Gets keys like etcdctl get, optionally at an earlier revision or time.
 
 A time without a zone is in the zone of this machine. It means the last revision
-that is not later. On a terminal, control characters are escaped."#;
+that is not later. On a terminal, control characters are escaped, and Kubernetes
+Secrets are masked."#;
 
 const DIFF: &str = r#"Shows the keys under a prefix that differ between two revisions or times:
 

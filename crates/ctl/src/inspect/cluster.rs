@@ -17,12 +17,13 @@ use api::etcdserverpb::{
     AuthenticateRequest, Member, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse,
 };
 use client::FailedAttempt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
 use super::landmark::Landmark;
-use super::shell;
+use super::{shell, twins};
 use crate::client::calls::Question;
 use crate::client::{Client, Error, Settings};
 use crate::command::Call;
@@ -34,6 +35,10 @@ const IDENTITY_GRACE: Duration = Duration::from_millis(250);
 
 /// How much longer than the fastest member the others may take before they count as silent.
 const MEMBER_GRACE: Duration = Duration::from_secs(1);
+
+/// Flags that limit what a command does. An empty value, as from an unset shell variable, must not remove the limit.
+const GUARDS: [&str; 9] =
+    ["cluster-id", "plan", "only", "written", "url", "backup-cluster", "life", "since", "until"];
 
 /// Why the data of a member cannot be called current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -251,6 +256,10 @@ impl Cluster {
     }
 
     async fn connect_for(call: &mut Call, needs: Needs) -> Result<Cluster, Failure> {
+        let is_empty = |flag: &&str| call.flags.is_given(flag) && call.flags.text(flag).is_empty();
+        if let Some(flag) = GUARDS.into_iter().find(is_empty) {
+            return Err(Failure::args(format!("--{flag} is empty: give it a value, or leave it out")));
+        }
         let wanted = match call.flags.text("cluster-id") {
             "" => None,
             text => Some(u64::from_str_radix(text, 16).map_err(|_| {
@@ -446,9 +455,18 @@ impl Cluster {
     }
 
     /// Connects to every member, sorted by name: at a named endpoint if there is one, otherwise where it advertises. An advertised
-    /// address can lead elsewhere from this machine, so the IDs of the cluster and of the member must match.
+    /// address can lead elsewhere from this machine, so the IDs of the cluster and of the member must match, and it must not be a twin.
     pub(super) async fn reach_all(&self) -> Result<Vec<Reached>, Failure> {
         let members = self.members().await.map_err(failure)?;
+        let own = self.link();
+        // A gRPC proxy lists itself, without an ID.
+        if members.iter().any(|member| member.id == 0) {
+            let advice = "this command needs the address of a member in --endpoints";
+            return Err(Failure::new(
+                ERROR,
+                format!("{} is a gRPC proxy, which hides the members: {advice}", own.endpoint),
+            ));
+        }
         let addresses = |member: &Member| -> Vec<String> {
             let named = self.named.iter().find(|(_, id)| *id == member.id);
             named.map_or_else(|| member.client_ur_ls.clone(), |(endpoint, _)| vec![endpoint.clone()])
@@ -463,7 +481,8 @@ impl Cluster {
         let opening = endpoints
             .iter()
             .map(|endpoint| Link::open(&self.settings, endpoint, self.timeout, token.as_deref()));
-        let opened = self.gather(opening).await;
+        let (mut opened, peers) = tokio::join!(self.gather(opening), twins::reports(&own));
+        join_all(opened.iter_mut().flatten().map(|result| self.refuse_twin(result, &peers))).await;
         let reach = |member: &Member| {
             let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
             let is_it =
@@ -491,6 +510,19 @@ impl Cluster {
         let mut reached: Vec<Reached> = members.iter().map(reach).collect();
         reached.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(reached)
+    }
+
+    /// Replaces a connection by a failure if it leads to another cluster with this cluster's ID.
+    async fn refuse_twin(&self, opened: &mut Result<Link, Failure>, peers: &[MemberReport]) {
+        let own = self.link();
+        if let Ok(link) = opened
+            && link.endpoint != own.endpoint
+            && link.header().cluster_id == self.id
+            && twins::are_twins(&own, link, peers).await
+        {
+            let why = "leads to another cluster with the same ID: add one that reaches it to --endpoints";
+            *opened = Err(Failure::new(ERROR, format!("from here, its address {} {why}", link.endpoint)));
+        }
     }
 
     /// Runs a request for each member at once. The result is none for a member that is much slower than the fastest.
@@ -543,6 +575,9 @@ async fn choose(
         (link.has_quorum, link.doubt() != Some(Doubt::Damaged), rank, *abilities)
     });
     if let Some((link, _)) = best {
+        if needs_quorum {
+            check_twins(link, results.iter().flatten().flatten().map(|(other, _)| other)).await?;
+        }
         return Ok(Chosen { link: link.clone(), named });
     }
     let failures: Vec<Failure> = results.into_iter().flatten().filter_map(Result::err).collect();
@@ -569,6 +604,15 @@ fn check_identities(identities: &[(String, ResponseHeader)], wanted: Option<u64>
             Failure::new(ERROR, format!("{found}, and {first} to cluster {expected:x}: name one cluster"))
         }
     })
+}
+
+/// Refuses endpoints of different clusters that have the same ID.
+async fn check_twins(chosen: &Link, all: impl Iterator<Item = &Link>) -> Result<(), Failure> {
+    let others: Vec<&Link> = all.filter(|other| other.endpoint != chosen.endpoint).collect();
+    let verdicts = join_all(others.iter().map(|other| twins::are_twins(chosen, other, &[]))).await;
+    let Some((twin, _)) = others.iter().zip(verdicts).find(|(_, is_twin)| *is_twin) else { return Ok(()) };
+    let why = "belong to different clusters with the same ID: name one cluster";
+    Err(Failure::new(ERROR, format!("{} and {} {why}", chosen.endpoint, twin.endpoint)))
 }
 
 /// Runs all futures at once. After the first good result, the others get `grace` of the time that it took.

@@ -1,6 +1,6 @@
 //! `status`: all members of a cluster on one screen.
 
-use api::cairnpb::{MembersRequest, OverviewResponse};
+use api::cairnpb::OverviewResponse;
 use api::etcdserverpb::{AlarmRequest, AlarmType};
 use futures_util::future::{join, join_all};
 use go::json_string;
@@ -9,6 +9,7 @@ use when::Time;
 use super::budget::Budgets;
 use super::cluster::{Cluster, Reached, failure, reason};
 use super::sheet::{self, Sheet};
+use super::twins;
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output::{self, Format, text};
@@ -52,9 +53,8 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
 /// Asks each member directly. Through a tunnel only one can be reached, and that one fetches the overviews of the others.
 async fn ask_all(cluster: &Cluster) -> Result<Vec<Asked>, Failure> {
     let link = cluster.link();
-    let (reached, reports) = join(cluster.reach_all(), link.ask(MembersRequest {})).await;
-    // Earlier releases and etcd lack the RPC.
-    let reports = &reports.map(|response| response.members).unwrap_or_default();
+    let (reached, reports) = join(cluster.reach_all(), twins::reports(&link)).await;
+    let reports = &reports;
     let asking = reached?.into_iter().map(|Reached { id, name, endpoint, link }| async move {
         let direct = async { link?.overview().await.map_err(reason) };
         let fetched =
@@ -195,10 +195,14 @@ fn up(since: i64) -> String {
 
 /// The state of the backups, which only a leader that runs Cairn knows.
 fn backups(asked: &[Asked]) -> String {
-    let Some((_, leader)) = leader(asked).filter(|(_, leader)| !is_etcd(leader)) else {
-        return "\n".to_owned();
-    };
+    let Some((name, leader)) = leader(asked) else { return "\n".to_owned() };
     match &leader.backup {
+        None if is_etcd(leader) => {
+            format!("\nBackups: none are written, because the leader {name} runs etcd\n")
+        }
+        None if answers(asked).any(|one| one.backup.is_some()) => {
+            format!("\nBackups: none are written, because the leader {name} has no --backup-url\n")
+        }
         None => "\nBackups: none are scheduled (--backup-url)\n".to_owned(),
         Some(backup) if backup.time == 0 => "\nBackups: this leader has written none yet\n".to_owned(),
         Some(backup) => format!(
@@ -218,6 +222,12 @@ fn problems(asked: &[Asked], outage: Option<&str>) -> String {
             Ok(overview) => (1..).zip(overview.advice.iter().cloned()).collect(),
             Err(why) => vec![(0, why.clone())],
         };
+        let is_scheduled = member.said.as_ref().is_ok_and(|overview| overview.backup.is_some());
+        if let Some((name, _)) = leader(asked).filter(|(_, leader)| is_scheduled && leader.backup.is_none()) {
+            let advice = "Move the leadership, or run Cairn with that flag on every member.";
+            sentences
+                .push((1, format!("It has --backup-url, but the leader {name} writes no backups. {advice}")));
+        }
         let detour =
             member.detour.iter().map(|why| format!("It runs, but cannot be reached directly: {why}"));
         sentences.extend(detour.map(|sentence| (usize::MAX, sentence)));
@@ -259,6 +269,36 @@ fn json(asked: &[Asked]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn backups_that_only_a_follower_would_write_are_a_problem() {
+        let member = |id: u64, version: &str, has_url: bool| Asked {
+            name: format!("m{id}"),
+            endpoint: String::new(),
+            said: Ok(OverviewResponse {
+                header: Some(api::etcdserverpb::ResponseHeader { member_id: id, ..Default::default() }),
+                leader: 1,
+                cairn_version: version.to_owned(),
+                backup: has_url.then(Default::default),
+                ..OverviewResponse::default()
+            }),
+            detour: None,
+        };
+        for (version, on_leader, on_follower, line) in [
+            ("", false, true, "m1 runs etcd"),
+            ("", false, false, "m1 runs etcd"),
+            ("1", false, true, "m1 has no --backup-url"),
+            ("1", false, false, "none are scheduled"),
+            ("1", true, true, "none yet"),
+        ] {
+            let asked = [member(1, version, on_leader), member(2, "1", on_follower)];
+            assert!(backups(&asked).contains(line), "{line}");
+            assert_eq!(
+                problems(&asked, None).contains("- m2: It has --backup-url"),
+                on_follower && !on_leader
+            );
+        }
+    }
 
     #[test]
     fn times_have_two_units() {

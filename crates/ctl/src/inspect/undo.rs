@@ -45,7 +45,10 @@ const ROW_OVERHEAD: usize = 64;
 
 pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     let [prefix] = &call.args[..] else {
-        return Err(Failure::args("undo needs one prefix; \"\" means all keys"));
+        let has_path = call.args.len() > 1 && call.flags.is_set("from-backup");
+        let hint =
+            if has_path { "--from-backup takes a URL such as file:///path" } else { "\"\" means all keys" };
+        return Err(Failure::args(format!("undo needs one prefix; {hint}")));
     };
     let prefix = text::bytes(prefix);
     if call.flags.text("to").is_empty() {
@@ -138,8 +141,13 @@ impl<'a> Undo<'a> {
         let typed = Typed { flag: "to", text: call.flags.text("to") };
         let (to, backup) = if call.flags.is_set("from-backup") {
             let (key, range_end) = range(&prefix, call.flags.is_set("exact"));
-            let backup =
-                Backup::read(call, cluster, typed, &KeyRange::from_request(&key, &range_end)).await?;
+            let backup = Backup::read(
+                call,
+                cluster,
+                typed,
+                RangeRequest { key, range_end, ..RangeRequest::default() },
+            )
+            .await?;
             (backup.revision, Some(backup))
         } else {
             (typed.revision(cluster).await?, None)
@@ -151,7 +159,7 @@ impl<'a> Undo<'a> {
             seen if (1..=current).contains(&seen) => seen,
             _ => return Err(Failure::args(format!("--seen: the last revision is {current}"))),
         };
-        // A backup outlives `--seen`. If the plan for the present has the same checksum, the keys have not changed since.
+        // A backup outlives `--seen`. If the plan for the present has the same checksum, the keys that exist have not changed.
         let is_compacted = backup.is_some() && is_compacted(cluster, given).await;
         let seen = if is_compacted { current } else { given };
         let revisions = |flag: &str, after: i64, last: i64| {
@@ -192,9 +200,7 @@ impl<'a> Undo<'a> {
         };
         undo.read_steps().await?;
         if is_compacted && !undo.has_given_sum() {
-            let line = undo.line(to, seen, undo.sum, undo.choices(), false);
-            let why = format!("revision {given} is compacted, and the keys may have changed since");
-            return Err(Failure::new(ERROR, format!("nothing was done: {why}. To see a new plan: {line}")));
+            return Err(undo.outdated(given));
         }
         undo.check_sum()?;
         if !is_compacted {
@@ -203,7 +209,19 @@ impl<'a> Undo<'a> {
         undo.keep_only().await?;
         undo.mark_later_writes().await?;
         undo.add_overwritten().await?;
+        // An absent key may have been created and deleted again in the compacted revisions.
+        let revives = |step: &Step| step.action == Action::PutBack && !undo.overwritten.contains(&step.key);
+        if is_compacted && undo.steps.iter().any(revives) {
+            return Err(undo.outdated(given));
+        }
         Ok(undo)
+    }
+
+    /// The refusal of a command whose `--seen` is compacted.
+    fn outdated(&self, given: i64) -> Failure {
+        let line = self.line(self.to, self.seen, self.sum, self.choices(), false);
+        let why = format!("revision {given} is compacted, and the keys may have changed since");
+        Failure::new(ERROR, format!("nothing was done: {why}. To see a new plan: {line}"))
     }
 
     /// The request for the differences of the whole range.

@@ -55,10 +55,11 @@ fn certificates(member: &Member, now: i64) -> Certificates {
     Certificates { expiries: expiries.collect() }
 }
 
-/// How the scheduled backups go, which only the leader knows.
+/// How the scheduled backups go, which only the leader knows. Other members report only that they have a schedule.
 fn backup(member: &Member) -> Option<Backup> {
-    if member.config().backup.is_none() || !member.raft().is_leader() {
-        return None;
+    member.config().backup.as_ref()?;
+    if !member.raft().is_leader() {
+        return Some(Backup::default());
     }
     let status = member.backup_status();
     let newest = status.newest.unwrap_or_default();

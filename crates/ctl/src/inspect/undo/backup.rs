@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
-use crate::inspect::cluster::Cluster;
+use crate::inspect::cluster::{Cluster, failure};
 use crate::inspect::landmark::{self, Landmark};
 use crate::inspect::moment::{self, Moment, Typed};
 use crate::inspect::shell;
@@ -29,13 +29,14 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    /// Reads `range` at the moment that `to` names.
+    /// Reads the range of `keys` at the moment that `to` names. A state that the cluster never had needs `--life`.
     pub(super) async fn read(
         call: &Call,
         cluster: &Cluster,
         to: Typed<'_>,
-        range: &KeyRange,
+        keys: RangeRequest,
     ) -> Result<Backup, Failure> {
+        let range = KeyRange::from_request(&keys.key, &keys.range_end);
         let setting = |flag: &str, variable: &str| match call.flags.text(flag) {
             "" => std::env::var(variable).unwrap_or_default(),
             given => given.to_owned(),
@@ -63,7 +64,7 @@ impl Backup {
         };
         eprintln!("Reading the backups of cluster {id:x} at {url}");
         let source = Source { url: url.clone(), key_file: key_file.clone(), cluster: id };
-        let (found, pairs) = source.read_on_thread(Wanted { life, until }, range.clone()).await?;
+        let (found, pairs) = source.read_on_thread(Wanted { life, until }, range).await?;
         let (revision, life) = (found.moment.revision, found.life.to_string());
         match moment {
             Moment::Time(time) => to.echo(time, &format!("revision {revision}")),
@@ -78,11 +79,54 @@ impl Backup {
             [("url", url.as_str()), ("key-file", &key_file), ("backup-cluster", named), ("life", &life)];
         let given = given.into_iter().filter(|(_, value)| !value.is_empty());
         let given = given.map(|(flag, value)| format!("--{flag} {}", shell::word(&text::bytes(value))));
-        Ok(Backup {
+        let backup = Backup {
             revision,
             pairs: pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect(),
             flags: std::iter::once("--from-backup".to_owned()).chain(given).collect(),
-        })
+        };
+        if id == cluster.id && backup.is_of_other_history(cluster, keys).await? {
+            let what = format!(
+                "revision {revision} in the backups is of another history than this cluster's, as after a restore"
+            );
+            if !call.flags.is_given("life") {
+                let advice = format!(
+                    "Leave out --from-backup for the cluster's own history, or add --life {life} for that of the backups"
+                );
+                return Err(Failure::new(ERROR, format!("nothing was done: {what}. {advice}")));
+            }
+            eprintln!("Note: {what}.");
+        }
+        Ok(backup)
+    }
+
+    /// Whether the cluster's keys in the range of `request` show that it never had this state.
+    async fn is_of_other_history(&self, cluster: &Cluster, request: RangeRequest) -> Result<bool, Failure> {
+        let (link, mut count, mut differs) = (cluster.link(), 0, false);
+        let then = RangeRequest { revision: self.revision, ..request.clone() };
+        let compare = |live: KeyValue| {
+            count += 1;
+            differs |= self.contradicts(&live);
+        };
+        match landmark::read_keys(&link, then, compare).await {
+            Ok(_) => Ok(differs || count != self.pairs.len()),
+            Err(error) if error.is(api::Error::FutureRev) => Ok(true),
+            // The keys that have existed since then still tell.
+            Err(error) if error.is(api::Error::Compacted) => {
+                let compare = |live: KeyValue| differs |= self.contradicts(&live);
+                landmark::read_keys(&link, request, compare).await.map_err(failure)?;
+                Ok(differs)
+            }
+            Err(error) => Err(failure(error)),
+        }
+    }
+
+    /// Whether a version of a key from this revision or a later one cannot follow from this state.
+    fn contradicts(&self, live: &KeyValue) -> bool {
+        let is_origin = |stored: &KeyValue| {
+            let is_same = (stored.mod_revision, &stored.value) == (live.mod_revision, &live.value);
+            stored.create_revision == live.create_revision && (is_same || live.mod_revision > self.revision)
+        };
+        live.create_revision <= self.revision && !self.pairs.get(&live.key).is_some_and(is_origin)
     }
 
     /// The differences from the live keys that `request` reads to those of the backup, in the order of keys. The live keys
