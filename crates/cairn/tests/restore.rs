@@ -414,6 +414,25 @@ fn an_empty_directory_may_be_restored_to_and_the_log_may_be_in_another() {
 }
 
 #[test]
+fn the_log_may_be_anywhere_inside_the_data_directory() {
+    for is_there in [false, true] {
+        for place in ["a/wal", "a/logs/wal", "a/member/log", "link/a/member/wal"] {
+            let backup = Backup::new();
+            std::os::unix::fs::symlink(".", backup.path("link")).unwrap();
+            if is_there {
+                fs::create_dir(backup.path("a")).unwrap();
+            }
+            run(&Restore { wal_dir: Some(backup.path(place)), ..backup.to("a") }).unwrap();
+            assert!(Wal::exists(&RealDisk, &backup.path(place)).unwrap(), "{place}");
+            assert!(backup.path("a/member/cairn.redb").exists() && !backup.path("a/.restoring").exists());
+        }
+    }
+    let backup = Backup::new();
+    run(&Restore { wal_dir: Some(backup.path("a")), ..backup.to("a") }).unwrap_err();
+    assert!(backup.remaining_files().is_empty());
+}
+
+#[test]
 fn two_restores_to_one_directory_do_not_interfere() {
     let backup = Backup::new();
     fs::create_dir(backup.path("a.restoring")).unwrap();

@@ -28,7 +28,7 @@ use wal::{RealDisk, Wal};
 
 use super::error::Error;
 use super::kind;
-use super::staging::{RemoveOnDrop, Staging, is_free, make_dir, sync_dir};
+use super::staging::{RemoveOnDrop, Staging, is_free, make_dir, rename, resolve, sync_dir};
 
 /// What to restore. The names and URLs of the members are already checked.
 #[derive(Clone, Debug)]
@@ -81,7 +81,7 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     let ids: Vec<u64> = founders.keys().copied().collect();
     let (member_id, cluster_id) = (own.id, server::cluster_id(&ids));
     let founders: Vec<apply::Member> = founders.into_values().collect();
-    let apart = free_dirs(options)?;
+    let log_place = free_dirs(options)?;
     let file = File::open(&options.snapshot).map_err(Error::io("open", &options.snapshot))?;
     kind::check(&options.snapshot, &file)?;
     migrate::check_complete(&options.snapshot, options.etcd_wal_dir.as_deref()).map_err(
@@ -99,8 +99,15 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
         if is_there { Staging::within(&options.data_dir) } else { Staging::beside(&options.data_dir) }?;
     let member_dir = data.path().join("member");
     make_dir(&member_dir)?;
-    let log = apart.map(Staging::beside).transpose()?;
-    let log_dir = log.as_ref().map_or(member_dir.as_path(), Staging::path).join("wal");
+    let (log, log_dir) = match &log_place {
+        LogPlace::Inside(relative) => (None, data.path().join(relative)),
+        LogPlace::Apart(dir) => {
+            let log = Staging::beside(dir)?;
+            let log_dir = log.path().join("wal");
+            (Some(log), log_dir)
+        }
+    };
+    log_dir.parent().map_or(Ok(()), make_dir)?;
 
     let file = ProgressReader::new(&file, Phase::Reading, &mut progress)
         .map_err(Error::io("read", &options.snapshot))?;
@@ -127,17 +134,26 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     if is_there {
         migrate::own_as(&options.data_dir, &member_dir).map_err(Error::Refused)?;
     }
-    for dir in [&log_dir, &member_dir, data.path()] {
+    let above_log = log_dir.ancestors().skip(1).take_while(|dir| dir.starts_with(data.path()));
+    for dir in [log_dir.as_path(), &member_dir].into_iter().chain(above_log).chain([data.path()]) {
         sync_dir(dir)?;
     }
     // The log comes first: a log without a store is ignored, but a store without its log is an error.
-    let named = match log.zip(apart) {
-        Some((log, dir)) => {
+    let published = match (log, log_place) {
+        (Some(log), LogPlace::Apart(dir)) => {
             log.publish(Some("wal"), dir)?;
-            Some(RemoveOnDrop::new(dir))
+            Some(dir.to_owned())
         }
-        None => None,
+        (_, LogPlace::Inside(relative)) if is_there && !relative.starts_with("member") => {
+            let top: PathBuf = relative.components().take(1).collect();
+            let (built, dir) = (data.path().join(&top), options.data_dir.join(&top));
+            migrate::own_as(&options.data_dir, &built).map_err(Error::Refused)?;
+            rename(&built, &dir)?;
+            Some(dir)
+        }
+        _ => None,
     };
+    let named = published.as_deref().map(RemoveOnDrop::new);
     if is_there {
         data.publish(Some("member"), &options.data_dir.join("member"))?;
     } else {
@@ -149,17 +165,29 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     Ok(Restored { member_id, cluster_id, revision })
 }
 
-/// Checks that nothing is where the member will be. Returns the directory for the log, if it is not in the data directory.
-fn free_dirs(options: &Restore) -> Result<Option<&Path>, Error> {
+/// Where the log of the new member will be.
+enum LogPlace<'a> {
+    /// At this relative path in the data directory. It is built together with the store.
+    Inside(PathBuf),
+    /// In a directory that may be on another file system.
+    Apart(&'a Path),
+}
+
+/// Checks that nothing is where the member will be.
+fn free_dirs(options: &Restore) -> Result<LogPlace<'_>, Error> {
     if !is_free(&options.data_dir) {
         return Err(Error::DataDir(options.data_dir.clone()));
     }
-    let within = options.data_dir.join("member").join("wal");
-    let apart = options.wal_dir.as_deref().filter(|dir| **dir != within);
-    match apart {
-        Some(dir) if dir.symlink_metadata().is_ok() => Err(Error::WalDir(dir.to_owned())),
-        apart => Ok(apart),
+    let Some(dir) = options.wal_dir.as_deref() else { return Ok(LogPlace::Inside("member/wal".into())) };
+    if dir.symlink_metadata().is_ok() {
+        return Err(Error::WalDir(dir.to_owned()));
     }
+    let (data, log) = (resolve(&options.data_dir)?, resolve(dir)?);
+    if data.join("member").starts_with(&log) {
+        let why = std::io::Error::other("--wal-dir must not contain the member's other files");
+        return Err(Error::Io("mkdir", dir.to_owned(), why));
+    }
+    Ok(log.strip_prefix(&data).map_or(LogPlace::Apart(dir), |relative| LogPlace::Inside(relative.to_owned())))
 }
 
 fn check_digest(mut file: &File, options: &Restore, progress: &mut Progress<'_>) -> Result<(), Error> {
