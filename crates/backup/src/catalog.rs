@@ -225,18 +225,21 @@ impl Catalog {
             };
             let entries = self.entries.iter().filter(is_own).cloned().collect();
             let life = Life::new(id, end.clone(), entries, !self.is_replaced(end));
-            let is_rival = |other: &&Entry| {
-                let is_ordered = end.name.is_legacy
-                    || other.name.is_legacy
-                    || self.replaces(other, end)
-                    || self.replaces(end, other);
-                other.name != end.name && !is_ordered && !self.is_retired(&other.name)
-            };
+            let is_rival = |other: &&Entry| self.are_concurrent(end, other) && !self.is_retired(&other.name);
             Life { is_retired: self.is_retired(&end.name), has_rival: ends.iter().any(is_rival), ..life }
         };
         let mut lives: Vec<Life> = ends.iter().map(life).collect();
         lives.sort_by_key(|life| (life.end.name.history, life.id));
         lives
+    }
+
+    /// Whether the lives that end with these manifests were written at the same time.
+    pub(crate) fn are_concurrent(&self, one: &Entry, other: &Entry) -> bool {
+        let is_ordered = one.name.is_legacy
+            || other.name.is_legacy
+            || self.replaces(other, one)
+            || self.replaces(one, other);
+        other.name != one.name && !is_ordered
     }
 
     /// Whether a later life has replaced the one that ends with this manifest, or an operator has retired it.
@@ -286,9 +289,20 @@ impl Catalog {
         let is_listed = |name: &str| {
             self.entries.iter().flat_map(|entry| &entry.manifest.log).any(|part| part.name == name)
         };
-        self.objects.keys().find_map(|name| {
+        // Lives use the same indexes. A broken manifest lists increments within its range that were written before it.
+        let is_of_other_life = |last: u64, written: i64| {
+            self.broken.iter().any(|(name, _)| {
+                let published = self.markers.get(&name.file).or(self.written.get(&name.file));
+                name.life != life.end.name.life
+                    && (name.full + 1..=name.last).contains(&last)
+                    && published.is_some_and(|published| written <= *published)
+            })
+        };
+        self.objects.iter().find_map(|(name, object)| {
             let (first, last, its_term) = position_of_increment(name)?;
-            (first == end + 1 && its_term >= term && !is_listed(name)).then_some((name.as_str(), last))
+            let continues = first == end + 1 && its_term >= term;
+            (continues && !is_listed(name) && !is_of_other_life(last, object.written))
+                .then_some((name.as_str(), last))
         })
     }
 
@@ -312,13 +326,16 @@ impl Catalog {
     /// As [`Catalog::defects`], with the objects in which a drill, a verification or pruning has found damage since they were
     /// written. A restore does not rely on that, and reads the objects itself.
     pub fn known_defects(&self, life: &Life) -> BTreeMap<String, String> {
-        let is_noted = |name: &&str| {
-            let noted = self.markers.get(&damage_note(name));
-            noted.zip(self.objects.get(*name)).is_some_and(|(noted, object)| *noted >= object.written)
-        };
-        let noted = life.manifests().flat_map(Manifest::objects).map(|(name, _)| name).filter(is_noted);
-        let noted = noted.map(|name| (name.to_owned(), format!("{name} was found damaged")));
-        noted.chain(self.defects(life)).collect()
+        let objects = life.manifests().flat_map(Manifest::objects);
+        objects.filter_map(|object| Some((object.0.to_owned(), self.known_defect(object)?))).collect()
+    }
+
+    /// Why an object cannot be used, as far as the listing and the notes of damage show.
+    pub(crate) fn known_defect(&self, object: Listed<'_>) -> Option<String> {
+        let (name, _) = object;
+        let noted = self.markers.get(&damage_note(name)).zip(self.objects.get(name));
+        let is_noted = noted.is_some_and(|(noted, found)| *noted >= found.written);
+        self.defect(object).or_else(|| is_noted.then(|| format!("{name} was found damaged")))
     }
 
     /// Describes the manifests that are damaged or missing.

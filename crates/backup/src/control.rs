@@ -47,8 +47,9 @@ impl Status {
 
 pub(crate) fn conflict_text(other: Id) -> String {
     format!(
-        "another cluster with the same id has written backups to this folder as life {other}, so a restore needs --life. Stop it or \
-         give it another --backup-url, then run `cairn backup retire {other}`"
+        "another cluster with the same id has written backups to this folder as life {other}, so a restore needs --life. Stop the \
+         copy or give it another --backup-url. Only if the other cluster is the copy, run `cairn backup retire {other}`. If this \
+         cluster is the copy, that life is the original: retire the life that the original reports instead"
     )
 }
 

@@ -10,14 +10,14 @@
 use std::collections::BTreeSet;
 
 use crate::archive::Archive;
-use crate::catalog::{Catalog, DAMAGED, DELETED, Entry, RETIRED, damage_note, parse_beginning};
+use crate::catalog::{Cache, Catalog, DAMAGED, DELETED, Entry, RETIRED, damage_note, parse_beginning};
 use crate::error::Error;
 use crate::life::{Defects, Life};
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED};
 use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::retention::Retention;
-use crate::search::{Until, Wanted, choose};
+use crate::search::{HEARTBEAT, Until, Wanted, choose};
 use crate::times::Uptime;
 
 /// How long objects without a manifest, tombstones, and lives that were replaced are left alone.
@@ -325,9 +325,12 @@ pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wante
 /// Marks a life as ended, so that it no longer competes with the latest one. Nothing is deleted, and the mark has no effect once
 /// the life is written again.
 ///
+/// Unless its leader has recorded that it stopped, this first waits for the time in which a running one writes again. `on_wait` is
+/// then called with these seconds.
+///
 /// # Errors
-/// There is no such life, it is the only latest one, or the bucket failed.
-pub async fn retire(archive: &Archive, id: Id) -> Result<(), Error> {
+/// There is no such life, it is the only latest one, its cluster is running, or the bucket failed.
+pub async fn retire(archive: &Archive, id: Id, on_wait: impl FnOnce(i64)) -> Result<(), Error> {
     let catalog = Catalog::load(archive).await?;
     let lives = catalog.lives();
     let life = choose(&catalog, &lives, Wanted { life: Some(id), until: Until::Newest })?;
@@ -336,10 +339,32 @@ pub async fn retire(archive: &Archive, id: Id) -> Result<(), Error> {
             "{id} is the only latest life, so a restore already selects it"
         )));
     }
+    if !life.newest().closed {
+        on_wait(HEARTBEAT);
+        if is_written_again(archive, &life.end.name).await? {
+            return Err(Error::Settings(format!(
+                "nothing was retired: the cluster of life {id} is running, and has just written a backup. If it is the copy, stop it \
+                 first. If it is the original, retire the life that its /readyz?verbose reports"
+            )));
+        }
+    }
     let broken =
         catalog.broken_heads().map(|(name, _)| name).filter(|name| name.writer == life.end.name.writer);
     for name in broken.chain([&life.end.name]) {
         archive.objects.put(&format!("{PUBLISHED}/{}{RETIRED}", name.file), Vec::new()).await?;
     }
     Ok(())
+}
+
+/// Whether a manifest continues the life after `end` within the time that a running leader needs for that.
+async fn is_written_again(archive: &Archive, end: &Name) -> Result<bool, Error> {
+    let mut cache = Cache::new();
+    for _ in 0..HEARTBEAT {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        let catalog = Catalog::of_manifests(archive, &mut cache).await?;
+        if catalog.entries.iter().any(|entry| entry.name.life == end.life && entry.follows(end)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -20,7 +20,7 @@ const DETOURS: usize = 20;
 const LISTINGS: (usize, Duration) = (12, Duration::from_millis(250));
 
 /// Within so many seconds, a running leader writes its next manifest.
-const HEARTBEAT: i64 = 25;
+pub(crate) const HEARTBEAT: i64 = 25;
 
 /// A moment of the past.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +59,8 @@ pub struct Found {
     pub is_latest_life: bool,
     /// True if an operator has retired that life.
     pub is_retired_life: bool,
+    /// The retired lives that were written at the same time as this one, with their last states.
+    pub retired_rivals: Vec<(Id, Moment)>,
     /// The state. For a revision, the index is exact only after a replay.
     pub moment: Moment,
     /// The objects that lead to it.
@@ -233,7 +235,10 @@ impl<'a> Search<'a> {
             Some(moment) => moment,
             None => self.first_state_with(&route).await?,
         };
+        let rivals =
+            lives.iter().filter(|other| other.is_retired && catalog.are_concurrent(&life.end, &other.end));
         Ok(Found {
+            retired_rivals: rivals.map(|other| (other.id, other.last())).collect(),
             life: life.id,
             is_latest_life: life.is_latest,
             is_retired_life: life.is_retired,

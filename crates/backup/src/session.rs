@@ -10,7 +10,7 @@ use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, beginning_note};
 use crate::error::Error;
 use crate::increment::Increment;
-use crate::life::Life;
+use crate::life::{Defects, Life};
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, Parent};
 use crate::moment::Moment;
 use crate::source::{Source, continues, fingerprint, read_log};
@@ -147,6 +147,36 @@ impl Session {
             }
         }
         Ok(conflicts)
+    }
+
+    /// Whether another member has taken over from this writer, and has saved the entry `index` of this writer's `term`. A copy of
+    /// the cluster takes over too, but has entries of its own term in place of those that were written after it was made.
+    pub(crate) async fn is_saved_by_successor(
+        &self,
+        source: &impl Source,
+        archive: &Archive,
+        catalog: &Catalog,
+        (index, term): (u64, u64),
+    ) -> Result<bool, Error> {
+        let is_successor = |life: &&Life| {
+            life.end.name.life == self.life
+                && life.newest().after.contains_key(&self.writer)
+                && life.newest().member != format!("{:x}", source.id())
+        };
+        for life in catalog.lives().iter().filter(is_successor) {
+            if life.manifests().any(|manifest| manifest.full.index >= index && manifest.full.term == term) {
+                return Ok(true);
+            }
+            let parts = life.parts(&Defects::new());
+            let Some(part) = parts.iter().find(|part| (part.first..=part.last).contains(&index)) else {
+                continue;
+            };
+            let entries = archive.read_increment(part).await?.entries;
+            if entries.iter().any(|entry| (entry.index.0, entry.term.0) == (index, term)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn lose(&mut self, from: i64, to: i64) {

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use crate::archive::Archive;
-use crate::catalog::{Cache, Catalog};
+use crate::catalog::{Cache, Catalog, damage_note};
 use crate::control::{Control, State, Status, conflict_text};
 use crate::drill;
 use crate::error::Error;
@@ -50,6 +50,9 @@ const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 
 /// How long after losing its leadership a stopping member still writes the last increment of its term.
 const LATE_INCREMENT: Duration = Duration::from_secs(30);
+
+/// How long a stopping member looks for the backups of a successor.
+const SUCCESSOR_CHECK: Duration = Duration::from_secs(3);
 
 /// Writes backups while the member leads, until [`Control::finish`].
 pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: &Control) {
@@ -242,7 +245,10 @@ impl<S: Source> Writer<'_, S> {
         }
         let own = self.tenure.session.as_ref().and_then(|session| session.published.as_ref());
         let is_own_gone = own.is_some_and(|own| catalog.entries.iter().all(|entry| entry.name.file != *own));
-        if is_audit_due || is_own_gone || self.control.state.lock().damaged.is_some() {
+        let is_noted = self.manifest().is_some_and(|manifest| {
+            manifest.objects().any(|(name, _)| catalog.markers.contains_key(&damage_note(name)))
+        });
+        if is_audit_due || is_own_gone || is_noted || self.control.state.lock().damaged.is_some() {
             self.audit(&mut catalog).await?;
         }
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
@@ -279,7 +285,7 @@ impl<S: Source> Writer<'_, S> {
         Ok(())
     }
 
-    /// Gives up the manifest if one of its objects is lost, so that a full backup is written at once.
+    /// Gives up the manifest if one of its objects is lost or known to be damaged, so that a full backup is written at once.
     async fn audit(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
         let began = self.source.elapsed();
         catalog.list_objects(self.archive).await?;
@@ -307,7 +313,7 @@ impl<S: Source> Writer<'_, S> {
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
         let defect = session.manifest.iter().flat_map(Manifest::objects).find_map(|object| {
             let found = damaged.as_ref().filter(|damaged| *damaged == object.0);
-            found.map(|name| format!("{name} is damaged")).or_else(|| catalog.defect(object))
+            found.map(|name| format!("{name} is damaged")).or_else(|| catalog.known_defect(object))
         });
         if let Some(defect) = defect {
             tracing::error!(
@@ -445,7 +451,8 @@ impl<S: Source> Writer<'_, S> {
     }
 
     /// Saves what was applied since the last round. Applied entries are committed, so this needs no quorum, and there is none
-    /// when all members stop. It only continues this member's own manifest, and leaves that to a successor whose entries have arrived.
+    /// when all members stop. It only continues this member's own manifest, and leaves that to a successor whose entries have arrived
+    /// or whose backups have the same entries.
     async fn write_last_increment(&mut self) -> Result<(), Error> {
         let mut published = self.control.state.lock().published.as_ref().map(|manifest| manifest.end().index);
         if let Some((tenure, at)) = self.ended.take()
@@ -463,11 +470,31 @@ impl<S: Source> Writer<'_, S> {
             return Ok(());
         }
         let last = read_log(self.source, (applied - 1, applied), usize::MAX).await?;
-        if last.and_then(|(_, entries)| entries.last().map(|entry| entry.term.0)) == self.tenure.term {
+        if last.and_then(|(_, entries)| entries.last().map(|entry| entry.term.0)) == self.tenure.term
+            && !self.is_saved_by_successor(applied).await
+        {
             self.tenure.session.iter_mut().for_each(|session| session.is_closed = true);
             self.write_increments().await?;
         }
         Ok(())
+    }
+
+    /// Whether a later leader has saved the entries up to `applied`. A manifest that is written after that leader's last one would
+    /// look like that of a second cluster. In doubt this is false, since a conflict loses no writes.
+    async fn is_saved_by_successor(&mut self, applied: u64) -> bool {
+        let Writer { source, archive, .. } = *self;
+        let Tenure { session: Some(session), term: Some(term), cache, .. } = &mut self.tenure else {
+            return false;
+        };
+        let check = async {
+            let catalog = Catalog::of_manifests(archive, cache).await?;
+            session.is_saved_by_successor(source, archive, &catalog, (applied, *term)).await
+        };
+        tokio::select! {
+            biased;
+            is_saved = check => is_saved.unwrap_or(false),
+            () = source.sleep(SUCCESSOR_CHECK) => false,
+        }
     }
 
     fn report(&mut self) {

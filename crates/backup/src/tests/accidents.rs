@@ -193,7 +193,9 @@ fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
             let greedy = Plan { retention: "1".parse().unwrap(), ..plan() };
             let rehearsal = copy.start(0, &scene.archive, &greedy);
             tokio::join!(copy.write_for(200), scene.cluster.write_for(200));
-            assert_eq!(rehearsal.control.status().conflicts.len(), 1);
+            let [original] = rehearsal.control.status().conflicts[..] else { panic!("one conflict") };
+            let why = crate::retire(&scene.archive, original, |_| {}).await.unwrap_err().to_string();
+            assert!(why.contains("is running"), "{why}");
             drop(rehearsal);
             wait(45).await;
             let status = scene.process.control.status();
@@ -202,8 +204,10 @@ fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
             let fulls = scene.bucket.names("full").await;
             assert!(before.iter().all(|name| fulls.contains(name)));
 
-            crate::retire(&scene.archive, status.conflicts[0]).await.unwrap();
+            crate::retire(&scene.archive, status.conflicts[0], |_| {}).await.unwrap();
             scene.assert_newest_is_restored().await;
+            let rivals = crate::find(&scene.archive, Until::Newest.into()).await.unwrap().retired_rivals;
+            assert_eq!(rivals.iter().map(|(life, _)| *life).collect::<Vec<_>>(), status.conflicts);
             let of_copy = Wanted { life: Some(status.conflicts[0]), until: Until::Newest };
             let (found, state) = restore(&scene.archive, of_copy).await.unwrap();
             assert_eq!(Some(state), copy.state(found.moment.index));
@@ -340,6 +344,75 @@ fn the_leader_replaces_a_backup_that_is_deleted_or_that_fails_the_drill() {
         scene.cluster.elect(1);
         wait(5).await;
         assert_eq!(next.control.status().drilled, status.drilled);
+    });
+}
+
+#[test]
+fn the_leader_replaces_a_backup_in_which_a_verification_has_found_damage() {
+    for is_restarted in [false, true] {
+        simulate(async || {
+            let plan = Plan { schedule: Schedule::Every(86_400), ..plan() };
+            let mut scene = Scene::after(30, &plan).await;
+            scene.bucket.damage(scene.bucket.names("log").await.last().unwrap(), Damage::Flip).await;
+            crate::verify(&scene.archive, (None, false), scratch().path(), &mut |_, _, _| {}).await.unwrap();
+            if is_restarted {
+                scene.process = scene.cluster.start(0, &scene.archive, &plan);
+            }
+            scene.cluster.write();
+            scene.process.control.flush().await.unwrap();
+            scene.assert_newest_is_restored().await;
+        });
+    }
+}
+
+#[test]
+fn a_paused_leader_that_stops_after_its_successor_is_no_second_cluster() {
+    for unsaved in [0, 2] {
+        simulate(async || {
+            let scene = Scene::after(30, &plan()).await;
+            let cluster = &scene.cluster;
+            (0..unsaved).for_each(|_| cluster.write());
+            cluster.pause(0, true);
+            cluster.elect(1);
+            cluster.write();
+            cluster.start(1, &scene.archive, &plan()).control.flush().await.unwrap();
+            scene.process.control.finish();
+            wait(10).await;
+            scene.assert_newest_is_restored().await;
+        });
+    }
+}
+
+#[test]
+fn a_stopping_leader_does_not_take_a_copy_for_its_successor() {
+    simulate(async || {
+        let scene = Scene::after(30, &plan()).await;
+        let copy = scene.cluster.cloned(5, 1);
+        copy.elect(1);
+        copy.start(1, &scene.archive, &plan()).control.flush().await.unwrap();
+        scene.cluster.write();
+        scene.process.control.finish();
+        wait(10).await;
+        let lives = scene.lives().await;
+        assert!(lives.len() == 2 && lives.iter().any(|life| life.last().index == scene.cluster.index()));
+    });
+}
+
+#[test]
+fn a_damaged_manifest_of_an_earlier_life_does_not_affect_the_latest_one() {
+    simulate(async || {
+        let Scene { bucket, archive, process, .. } = Scene::after(30, &plan()).await;
+        drop(process);
+        let first = Catalog::load(&archive).await.unwrap().lives()[0].newest().log.last().unwrap().first;
+        let earlier = bucket.names("manifest").await;
+        // An increment of the earlier life begins where the new life ends.
+        let new = Cluster::new(9, 1, bucket.began);
+        (new.index() + 1..first).for_each(|_| new.write());
+        new.start(0, &archive, &plan()).control.back_up().await.unwrap();
+        for name in earlier {
+            bucket.damage(&name, Damage::Flip).await;
+        }
+        assert_eq!(restore(&archive, Until::Newest.into()).await.unwrap().1, new.last());
     });
 }
 
@@ -511,7 +584,7 @@ fn a_moment_that_only_a_copy_has_needs_its_life() {
             drop(staging);
             let moments = [Until::Time(copy.time() - 20), Until::Revision(copy.last().revision)];
             if is_retired {
-                crate::retire(&archive, life).await.unwrap();
+                crate::retire(&archive, life, |_| {}).await.unwrap();
             } else {
                 let restored = Cluster::new(6, 2, bucket.began);
                 restored.start(0, &archive, &plan()).control.back_up().await.unwrap();

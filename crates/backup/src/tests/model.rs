@@ -352,7 +352,7 @@ impl World {
         sleep(Duration::from_secs(700)).await;
         let control = Arc::clone(&self.processes.borrow()[self.production.leader()].control);
         for life in control.status().conflicts {
-            crate::retire(&self.oracle(), life).await.map_err(|error| error.to_string())?;
+            crate::retire(&self.oracle(), life, |_| {}).await.map_err(|error| error.to_string())?;
         }
         sleep(Duration::from_secs(30)).await;
         let status = control.status();

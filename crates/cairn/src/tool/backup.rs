@@ -283,7 +283,9 @@ fn retire(call: &Call) -> Result<String, Failure> {
         return Err(Failure::args("backup retire requires exactly one argument"));
     };
     let (life, store): (Id, _) = (life.parse().map_err(Failure::args)?, Store::of(call)?);
-    block_on(async || Ok(backup::retire(&store.one(call).await?, life).await?))?;
+    let explain =
+        |seconds: i64| eprintln!("waiting {seconds} s to see whether the cluster of this life is running");
+    block_on(async || Ok(backup::retire(&store.one(call).await?, life, explain).await?))?;
     Ok(format!("retired life {life}; its backups can still be restored with --life {life}\n"))
 }
 
@@ -388,6 +390,12 @@ impl Store {
         if !found.is_latest_life {
             let kind = if found.is_retired_life { "retired" } else { "earlier" };
             eprintln!("this state is of the {kind} life {} of cluster {:x}", found.life, archive.cluster);
+        }
+        for (life, end) in found.retired_rivals.iter().filter(|_| wanted.life.is_none()) {
+            eprintln!(
+                "another cluster with this ID was retired with {}; --life {life} selects that one instead",
+                described(*end)
+            );
         }
         let relatives = Relatives::load(&self.root, &self.keys).await;
         // Machines that were started without their data have backed up an empty cluster.
