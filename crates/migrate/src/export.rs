@@ -23,6 +23,20 @@ use crate::log;
 use crate::progress::{Phase, Progress};
 use crate::swap::{StagedMember, TO_ETCD, finish_interrupted};
 
+/// The files that keep a member from voting or from starting, which etcd would ignore, and why each prevents an export.
+const MARKS: [(&str, &str); 2] = [
+    (
+        "lost-entries",
+        "this member has lost log entries, and after an export its vote could lose acknowledged writes. Start Cairn on it \
+         until it has caught up and removed this file, or replace the member. Nothing has been changed",
+    ),
+    (
+        "outdated",
+        "this member is an old image, and after an export it would serve as a cluster of its own. Replace the member; or, to \
+         keep this data, stop the other members for good and delete this file. Nothing has been changed",
+    ),
+];
+
 /// A member converted for etcd.
 #[derive(Clone, Debug)]
 pub struct Exported {
@@ -98,7 +112,7 @@ fn exported(dirs: &MemberDirs, kept: PathBuf) -> Result<Exported, Error> {
     Ok(Exported { member_id, cluster_id, at, behind, version, kept })
 }
 
-/// Locks a member of Cairn, so that it cannot start.
+/// Locks a member of Cairn, so that it cannot start, and checks that it may be exported.
 fn held(dirs: &MemberDirs) -> Result<impl Sized + use<>, Error> {
     let member = dirs.member();
     if !dirs::is_cairn(&member) {
@@ -108,7 +122,14 @@ fn held(dirs: &MemberDirs) -> Result<impl Sized + use<>, Error> {
         };
         return Err(Error::refused(&dirs.data_dir, why));
     }
-    lock(&member)
+    let locked = lock(&member)?;
+    for (name, why) in MARKS {
+        let path = member.join(name);
+        if path.try_exists().map_err(Error::io("read", &path))? {
+            return Err(Error::refused(&path, why));
+        }
+    }
+    Ok(locked)
 }
 
 fn write(

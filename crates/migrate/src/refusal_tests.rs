@@ -1,4 +1,4 @@
-//! Members of etcd that cannot be converted: the error names the file and what to do, and no file changes.
+//! Members that cannot be converted: the error names the file and what to do, and no file changes.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::test_member::create_member;
-use crate::{MemberDirs, clean, dirs, export_in_place, take_over};
+use crate::{MemberDirs, clean, dirs, export, export_in_place, take_over};
 
 /// The contents of all files below a directory.
 fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -73,4 +73,22 @@ fn invalid_files_are_named_and_not_changed() {
         assert!(words.iter().all(|word| said.contains(word)), "{what}: {said}");
         assert!(before == tree(dir.path()), "{what}: files have been touched");
     }
+}
+
+#[test]
+fn a_member_that_has_lost_entries_or_is_outdated_is_not_exported() {
+    let dir = tempfile::tempdir().unwrap();
+    let dirs = MemberDirs::new(&dir.path().join("data"), None);
+    create_member(&dirs);
+    for name in ["lost-entries", "outdated"] {
+        let mark = dirs.member().join(name);
+        fs::write(&mark, "").unwrap();
+        let copied = export(&dirs, &dir.path().join("copy"), &mut |_, _, _| {});
+        for result in [copied, export_in_place(&dirs, &mut |_, _, _| {})] {
+            let said = result.unwrap_err().to_string();
+            assert!(said.contains(&format!("member/{name}: this member")), "{said}");
+        }
+        fs::remove_file(mark).unwrap();
+    }
+    export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
 }
