@@ -95,6 +95,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         data.seen += "; learners are not compared";
     }
     findings.push(data);
+    findings.extend(damage(members.iter().flat_map(|member| &member.overview.alarms)));
     // etcd reports neither its syncs nor its clock.
     let (measured, others): (Vec<&Member>, Vec<&Member>) =
         members.iter().partition(|member| !member.overview.cairn_version.is_empty());
@@ -117,6 +118,22 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     } else {
         Err(Failure::reported(ERROR))
     }
+}
+
+/// The alarms that report damaged data, if there are any. A full store shows in the writes.
+fn damage<'a>(alarms: impl Iterator<Item = &'a api::etcdserverpb::AlarmMember>) -> Option<Finding> {
+    let alarms = alarms.filter(|alarm| alarm.alarm() != api::etcdserverpb::AlarmType::Nospace);
+    let named: std::collections::BTreeSet<u64> = alarms.map(|alarm| alarm.member_id).collect();
+    let describe = |id| match id {
+        0 => "members have different data".to_owned(),
+        id => format!("member {id:x} is damaged"),
+    };
+    (!named.is_empty()).then(|| Finding {
+        check: "alarms",
+        seen: String::new(),
+        wrong: named.into_iter().map(describe).collect(),
+        advice: "`cairn status` shows the alarms, and what to do about them.",
+    })
 }
 
 /// Where the keys of this run are.
