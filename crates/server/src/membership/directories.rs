@@ -48,25 +48,33 @@ pub(crate) struct Ids {
 
 impl Ids {
     /// Reads the file, or creates it if it is missing or damaged. `is_new` is true at a member's first start.
+    ///
+    /// `--force-new-cluster` gives the directory another ID. Members that it has left behind, known or not, then have not met this
+    /// directory, and cannot show it to be outdated.
     pub(crate) fn open(config: &Config, is_new: bool) -> io::Result<Ids> {
         let path = path(config);
+        let is_forced = config.force_new_cluster && !is_new;
+        let mut peers = BTreeMap::new();
         match fs::read(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound && !platform::is_data_lost(&error) => {
                 return Err(error);
             }
             read => {
                 if let Some(ids) = read.ok().and_then(|bytes| Ids::decode(&bytes)) {
-                    return Ok(ids);
+                    if !is_forced {
+                        return Ok(ids);
+                    }
+                    peers = ids.peers;
                 }
             }
         }
         let random = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
-        let own = match log_id::restored(&config.data_dir.join("member")) {
+        let own = match log_id::restored(&config.data_dir.join("member")).filter(|_| !is_forced) {
             Some(restored) => restored | 1,
             None if is_new => random | 1,
             None => (random | 2) & !1,
         };
-        let ids = Ids { own, peers: BTreeMap::new() };
+        let ids = Ids { own, peers };
         // A member must start on a full disk. It presents no ID then.
         Ok(ids.write(&*bootstrap::disk(config), &path).map(|()| ids).unwrap_or_default())
     }
@@ -231,6 +239,17 @@ mod tests {
         ] {
             assert_eq!(ids.contradicts(from, peer::Directories { sender, receiver }), is_refused, "{case}");
         }
+    }
+
+    #[test]
+    fn a_forced_start_gives_an_id_that_no_peer_has_met() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = || Config { no_fsync: true, ..Config::new(directory.path().into()) };
+        fs::create_dir(directory.path().join("member")).unwrap();
+        let before = Ids::open(&config(), true).unwrap();
+        let forced = Ids::open(&Config { force_new_cluster: true, ..config() }, false).unwrap();
+        assert_ne!(forced.own, before.own);
+        assert_eq!(Ids::open(&config(), false).unwrap(), forced);
     }
 
     #[test]
