@@ -548,6 +548,24 @@ async fn a_member_restored_from_another_backup_than_the_majority_is_repaired() -
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_runs_while_the_majority_is_restored_is_repaired() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    let saved = cluster.directory().join("saved");
+    let mut save = Command::new(tests::binary());
+    save.args(["ctl", "snapshot", "save", "--endpoints", &cluster.endpoint(0)]).arg(&saved);
+    ensure!(save.output()?.status.success(), "no backup");
+    for index in [0, 1] {
+        cluster.kill(index)?;
+        fs::remove_dir_all(cluster.data_directory(index))?;
+    }
+    for index in [0, 1] {
+        cluster.restore(index, &saved, &[])?;
+        cluster.start_member(index)?;
+    }
+    repaired(&cluster, 2).await
+}
+
 /// The first member has also lost the record of its cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_have_lost_a_file_are_repaired() -> Result<()> {

@@ -89,7 +89,7 @@ impl Member {
     pub fn damage_advice(&self) -> &'static str {
         match self.cluster().voters().len() {
             1 if !self.is_learner() => {
-                "Do not stop it: run `etcdctl snapshot save`, and restore that snapshot, or a backup if it fails, on a sound disk."
+                "Do not stop it: stop the clients that write, run `etcdctl snapshot save`, and restore that snapshot, or a backup if it fails, on a sound disk."
             }
             voters if voters < MIN_VOTERS && !self.is_learner() => {
                 "While it still runs, remove it with `etcdctl member remove`; then add it again with an empty data directory."
@@ -229,7 +229,7 @@ async fn wait_for_damage(member: &Arc<Member>) -> String {
                 member.note_damage("its data differ from those of a majority of the members".to_owned());
             }
         }
-        if !is_ready && member.raft().leader() == 0 && first_state::is_outvoted(member).await {
+        if member.raft().leader() == 0 && first_state::is_outvoted(member).await {
             member.note_damage("a majority of the members was restored from another state".to_owned());
         }
         if let Some(damage) = member.damage() {
