@@ -6,6 +6,7 @@ use std::time::Duration;
 use api::etcdserverpb::AlarmRequest;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use apply::{REPAIR_BLOCKED, Repair};
+use futures_util::future::join_all;
 use joining::{AdmissionError, Condition, Grant, RepairError, RepairLeader, RepairRequest};
 use raft::Term;
 
@@ -77,6 +78,19 @@ fn may_have_etcd(member: &Member) -> bool {
     member.peers().any_is_etcd() || member.cluster().storage_version() == "3.5.0"
 }
 
+/// True if a connected member other than `damaged` does not report its condition, as earlier releases do not.
+async fn has_earlier_release(member: &Member, damaged: u64) -> bool {
+    let cluster = member.cluster();
+    let others = cluster.members.values().filter(|other| ![member.id(), damaged].contains(&other.id));
+    for other in others.filter(|other| member.active_since(other.id).is_some()).collect::<Vec<_>>() {
+        let answers = join_all(other.peer_urls.iter().map(|url| ask_condition(member.peer_tls(), url))).await;
+        if answers.iter().all(Option::is_none) {
+            return true;
+        }
+    }
+    false
+}
+
 impl RepairLeader for ThisMember<'_> {
     fn now(&self) -> Duration {
         self.0.now()
@@ -108,8 +122,8 @@ impl RepairLeader for ThisMember<'_> {
     }
 
     async fn set_blocked(&self, id: u64, is_blocked: bool) {
-        // etcd 3.5 panics at an unknown alarm, and later versions fail their health checks.
-        if is_blocked && may_have_etcd(self.0) {
+        // etcd 3.5 panics at an unknown alarm, and later versions and earlier releases of Cairn fail their health checks.
+        if is_blocked && (may_have_etcd(self.0) || has_earlier_release(self.0, id).await) {
             return;
         }
         let action = if is_blocked { AlarmAction::Activate } else { AlarmAction::Deactivate };
