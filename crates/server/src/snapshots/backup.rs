@@ -111,7 +111,8 @@ fn make(member: &Member, channel: &Channel, begun: impl FnOnce(Begun)) -> Result
     let words = |error: &dyn std::fmt::Display| error.to_string();
     let began = Instant::now();
     let backend = member.backend();
-    backend.read_ahead().map_err(|error| words(&error))?;
+    // This opens the file by its name, and fails if it was deleted. The reads that follow use the open file.
+    let _ = backend.read_ahead();
     let taken = snapshot::take(backend).map_err(|error| words(&error))?;
     let version = taken.storage_version().map_err(|error| words(&error))?.unwrap_or_default();
     let layout = taken.measure().map_err(|error| words(&error))?;
