@@ -15,17 +15,19 @@
 //!
 //! A majority decides which members are damaged (`verdict`). If one check leaves no majority, the others run too, and a
 //! difference that still names no member raises the alarm for member 0. While an alarm is raised the leader repeats all
-//! checks, and ends the alarm when its cause is gone (`causes`).
+//! checks, and ends the alarm when its cause is gone (`causes`). Data that are in dispute are not copied (`copies`).
 //!
 //! A lone member hashes too, since HashKV answers a compacted revision with the hash taken when it was compacted, as etcd does.
 //! Hashing that took more than 50 ms pauses for twenty times as long as it took, so that no client can keep a disk busy by
 //! compacting.
 
 mod causes;
+pub(crate) mod copies;
 mod peer_hashes;
 mod verdict;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use api::etcdserverpb::alarm_request::AlarmAction;
@@ -98,7 +100,8 @@ impl Monitor<'_> {
         }
     }
 
-    /// Compares the sums, and all data if these leave no majority or an alarm is raised.
+    /// Compares the sums, and all data if these leave no majority, an alarm is raised, or the check before a snapshot has found a
+    /// difference.
     async fn check_sums(&self) {
         let member = self.member;
         let mut pause_ends = Instant::now();
@@ -113,11 +116,16 @@ impl Monitor<'_> {
             for id in findings.self_reported() {
                 repair::leader::report_unrepaired(member, *id).await;
             }
-            if !raised(member).is_empty() || damaged(member, &findings).contains(&UNKNOWN_MEMBER) {
+            let has_found_difference = &member.snapshots().has_found_difference;
+            if has_found_difference.load(Ordering::Relaxed)
+                || !raised(member).is_empty()
+                || damaged(member, &findings).contains(&UNKNOWN_MEMBER)
+            {
                 let began = Instant::now();
                 if began < pause_ends {
                     continue;
                 }
+                has_found_difference.store(false, Ordering::Relaxed);
                 findings = findings.and(compare_all(member).await);
                 pause_ends = Instant::now() + PAUSE_FACTOR * began.elapsed();
             }

@@ -26,6 +26,7 @@ use joining::{CAUGHT_UP_PERCENT, HEALTHY, has_caught_up};
 use raft::{Change, ChangeKind, ConfChange, NodeId, Term};
 
 use crate::bootstrap::identity::member_id;
+use crate::corruption::copies::is_leader_disputed;
 use crate::member::Member;
 
 /// The interval at which a leader checks whether its transfer is complete.
@@ -46,6 +47,8 @@ pub enum ChangeError {
     Unhealthy,
     /// The learner lacks too much of the log, or is not connected.
     LearnerNotReady,
+    /// The alarm `CORRUPT` names the leader or member 0, and a new voter would be a copy of the leader.
+    Disputed,
     /// The leader gave another answer, which this is.
     Unforeseen(String),
 }
@@ -63,6 +66,10 @@ impl fmt::Display for ChangeError {
             Self::LearnerNotReady => {
                 f.write_str("can only promote a learner member which is in sync with leader")
             }
+            Self::Disputed => f.write_str(
+                "no member is added or promoted while the alarm CORRUPT names the leader or member 0, because it would copy \
+                 data that may be damaged; remove the damaged member first",
+            ),
             Self::Unforeseen(words) => f.write_str(words),
         }
     }
@@ -103,6 +110,9 @@ impl Member {
     }
 
     fn may_add(&self, other: &Other) -> Result<(), ChangeError> {
+        if is_leader_disputed(self) {
+            return Err(ChangeError::Disputed);
+        }
         if !self.config().strict_reconfig_check {
             return Ok(());
         }
@@ -216,6 +226,9 @@ impl Member {
         // The learner may have been added just now.
         self.linearize().await?;
         self.keeps_up(id)?;
+        if is_leader_disputed(self) {
+            return Err(ChangeError::Disputed);
+        }
         if self.config().strict_reconfig_check && !ready_to_promote(&self.cluster()) {
             tracing::warn!(
                 "local-member-id" = format!("{:x}", self.id()),

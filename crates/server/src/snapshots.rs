@@ -25,6 +25,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use apply::snapshot::{self, Prepared};
@@ -43,6 +44,8 @@ pub(crate) struct Snapshots {
     pub(crate) outgoing: Mutex<Outgoing<transfer::State>>,
     /// The states of received snapshots that raft has got; `None` once one is being installed. Raft may ignore them.
     pub(crate) accepted: Mutex<BTreeMap<Index, Option<Prepared<'static>>>>,
+    /// The comparison before a snapshot has found a difference, for which no alarm may be raised yet.
+    pub(crate) has_found_difference: AtomicBool,
 }
 
 /// The directory of these files.
@@ -119,7 +122,12 @@ pub(crate) fn clean(dir: &Path, needed: Option<Index>) -> io::Result<()> {
 
 impl Snapshots {
     pub(crate) fn new(dir: PathBuf) -> Self {
-        Self { dir, outgoing: Mutex::default(), accepted: Mutex::default() }
+        Self {
+            dir,
+            outgoing: Mutex::default(),
+            accepted: Mutex::default(),
+            has_found_difference: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn dir(&self) -> &Path {

@@ -4,14 +4,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::support::{
-    MemberSetup, RunningMember, leader, put, ready, start_cluster_with, wait_for, wait_until,
+    MemberSetup, RunningMember, join, leader, put, ready, start_cluster_with, wait_for, wait_until,
 };
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use apply::Rejection;
 use backend::{Backend, Storage, Table, TableOp};
 use prost::Message as _;
-use server::Config;
+use server::{ChangeError, Config};
 
 /// The interval of the checks in these tests.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -191,6 +191,53 @@ fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_w
         wait_for_alarms(&members, &[]);
         members.into_iter().for_each(|running| _ = running.stop());
     }
+}
+
+/// No check has seen the difference before the new member needs a snapshot.
+#[test]
+fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut setups = stopped_cluster(directory.path());
+    change_store(&setups[1], |store| store.delete_rows(vec![backend::row_key(2, 0)]));
+    let start = |setup: &MemberSetup| {
+        change_store(setup, |_| {});
+        // After this the log does not begin with the first entry.
+        let dirs = migrate::MemberDirs::new(&setup.data_dir, None);
+        migrate::export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
+        let config = Config { strict_reconfig_check: false, ..checks_sums(setup.config(&[])) };
+        RunningMember::start(setup, setup.listen(), config).unwrap()
+    };
+    let members: Vec<RunningMember> = setups[..2].iter().map(start).collect();
+    ready(&members);
+    let add = |url: &str| {
+        let urls = vec![url.to_owned()];
+        members[0].run(move |member| async move { member.add_member(&urls, true).await.map(drop) })
+    };
+    let (d, listener) = MemberSetup::new(directory.path(), "d");
+    wait_until("the learner is added", || {
+        let _ = add(&d.url);
+        members.iter().all(|running| running.member().cluster().members.len() == 4)
+    });
+    setups.push(d.clone());
+    let learner = join(&d, listener, &setups).unwrap();
+    wait_for_alarms(&members, &[0]);
+    assert_eq!(add("http://127.0.0.1:1"), Err(ChangeError::Disputed));
+    assert_eq!(learner.member().store().current_revision(), 1, "it has received no data");
+    members.into_iter().chain([learner]).for_each(|running| _ = running.stop());
+}
+
+#[test]
+fn a_lone_member_whose_database_was_deleted_still_makes_a_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start_cluster_with(directory.path(), &["a"], quiet).remove(0);
+    std::fs::remove_file(running.member().config().backend_path()).unwrap();
+    running.put("key", "rescued").unwrap();
+    let (mut pieces, mut bytes) = (running.member().backup().unwrap(), Vec::new());
+    while let Some(piece) = pieces.blocking_recv() {
+        bytes.extend(piece.unwrap().bytes);
+    }
+    assert!(bytes.windows(7).any(|bytes| bytes == b"rescued"));
+    running.stop();
 }
 
 #[test]

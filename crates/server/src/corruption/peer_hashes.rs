@@ -39,9 +39,15 @@ impl Member {
     /// Asks all other members for their hashes at `revision`, at the same time. Each is tried at its URLs one after the
     /// other.
     pub(crate) async fn ask_hashes(&self, revision: i64) -> Vec<PeerHash> {
+        self.ask_hashes_of(revision, |_| true).await
+    }
+
+    /// As [`Member::ask_hashes`], for some of the members.
+    pub(crate) async fn ask_hashes_of(&self, revision: i64, is_asked: impl Fn(u64) -> bool) -> Vec<PeerHash> {
         let cluster = self.cluster();
         let others = cluster.members.values();
-        let others = others.filter(|other| other.id != self.id() && !other.peer_urls.is_empty());
+        let others =
+            others.filter(|other| other.id != self.id() && !other.peer_urls.is_empty() && is_asked(other.id));
         join_all(others.map(|other| async {
             let mut answer = Err(HashError::Failed("no URL".to_owned()));
             for url in &other.peer_urls {

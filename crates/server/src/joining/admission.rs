@@ -9,6 +9,7 @@ use engine::Error;
 use http::Request;
 use joining::{AdmissionError, JoinRequest, Leader, RepairError, RepairRequest};
 
+use crate::corruption::copies::is_leader_disputed;
 use crate::member::Member;
 use crate::membership::{ChangeError, checked_urls};
 use crate::repair;
@@ -44,6 +45,10 @@ impl Member {
         };
         let (leader, request) = (ThisMember(self), JoinRequest { peer_urls, ..request });
         let Some(lack) = lack else {
+            // Before the machine's former member is removed.
+            if is_leader_disputed(self) {
+                return Err(admission_error(ChangeError::Disputed));
+            }
             return joining::admit(&leader, self.admissions(), &request).await;
         };
         let why = format!(

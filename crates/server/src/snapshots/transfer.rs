@@ -18,6 +18,8 @@ use raft::{Body, Message, NodeId, Snapshot};
 use tokio::sync::mpsc;
 
 use crate::background::give_way;
+use crate::calls::members::wait;
+use crate::corruption::copies::may_send_snapshot;
 use crate::member::Member;
 use crate::snapshots::outgoing::Request;
 use crate::snapshots::pieces::Pieces;
@@ -66,7 +68,7 @@ impl Snapshots {
 
     fn take(&self, member: &Member, to: NodeId) {
         let receiver = format!("{:x}", to.0);
-        match take_state(member) {
+        match check_source(member, to).and_then(|()| take_state(member)) {
             Ok((snapshot, state)) => {
                 let index = snapshot.meta.index;
                 tracing::info!("to" = receiver, "snapshot-index" = index.0, "took a snapshot");
@@ -180,6 +182,19 @@ fn accept(member: &Member, file: &Path, snapshot: &Snapshot) -> Result<Prepared<
     let dir = member.snapshots().dir();
     keep_members(dir, snapshot.meta.index, &snapshot.data).map_err(|error| error.to_string())?;
     Ok(prepared)
+}
+
+/// Fails if this member's data are in dispute.
+fn check_source(member: &Member, to: NodeId) -> Result<(), String> {
+    let checked = wait(async {
+        tokio::select! {
+            may_send = may_send_snapshot(member, to.0) => may_send.then_some(()).ok_or(
+                "members have different data, and the leader's may be the damaged ones; see `cairn status`"
+            ),
+            () = member.stopping() => Err("the member is stopping"),
+        }
+    });
+    Ok(checked.ok_or("cannot start a runtime to compare the data")??)
 }
 
 /// Takes the present state, and waits until raft knows that it is applied.
