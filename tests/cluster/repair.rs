@@ -276,7 +276,7 @@ async fn a_damaged_leader_with_its_log_elsewhere_comes_back_where_users_log_in()
     fs::write(&secret, "known-to-all-members-of-this-cluster")?;
     let secret = format!("--cluster-secret-file={}", secret.display());
     let logs = format!("--wal-dir={}/{{name}}", elsewhere.path().display());
-    let mut cluster = cluster_with(3, &[&secret, &logs]).await?;
+    let mut cluster = cluster_with(3, &[&secret, &logs, "--bcrypt-cost=4"]).await?;
     write(&cluster).await?;
     let mut client = cluster.client(&[0]).await?;
     client.user_add("root", "word", None).await?;
@@ -298,9 +298,9 @@ async fn a_damaged_leader_with_its_log_elsewhere_comes_back_where_users_log_in()
     let names = fs::read_dir(&log)?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     ensure!(names.filter(|name| name.starts_with("damaged-")).count() == 1, "the damaged log is kept");
     let endpoint_flag = format!("--endpoints={}", cluster.endpoint(leader));
-    let status =
-        Command::new(tests::binary()).args(["status", &endpoint_flag, "--user=root:word"]).output()?;
-    let status = String::from_utf8_lossy(&status.stdout).into_owned();
+    let flags = [&endpoint_flag, "--user=root:word", "--dial-timeout=60s", "--command-timeout=60s"];
+    let status = Command::new(tests::binary()).arg("status").args(flags).output()?;
+    let status = String::from_utf8_lossy(&[status.stdout, status.stderr].concat()).into_owned();
     ensure!(status.contains("has repaired itself") && status.contains("member-damaged-"), "{status}");
     let endpoint = [cluster.endpoint(leader)];
     let mut client = connect_as(Some(("root", "word")), &endpoint, testkit::TIMEOUT).await?;

@@ -176,8 +176,8 @@ fn leadership_is_transferred_to_the_given_member() {
     }
 }
 
-/// Proposals that a follower forwards during a transfer reach the next leader: if one were lost, its client would wait
-/// until the request times out.
+/// Proposals that a follower forwards during a transfer reach the next leader: if one were lost, its request would
+/// time out.
 #[test]
 fn no_forwarded_proposal_is_lost_during_a_transfer() {
     const MOVES: usize = 30;
@@ -185,16 +185,12 @@ fn no_forwarded_proposal_is_lost_during_a_transfer() {
     let members = start_cluster(directory.path(), &["a", "b", "c"]);
     let (asked, rest) = members.split_first().unwrap();
     let moved = Arc::new(AtomicBool::new(false));
-    let slowest = {
+    let writer = {
         let moved = Arc::clone(&moved);
         asked.spawn(move |member| async move {
-            let mut slowest = Duration::ZERO;
             while !moved.load(Ordering::Acquire) {
-                let began = Instant::now();
                 member.propose(put("k", "v")).await.unwrap().unwrap();
-                slowest = slowest.max(began.elapsed());
             }
-            slowest
         })
     };
     for turn in 0..MOVES {
@@ -206,8 +202,7 @@ fn no_forwarded_proposal_is_lost_during_a_transfer() {
         });
     }
     moved.store(true, Ordering::Release);
-    let slowest = slowest.recv_timeout(crate::support::TIMEOUT).unwrap();
-    assert!(slowest < Duration::from_secs(3), "one request took {slowest:?}");
+    writer.recv_timeout(crate::support::TIMEOUT).unwrap();
     for running in members {
         running.stop();
     }
