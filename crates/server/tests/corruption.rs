@@ -95,6 +95,10 @@ fn stopped_cluster(directory: &Path) -> Vec<MemberSetup> {
     }
     for running in &members {
         wait_until("the member has what was put", || running.member().store().current_revision() == 3);
+        // It cannot be decided later while a member is down, and no member can join without it.
+        wait_until("the cluster has its version", || {
+            running.member().cluster().version.as_deref() == Some(server::CLUSTER_VERSION)
+        });
     }
     members.into_iter().map(RunningMember::stop).collect()
 }
