@@ -22,13 +22,13 @@ type Image = [Vec<u8>; 2];
 /// The member's response to HashKV before it was killed.
 const HASH: HashKv = HashKv { hash: 3_852_230_429, compact_revision: 100, revision: 157 };
 
+/// It has no applied index, because a leader appends entries of its own as time passes.
 #[derive(Debug, PartialEq)]
 struct State {
     keys: HashKv,
     /// The hash of all tables.
     tables: u32,
     term: u64,
-    applied: u64,
 }
 
 fn released() -> Image {
@@ -73,7 +73,7 @@ fn start(directory: &Path, image: &Image) -> Result<State, String> {
 
 fn read(member: &Member) -> Option<State> {
     let (keys, tables) = (member.store().hash_kv(0).ok()?, member.backend().hash_tables().ok()?);
-    Some(State { keys, tables, term: member.raft().term(), applied: member.raft().applied() })
+    Some(State { keys, tables, term: member.raft().term() })
 }
 
 /// An undamaged member, and its state.
