@@ -1,6 +1,9 @@
 //! Compiles `proto/` with protox, so that a machine without protoc can build Cairn.
 
+use std::fmt::Write as _;
 use std::path::PathBuf;
+
+use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 /// Every file that a message or a service lives in.
 const FILES: [&str; 13] = [
@@ -25,6 +28,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files: Vec<PathBuf> = FILES.iter().map(|file| root.join(file)).collect();
     let descriptors = protox::compile(&files, [&root])?;
     write_descriptors(descriptors.clone())?;
+    write_methods(&descriptors)?;
     tonic_prost_build::configure()
         .bytes(".")
         .extern_path(".etcdserverpb.TxnRequest", "crate::txn_request::TxnRequest")
@@ -37,9 +41,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 /// Leaves the descriptors beside the generated code, without the comments of the files.
-fn write_descriptors(
-    mut descriptors: protox::prost_reflect::prost_types::FileDescriptorSet,
-) -> Result<(), Box<dyn std::error::Error>> {
+fn write_descriptors(mut descriptors: FileDescriptorSet) -> Result<(), Box<dyn std::error::Error>> {
     use protox::prost_reflect::prost::Message as _;
     for file in &mut descriptors.file {
         file.source_code_info = None;
@@ -47,4 +49,29 @@ fn write_descriptors(
     let to = PathBuf::from(std::env::var("OUT_DIR")?).join("descriptors.bin");
     std::fs::write(to, descriptors.encode_to_vec())?;
     Ok(())
+}
+
+/// Lists every RPC for `src/method.rs`: its variant, service, name and kind.
+fn write_methods(descriptors: &FileDescriptorSet) -> Result<(), Box<dyn std::error::Error>> {
+    let mut rows = String::new();
+    for file in &descriptors.file {
+        for service in &file.service {
+            for method in &service.method {
+                let kind = match (method.client_streaming(), method.server_streaming()) {
+                    (false, false) => "Unary",
+                    (false, true) => "ServerStream",
+                    (true, true) => "BidiStream",
+                    (true, false) => return Err(format!("{}: no transport serves it", method.name()).into()),
+                };
+                let (package, service, name) = (file.package(), service.name(), method.name());
+                writeln!(rows, "{name} \"{package}.{service}\" \"{name}\" {kind};")?;
+            }
+        }
+    }
+    // gRPC's standard health service is not in `proto/`.
+    for (name, kind) in [("Check", "Unary"), ("List", "Unary"), ("Watch", "ServerStream")] {
+        writeln!(rows, "Health{name} \"grpc.health.v1.Health\" \"{name}\" {kind};")?;
+    }
+    let to = PathBuf::from(std::env::var("OUT_DIR")?).join("methods.rs");
+    Ok(std::fs::write(to, format!("methods! {{\n{rows}}}\n"))?)
 }

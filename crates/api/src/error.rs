@@ -13,6 +13,8 @@ use std::fmt;
 pub enum Code {
     /// The client canceled the call, or the server ended it on purpose.
     Canceled = 1,
+    /// An error that has no row in etcd's table.
+    Unknown = 2,
     /// The request is invalid, whatever the state of the store.
     InvalidArgument = 3,
     /// The deadline has passed. A write may have been executed.
@@ -27,6 +29,10 @@ pub enum Code {
     FailedPrecondition = 9,
     /// A revision or a time to live is out of range.
     OutOfRange = 11,
+    /// The request asks for something that is not supported.
+    Unimplemented = 12,
+    /// The member has failed.
+    Internal = 13,
     /// The member cannot serve the request now. Repeating it, here or elsewhere, may succeed.
     Unavailable = 14,
     /// Members have different data.
@@ -209,3 +215,9 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+impl From<Error> for tonic::Status {
+    fn from(error: Error) -> Self {
+        Self::new(tonic::Code::from_i32(error.code().number()), error.message())
+    }
+}

@@ -7,6 +7,7 @@
 //! | definition                            | place                             | test                       |
 //! | ------------------------------------- | --------------------------------- | -------------------------- |
 //! | messages, enums, services             | `proto/`, with Cairn's comments   | `tests/descriptors.rs`     |
+//! | permission and JSON path of each RPC  | the table of [`Method`]           | beside it                  |
 //! | error codes and texts                 | the table in [`error`]            | `tests/errors.rs`          |
 //! | the meaning of `key` and `range_end`  | [`key_range`]                     | a simple model, beside it  |
 //! | limits of several crates              | the constants in [`limits`]       | tests at each value        |
@@ -26,7 +27,7 @@
 //!
 //! # What is left out
 //!
-//! The HTTP paths of the JSON gateway, the annotations in etcd's files for its own tools, and the v2 API. The crates `raft`,
+//! The annotations in etcd's files for its own tools, and the v2 API. The crates `raft`,
 //! `backend` and `bolt` do not use this crate: they have types of their own.
 
 pub mod codec;
@@ -35,6 +36,7 @@ mod human_size;
 pub mod key_range;
 pub mod limits;
 pub mod loggable;
+mod method;
 pub mod raft_request;
 mod txn_request;
 pub mod undo;
@@ -49,6 +51,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 pub use error::{Code, Error};
 pub use key_range::KeyRange;
+pub use method::{Method, MethodKind, Requirement};
 
 /// Users, roles and permissions as they are stored.
 #[allow(missing_docs, unreachable_pub, clippy::all)]

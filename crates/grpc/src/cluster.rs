@@ -8,10 +8,10 @@ use api::etcdserverpb::{
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
-use server::{Credentials, Member};
+use server::Member;
 use tonic::{Request, Response};
 
-use crate::{Answer, access, facts, status};
+use crate::{Answer, access, status};
 
 /// Lists and changes the members.
 pub(crate) struct ClusterService {
@@ -33,8 +33,8 @@ fn messages<'a>(members: impl IntoIterator<Item = &'a apply::Member>) -> Vec<Mem
 impl Cluster for ClusterService {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
         let (_, extensions, MemberAddRequest { peer_ur_ls, is_learner }) = request.into_parts();
-        facts::note(&extensions, |learned| {
-            learned.request = format!("member_add:<peerURLs:{peer_ur_ls:?} isLearner:{is_learner}>");
+        access::call(&extensions).record(|details| {
+            details.request = format!("member_add:<peerURLs:{peer_ur_ls:?} isLearner:{is_learner}>");
         });
         let added = self.member.add_member(&peer_ur_ls, is_learner).await;
         let (added, members) = added.map_err(status::change)?;
@@ -47,15 +47,15 @@ impl Cluster for ClusterService {
 
     async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> Answer<MemberRemoveResponse> {
         let (_, extensions, MemberRemoveRequest { id }) = request.into_parts();
-        facts::note(&extensions, |learned| learned.request = format!("member_remove:<ID:{id:x}>"));
+        access::call(&extensions).record(|details| details.request = format!("member_remove:<ID:{id:x}>"));
         let members = self.member.remove_member(id).await.map_err(status::change)?;
         Ok(Response::new(MemberRemoveResponse { header: self.header(), members: messages(&members) }))
     }
 
     async fn member_update(&self, request: Request<MemberUpdateRequest>) -> Answer<MemberUpdateResponse> {
         let (_, extensions, MemberUpdateRequest { id, peer_ur_ls }) = request.into_parts();
-        facts::note(&extensions, |learned| {
-            learned.request = format!("member_update:<ID:{id:x} peerURLs:{peer_ur_ls:?}>");
+        access::call(&extensions).record(|details| {
+            details.request = format!("member_update:<ID:{id:x} peerURLs:{peer_ur_ls:?}>");
         });
         let members = self.member.update_member(id, &peer_ur_ls).await.map_err(status::change)?;
         Ok(Response::new(MemberUpdateResponse { header: self.header(), members: messages(&members) }))
@@ -63,19 +63,15 @@ impl Cluster for ClusterService {
 
     async fn member_list(&self, request: Request<MemberListRequest>) -> Answer<MemberListResponse> {
         let (_, extensions, request) = request.into_parts();
-        if request.linearizable {
-            self.member.linearize().await.map_err(status::server)?;
-        }
-        let caller = access::caller(&self.member, &extensions)?;
-        self.member.require_somebody(&caller).map_err(status::auth)?;
-        let members = messages(self.member.cluster().members.values());
-        Ok(Response::new(MemberListResponse { header: self.header(), members }))
+        let response = service::cluster::member_list(&*self.member, access::call(&extensions), request).await;
+        response.map(Response::new).map_err(status::of)
     }
 
     async fn member_promote(&self, request: Request<MemberPromoteRequest>) -> Answer<MemberPromoteResponse> {
         let (_, extensions, request) = request.into_parts();
-        facts::note(&extensions, |learned| learned.request = format!("member_promote:<ID:{:x}>", request.id));
-        let token = extensions.get::<Credentials>().and_then(|credentials| credentials.token.as_deref());
+        access::call(&extensions)
+            .record(|details| details.request = format!("member_promote:<ID:{:x}>", request.id));
+        let token = access::call(&extensions).credentials.token.as_deref();
         let members = self.member.promote_member(request.id, token).await.map_err(status::change)?;
         Ok(Response::new(MemberPromoteResponse { header: self.header(), members: messages(&members) }))
     }

@@ -6,17 +6,14 @@
 
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::Arc;
 
 use api::error::Error as Etcd;
 use server::Member;
 use tokio::sync::watch;
 use tokio_stream::Stream;
-use tonic::codegen::BoxFuture;
-use tonic::server::{ServerStreamingService, UnaryService};
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-use crate::{Answer, status};
+use crate::status;
 
 /// The messages of `grpc.health.v1`.
 pub(crate) mod message {
@@ -89,15 +86,25 @@ impl Health {
         std::future::pending().await
     }
 
-    fn check(&self, request: &CheckRequest) -> Answer<CheckResponse> {
+    pub(crate) fn list(&self, _: ListRequest) -> ListResponse {
+        ListResponse {
+            statuses: HashMap::from([(String::new(), CheckResponse { status: self.now().into() })]),
+        }
+    }
+
+    pub(crate) fn check(&self, request: &CheckRequest) -> Result<CheckResponse, Status> {
         if !request.service.is_empty() {
             return Err(Status::not_found("unknown service"));
         }
-        Ok(Response::new(CheckResponse { status: self.now().into() }))
+        Ok(CheckResponse { status: self.now().into() })
     }
 
     /// The state, and again whenever it changes, until `end`.
-    fn answers(self, request: &CheckRequest, end: impl Future<Output = ()> + Send + 'static) -> Answers {
+    pub(crate) fn watch(
+        self,
+        request: &CheckRequest,
+        end: impl Future<Output = ()> + Send + 'static,
+    ) -> StatusStream {
         struct State {
             health: Health,
             is_known: bool,
@@ -125,48 +132,7 @@ impl Health {
     }
 }
 
-/// The method `Check`.
-pub(crate) struct Check(pub(crate) Health);
-
-impl UnaryService<CheckRequest> for Check {
-    type Response = CheckResponse;
-    type Future = std::future::Ready<Result<Response<CheckResponse>, Status>>;
-
-    fn call(&mut self, request: Request<CheckRequest>) -> Self::Future {
-        std::future::ready(self.0.check(&request.into_inner()))
-    }
-}
-
-/// The method `List`.
-pub(crate) struct List(pub(crate) Health);
-
-impl UnaryService<ListRequest> for List {
-    type Response = ListResponse;
-    type Future = std::future::Ready<Result<Response<ListResponse>, Status>>;
-
-    fn call(&mut self, _: Request<ListRequest>) -> Self::Future {
-        let all = CheckResponse { status: self.0.now().into() };
-        let statuses = HashMap::from([(String::new(), all)]);
-        std::future::ready(Ok(Response::new(ListResponse { statuses })))
-    }
-}
-
-/// The method `Watch`.
-pub(crate) struct Watch(pub(crate) Health, pub(crate) Arc<Member>);
-
-type Answers = Pin<Box<dyn Stream<Item = Result<CheckResponse, Status>> + Send>>;
-
-impl ServerStreamingService<CheckRequest> for Watch {
-    type Response = CheckResponse;
-    type ResponseStream = Answers;
-    type Future = BoxFuture<Response<Answers>, Status>;
-
-    fn call(&mut self, request: Request<CheckRequest>) -> Self::Future {
-        let member = Arc::clone(&self.1);
-        let answers = self.0.clone().answers(&request.into_inner(), async move { member.stopping().await });
-        Box::pin(std::future::ready(Ok(Response::new(answers))))
-    }
-}
+type StatusStream = Pin<Box<dyn Stream<Item = Result<CheckResponse, Status>> + Send>>;
 
 #[cfg(test)]
 mod tests {
@@ -193,8 +159,8 @@ mod tests {
     fn a_server_is_not_serving_during_a_defragmentation() {
         let (running, defragmentations) = watch::channel(0);
         let health = Health { defragmentations: Some(defragmentations) };
-        let now = || health.check(&about("")).unwrap().into_inner().status();
-        let mut answers = health.clone().answers(&about(""), pending());
+        let now = || health.check(&about("")).unwrap().status();
+        let mut answers = health.clone().watch(&about(""), pending());
         let mut next = || answers.next().now_or_never().map(|answer| answer.unwrap().unwrap().status());
         assert_eq!((now(), next(), next()), (Serving::Yes, Some(Serving::Yes), None));
         running.send_replace(2);
@@ -210,15 +176,14 @@ mod tests {
     #[test]
     fn only_the_empty_name_is_known() {
         // Field 1, varint 1.
-        assert_eq!(good().check(&about("")).unwrap().into_inner().encode_to_vec(), [8, 1]);
+        assert_eq!(good().check(&about("")).unwrap().encode_to_vec(), [8, 1]);
         let refusal = good().check(&about("etcdserverpb.KV")).unwrap_err();
         assert_eq!((refusal.code(), refusal.message()), (Code::NotFound, "unknown service"));
     }
 
     #[test]
     fn a_list_has_the_empty_name() {
-        let list =
-            List(good()).call(Request::new(ListRequest {})).now_or_never().unwrap().unwrap().into_inner();
+        let list = good().list(ListRequest {});
         assert_eq!(list.statuses[""].status(), Serving::Yes);
         assert_eq!(list.statuses.len(), 1);
     }
@@ -226,7 +191,7 @@ mod tests {
     #[test]
     fn a_watch_begins_with_the_state_and_stays_open() {
         for (service, status) in [("", Serving::Yes), ("other", Serving::UnknownService)] {
-            let mut answers = good().answers(&about(service), pending());
+            let mut answers = good().watch(&about(service), pending());
             assert_eq!(answers.next().now_or_never().unwrap().unwrap().unwrap().status(), status);
             assert!(answers.next().now_or_never().is_none(), "{service}: nothing new");
         }
@@ -234,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_watch_ends_with_the_member() {
-        let mut answers = good().answers(&about(""), ready(()));
+        let mut answers = good().watch(&about(""), ready(()));
         assert!(answers.next().now_or_never().unwrap().unwrap().is_ok());
         let end = answers.next().now_or_never().unwrap().unwrap().unwrap_err();
         assert_eq!(end.message(), "etcdserver: server stopped");

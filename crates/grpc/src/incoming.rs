@@ -8,17 +8,18 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use admission::{Overloaded, Permit, Resource, StreamBuffer};
+use api::Method;
 use bytes::Bytes;
+use http::Extensions;
 use http_body::{Body as _, Frame};
-use http_body_util::Either;
 use hyper::body::Incoming;
 use ports::http_limits::STREAM_WINDOW;
 use server::Member;
+use service::Call;
+use service::flow::{self, Flow, RequestMemory};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
-use tonic::body::Body;
 
-use crate::flow::{Flow, overloaded};
 use crate::segments::PREFIX;
 
 /// A request of at most so many bytes needs no reservation.
@@ -30,19 +31,15 @@ const COPIES: usize = 3;
 /// How long an admitted request may take to arrive while others wait for its memory.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The memory of a long request, as an extension of the request. A write keeps it until it is applied.
-#[derive(Clone)]
-pub struct RequestMemory(pub Arc<parking_lot::Mutex<Permit>>);
-
 type Error = Box<dyn std::error::Error + Send + Sync>;
 type Next = Option<Result<Frame<Bytes>, Error>>;
 
-/// The body of any request. It is one type, since the code of some fifty methods is compiled for each.
+/// The body of a gRPC request.
 pub(crate) struct RequestBody {
     /// The first bytes, and what followed them if that was no data.
     head: Bytes,
     after_head: Option<Box<Next>>,
-    rest: Either<Incoming, Body>,
+    rest: Incoming,
     timeout: Option<(Pin<Box<Sleep>>, Flow)>,
     stream: Option<Box<Messages>>,
 }
@@ -78,14 +75,18 @@ impl Messages {
 }
 
 impl RequestBody {
-    pub(crate) fn new(rest: Either<Incoming, Body>) -> RequestBody {
+    pub(crate) fn new(rest: Incoming) -> RequestBody {
         RequestBody { head: Bytes::new(), after_head: None, rest, timeout: None, stream: None }
     }
 
     /// The length of the first message, which is `limit` for a compressed one. None if there is no message.
     async fn message_length(&mut self, limit: usize) -> Option<usize> {
         while self.head.len() < PREFIX {
-            match std::future::poll_fn(|context| Pin::new(&mut self.rest).poll_frame(context)).await {
+            match std::future::poll_fn(|context| {
+                Pin::new(&mut self.rest).poll_frame(context).map_err(Error::from)
+            })
+            .await
+            {
                 Some(Ok(frame)) if frame.is_data() => {
                     let data = frame.into_data().ok()?;
                     self.head =
@@ -105,43 +106,25 @@ impl RequestBody {
 /// Waits until there is memory for the one message of a request, of at most `limit` bytes. Hold the permit until the request
 /// is executed.
 async fn admit_one(
-    member: &Member,
-    request: &mut http::Request<RequestBody>,
+    flow: impl FnOnce() -> Flow,
+    body: &mut RequestBody,
     limit: usize,
 ) -> Result<Permit, Status> {
-    // The JSON gateway has reserved the memory before it read the request.
-    if matches!(request.body().rest, Either::Right(_)) {
-        return Ok(Permit::default());
-    }
     // tonic refuses a message that is missing or too long, without reading it.
-    let Some(length) =
-        request.body_mut().message_length(limit).await.filter(|length| (SHORT..=limit).contains(length))
+    let Some(length) = body.message_length(limit).await.filter(|length| (SHORT..=limit).contains(length))
     else {
         return Ok(Permit::default());
     };
-    let flow = Flow::of(member, request.extensions(), b"");
-    let reserve = flow.reserve(Resource::Requests, COPIES * length, length.min(STREAM_WINDOW as usize));
-    let permit = Box::pin(reserve).await?;
-    if request.body().head.len() < PREFIX + length {
-        request.body_mut().timeout = Some((Box::pin(sleep(SEND_TIMEOUT)), flow));
+    let (flow, queued) = (flow(), length.min(STREAM_WINDOW as usize));
+    let permit = Box::pin(flow.reserve(Resource::Requests, COPIES * length, queued)).await?;
+    if body.head.len() < PREFIX + length {
+        body.timeout = Some((Box::pin(sleep(SEND_TIMEOUT)), flow));
     }
     Ok(permit)
 }
 
-/// Reserves the memory of a request that may wait for days, such as a campaign. It must not delay other requests meanwhile, so
-/// it counts like a stream. Hold the buffer until the call ends.
-async fn admit_waiting(
-    member: &Member,
-    request: &mut http::Request<RequestBody>,
-    limit: usize,
-) -> Result<StreamBuffer, Status> {
-    let mut buffer = StreamBuffer::new(member.memory().budget(), request.extensions().get());
-    let length = request.body_mut().message_length(limit).await.filter(|&length| length <= limit);
-    buffer.fit(length.unwrap_or(0)).map_err(overloaded)?;
-    if let Some(RequestMemory(of_gateway)) = request.extensions_mut().remove() {
-        *of_gateway.lock() = Permit::default();
-    }
-    Ok(buffer)
+fn overloaded(refusal: Overloaded) -> Status {
+    flow::overloaded(refusal).into()
 }
 
 /// What a call holds until it is executed.
@@ -152,45 +135,78 @@ pub(crate) struct Admitted {
     _buffer: Option<Box<StreamBuffer>>,
 }
 
-/// Reserves the memory for the requests of a call of `method`, each of at most `limit` bytes.
+fn stream_buffer(member: &Member, extensions: &Extensions) -> StreamBuffer {
+    StreamBuffer::new(member.memory().budget(), extensions.get())
+}
+
+/// Whether a request may wait for days. It must not delay other requests meanwhile, so it counts like a stream.
+fn waits_long(method: Method) -> bool {
+    matches!(method, Method::Lock | Method::Campaign)
+}
+
+fn admit_waiting(member: &Member, extensions: &Extensions, length: usize) -> Result<Admitted, Status> {
+    let mut buffer = stream_buffer(member, extensions);
+    buffer.fit(length).map_err(overloaded)?;
+    Ok(Admitted { _buffer: Some(Box::new(buffer)), ..Admitted::default() })
+}
+
+/// Reserves the memory for the only request of a gRPC call, of at most `limit` bytes.
 pub(crate) async fn admit(
     member: &Member,
-    method: &str,
-    request: &mut http::Request<RequestBody>,
+    call: &mut Call,
+    extensions: &Extensions,
+    body: &mut RequestBody,
     limit: usize,
 ) -> Result<Admitted, Status> {
-    let mut admitted = Admitted::default();
-    match method {
-        "Watch" | "LeaseKeepAlive" => admit_stream(member, request, limit, method == "Watch")?,
-        "Lock" | "Campaign" => {
-            admitted._buffer = Some(Box::new(Box::pin(admit_waiting(member, request, limit)).await?))
-        }
-        _ => match admit_one(member, request, limit).await? {
-            permit if permit.is_shared() => {
-                let memory = RequestMemory(Arc::new(permit.into()));
-                request.extensions_mut().insert(memory.clone());
-                admitted._memory = Some(memory);
-            }
-            permit => admitted._allowance = permit,
-        },
+    if waits_long(call.method) {
+        let length = body.message_length(limit).await.filter(|&length| length <= limit);
+        return admit_waiting(member, extensions, length.unwrap_or(0));
+    }
+    let permit = admit_one(|| Flow::of(member, call, b""), body, limit).await?;
+    if !permit.is_shared() {
+        return Ok(Admitted { _allowance: permit, ..Admitted::default() });
+    }
+    Ok(hold(call, Some(RequestMemory(Arc::new(permit.into())))))
+}
+
+/// Holds the memory of a long request. Only a write gets it as a part of its call, since a stream keeps its call until it ends.
+fn hold(call: &mut Call, memory: Option<RequestMemory>) -> Admitted {
+    if matches!(call.method, Method::Put | Method::DeleteRange | Method::Txn) {
+        call.memory.clone_from(&memory);
+    }
+    Admitted { _memory: memory, ..Admitted::default() }
+}
+
+/// Takes over the memory that the JSON gateway has reserved before it read a request of `length` bytes.
+pub(crate) fn admit_received(
+    member: &Member,
+    call: &mut Call,
+    extensions: &mut Extensions,
+    length: usize,
+) -> Result<Admitted, Status> {
+    let memory = extensions.remove::<RequestMemory>();
+    if !waits_long(call.method) {
+        return Ok(hold(call, memory));
+    }
+    let admitted = admit_waiting(member, extensions, length)?;
+    if let Some(RequestMemory(of_gateway)) = memory {
+        *of_gateway.lock() = Permit::default();
     }
     Ok(admitted)
 }
 
-/// Makes a stream of requests reserve its buffer, for messages of at most `limit` bytes. A watch stream also reserves its own
+/// Makes a stream of gRPC requests reserve its buffer, for messages of at most `limit` bytes. A watch stream also reserves its own
 /// memory; lease renewals are never refused for that.
-fn admit_stream(
+pub(crate) fn admit_stream(
     member: &Member,
-    request: &mut http::Request<RequestBody>,
+    method: Method,
+    extensions: &Extensions,
+    body: &mut RequestBody,
     limit: usize,
-    is_watch: bool,
 ) -> Result<(), Status> {
-    // The JSON gateway has a buffer of its own.
-    if matches!(request.body().rest, Either::Left(_)) {
-        let buffer = StreamBuffer::new(member.memory().budget(), request.extensions().get());
-        let buffer = if is_watch { buffer.with_stream().map_err(overloaded)? } else { buffer };
-        request.body_mut().stream = Some(Box::new(Messages { buffer, limit, prefix: Vec::new(), left: 0 }));
-    }
+    let buffer = stream_buffer(member, extensions);
+    let buffer = if method == Method::Watch { buffer.with_stream().map_err(overloaded)? } else { buffer };
+    body.stream = Some(Box::new(Messages { buffer, limit, prefix: Vec::new(), left: 0 }));
     Ok(())
 }
 
@@ -205,7 +221,7 @@ impl http_body::Body for RequestBody {
         if let Some(next) = self.after_head.take() {
             return Poll::Ready(*next);
         }
-        let next = Pin::new(&mut self.rest).poll_frame(context);
+        let next = Pin::new(&mut self.rest).poll_frame(context).map_err(Error::from);
         if let (Poll::Ready(Some(Ok(frame))), Some(messages)) = (&next, &mut self.stream)
             && let Some(Err(refusal)) = frame.data_ref().map(|data| messages.pass(data))
         {

@@ -34,12 +34,12 @@ use api::error::Error as Etcd;
 use bytes::Bytes;
 use mvcc::{DifferencesQuery, KeyRange, Record, SearchQuery, Sizes, UsageQuery, VersionsQuery};
 use server::Member;
+use service::access::{LongCall, Right};
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use crate::access::{LongCall, Right};
-use crate::facts::Observers;
-use crate::{Answer, status};
+use crate::record::Observers;
+use crate::{Answer, access, status};
 
 pub(crate) use cluster::report_to_peers;
 
@@ -185,7 +185,8 @@ impl Inspect for InspectService {
 
     async fn diff(&self, request: Request<DiffRequest>) -> Answer<Self::DiffStream> {
         let member = Arc::clone(&self.member);
-        let caller = LongCall::of(&member, request.extensions(), Right::Root)?;
+        let caller =
+            LongCall::of(&*member, access::call(request.extensions()), Right::Root).map_err(status::of)?;
         let request = request.into_inner();
         if request.key.is_empty() {
             return Err(status::etcd(Etcd::EmptyKey));
@@ -266,7 +267,7 @@ struct Differing {
 
 impl Differing {
     async fn answer(&mut self, query: DifferencesQuery) -> Result<DiffResponse, Status> {
-        self.caller.check_again(&self.member)?;
+        self.caller.check_again(&*self.member).map_err(status::of)?;
         let store = self.member.store().clone();
         let (query, found) = apart(move || {
             let found = store.differences(&query);

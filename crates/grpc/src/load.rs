@@ -22,9 +22,9 @@ use std::ops::AddAssign;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use api::Method;
 use parking_lot::Mutex;
-use ports::calls::METHODS;
-use server::{KeyOperation, OperationKind};
+use service::operations::{KeyOperation, OperationKind};
 
 pub(crate) use curves::Point;
 use curves::{Curves, Times};
@@ -82,7 +82,7 @@ impl AddAssign for Counts {
 /// Who does it, and by which method.
 #[derive(Clone, Copy)]
 pub(crate) struct Who<'a> {
-    /// The method's place in [`METHODS`].
+    /// The method's index in [`Method::ALL`].
     pub(crate) number: usize,
     /// None on a Unix socket.
     pub(crate) address: Option<IpAddr>,
@@ -338,8 +338,8 @@ pub(crate) fn shown(by: By, name: &[u8]) -> String {
     match (by, name) {
         (By::Folder | By::User | By::Key, name) => text(name),
         (By::Method, &[number, ..]) => {
-            let method = METHODS.get(usize::from(number));
-            method.map(|(service, method, _)| format!("{service}/{method}")).unwrap_or_default()
+            let method = Method::ALL.get(usize::from(number));
+            method.map(|method| method.path()[1..].to_owned()).unwrap_or_default()
         }
         (By::Client, &[4, a, b, c, d, ref agent @ ..]) => {
             format!("{} {}", IpAddr::from([a, b, c, d]), text(agent)).trim_end().to_owned()
@@ -384,7 +384,7 @@ mod tests {
     fn calls_are_added_up_by_each_name() {
         let load = Load::new(2);
         let who = |user, address: Option<[u8; 4]>| Who {
-            number: 2,
+            number: Method::Put as usize,
             address: address.map(IpAddr::from),
             agent: b"etcdctl",
             user,

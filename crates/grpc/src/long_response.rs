@@ -8,19 +8,13 @@ use bytes::Bytes;
 use futures_util::{Stream, stream};
 use mvcc::RecordList;
 use server::Member;
+use service::flow::{Flow, PART, window};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::flow::Flow;
 use crate::outgoing::{self, LIST_TIMEOUT, PIECE, Window, Windows};
 use crate::segments::{self, Segments};
 use crate::status;
-
-/// The bytes that are read at a time.
-const PART: usize = 256 << 10;
-
-/// The bytes of parts that are being read or wait in HTTP/2's buffer, if no record is long.
-const WINDOW: usize = 4 * PART;
 
 /// If the budget has no room for its window, a modest list is sent within the allowance of its connection, in parts of this
 /// size. So it does not wait for slow readers. Its list occupies as much at most, and no record is longer than a piece.
@@ -35,11 +29,6 @@ const MAX_AT_ONCE: usize = 64 << 20;
 
 /// Reading so many bytes takes about as long as visiting one key.
 const BYTES_PER_KEY: usize = 100;
-
-/// The memory that sending `bytes` occupies at a time, if the longest record has `record` bytes.
-pub(crate) fn window(bytes: usize, record: usize) -> usize {
-    bytes.min(WINDOW + 2 * record)
-}
 
 /// Encodes a long message on another thread, and returns the body that sends it. `permit` has the memory for both.
 pub(crate) async fn encoded(
@@ -59,7 +48,7 @@ pub(crate) async fn encoded(
         Ok::<_, Status>((Bytes::from(framed), permit))
     };
     let flow = flow.started();
-    let (framed, permit) = flow.read(keys, encode).await??;
+    let (framed, permit) = flow.read(keys, encode).await.map_err(status::of)??;
     Ok(outgoing::watched(member, flow.connection().clone(), |windows| {
         let window = windows.open(permit, LIST_TIMEOUT);
         let rest = window.charge(framed);
@@ -209,7 +198,7 @@ impl Sender {
             let part = segments.read(bytes);
             (segments, part, began.elapsed())
         };
-        let (segments, part, took) = self.flow.read(bytes / BYTES_PER_KEY, read).await?;
+        let (segments, part, took) = self.flow.read(bytes / BYTES_PER_KEY, read).await.map_err(status::of)?;
         self.segments = segments;
         self.took += took;
         if let Some(on_read) = self.on_read.take_if(|_| self.segments.length() == 0) {

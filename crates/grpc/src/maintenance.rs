@@ -5,7 +5,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::downgrade_request::DowngradeAction;
 use api::etcdserverpb::maintenance_server::Maintenance;
 use api::etcdserverpb::{
@@ -13,17 +12,14 @@ use api::etcdserverpb::{
     DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
     MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
 };
-use apply::Body;
-use apply::permission::Need;
-use ports::calls::deadline;
 use server::{ETCD_VERSION, Member, Piece};
+use service::access::{LongCall, Right};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use crate::access::{LongCall, Right};
-use crate::{Answer, access, facts, propose, status};
+use crate::{Answer, access, status};
 
 /// The size in bytes below which a store is rewritten in a few seconds.
 const SMALL_STORE: u64 = 512 << 20;
@@ -43,19 +39,8 @@ async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
 impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Answer<AlarmResponse> {
         let (_, extensions, request) = request.into_parts();
-        let only_read = request.action == AlarmAction::Get as i32;
-        facts::note(&extensions, |learned| learned.only_read = only_read);
-        if !only_read {
-            let caller = access::caller(&self.member, &extensions)?;
-            self.member.allow(&caller, &[Need::Root]).map_err(status::auth)?;
-        }
-        match propose(&self.member, &extensions, request).await? {
-            (header, Body::Alarm(mut response)) => {
-                response.header = Some(header);
-                Ok(Response::new(response))
-            }
-            (_, other) => Err(crate::unexpected(&other)),
-        }
+        let response = service::cluster::alarm(&*self.member, access::call(&extensions), request).await;
+        response.map(Response::new).map_err(status::of)
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Answer<StatusResponse> {
@@ -98,7 +83,8 @@ impl Maintenance for MaintenanceService {
 
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Answer<DefragmentResponse> {
         let member = Arc::clone(&self.member);
-        let patience = deadline::of(request.metadata().as_ref())?;
+        let patience =
+            access::call(request.extensions()).deadline.map(|deadline| deadline.saturating_sub(member.now()));
         let is_small = member.backend().size() < SMALL_STORE;
         let work = move || {
             let started = Instant::now();
@@ -170,21 +156,18 @@ impl Maintenance for MaintenanceService {
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Answer<Self::SnapshotStream> {
         let member = Arc::clone(&self.member);
-        let mut caller = LongCall::of(&member, request.extensions(), Right::Root)?;
-        let facts = facts::of(request.extensions()).cloned();
+        let call = access::call(request.extensions()).clone();
+        let mut caller = LongCall::of(&*member, &call, Right::Root).map_err(status::of)?;
         let pieces = member.backup().map_err(|error| {
             if matches!(error, server::BackupError::TooMany) {
-                crate::flow::Flow::of(&member, request.extensions(), b"")
-                    .count_refusal(admission::Resource::Reads);
+                service::flow::Flow::of(&*member, &call, b"").count_refusal(admission::Resource::Reads);
             }
             status::backup(error)
         })?;
         let responses = ReceiverStream::new(pieces).map(move |piece| {
-            caller.check_again(&member)?;
+            caller.check_again(&*member).map_err(status::of)?;
             let Piece { bytes, remaining, version } = piece.map_err(status::backup)?;
-            if let Some(facts) = &facts {
-                facts.note(|learned| learned.bytes += bytes.len());
-            }
+            call.record(|details| details.bytes += bytes.len());
             Ok(SnapshotResponse { header: None, remaining_bytes: remaining, blob: bytes, version })
         });
         Ok(Response::new(Box::pin(responses)))
@@ -192,16 +175,17 @@ impl Maintenance for MaintenanceService {
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<MoveLeaderResponse> {
         let (_, extensions, MoveLeaderRequest { target_id }) = request.into_parts();
-        facts::note(&extensions, |learned| learned.request = format!("move_leader:<targetID:{target_id:x}>"));
+        access::call(&extensions)
+            .record(|details| details.request = format!("move_leader:<targetID:{target_id:x}>"));
         self.member.move_leader(target_id).await.map_err(status::server)?;
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
     async fn downgrade(&self, request: Request<DowngradeRequest>) -> Answer<DowngradeResponse> {
         let (_, extensions, DowngradeRequest { action, version }) = request.into_parts();
-        facts::note(&extensions, |learned| {
-            learned.only_read = action == DowngradeAction::Validate as i32;
-            learned.request = format!("downgrade:<action:{action} version:{version}>");
+        access::call(&extensions).record(|details| {
+            details.only_read = action == DowngradeAction::Validate as i32;
+            details.request = format!("downgrade:<action:{action} version:{version}>");
         });
         let outcome = match DowngradeAction::try_from(action) {
             Ok(DowngradeAction::Validate) => self.member.validate_downgrade(&version).await,

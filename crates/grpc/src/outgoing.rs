@@ -1,7 +1,7 @@
 //! Response bodies whose memory is reserved until it is written to the socket.
 //!
 //! tonic encodes a whole message before it sends the first byte, and knows no budget. So a long response is a stream of
-//! encoded pieces, which replaces the body that tonic makes ([`replace`], [`attach`]). Each piece owns a part of a
+//! encoded pieces. Each piece owns a part of a
 //! reservation, which HTTP/2 releases by dropping the piece.
 //!
 //! hyper does not poll a body while its client does not read. So a task watches each [`Window`], and frees the memory of a
@@ -27,8 +27,8 @@ use http_body_util::StreamBody;
 use parking_lot::Mutex;
 use server::Member;
 use tokio::task::AbortHandle;
+use tonic::Status;
 use tonic::body::Body;
-use tonic::{Response, Status};
 
 /// The bytes of a piece: few enough to be in the processor's caches when the system copies them.
 pub(crate) const PIECE: usize = 64 << 10;
@@ -55,29 +55,10 @@ pub(crate) fn body(pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 's
     Body::new(StreamBody::new(frames.fuse()))
 }
 
-fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
+pub(crate) fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
     let mut trailers = HeaderMap::new();
     status.add_header(&mut trailers)?;
     Ok(Frame::trailers(trailers))
-}
-
-/// The body that is to replace the one that tonic makes of a response.
-#[derive(Clone)]
-struct Replacement(Arc<Mutex<Body>>);
-
-/// Makes `body` the body of a response, in place of its message, once it passes [`attach`].
-pub(crate) fn replace<M>(message: M, body: Body) -> Response<M> {
-    let mut response = Response::new(message);
-    response.extensions_mut().insert(Replacement(Arc::new(Mutex::new(body))));
-    response
-}
-
-/// Carries out [`replace`].
-pub(crate) fn attach(mut response: http::Response<Body>) -> http::Response<Body> {
-    match response.extensions_mut().remove::<Replacement>() {
-        Some(Replacement(body)) => response.map(|_| std::mem::take(&mut *body.lock())),
-        None => response,
-    }
 }
 
 /// Bytes that keep a reservation as long as any part of them exists.

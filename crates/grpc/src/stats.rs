@@ -1,18 +1,11 @@
-//! What the log says about a slow call besides its time. Services attach it to the answer, if the call is slow already or the
+//! What the log says about a slow call besides its time. `record` keeps it if the call is slow already or the
 //! log has the level debug.
-
-use std::time::{Duration, Instant};
 
 use api::etcdserverpb::{InternalRaftRequest, RangeRequest, TxnRequest};
 use api::loggable;
 use apply::Body;
 use ports::calls::{Stats, length};
 use prost::Message as _;
-
-/// Whether the log may need the statistics of a call that began then.
-pub(crate) fn are_needed(began: Instant, slow: Duration) -> bool {
-    tracing::enabled!(tracing::Level::DEBUG) || began.elapsed() > slow
-}
 
 /// Those of an entry of the log. None for requests that etcd does not count.
 pub(crate) fn of_entry(data: &[u8], answer: Option<&Body>) -> Option<Stats> {

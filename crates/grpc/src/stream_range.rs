@@ -1,21 +1,20 @@
 //! RangeStream: a long list in chunks, all of one revision.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use api::etcdserverpb::RangeRequest;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::TryStreamExt as _;
 use mvcc::Selected;
 use server::Member;
+use service::Call;
+use service::access::LongCall;
+use service::flow::Flow;
+use service::range::{self, Selection};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::access::LongCall;
-use crate::facts::Facts;
-use crate::flow::Flow;
 use crate::long_response::LongResponse;
-use crate::range::{self, Found};
 use crate::segments::Segments;
 use crate::{outgoing, status};
 
@@ -29,7 +28,7 @@ const FIRST_CHUNK: i64 = 10;
 struct Progress {
     member: Arc<Member>,
     caller: LongCall,
-    facts: Option<Facts>,
+    call: Call,
     flow: Flow,
     request: RangeRequest,
     limit: i64,
@@ -39,20 +38,15 @@ struct Progress {
 }
 
 /// The chunks of a checked request. Only the last one has the header, `more` and the count.
-pub(crate) fn chunks(
-    member: Arc<Member>,
-    caller: LongCall,
-    facts: Option<Facts>,
-    mut request: RangeRequest,
-) -> Body {
+pub(crate) fn chunks(member: Arc<Member>, caller: LongCall, call: Call, mut request: RangeRequest) -> Body {
     let limit = if request.limit == 0 { i64::MAX } else { request.limit };
     request.limit = FIRST_CHUNK.min(limit);
-    let flow = Flow::of_facts(&member, facts.as_ref(), &request.key);
+    let flow = Flow::of(&*member, &call, &request.key);
     let connection = flow.connection().clone();
     let progress = Progress {
         member: Arc::clone(&member),
         caller,
-        facts,
+        call,
         flow,
         request,
         limit,
@@ -70,9 +64,9 @@ pub(crate) fn chunks(
 
 impl Progress {
     async fn next(&mut self) -> Result<LongResponse, Status> {
-        let found =
-            range::select(&self.member, &self.request, || self.flow.clone(), &mut Instant::now()).await?;
-        let Found { selected: mut chunk, permit } = found;
+        let (member, flow) = (&*self.member, &self.flow);
+        let selection = range::select(member, &self.request, || flow.clone(), &mut member.now()).await;
+        let Selection { selected: mut chunk, permit } = selection.map_err(status::of)?;
         if self.revision == 0 {
             // Later chunks have the revision of the first.
             self.revision = chunk.revision;
@@ -80,7 +74,7 @@ impl Progress {
                 self.request.revision = self.revision;
             }
         }
-        self.caller.check_again(&self.member)?;
+        self.caller.check_again(member).map_err(status::of)?;
         let target = self.member.config().max_request_bytes;
         if shorten(&mut chunk, target) {
             self.request.limit = chunk.records.len() as i64;
@@ -102,9 +96,7 @@ impl Progress {
         let header = self.done.then(|| self.member.header(self.revision));
         let message = Segments::of(&range::long_body(chunk, header));
         let size = message.length();
-        if let Some(facts) = &self.facts {
-            facts.note(|learned| learned.bytes += size);
-        }
+        self.call.record(|details| details.bytes += size);
         self.request.limit = adjusted(self.request.limit, size, target).min(self.limit - self.sent).max(1);
         let flow = self.flow.clone();
         self.flow = flow.clone().started();

@@ -11,10 +11,10 @@ use api::etcdserverpb::{InternalRaftRequest, RangeRequest, TxnRequest};
 use http::HeaderMap;
 use prost::Message as _;
 use server::Member;
+use service::RequestEvent;
 use tokio::sync::mpsc::{Sender, channel};
 
 use crate::otlp::{self, Event, KeyValue, Span, SpanStatus, attribute};
-use crate::slow::{self, Clock};
 use ports::calls::length;
 
 /// Spans that wait to be sent at most; more are dropped (the number of Go's exporter).
@@ -65,7 +65,15 @@ impl Tracer {
         };
         let (began, at) = (Instant::now(), SystemTime::now());
         let name = path.trim_start_matches('/').to_owned();
-        Some(Trace(Arc::new(Call { tracer: self.clone(), trace, parent, span: random(), name, began, at })))
+        Some(Trace(Arc::new(TracedCall {
+            tracer: self.clone(),
+            trace,
+            parent,
+            span: random(),
+            name,
+            began,
+            at,
+        })))
     }
 }
 
@@ -76,9 +84,9 @@ fn threshold(per_million: u32) -> u64 {
 
 /// A call that is traced.
 #[derive(Clone)]
-pub(crate) struct Trace(Arc<Call>);
+pub(crate) struct Trace(Arc<TracedCall>);
 
-struct Call {
+struct TracedCall {
     tracer: Tracer,
     trace: u128,
     /// 0 if there is none.
@@ -139,36 +147,44 @@ fn txn(request: &TxnRequest, read_only: bool) -> Vec<KeyValue> {
     ]
 }
 
+/// The attributes of a range.
+fn range(request: &RangeRequest) -> Vec<KeyValue> {
+    vec![
+        attribute("range_begin", text(&request.key)),
+        attribute("range_end", text(&request.range_end)),
+        attribute("rev", request.revision),
+        attribute("limit", request.limit),
+        attribute("count_only", request.count_only),
+        attribute("keys_only", request.keys_only),
+    ]
+}
+
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 impl Trace {
-    /// Adds the span of a range.
-    pub(crate) fn range(&self, request: &RangeRequest, clock: &Clock, error: Option<&str>) {
-        let attributes = vec![
-            attribute("range_begin", text(&request.key)),
-            attribute("range_end", text(&request.range_end)),
-            attribute("rev", request.revision),
-            attribute("limit", request.limit),
-            attribute("count_only", request.count_only),
-            attribute("keys_only", request.keys_only),
-        ];
-        let events =
-            [(slow::AGREED, clock.agreed), (slow::PERMITTED, clock.permitted), (slow::READ, clock.read)];
-        self.part("range", clock.began, attributes, &events, error);
-    }
-
-    /// Adds the span of a read-only transaction. The moments are its beginning and the ends of the read round and of the
-    /// permission check.
-    pub(crate) fn txn(&self, request: &TxnRequest, times: [Instant; 3], error: Option<&str>) {
-        let [began, agreed, permitted] = times;
-        let events = [(slow::AGREED, agreed), (slow::PERMITTED, permitted), (slow::READ, Instant::now())];
-        self.part("txn", began, txn(request, true), &events, error);
+    /// Adds the span of a step. `epoch` is time zero of the member's clock.
+    pub(crate) fn add_step(&self, event: &RequestEvent<'_>, epoch: Instant) {
+        let (name, attributes, steps, error) = match *event {
+            RequestEvent::Range { request, steps, outcome } => {
+                ("range", range(request), steps, outcome.err())
+            }
+            RequestEvent::ReadTxn { request, steps, outcome } => {
+                ("txn", txn(request, true), steps, outcome.err())
+            }
+            RequestEvent::Executed { entry, began, reply, .. } => {
+                return self.entry(entry, epoch + began, reply.err().map(ToString::to_string).as_deref());
+            }
+            _ => return,
+        };
+        let ends = [steps.agreed, steps.permitted, steps.read].map(|end| epoch + end);
+        let events: Vec<_> = server::READ_STEPS.into_iter().zip(ends).collect();
+        self.part(name, epoch + steps.began, attributes, &events, error.map(ToString::to_string).as_deref());
     }
 
     /// Adds the span of a request that was proposed.
-    pub(crate) fn entry(&self, data: &[u8], began: Instant, error: Option<&str>) {
+    fn entry(&self, data: &[u8], began: Instant, error: Option<&str>) {
         let Ok(request) = InternalRaftRequest::decode(data) else { return };
         let (name, attributes) = if let Some(put) = &request.put {
             ("put", vec![attribute("key", text(&put.key)), attribute("lease", put.lease)])
@@ -192,7 +208,7 @@ impl Trace {
     }
 }
 
-impl Call {
+impl TracedCall {
     fn nanos(&self, at: Instant) -> u64 {
         let since = at.saturating_duration_since(self.began);
         let at = self.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO) + since;

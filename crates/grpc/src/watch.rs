@@ -5,18 +5,19 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use ::watch::{Frame, Hub, LongRevision, StreamId, WatchRequest as Create};
+use ::watch::{Frame, Hub, LongRevision, StreamId};
 use api::error::Error as Etcd;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use auth::Identity;
-use server::{Credentials, Member, WatchStream};
+use futures_util::stream::BoxStream;
+use server::{Member, WatchStream};
+use service::Call;
+use service::flow::Flow;
 use tokio_stream::Stream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
-use crate::facts::Facts;
-use crate::flow::Flow;
 use crate::load::{self, Counts};
+use crate::record::CallRecord;
 use crate::status;
 use ports::calls::{self, Messages};
 
@@ -27,13 +28,13 @@ const MESSAGES_PER_TURN: usize = 256;
 /// the next frame is sent. So no requests are read from a client that does not read its answers.
 pub(crate) struct WatchFrames {
     member: Arc<Member>,
-    credentials: Credentials,
-    facts: Option<Facts>,
+    call: Call,
+    record: Arc<CallRecord>,
     /// The folder of all keys that are watched; empty if there are several. None before the first watcher.
     folder: Option<Box<[u8]>>,
     /// Events that were sent and are not counted yet, and their bytes.
     uncounted: Counts,
-    requests: Option<Streaming<WatchRequest>>,
+    requests: Option<BoxStream<'static, Result<WatchRequest, Status>>>,
     watchers: WatchStream,
     /// The memory of the watchers.
     memory: admission::Permit,
@@ -70,9 +71,9 @@ impl Kind {
 /// Opens a stream on the calling runtime thread.
 pub(crate) fn frames(
     member: Arc<Member>,
-    credentials: Credentials,
-    facts: Option<Facts>,
-    requests: Streaming<WatchRequest>,
+    call: Call,
+    record: Arc<CallRecord>,
+    requests: BoxStream<'static, Result<WatchRequest, Status>>,
     messages: Messages,
 ) -> WatchFrames {
     let watchers = WatchStream::open(Arc::clone(&member));
@@ -80,8 +81,8 @@ pub(crate) fn frames(
         watchers,
         cut: member.config().switches.as_ref().map(|dev| dev.register_watch()),
         member,
-        credentials,
-        facts,
+        call,
+        record,
         folder: None,
         uncounted: Counts::default(),
         requests: Some(requests),
@@ -106,7 +107,7 @@ pub(crate) enum Next {
 impl WatchFrames {
     /// The stream in the memory budget.
     pub(crate) fn flow(&self) -> Flow {
-        Flow::of_facts(&self.member, self.facts.as_ref(), b"").started()
+        Flow::of(&*self.member, &self.call, b"").started()
     }
 
     /// Calls `f` with the watchers of this thread, and the id of this stream.
@@ -165,49 +166,35 @@ impl WatchFrames {
     /// Counts the events that were sent since the last time.
     fn count(&mut self) {
         let counts = std::mem::take(&mut self.uncounted);
-        if let Some(facts) = self.facts.as_ref().filter(|_| counts.events > 0) {
-            facts.count(Some(self.folder.as_deref().unwrap_or_default()), counts);
+        if counts.events > 0 {
+            self.record.count(Some(self.folder.as_deref().unwrap_or_default()), counts);
         }
     }
 
     /// Notes a new watcher.
-    fn created(&mut self, create: &WatchCreateRequest, user: Option<String>, refusal: Option<&str>) {
+    fn created(&mut self, create: &WatchCreateRequest, refusal: Option<&str>) {
         let folder = load::folder(&create.key);
         match &mut self.folder {
             Some(known) if **known != *folder => *known = Box::default(),
             Some(_) => {}
             none => *none = Some(folder.into()),
         }
-        if let Some(facts) = &self.facts {
-            facts.note(|learned| learned.user = user.unwrap_or_default());
-            facts.watcher(create, refusal);
-        }
-    }
-
-    /// Reserves the memory of the stream's watchers, and `more`. False if there is no room.
-    fn hold_watchers(&mut self, more: usize) -> bool {
-        let bytes = self.watchers.with(|hub, stream, _| hub.watcher_bytes(stream));
-        self.flow().hold_watchers(&mut self.memory, bytes + more)
+        self.record.watcher(create, refusal);
     }
 
     fn handle(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                let identity = self.member.identify(&self.credentials);
-                let user = identity.as_ref().ok().map(|identity| identity.user().to_owned());
-                let request = Create::from_message(&create);
-                let refusal = refusal(&self.watchers, identity, &create).or_else(|| {
-                    (!self.hold_watchers(request.memory())).then(|| Etcd::RequestTooManyRequests.to_string())
-                });
-                self.created(&create, user, refusal.as_deref());
-                self.watchers.with(|hub, stream, revision| match refusal {
-                    Some(reason) => hub.refuse(stream, &reason, revision),
-                    None => hub.create(stream, request, revision),
-                });
+                let identity = service::access::identify(&*self.member, &self.call);
+                let (flow, memory) = (self.flow(), &mut self.memory);
+                let reserve = |bytes| flow.hold_watchers(memory, bytes);
+                let refusal = service::watches::create(&self.watchers, identity, &create, reserve);
+                self.created(&create, refusal.as_deref());
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 self.watchers.with(|hub, stream, revision| hub.cancel(stream, cancel.watch_id, revision));
-                self.hold_watchers(0);
+                let bytes = self.watchers.with(|hub, stream, _| hub.watcher_bytes(stream));
+                self.flow().hold_watchers(&mut self.memory, bytes);
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.watchers.with(|hub, stream, revision| hub.request_progress(stream, revision));
@@ -215,44 +202,6 @@ impl WatchFrames {
             // etcd ignores unknown requests.
             None => {}
         }
-    }
-}
-
-/// Why a watcher may not be created, as the client reads it. Each watcher is checked by the credentials with which its stream
-/// was opened, and by the current users and roles; it ends when these no longer permit it.
-pub(crate) fn refusal(
-    watchers: &WatchStream,
-    identity: Result<Identity, auth::Error>,
-    create: &WatchCreateRequest,
-) -> Option<String> {
-    // A negative revision is refused by the hub, whatever the permissions.
-    if create.start_revision < 0 {
-        return None;
-    }
-    let refusal = match identity {
-        Err(error) => error,
-        Ok(identity) => {
-            let is_nobody = identity.is_nobody();
-            let key: &[u8] = if create.key.is_empty() { b"\0" } else { &create.key };
-            match watchers.set_user(identity).covers(key, &create.range_end) {
-                true => return None,
-                false if is_nobody => auth::Error::UserEmpty,
-                false => auth::Error::PermissionDenied,
-            }
-        }
-    };
-    // As Go prints a status.
-    let status = status::auth(refusal);
-    Some(format!("rpc error: code = {} desc = {}", code_name(status.code()), status.message()))
-}
-
-/// A code as Go's gRPC library prints it.
-fn code_name(code: tonic::Code) -> &'static str {
-    match code {
-        tonic::Code::Unauthenticated => "Unauthenticated",
-        tonic::Code::InvalidArgument => "InvalidArgument",
-        tonic::Code::PermissionDenied => "PermissionDenied",
-        _ => "Unknown",
     }
 }
 

@@ -13,11 +13,11 @@ use std::time::Duration;
 use admission::{Permit, Resource, SMALL};
 use bytes::{BufMut as _, Bytes};
 use server::Member;
+use service::flow::{Flow, LONG_READ_KEYS};
 use tonic::Status;
 use tonic::body::Body;
 use watch::{Frame, HistoryError, LongRevision, Pieces};
 
-use crate::flow::{Flow, LONG_READ_KEYS};
 use crate::outgoing::{self, PIECE, Window, Windows};
 use crate::watch::{Next, WatchFrames};
 
@@ -176,8 +176,10 @@ impl Encoder {
     async fn read_revision(&mut self, long: LongRevision) -> Result<(), Status> {
         self.window.take_if(|open| open.size != HISTORY_WINDOW);
         let (flow, store) = (self.frames.flow(), self.store.clone());
-        let (cost, long, store) =
-            flow.read(LONG_READ_KEYS, move || (long.measure(&store), long, store)).await?;
+        let (cost, long, store) = flow
+            .read(LONG_READ_KEYS, move || (long.measure(&store), long, store))
+            .await
+            .map_err(crate::status::of)?;
         let cost = cost.map_err(unreadable)?;
         let (size, left) = match cost.memory {
             memory if memory < HISTORY_WINDOW / 4 => (memory, 0),
@@ -191,7 +193,8 @@ impl Encoder {
             self.open_window(permit, size, left);
         }
         // The first pass is paid for here too, since its cost was not known.
-        let (chunk, long) = flow.read(2 * cost.keys, move || (long.read(&store), long)).await?;
+        let (chunk, long) =
+            flow.read(2 * cost.keys, move || (long.read(&store), long)).await.map_err(crate::status::of)?;
         if let Some(chunk) = chunk.map_err(unreadable)? {
             self.frames.hub(|hub, stream| hub.supply(stream, &long, &chunk));
         }

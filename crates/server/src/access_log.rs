@@ -15,9 +15,9 @@ use std::time::Duration;
 use api::etcdserverpb::InternalRaftRequest;
 use api::raft_request::Op;
 use apply::Applied;
-use bytes::Bytes;
 use prost::Message as _;
 use serde::Deserialize;
+use service::operations::{KeyOperation, OperationKind};
 
 /// `--access-log-level`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -85,50 +85,6 @@ pub struct AccessEntry<'a> {
     pub code: &'a str,
     /// The text of the error.
     pub error: &'a str,
-}
-
-/// An operation on a key or a range of keys.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyOperation {
-    /// What it does.
-    pub kind: OperationKind,
-    /// The key, or the first of the range.
-    pub key: Bytes,
-    /// The end of the range, as in a request; empty for a single key.
-    pub range_end: Bytes,
-    /// How many keys a deletion has found.
-    pub deleted: i64,
-    /// Where it took effect, if not at the revision of the entry: the call for a lock writes several times.
-    pub revision: i64,
-    /// In a transaction: the bytes of the keys and values that it sent and returned.
-    pub bytes: usize,
-}
-
-/// The kinds of operations on keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
-pub enum OperationKind {
-    Range,
-    Put,
-    Delete,
-    Watch,
-}
-
-impl KeyOperation {
-    /// An operation on one key.
-    pub fn on(kind: OperationKind, key: Bytes) -> Self {
-        Self { kind, key, range_end: Bytes::new(), deleted: 0, revision: 0, bytes: 0 }
-    }
-
-    /// Whether it created a revision, if it was executed.
-    pub fn has_changed_keys(&self) -> bool {
-        self.kind == OperationKind::Put || self.deleted > 0
-    }
-
-    /// Whether it writes.
-    pub fn is_write(&self) -> bool {
-        matches!(self.kind, OperationKind::Put | OperationKind::Delete)
-    }
 }
 
 /// Stands in the place of a method where a lease has expired.

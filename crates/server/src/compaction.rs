@@ -18,7 +18,6 @@ pub(crate) struct Compaction {
     finished: watch::Sender<i64>,
     /// Locked during a step, and during an install.
     quiet: Mutex<()>,
-    exceptions: quota::Exceptions,
 }
 
 impl Compaction {
@@ -28,7 +27,6 @@ impl Compaction {
             changed: Condvar::new(),
             finished: watch::Sender::new(-1),
             quiet: Mutex::new(()),
-            exceptions: quota::Exceptions::default(),
         }
     }
 

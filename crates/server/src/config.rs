@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use migrate::MemberDirs;
 use serde::Deserialize;
+use service::AuthToken;
 use smart_default::SmartDefault;
 
 use crate::access::passwords::DEFAULT_COST;
-use crate::access::tokens::AuthToken;
 use crate::access_log::AccessLog;
 
 /// The history that automatic compaction keeps.

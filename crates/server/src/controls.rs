@@ -16,6 +16,7 @@ use futures_util::task::AtomicWaker;
 use lease::LeaseId;
 use parking_lot::Mutex;
 use raft::{NodeId, Raft};
+use service::consensus::{self, ProposalMode};
 
 use crate::member::Member;
 
@@ -164,6 +165,7 @@ impl Controls {
     }
 
     async fn propose(&self, command: impl Command) -> Proposed {
-        Ok(self.0.propose_internal(command).await?.map(drop))
+        let caller = engine::internal_caller(self.0.auth());
+        Ok(consensus::propose(&*self.0, &caller, command, ProposalMode::Normal).await?.map(drop))
     }
 }

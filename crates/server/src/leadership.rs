@@ -16,10 +16,8 @@
 
 pub(crate) mod fitness;
 pub(crate) mod forward;
-pub(crate) mod leases;
 pub(crate) mod lost_entries;
 pub(crate) mod preferred;
-pub(crate) mod renewals;
 pub(crate) mod transfer;
 mod voting;
 
@@ -31,8 +29,6 @@ use parking_lot::Mutex;
 use raft::{Body, Message, NodeId};
 use tokio::sync::watch;
 
-use self::renewals::ForwardedRenewals;
-
 /// Times of leaders and heartbeats.
 pub(crate) struct Leadership {
     pub(crate) leader: watch::Sender<u64>,
@@ -40,7 +36,6 @@ pub(crate) struct Leadership {
     pub(crate) elected: Mutex<Option<Instant>>,
     /// The times of the last heartbeats, by receiver.
     heartbeats: Mutex<BTreeMap<NodeId, Instant>>,
-    pub(crate) renewals: ForwardedRenewals,
     /// See [`crate::Member::is_stalled`].
     stalled: watch::Sender<bool>,
     /// The reason why this member cannot recover its lost entries.
@@ -53,7 +48,6 @@ impl Default for Leadership {
             leader: watch::Sender::new(0),
             elected: Mutex::default(),
             heartbeats: Mutex::default(),
-            renewals: ForwardedRenewals::default(),
             stalled: watch::Sender::new(false),
             recovery_failure: watch::Sender::new(None),
         }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | the start and the end of a member, and its threads | `run`, `clock_thread`, `flush_thread` |
 //! | the state that threads and services share | `member`, `phases`, `waiting` |
-//! | proposals, reads and watches of clients | `requests`, `shard`, `watching` |
+//! | the member as the host of `service`: proposals, reads and watches | `requests`, `shard`, `watching` |
 //! | what the pipeline needs from its surroundings | `host` |
 //! | the data directory, new clusters, and the first start of a member | `bootstrap` |
 //! | machines that form a cluster by themselves, with `--join` | `joining` |
@@ -19,7 +19,7 @@
 //! | the comparison of all members' data | `corruption` |
 //! | the background check of this member's files | `scrub` |
 //! | a member that sets damaged data aside and comes back, with `--auto-repair` | `repair` |
-//! | users, passwords and tokens | `access` |
+//! | password hashing, the log of user changes, watches that lose their permission | `access` |
 //! | who did what to which keys | `access_log`, `authors` |
 //! | metrics | `metrics` |
 //! | when revisions were written, also before the start | `moments` |
@@ -76,12 +76,7 @@ mod waiting;
 mod watching;
 
 pub use crate::joining::{InitialCluster, JoinConfig, find_cluster};
-pub use access::passwords::PasswordError;
-pub use access::tokens::AuthToken;
-pub use access::{Authenticated, Credentials};
-pub use access_log::{
-    AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED, KeyOperation, OperationKind,
-};
+pub use access_log::{AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED};
 pub use authors::{Authors, LeaseEnd, Writer};
 pub use backend::Closing;
 pub use background::{give_way, run as run_in_background, run_soon};
@@ -93,8 +88,6 @@ pub use calls::reports::{ReportError, Reports};
 pub use calls::versions::answer as answer_version;
 pub use config::{AutoCompaction, Backups, ClusterState, Config, Feature, Traces};
 pub use engine::{Error, MAX_SHARDS, RaftStatus};
-pub use leadership::forward::LeaseError;
-pub use leadership::renewals::Renewed;
 pub use member::{Member, REQUEST_OVERHEAD};
 pub use membership::downgrade::DowngradeError;
 pub use membership::{ChangeError, Changed};
@@ -105,7 +98,9 @@ pub use metrics::{ETCD_VERSION, Metrics};
 pub use peer::Secret;
 pub use repair::{begin_repair, is_repairing, rejoin};
 pub use run::{Server, Serving, ThreadFailure};
-pub use slow::{Step, TRACED, took_too_long, trace};
+pub use service::AuthToken;
+pub use service::operations::{KeyOperation, OperationKind};
+pub use slow::{READ_STEPS, slow_range};
 pub use snapshots::backup::{Backup, BackupError, Piece};
 pub use snapshots::scheduled::{BackupHealth, LAST_UPLOAD};
 pub use waiting::next_look;

@@ -22,7 +22,6 @@ use crate::access::passwords::Passwords;
 use crate::compaction::Compaction;
 use crate::config::Config;
 use crate::leadership::Leadership;
-use crate::leadership::leases::{Clearings, LeaseIds};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::moments::MomentsFile;
@@ -59,7 +58,6 @@ pub struct Member {
     admissions: Admissions,
     leadership: Leadership,
     auth_log: AuthLog,
-    clearings: Clearings,
     /// Removed members whose connections are still open, and the times of their removal.
     leaving: Mutex<Vec<(u64, Instant)>>,
     compaction: Compaction,
@@ -71,15 +69,18 @@ pub struct Member {
     passwords: Passwords,
     /// The number of running defragmentations.
     pub(crate) defragmenting: watch::Sender<usize>,
-    lease_ids: LeaseIds,
+    /// The state of client requests.
+    pub(crate) service: service::Service,
     pub(crate) phases: Phases,
     pub(crate) repairs: Repairs,
 }
 
 impl Member {
     pub(crate) fn new(config: Config, engine: Engine, this: Weak<Member>) -> Self {
+        let memory = Memory::new(&config);
         Self {
             this,
+            service: crate::requests::new_service(&config, &engine, &memory),
             started: Instant::now(),
             auth_log: AuthLog::new(engine.shared().auth.is_enabled()),
             engine,
@@ -95,16 +96,14 @@ impl Member {
             peers: OnceLock::new(),
             admissions: Admissions::default(),
             leadership: Leadership::default(),
-            clearings: Clearings::default(),
             leaving: Mutex::default(),
             compaction: Compaction::new(),
             reports: crate::Reports::default(),
             stall: Stall::default(),
-            memory: Memory::new(&config),
+            memory,
             metrics: Metrics::new(),
             passwords: Passwords::new(config.bcrypt_cost),
             defragmenting: watch::Sender::new(0),
-            lease_ids: LeaseIds::default(),
             phases: Phases::default(),
             repairs: Repairs::default(),
             config,
@@ -184,19 +183,9 @@ impl Member {
         self.shared().alarms.get()
     }
 
-    /// True if `cost` more bytes fit into the quota.
-    pub fn has_room(&self, cost: u64) -> bool {
-        self.shared().quota.admits(cost, self.backend().size_in_use())
-    }
-
     /// The quota in bytes, 0 if there is none.
     pub fn quota(&self) -> u64 {
         self.shared().quota.limit().unwrap_or(0)
-    }
-
-    /// A new id for a lease whose client does not choose one: positive, and unlikely ever to be used again.
-    pub fn new_lease_id(&self) -> i64 {
-        self.lease_ids.next()
     }
 
     /// The store on disk.
@@ -254,10 +243,6 @@ impl Member {
         &self.leaving
     }
 
-    pub(crate) fn clearings(&self) -> &Clearings {
-        &self.clearings
-    }
-
     pub(crate) fn auth_log(&self) -> &AuthLog {
         &self.auth_log
     }
@@ -306,12 +291,6 @@ impl Member {
 
     /// The header of an answer; `revision` 0 means the current one.
     pub fn header(&self, revision: i64) -> ResponseHeader {
-        ResponseHeader {
-            cluster_id: self.cluster_id(),
-            member_id: self.id(),
-            revision: if revision == 0 { self.store().current_revision() } else { revision },
-            raft_term: self.raft().term(),
-            leader_id: self.raft().leader(),
-        }
+        service::header(self, revision)
     }
 }

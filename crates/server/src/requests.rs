@@ -1,25 +1,51 @@
-//! Proposals and linearizable reads of this member's clients, which wait on the shard of the calling thread.
+//! The member as the host of `service`: it connects requests to the shard of the calling thread, to the leader and to the metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use api::etcdserverpb::RequestHeader;
-use api::raft_request::{self, Command};
+use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
+use api::raft_request::{Command, Op};
 use api::raftpb::{ConfChange, ConfChangeType};
-use apply::{Rejection, Reply};
-use auth::Caller;
-use engine::{Answer, Applying, Error, MAX_GAP};
+use apply::{Body, Rejection, Shared};
+use auth::{Caller, Identity, Readable};
+use engine::{Answer, Engine, Error, RaftStatus, RequestId};
 use prost::Message as _;
 use raft::{Change, ChangeKind, EntryKind, Proposal, Term};
+use service::consensus::{self, Outcome, ProposalMode};
+use service::leases::LeaseError;
+use service::locks::LockHost;
+use service::renewals::Renewed;
+use service::watches::HubStream;
+use service::{Consensus, RequestEvent, Service, ServiceHost, ServiceSettings};
 use tokio::sync::oneshot;
+use watch::{Frame, Hub, StreamId};
 
+use crate::access::passwords::cost_of;
+use crate::calls::leases::{ask_time_to_live, ask_to_renew};
 use crate::member::Member;
 use crate::shard::Shard;
-use crate::slow;
+use crate::{Config, Memory, WatchStream, slow};
 
 /// The time after which a read round counts as slow (etcd's number).
 const SLOW_READ: Duration = Duration::from_secs(1);
+
+pub(crate) fn new_service(config: &Config, engine: &Engine, memory: &Memory) -> Service {
+    Service::new(ServiceSettings {
+        member_id: engine.id(),
+        cluster_id: engine.cluster_id(),
+        max_request_bytes: config.max_request_bytes,
+        max_txn_ops: config.max_txn_ops,
+        election_timeout: config.election_timeout,
+        request_timeout: config.request_timeout(),
+        auth_token: config.auth_token.clone(),
+        client_cert_auth: config.client_cert_auth,
+        priority_prefix: config.priority_prefix.clone(),
+        budget: memory.budget().clone(),
+        spawn_blocking: |job| drop(tokio::task::spawn_blocking(job)),
+    })
+}
 
 impl clock::Clock for Member {
     fn now(&self) -> Duration {
@@ -31,96 +57,16 @@ impl clock::Clock for Member {
     }
 }
 
+/// The proposals and reads of the member's own duties.
 impl Member {
-    /// Proposes a request and waits until it is applied here. It has no user: while authentication is enabled, only
-    /// requests of members themselves are accepted without one.
-    pub async fn propose(&self, command: impl Command) -> Result<Result<Reply, Rejection>, Error> {
-        self.propose_as(&Caller::default(), command).await
+    /// Proposes a command without a user, and waits until it is applied here.
+    pub async fn propose(&self, command: impl Command) -> Result<Outcome, Error> {
+        consensus::propose_anonymously(self, command).await
     }
 
-    /// As [`Member::propose`], for what this member has found out as the leader of `term`: its successor may know better. If
-    /// there is one by now, the request enters no log and times out.
-    ///
-    /// # Errors
-    /// As there.
-    pub async fn propose_in<C: Command>(
-        &self,
-        term: Term,
-        command: C,
-    ) -> Result<Result<Reply, Rejection>, Error> {
-        let began = Instant::now();
-        let answer = self.post(&Caller::default(), &command, &mut Arc::default(), false, Some(term))?;
-        let outcome = self.outcome(answer).await;
-        self.metrics().answered(C::OP, outcome.is_ok(), began.elapsed());
-        Ok(outcome?.0)
-    }
-
-    /// As [`Member::propose`], in the name of a caller.
-    ///
-    /// # Errors
-    /// As there.
-    pub async fn propose_as<C: Command>(
-        &self,
-        caller: &Caller,
-        command: C,
-    ) -> Result<Result<Reply, Rejection>, Error> {
-        self.propose_kept(caller, command, &mut Arc::default()).await
-    }
-
-    /// As [`Member::propose_as`], but waits until the outcome is known, for a caller that has to undo the request if nobody
-    /// wants it any more.
-    ///
-    /// # Errors
-    /// The request is in no log, or has been lost on the way.
-    pub async fn propose_until_known(
-        &self,
-        caller: &Caller,
-        command: impl Command,
-    ) -> Result<Result<Reply, Rejection>, Error> {
-        let answer = self.post(caller, &command, &mut Arc::default(), true, None)?;
-        drop(command);
-        Ok(self.outcome(answer).await?.0)
-    }
-
-    /// As [`Member::propose`], by the member's own right.
-    ///
-    /// # Errors
-    /// As there.
-    pub async fn propose_internal(&self, command: impl Command) -> Result<Result<Reply, Rejection>, Error> {
-        self.propose_as(&engine::internal_caller(self.auth()), command).await
-    }
-
-    /// The same. Also returns the encoded request, for a caller that logs it.
-    ///
-    /// # Errors
-    /// As there.
-    pub async fn propose_kept<C: Command>(
-        &self,
-        caller: &Caller,
-        command: C,
-        encoded: &mut Arc<[u8]>,
-    ) -> Result<Result<Reply, Rejection>, Error> {
-        let began = Instant::now();
-        let outcome = async {
-            let answer = self.post(caller, &command, encoded, false, None)?;
-            // The command is encoded by now, and a large value need not be kept twice.
-            drop(command);
-            self.outcome(answer).await
-        };
-        let outcome = outcome.await;
-        let took = began.elapsed();
-        // Requests that are refused at once are not timed.
-        if !matches!(outcome, Err(Error::TooManyRequests)) {
-            self.metrics().answered(C::OP, outcome.is_ok(), took);
-        }
-        if took > slow::TRACED {
-            let (reply, applying) = match &outcome {
-                Ok((outcome, applying)) => (outcome.as_ref().ok(), *applying),
-                Err(_) => (None, None),
-            };
-            slow::proposed(encoded, began - self.started(), took, applying, reply);
-        }
-        outcome.map(|(outcome, _)| outcome)
+    /// As [`Member::propose`], for a decision of the leader of `term`. In a later term it enters no log, and times out.
+    pub async fn propose_in(&self, term: Term, command: impl Command) -> Result<Outcome, Error> {
+        consensus::propose(self, &Caller::default(), command, ProposalMode::InTerm(term)).await
     }
 
     /// Proposes a change of the members, waits until it is applied here, and returns the members after it. With `only_in`,
@@ -149,75 +95,196 @@ impl Member {
                 Ok(Proposal { id: id.0, kind: EntryKind::ConfChange, data, only_in })
             })
         })?;
-        let (outcome, _) = self.outcome(answer).await?;
+        let (outcome, _) = consensus::applied(self, answer).await?;
         Ok(outcome.map(|reply| match reply.body {
-            apply::Body::Members(members) => members,
+            Body::Members(members) => members,
             _ => Vec::new(),
         }))
     }
 
-    async fn outcome(
-        &self,
-        answer: oneshot::Receiver<Answer>,
-    ) -> Result<(Result<Reply, Rejection>, Option<Applying>), Error> {
-        let _pending = self.raft().pending_proposal();
-        match answer.await {
-            Ok(Answer::Applied(outcome, applying)) => Ok((outcome, applying)),
-            Ok(Answer::Failed(error)) => {
-                self.metrics().proposals_failed.inc();
-                Err(error)
-            }
-            // Shards keep postponed requests.
-            Ok(Answer::Postponed) | Err(_) => Err(Error::Stopped),
-        }
-    }
-
-    fn post(
-        &self,
-        caller: &Caller,
-        command: &impl Command,
-        encoded: &mut Arc<[u8]>,
-        is_patient: bool,
-        only_in: Option<Term>,
-    ) -> Result<oneshot::Receiver<Answer>, Error> {
-        if self.config().switches.as_ref().is_some_and(|dev| dev.is_killed.load(Ordering::Acquire)) {
-            return Err(Error::Stopped);
-        }
-        if self.raft().committed().saturating_sub(self.raft().applied()) > MAX_GAP {
-            self.metrics().proposals_failed.inc();
-            return Err(Error::TooManyRequests);
-        }
-        Shard::with(|shard| {
-            shard.propose(is_patient, |id| {
-                let header =
-                    RequestHeader { id: id.0, username: caller.user.clone(), auth_revision: caller.revision };
-                let data = raft_request::encode_as(&header, command);
-                if data.len() > self.config().max_request_bytes {
-                    return Err(Error::RequestTooLarge);
-                }
-                *encoded = data.into();
-                let data = Arc::clone(encoded);
-                Ok(Proposal { id: id.0, kind: EntryKind::Normal, data, only_in })
-            })
-        })
-    }
-
-    /// Waits until all entries that were committed when this was called are applied here (ReadIndex, thesis §6.4).
+    /// Waits until all entries that were committed before this call are applied here (ReadIndex, thesis §6.4).
     pub async fn linearize(&self) -> Result<(), Error> {
-        self.linearize_since(Instant::now()).await.map(drop)
-    }
-
-    /// The same for a request that has begun at `began`. Returns the time at the end, so that the clock is read only
-    /// once.
-    pub async fn linearize_since(&self, began: Instant) -> Result<Instant, Error> {
+        let began = Instant::now();
         let confirmed = Shard::with(Shard::read)?.await.unwrap_or(Err(Error::Stopped));
-        let agreed = Instant::now();
-        if agreed - began > SLOW_READ {
+        if began.elapsed() > SLOW_READ {
             self.metrics().slow_read_indexes.inc();
         }
         if confirmed.is_err() {
             self.metrics().read_indexes_failed.inc();
         }
-        confirmed.map(|()| agreed)
+        confirmed
+    }
+}
+
+/// The ID and the peer URLs of the leader. There are no URLs if there is no leader.
+fn leader_urls(member: &Member) -> (u64, Vec<String>) {
+    let leader = member.raft().leader();
+    (leader, member.cluster().members.get(&leader).map(|leader| member.urls_of(leader)).unwrap_or_default())
+}
+
+impl Consensus for Member {
+    fn status(&self) -> &RaftStatus {
+        self.raft()
+    }
+
+    fn submit_entry(
+        &self,
+        ignores_timeout: bool,
+        encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
+    ) -> Result<oneshot::Receiver<Answer>, Error> {
+        if self.config().switches.as_ref().is_some_and(|dev| dev.is_killed.load(Ordering::Acquire)) {
+            return Err(Error::Stopped);
+        }
+        Shard::with(|shard| shard.propose(ignores_timeout, encode))
+    }
+
+    fn read_index(&self) -> impl Future<Output = Result<(), Error>> + Send {
+        self.linearize()
+    }
+
+    async fn renew_at_leader(&self, ids: &[i64], limit: Duration) -> Option<Vec<Renewed>> {
+        let (leader, urls) = leader_urls(self);
+        for url in urls {
+            if let Ok(Some(renewed)) = ask_to_renew(self.credentials(), (leader, &url), ids, limit).await {
+                return Some(renewed);
+            }
+        }
+        None
+    }
+
+    async fn time_to_live_at_leader(
+        &self,
+        request: LeaseTimeToLiveRequest,
+        limit: Duration,
+    ) -> Result<Option<LeaseTimeToLiveResponse>, LeaseError> {
+        let (leader, urls) = leader_urls(self);
+        for url in urls {
+            if let Some(response) =
+                ask_time_to_live(self.credentials(), (leader, &url), request, limit).await?
+            {
+                return Ok(Some(response));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl ServiceHost for Member {
+    fn service(&self) -> &Service {
+        &self.service
+    }
+
+    fn shared(&self) -> &Shared {
+        self.engine().shared()
+    }
+
+    fn bytes_in_use(&self) -> u64 {
+        self.backend().size_in_use()
+    }
+
+    fn enforced_memory_limit(&self) -> Option<usize> {
+        self.memory().limit().filter(|_| self.config().overload == admission::Mode::Enforce)
+    }
+
+    fn is_learner(&self) -> bool {
+        Member::is_learner(self)
+    }
+
+    fn stopping(&self) -> impl Future<Output = ()> + Send {
+        Member::stopping(self)
+    }
+
+    async fn remove_compacted(&self, revision: i64, physical: bool) {
+        self.wake_compactor();
+        if physical && let Some(member) = self.this() {
+            member.compacted(revision).await;
+        }
+    }
+
+    fn spawn_renewal_forwarder(&self) {
+        if let Some(member) = self.this() {
+            tokio::spawn(async move { service::renewals::forward(&*member).await });
+        }
+    }
+
+    async fn hash_password(&self, password: String) -> Result<String, service::Error> {
+        self.passwords().hash(password).await
+    }
+
+    async fn verify_password(&self, password: String, hash: Option<String>) -> Result<bool, Error> {
+        let cost = |store: &auth::Store| {
+            store.password_hashes().filter_map(|hash| cost_of(str::from_utf8(hash).ok()?)).max()
+        };
+        let highest_cost = self.auth().read(cost).unwrap_or(0);
+        self.passwords().verify(password, hash, highest_cost).await
+    }
+
+    fn fill_random(&self, bytes: &mut [u8]) -> bool {
+        getrandom::fill(bytes).is_ok()
+    }
+
+    fn observe(&self, event: &RequestEvent<'_>) {
+        let metrics = self.metrics();
+        match *event {
+            RequestEvent::ProposalFailed => metrics.proposals_failed.inc(),
+            RequestEvent::Proposed { op, entry, began, outcome } => {
+                let took = self.now() - began;
+                // Requests that are refused at once are not timed.
+                if !matches!(outcome, Err(Error::TooManyRequests)) {
+                    metrics.answered(op, outcome.is_ok(), took);
+                }
+                if took > slow::TRACED {
+                    let applied = outcome.as_ref().ok();
+                    let reply = applied.and_then(|(outcome, _)| outcome.as_ref().ok());
+                    slow::proposed(entry, began, took, applied.and_then(|(_, applying)| *applying), reply);
+                }
+            }
+            RequestEvent::Selected { is_ok, took } => {
+                metrics.ranges.inc();
+                metrics.ranged(is_ok, took);
+            }
+            RequestEvent::Range { request, steps, outcome } => {
+                metrics.answered(Op::Range, outcome.is_ok(), steps.read - steps.began);
+                slow::range(self, request, steps, outcome);
+            }
+            RequestEvent::ReadTxn { request, steps, outcome } => {
+                // As in etcd, without the read round.
+                metrics.answered_read_only(outcome.is_ok(), steps.read - steps.agreed);
+                if let Ok(Body::Txn(response)) = outcome.map(Body::outline) {
+                    metrics.count_read_only(response);
+                }
+                slow::read_txn(self, request, steps, outcome);
+            }
+            RequestEvent::LeaseRenewed => metrics.leases_renewed.inc(),
+            RequestEvent::Executed { .. } | RequestEvent::RenewalsReceived(_) => {}
+        }
+    }
+}
+
+impl LockHost for Member {
+    type Watch = WatchStream;
+
+    fn open_watch(self: Arc<Self>) -> WatchStream {
+        WatchStream::open(self)
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(task);
+        }
+    }
+}
+
+impl HubStream for WatchStream {
+    fn set_user(&self, identity: Identity) -> Readable {
+        self.set_user(identity)
+    }
+
+    fn with<T>(&self, f: impl FnOnce(&mut Hub, StreamId, i64) -> T) -> T {
+        self.with(f)
+    }
+
+    fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Frame>> {
+        self.poll_next(context)
     }
 }

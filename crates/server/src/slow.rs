@@ -5,22 +5,25 @@
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
 
-use api::etcdserverpb::InternalRaftRequest;
+use api::etcdserverpb::response_op::Response;
+use api::etcdserverpb::{InternalRaftRequest, RangeRequest, TxnRequest};
 use api::loggable;
-use apply::{Rejection, Reply};
+use apply::{Body, Rejection, Reply};
 use engine::Applying;
 use prost::Message as _;
+use service::range::Selection;
+use service::{Error, ReadSteps};
 
 use crate::member::Member;
 
 /// The time after which the steps of a request are logged (etcd's number).
-pub const TRACED: Duration = Duration::from_millis(100);
+pub(crate) const TRACED: Duration = Duration::from_millis(100);
 
 /// A step of a request, and its time.
-pub type Step = (&'static str, Duration);
+type Step = (&'static str, Duration);
 
 /// Logs a request that took `took`, with its slow steps.
-pub fn trace(operation: &str, detail: &[(&str, String)], took: Duration, steps: &[Step]) {
+fn trace(operation: &str, detail: &[(&str, String)], took: Duration, steps: &[Step]) {
     let steps = describe(steps);
     let mut fields = String::new();
     for (name, value) in detail {
@@ -56,8 +59,8 @@ pub(crate) fn applied(member: &Member, data: &[u8], outcome: &Result<Reply, Reje
     took_too_long(member, "", request, response, error, took);
 }
 
-/// Logs a slow read.
-pub fn took_too_long(
+/// Logs a request that took longer than `--warning-apply-duration`.
+fn took_too_long(
     member: &Member,
     prefix: &str,
     request: String,
@@ -115,6 +118,100 @@ pub(crate) fn proposed(
         None => vec![("process raft request", took)],
     };
     trace(operation, &detail, took, &steps);
+}
+
+/// The steps of a read. The first two have etcd's names; etcd splits the third.
+pub const READ_STEPS: [&str; 3] = [
+    "agreement among raft nodes before linearized reading",
+    "get authentication metadata",
+    "range keys from the index and the backend",
+];
+
+fn trace_read(operation: &str, detail: &[(&str, String)], steps: ReadSteps) {
+    let [agreed, permitted, read] = READ_STEPS;
+    let times = [
+        (agreed, steps.agreed - steps.began),
+        (permitted, steps.permitted - steps.agreed),
+        (read, steps.read - steps.permitted),
+    ];
+    trace(operation, detail, steps.read - steps.began, &times);
+}
+
+/// Logs a range that took longer than `--warning-apply-duration`. `extent` is the number of its records and their bytes.
+pub fn slow_range(
+    member: &Member,
+    request: &RangeRequest,
+    extent: Result<(usize, usize), &Error>,
+    took: Duration,
+) {
+    let response =
+        extent.map(|(count, size)| format!("range_response_count:{count} size:{size}")).unwrap_or_default();
+    let error = extent.err().map(Error::to_string);
+    took_too_long(member, "read-only range ", loggable::range(request), response, error, took);
+}
+
+/// Logs a range and its steps, if it was slow.
+pub(crate) fn range(
+    member: &Member,
+    request: &RangeRequest,
+    steps: ReadSteps,
+    outcome: Result<&Selection, &Error>,
+) {
+    let took = steps.read - steps.began;
+    if took > member.config().warning_apply {
+        slow_range(member, request, outcome.map(Selection::extent), took);
+    }
+    if took > TRACED {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let mut detail = vec![("range_begin", text(&request.key)), ("range_end", text(&request.range_end))];
+        if let Ok(Selection { selected, .. }) = outcome {
+            detail.push(("response_count", selected.records.len().to_string()));
+            detail.push(("response_revision", selected.revision.to_string()));
+        }
+        trace_read("range", &detail, steps);
+    }
+}
+
+/// Logs a read-only transaction and its steps, if it was slow. As in etcd, the warning leaves out the read round.
+pub(crate) fn read_txn(
+    member: &Member,
+    request: &TxnRequest,
+    steps: ReadSteps,
+    outcome: Result<&Body, &Error>,
+) {
+    let took = steps.read - steps.agreed;
+    if took > member.config().warning_apply {
+        let response = outcome.map(|body| {
+            let counts = record_counts(body).into_iter().map(|count| format!("range_response_count:{count}"));
+            format!("responses:<{}> size:{}", counts.collect::<Vec<_>>().join(" "), body.size())
+        });
+        let error = outcome.err().map(Error::to_string);
+        took_too_long(
+            member,
+            "read-only txn ",
+            loggable::txn(request),
+            response.unwrap_or_default(),
+            error,
+            took,
+        );
+    }
+    if steps.read - steps.began > TRACED {
+        trace_read("transaction", &[("read_only", "true".to_owned())], steps);
+    }
+}
+
+/// The number of records of each range in a read-only transaction.
+fn record_counts(body: &Body) -> Vec<usize> {
+    let Body::Txn(txn) = body.outline() else { return Vec::new() };
+    let ranges = txn.responses.iter().filter_map(|op| match &op.response {
+        Some(Response::ResponseRange(range)) => Some(range.kvs.len()),
+        _ => None,
+    });
+    let mut counts: Vec<usize> = ranges.collect();
+    if let Body::Long(long) = body {
+        long.lists.iter().for_each(|(slot, list)| counts[*slot] = list.len());
+    }
+    counts
 }
 
 #[cfg(test)]

@@ -3,22 +3,29 @@
 use std::sync::Arc;
 
 use crate::support::{MemberSetup, RunningMember, find, put, wait_for};
+use api::Method;
 use api::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
-    LeaseGrantRequest,
+    AuthenticateRequest, LeaseGrantRequest,
 };
 use apply::Rejection;
 use auth::{Caller, Error};
-use server::{Config, Credentials, Member};
+use server::{Config, Member};
+use service::access::{authenticate, await_token};
+use service::consensus::{Outcome, ProposalMode, propose};
+use service::{Call, Credentials, users};
 
 fn config(config: Config) -> Config {
     Config { bcrypt_cost: 4, ..config }
 }
 
 async fn user(member: &Member, name: &str, password: &str) {
-    let hashed_password = member.hash_password(password.to_owned()).await.unwrap();
-    let add = AuthUserAddRequest { name: name.to_owned(), hashed_password, ..Default::default() };
-    member.propose(add).await.unwrap().unwrap();
+    let add = AuthUserAddRequest { name: name.into(), password: password.into(), ..Default::default() };
+    users::user_add(member, &Call::new(Method::UserAdd, Credentials::default()), add).await.unwrap();
+}
+
+async fn put_as(member: &Member, caller: &Caller) -> Outcome {
+    propose(member, caller, put("k", "v"), ProposalMode::Normal).await.unwrap()
 }
 
 /// Creates `root`, and `ann` without permissions, and enables authentication.
@@ -31,8 +38,13 @@ async fn set_up(member: Arc<Member>) {
 }
 
 async fn token(member: &Arc<Member>, name: &str, password: &str) -> Result<Credentials, Rejection> {
-    let authenticated = member.authenticate(name, password).await.unwrap()?;
-    Ok(Credentials { token: Some(authenticated.token), common_name: None })
+    let request = AuthenticateRequest { name: name.into(), password: password.into() };
+    let call = Call::new(Method::Authenticate, Credentials::default());
+    match users::authenticate(&**member, &call, request).await {
+        Ok(response) => Ok(Credentials { token: Some(response.token), common_name: None }),
+        Err(service::Error::Rejected(rejection)) => Err(rejection),
+        Err(error) => panic!("{error}"),
+    }
 }
 
 #[test]
@@ -46,33 +58,36 @@ fn a_token_identifies_the_user_that_logged_in() {
         set_up(Arc::clone(&member)).await;
         let shown = token(&member, "ann", "annpw").await.unwrap();
         let revision = member.auth().revision();
-        assert_eq!(member.caller(&shown), Ok(Caller { user: "ann".into(), revision }));
+        assert_eq!(authenticate(&*member, &shown), Ok(Caller { user: "ann".into(), revision }));
         // An unknown user, and one without a password, get the same error as a wrong password.
         for (name, password) in [("ann", "rootpw"), ("nobody", "annpw"), ("", ""), ("ann", "")] {
             assert_eq!(token(&member, name, password).await, Err(Error::AuthFailed.into()), "{name}");
         }
         let wrong = Credentials { token: Some("aaaaaaaaaaaaaaaa.5".into()), common_name: None };
-        assert_eq!(member.caller(&wrong), Err(Error::InvalidToken));
-        assert_eq!(member.caller(&Credentials::default()), Ok(Caller::default()));
+        assert_eq!(authenticate(&*member, &wrong), Err(Error::InvalidToken));
+        assert_eq!(authenticate(&*member, &Credentials::default()), Ok(Caller::default()));
         // Certificates are not required here, so they identify nobody.
         let named = Credentials { token: None, common_name: Some("root".into()) };
-        assert_eq!(member.caller(&named), Ok(Caller::default()));
-        let refused = member.propose_as(&Caller::default(), put("k", "v")).await.unwrap();
+        assert_eq!(authenticate(&*member, &named), Ok(Caller::default()));
+        let refused = put_as(&member, &Caller::default()).await;
         assert_eq!(refused.unwrap_err(), Error::UserEmpty.into());
-        let caller = member.caller(&shown).unwrap();
-        let refused = member.propose_as(&caller, put("k", "v")).await.unwrap();
+        let caller = authenticate(&*member, &shown).unwrap();
+        let refused = put_as(&member, &caller).await;
         assert_eq!(refused.unwrap_err(), Error::PermissionDenied.into());
-        let root = member.caller(&token(&member, "root", "rootpw").await.unwrap()).unwrap();
-        assert!(member.propose_as(&root, put("k", "v")).await.unwrap().is_ok());
+        let root = authenticate(&*member, &token(&member, "root", "rootpw").await.unwrap()).unwrap();
+        assert!(put_as(&member, &root).await.is_ok());
         // A new password ends the tokens for the old one, and the old one.
-        let hashed_password = member.hash_password("newpw".into()).await.unwrap();
-        let change =
-            AuthUserChangePasswordRequest { name: "ann".into(), hashed_password, ..Default::default() };
-        member.propose_as(&root, change).await.unwrap().unwrap();
-        assert_eq!(member.caller(&shown), Err(Error::InvalidToken));
+        let call = Call::new(Method::UserChangePassword, token(&member, "root", "rootpw").await.unwrap());
+        let change = AuthUserChangePasswordRequest {
+            name: "ann".into(),
+            password: "newpw".into(),
+            ..Default::default()
+        };
+        users::user_change_password(&*member, &call, change).await.unwrap();
+        assert_eq!(authenticate(&*member, &shown), Err(Error::InvalidToken));
         assert_eq!(token(&member, "ann", "annpw").await, Err(Error::AuthFailed.into()));
         assert!(token(&member, "ann", "newpw").await.is_ok());
-        let refused = member.propose_as(&root, put("k", "v")).await.unwrap();
+        let refused = put_as(&member, &root).await;
         assert_eq!(refused.unwrap_err(), Error::OldRevision.into(), "of before the change");
     });
     let setup = running.stop();
@@ -84,8 +99,8 @@ fn a_token_identifies_the_user_that_logged_in() {
         member.linearize().await.unwrap();
         assert!(member.auth().is_enabled());
         let named = Credentials { token: None, common_name: Some("root".into()) };
-        let root = member.caller(&named).unwrap();
-        assert!(member.propose_as(&root, put("k", "v")).await.unwrap().is_ok());
+        let root = authenticate(&*member, &named).unwrap();
+        assert!(put_as(&member, &root).await.is_ok());
         assert!(token(&member, "ann", "newpw").await.is_ok());
     });
     running.stop();
@@ -132,13 +147,13 @@ fn a_token_is_valid_at_every_member() {
         });
         let other = &members[(at + 1) % members.len()];
         let caller = other.run(async move |member: Arc<Member>| {
-            member.await_token(&shown).await;
+            await_token(&*member, &shown).await;
             // The member does not wait for a token with an index in the future.
             let token = shown.token.as_ref().unwrap().split_once('.').unwrap().0.to_owned();
             let made_up = Credentials { token: Some(format!("{token}.{}", u64::MAX - 1)), common_name: None };
-            member.await_token(&made_up).await;
-            assert_eq!(member.caller(&made_up), Err(Error::InvalidToken));
-            member.caller(&shown)
+            await_token(&*member, &made_up).await;
+            assert_eq!(authenticate(&*member, &made_up), Err(Error::InvalidToken));
+            authenticate(&*member, &shown)
         });
         assert_eq!(caller.unwrap().user, "ann", "of member {at}");
     }

@@ -4,7 +4,8 @@ use std::net::TcpListener;
 use std::path::Path;
 
 use api::etcdserverpb::LeaseGrantRequest;
-use server::{Config, Renewed};
+use server::Config;
+use service::renewals::{self, Renewed};
 
 use crate::support::{
     MemberSetup, RunningMember, find, leader, ready, restart, start_cluster, start_cluster_with, wait_until,
@@ -97,7 +98,7 @@ fn leases_are_renewed_although_a_member_with_a_stale_peer_url_is_elected() {
     // A write waits for the end of the transfer.
     wait_until("the transfer is over", || members[0].put("k", "w").is_ok());
     for running in &members {
-        let renew = async |member: std::sync::Arc<server::Member>| member.renew_leases(&[7]).await;
+        let renew = async |member: std::sync::Arc<server::Member>| renewals::renew(&*member, &[7]).await;
         wait_until("the lease is renewed", || running.run(renew) == Ok(vec![Renewed::For(600)]));
     }
     stop_all(members);

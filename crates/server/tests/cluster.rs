@@ -12,7 +12,9 @@ use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RequestOp, TxnRequest};
 use api::membershippb::ClusterVersionSetRequest;
 use raft::Term;
-use server::{ClusterState, Config, Error, Renewed, StartError, cluster_id, member_id};
+use server::{ClusterState, Config, Error, StartError, cluster_id, member_id};
+use service::leases::leaders_time_to_live;
+use service::renewals::{self, Renewed};
 
 #[test]
 fn all_members_return_the_same_answers() {
@@ -454,7 +456,7 @@ fn a_checkpoint_keeps_a_restart_from_extending_a_lease() {
     for id in [KEPT, RENEWED] {
         wait_until("two seconds of it are noted to be over", || (1..=TTL - 2).contains(&noted(&running, id)));
     }
-    let renewed = running.run(|member| async move { member.renew_leases(&[RENEWED]).await });
+    let renewed = running.run(|member| async move { renewals::renew(&*member, &[RENEWED]).await });
     assert_eq!(renewed.unwrap(), [Renewed::For(TTL)]);
     assert_eq!(noted(&running, RENEWED), 0);
     running.stop();
@@ -462,7 +464,7 @@ fn a_checkpoint_keeps_a_restart_from_extending_a_lease() {
     let left = |id| {
         let request = LeaseTimeToLiveRequest { id, keys: false };
         let answer =
-            running.run(move |member| async move { member.lease_time_to_live(request).await }).unwrap();
+            running.run(move |member| async move { leaders_time_to_live(&*member, request).await }).unwrap();
         assert_eq!(answer.granted_ttl, TTL);
         answer.ttl
     };

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use http_body::{Body, Frame};
 
 use crate::json::Reading;
@@ -38,8 +39,8 @@ fn messages(reading: &Reading<'_>, pieces: impl IntoIterator<Item = Bytes>) -> (
     let mut body = reading.requests(Pieces(pieces.into_iter().collect()));
     let mut all = Vec::new();
     loop {
-        match Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(Some(Ok(frame))) => all.extend(frame.into_data()),
+        match body.poll_next_unpin(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Some(Ok(message))) => all.push(message),
             Poll::Ready(Some(Err(status))) => return (all, Some(status.message().to_owned())),
             Poll::Ready(None) => return (all, None),
             Poll::Pending => unreachable!("nobody is waited for"),

@@ -195,9 +195,9 @@ fn every_method_is_denied_without_permission() {
         }
         assert_eq!(methods, 49);
         // Cairn's own are for root alone, except `Render`, which needs the permission to read its key.
-        for (service, method, _) in ports::calls::METHODS.iter().filter(|row| row.0.starts_with("cairnpb.")) {
-            let path = format!("/{service}/{method}");
-            let request = match *method {
+        for method in api::Method::ALL.iter().filter(|method| method.service().starts_with("cairnpb.")) {
+            let path = method.path().to_owned();
+            let request = match method.name() {
                 "Render" => api::cairnpb::RenderRequest { key: "k".into(), ..Default::default() }
                     .encode_to_vec()
                     .into(),

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::Extensions;
 use prost::Message;
-use server::{Credentials, Member, ReportError, Reports};
+use server::{Member, ReportError, Reports};
 use tonic::Status;
 
 use super::{overview, top};
-use crate::facts::Observers;
 use crate::load::Load;
+use crate::record::Observers;
 
 /// How long a peer may take to report.
 const REPORT_TIME: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ async fn fetch<R: Message + Default>(
     request: Bytes,
     extensions: &Extensions,
 ) -> Result<R, ReportError> {
-    let token = extensions.get::<Credentials>().and_then(|credentials| credentials.token.as_deref());
+    let token = crate::access::call(extensions).credentials.token.as_deref();
     let report = Reports::fetch(member, id, request, token, REPORT_TIME).await?;
     R::decode(report).map_err(|error| ReportError::Unexpected(error.to_string()))
 }

@@ -13,8 +13,6 @@ use lease::LeaseId;
 use mvcc::{KeyInfo, KeyRange, RangeQuery, ReadError};
 use server::Member;
 
-use crate::lock_queue;
-
 /// The most sessions that are gathered.
 const MAX_SESSIONS: usize = 100_000;
 
@@ -36,7 +34,9 @@ pub(super) async fn add_leaders_ttls(member: &Arc<Member>, locks: &mut [Lock]) {
     unknown.dedup();
     let ask = |(_, id): (bool, i64)| {
         let member = Arc::clone(member);
-        async move { member.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false }).await }
+        async move {
+            service::leases::leaders_time_to_live(&*member, LeaseTimeToLiveRequest { id, keys: false }).await
+        }
     };
     let responses = stream::iter(unknown).map(ask).buffer_unordered(PARALLEL_TTLS);
     let responses: Vec<_> = responses.take_until(tokio::time::sleep(TTL_TIME)).collect().await;
@@ -52,7 +52,7 @@ pub(super) fn of(member: &Member, prefix: &Bytes, limit: usize) -> Result<LocksR
     let mut found: BTreeMap<Bytes, Vec<(Bytes, KeyInfo)>> = BTreeMap::new();
     let mut sessions = 0;
     let revision = member.store().visit_leased(&KeyRange::prefix(prefix), |key, info| {
-        if let Some(name) = key.strip_suffix(lock_queue::ending(info.lease).as_bytes())
+        if let Some(name) = key.strip_suffix(api::undo::lock_suffix(info.lease).as_bytes())
             && name.starts_with(prefix)
             && sessions < MAX_SESSIONS
         {

@@ -7,11 +7,11 @@ use auth::Access;
 use kubernetes::{Rendered, Show};
 use mvcc::VersionsQuery;
 use server::Member;
+use service::access::Reader;
 use tonic::{Request, Status};
 
 use super::apart;
-use crate::access::Reader;
-use crate::status;
+use crate::{access, status};
 
 pub(super) async fn render(
     member: &Member,
@@ -29,7 +29,8 @@ pub(super) async fn render(
     if revision > member.store().current_revision() {
         return Err(status::etcd(Etcd::FutureRev));
     }
-    let reader = Reader::of(member, &extensions, &[Need::Keys(Access::Read, &key, &[])])?;
+    let reader = Reader::of(member, access::call(&extensions), &[Need::Keys(Access::Read, &key, &[])])
+        .map_err(status::of)?;
     let store = member.store().clone();
     let rendered = apart(move || {
         let before = if revision > 0 { revision + 1 } else { 0 };
@@ -43,7 +44,7 @@ pub(super) async fn render(
         Ok(kubernetes::render_pair(&value(1).unwrap_or_default(), &value(0).unwrap_or_default(), show))
     });
     let rendered = rendered.await?.map_err(status::store)?;
-    reader.check_again(member)?;
+    reader.check_again(member).map_err(status::of)?;
     let has_secrets = rendered.iter().flatten().any(|side| side.has_secrets);
     let [previous_yaml, yaml] =
         rendered.map(|side| side.map(|Rendered { yaml, .. }| yaml).unwrap_or_default());

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use api::{Method, MethodKind};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::RwLock;
 use prometheus::{HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, Registry};
@@ -13,7 +14,7 @@ use tonic::{Code, Status};
 
 use super::Stats;
 use super::message::write_plain;
-use super::method::{CODES, METHODS, Messages, Method, code_in};
+use super::method::{CODES, Messages, MethodCounters, code_in};
 use super::observer::Observer;
 use super::open_call::OpenCall;
 
@@ -25,7 +26,7 @@ const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 
 /// All counters exist from the start, those of failures too: Prometheus' `increase()` misses the first failure of a counter
 /// that is created by it.
 pub struct RpcMetrics {
-    methods: HashMap<String, Arc<Method>>,
+    methods: HashMap<&'static str, Arc<MethodCounters>>,
     requests: Requests,
 }
 
@@ -83,7 +84,7 @@ fn is_version(value: &HeaderValue) -> Option<&str> {
 
 /// A call under way.
 pub struct Call<'a> {
-    method: Option<&'a Arc<Method>>,
+    method: Option<&'a Arc<MethodCounters>>,
     began: Instant,
     /// The client's address, if it has one.
     pub remote: Option<SocketAddr>,
@@ -122,13 +123,17 @@ impl RpcMetrics {
             registry.register(Box::new(vector.clone())).expect("a metric name used once");
             vector
         });
-        let methods = METHODS
+        let methods = Method::ALL
             .iter()
-            .enumerate()
-            .map(|(number, &(service, method, kind))| {
+            .map(|rpc| {
+                let (service, method) = (rpc.service(), rpc.name());
+                let kind = match rpc.kind() {
+                    MethodKind::Unary => "unary",
+                    MethodKind::ServerStream => "server_stream",
+                    MethodKind::BidiStream => "bidi_stream",
+                };
                 let labels = [method, service, kind];
-                let counters = Method {
-                    number,
+                let counters = MethodCounters {
                     labels,
                     started: started.with_label_values(&labels),
                     handled: CODES.map(|code| handled.with_label_values(&[code, method, service, kind])),
@@ -139,7 +144,7 @@ impl RpcMetrics {
                     },
                     handling: handling.as_ref().map(|vector| vector.with_label_values(&labels)),
                 };
-                (format!("/{service}/{method}"), Arc::new(counters))
+                (rpc.path(), Arc::new(counters))
             })
             .collect();
         let requests = Requests::new(vector(
@@ -170,11 +175,6 @@ impl Call<'_> {
     /// Whether the method exists.
     pub fn is_known(&self) -> bool {
         self.method.is_some()
-    }
-
-    /// The method's place in [`METHODS`]; none if it does not exist.
-    pub fn number(&self) -> Option<usize> {
-        self.method.map(|method| method.number)
     }
 
     /// Whether it has one request and one answer. False for unknown methods.
@@ -208,7 +208,7 @@ impl Call<'_> {
         }
         if unary && (took > slow || tracing::enabled!(tracing::Level::DEBUG)) {
             let unknown = Stats::UNKNOWN;
-            let stats = Stats::attached_to(&response).unwrap_or(&unknown);
+            let stats = response.extensions().get::<Stats>().unwrap_or(&unknown);
             log_call(&format!("/{service}/{name}"), took, slow, self.remote, stats);
         }
         response
@@ -334,7 +334,7 @@ mod tests {
         let families = registry.gather();
         let handled = families.iter().find(|family| family.name() == "grpc_server_handled_total");
         let series = handled.map_or(0, |family| family.get_metric().len());
-        assert_eq!(series, METHODS.len() * CODES.len());
+        assert_eq!(series, Method::ALL.len() * CODES.len());
     }
 
     #[test]

@@ -14,7 +14,7 @@ mod refusal;
 mod stats;
 
 pub use cut_short::cut_short;
-pub use method::{METHODS, Messages, code_in, code_name};
+pub use method::{Messages, code_in, code_name};
 pub use metrics::{Call, RpcMetrics, version_is_text};
 pub use observer::Observer;
 pub use refusal::{received, refused, unknown};

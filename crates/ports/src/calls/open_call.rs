@@ -12,13 +12,13 @@ use tonic::Code;
 use tonic::body::Body;
 
 use super::message::write_plain;
-use super::method::{Method, code_in};
+use super::method::{MethodCounters, code_in};
 use super::observer::Observer;
 
 /// The body of a stream's answers. If it is dropped before its end, the client has canceled the call.
 pub(crate) struct OpenCall {
     body: Body,
-    method: Arc<Method>,
+    method: Arc<MethodCounters>,
     began: Instant,
     is_over: bool,
     /// Only for methods whose services do not count their answers.
@@ -29,7 +29,7 @@ pub(crate) struct OpenCall {
 impl OpenCall {
     pub(crate) fn new(
         body: Body,
-        method: Arc<Method>,
+        method: Arc<MethodCounters>,
         began: Instant,
         observer: Option<Arc<dyn Observer>>,
     ) -> Self {

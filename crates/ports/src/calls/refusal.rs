@@ -3,11 +3,9 @@
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::METHODS;
-
 /// The answer to a call of an unknown method.
 pub fn unknown(service: &str, method: &str) -> Status {
-    Status::unimplemented(if METHODS.iter().any(|(known, ..)| *known == service) {
+    Status::unimplemented(if api::Method::ALL.iter().any(|known| known.service() == service) {
         format!("unknown method {method} for service {service}")
     } else {
         format!("unknown service {service}")

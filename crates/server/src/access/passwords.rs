@@ -2,7 +2,6 @@
 //! who guesses passwords keeps the member busy.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::Arc;
 use std::thread::available_parallelism;
 
@@ -26,27 +25,6 @@ pub(crate) const DEFAULT_COST: u32 = 10;
 
 /// The bytes of a password that bcrypt uses.
 const LONGEST: usize = 72;
-
-/// The reason why a password was not hashed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PasswordError {
-    /// It is longer than bcrypt allows.
-    TooLong,
-    /// Too many passwords wait, or there is no random salt.
-    Failed(Error),
-}
-
-impl fmt::Display for PasswordError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            // The text of Go's library, which etcd returns.
-            Self::TooLong => write!(f, "bcrypt: password length exceeds {LONGEST} bytes"),
-            Self::Failed(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for PasswordError {}
 
 /// Returns false if it did nothing because its client has gone.
 type Job = Box<dyn FnOnce() -> bool + Send>;
@@ -84,9 +62,9 @@ impl Passwords {
     }
 
     /// The hash of a password, with a fresh salt.
-    pub(crate) async fn hash(&self, password: String) -> Result<String, PasswordError> {
+    pub(crate) async fn hash(&self, password: String) -> Result<String, service::Error> {
         if password.len() > LONGEST {
-            return Err(PasswordError::TooLong);
+            return Err(service::Error::PasswordTooLong);
         }
         let cost = self.cost;
         let hashed = self.run(move || {
@@ -96,7 +74,7 @@ impl Passwords {
             Some(parts.format_for_version(Version::TwoA))
         });
         // The only other failure is that of the system's random numbers.
-        hashed.await.map_err(PasswordError::Failed)?.ok_or(PasswordError::Failed(Error::Stopped))
+        Ok(hashed.await?.ok_or(Error::Stopped)?)
     }
 
     /// True if a password has this hash. Without a hash it is false, after the same time: always that of the most

@@ -1,6 +1,5 @@
 //! The renewal of leases and their remaining time, which only the leader's clock knows.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use api::etcdserverpb::{
@@ -15,11 +14,11 @@ use go::page::{error, reply};
 use http::{Response, StatusCode};
 use peer::client::{self, ClientError, Credentials};
 use prost::Message;
+use service::leases::{LeaseError, time_to_live_as_leader};
+use service::renewals::{MAX_FORWARDED, Renewed, renew_as_leader, renew_one_as_leader};
 use tokio::time::timeout;
 
 use super::{PROTOBUF, addressed};
-use crate::leadership::forward::LeaseError;
-use crate::leadership::renewals::Renewed;
 use crate::member::Member;
 
 pub(super) const LEASES: &str = "/leases";
@@ -28,15 +27,12 @@ pub(super) const LEASES_BATCH: &str = "/leases/batch";
 /// The remaining time.
 pub(super) const LEASES_INTERNAL: &str = "/leases/internal";
 
-/// The most leases in one request.
-pub(crate) const MAX_BATCH: usize = 5_000;
-
 /// The longest request, in bytes (etcd's number).
 const MAX_REQUEST: usize = 64 * 1024;
 
 /// The bytes of the longest id in a request: its length, its tag, and a negative number.
 const LONGEST_ID: usize = 1 + 1 + 10;
-const _: () = assert!(MAX_BATCH * LONGEST_ID <= MAX_REQUEST);
+const _: () = assert!(MAX_FORWARDED * LONGEST_ID <= MAX_REQUEST);
 
 /// How long a request may wait until this member has caught up (etcd's number).
 const APPLY_LIMIT: Duration = Duration::from_secs(1);
@@ -47,7 +43,7 @@ const SINGLES_AT_ONCE: usize = 64;
 // ---------------------------------------------------------------- the answers
 
 /// Answers a request for leases, if this member leads.
-pub(super) async fn answer(member: &Arc<Member>, path: &str, request: &Bytes) -> Response<Bytes> {
+pub(super) async fn answer(member: &Member, path: &str, request: &Bytes) -> Response<Bytes> {
     if request.len() > MAX_REQUEST {
         return error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large");
     }
@@ -81,24 +77,24 @@ pub(super) async fn answer(member: &Arc<Member>, path: &str, request: &Bytes) ->
 /// The message of an answer; none if the request is malformed.
 type Reply = Result<Option<Vec<u8>>, LeaseError>;
 
-async fn renew(member: &Arc<Member>, request: Bytes) -> Reply {
+async fn renew(member: &Member, request: Bytes) -> Reply {
     let Ok(LeaseKeepAliveRequest { id }) = Message::decode(request) else { return Ok(None) };
-    let ttl = member.renew_lease_here(id).await?;
+    let ttl = renew_one_as_leader(member, id).await?;
     Ok(Some(LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec()))
 }
 
 /// Each lease has its answer, also where there is no such lease.
-async fn renew_all(member: &Arc<Member>, request: Bytes) -> Reply {
+async fn renew_all(member: &Member, request: Bytes) -> Reply {
     let Some(ids) = read_ids(request) else { return Ok(None) };
-    Ok(Some(write_renewals(&ids, &member.renew_leases_here(&ids).await?)))
+    Ok(Some(write_renewals(&ids, &renew_as_leader(member, &ids).await?)))
 }
 
-async fn time_to_live(member: &Arc<Member>, request: Bytes) -> Reply {
+async fn time_to_live(member: &Member, request: Bytes) -> Reply {
     let request = LeaseInternalRequest::decode(request).ok();
     let Some(request) = request.and_then(|request| request.lease_time_to_live_request) else {
         return Ok(None);
     };
-    let mut response = member.lease_time_to_live_here(request).await?;
+    let mut response = time_to_live_as_leader(member, request).await?;
     response.header = Some(ResponseHeader::default());
     Ok(Some(LeaseInternalResponse { lease_time_to_live_response: Some(response) }.encode_to_vec()))
 }
@@ -132,14 +128,14 @@ fn read_time(body: Bytes, id: i64) -> Option<LeaseTimeToLiveResponse> {
     response.filter(|response| response.id == id)
 }
 
-/// Asks a leader to renew leases, [`MAX_BATCH`] at most.
+/// Asks a leader to renew leases, [`MAX_FORWARDED`] at most.
 pub(crate) async fn ask_to_renew(
     credentials: Credentials<'_>,
     (leader, url): (u64, &str),
     ids: &[i64],
     limit: Duration,
 ) -> Asked<Vec<Renewed>> {
-    assert!(ids.len() <= MAX_BATCH, "{} leases in a request for {MAX_BATCH}", ids.len());
+    assert!(ids.len() <= MAX_FORWARDED, "{} leases in a request for {MAX_FORWARDED}", ids.len());
     if let [id] = ids {
         return Ok(ask_to_renew_one(credentials, (leader, url), *id, limit)
             .await?
@@ -254,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_batch_fits_into_a_request_and_comes_back_in_order() {
-        let ids: Vec<i64> = (0..MAX_BATCH as i64).map(|number| -1 - number).collect();
+        let ids: Vec<i64> = (0..MAX_FORWARDED as i64).map(|number| -1 - number).collect();
         let request = write_ids(&ids);
         assert!(request.len() <= MAX_REQUEST, "{}", request.len());
         assert_eq!(read_ids(request.into()), Some(ids.clone()));

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apply::Rejection;
-use apply::permission::Need;
 use bytes::Bytes;
 use engine::Error;
 use go::page::{error, reply};
@@ -13,7 +12,6 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use peer::client;
 
 use super::{JSON, addressed, members};
-use crate::access::Credentials;
 use crate::member::Member;
 use crate::membership::{ChangeError, Changed};
 
@@ -30,13 +28,8 @@ pub(super) async fn answer(member: &Arc<Member>, id: &str, headers: &HeaderMap) 
         return error(StatusCode::NOT_FOUND, &format!("member {id} not found in cluster"));
     };
     let token = headers.get(AUTHORIZATION).and_then(|token| token.to_str().ok());
-    let credentials = Credentials {
-        token: token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).to_owned()),
-        common_name: None,
-    };
-    member.await_token(&credentials).await;
-    let caller = member.caller(&credentials);
-    let refusal = match caller.and_then(|caller| member.allow(&caller, &[Need::Root])) {
+    let bare_token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token));
+    let refusal = match service::access::require_root(&**member, bare_token).await {
         // If the leader has changed, this passes the request on.
         Ok(()) => match member.promote_member(number, token).await {
             Ok(changed) => return members::answer(&changed),

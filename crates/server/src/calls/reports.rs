@@ -8,7 +8,6 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use apply::permission::Need;
 use bytes::Bytes;
 use go::page::{error, not_allowed, reply};
 use http::header::AUTHORIZATION;
@@ -16,7 +15,6 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use peer::client::{self, ClientError};
 
 use super::{CLUSTER_ID, PROTOBUF, hex};
-use crate::access::Credentials;
 use crate::member::Member;
 
 pub(super) const REPORT: &str = "/members/report";
@@ -129,7 +127,5 @@ pub(super) async fn answer(member: &Arc<Member>, request: &Request<Bytes>) -> Re
 /// True for any request while authentication is off.
 async fn is_from_root(member: &Member, request: &Request<Bytes>) -> bool {
     let token = request.headers().get(AUTHORIZATION).and_then(|token| token.to_str().ok());
-    let credentials = Credentials { token: token.map(str::to_owned), common_name: None };
-    member.await_token(&credentials).await;
-    member.caller(&credentials).and_then(|caller| member.allow(&caller, &[Need::Root])).is_ok()
+    service::access::require_root(member, token).await.is_ok()
 }

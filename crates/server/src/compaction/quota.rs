@@ -2,10 +2,6 @@
 //!
 //! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. It disarms the alarm once it has
 //! been well below the quota for a while. As in etcd, an operator may do so earlier.
-//!
-//! kube-apiserver compacts after it has written a number, which the alarm forbids: a full store would stay full. So the
-//! alarm is lowered in the log right before such a write and raised right after it. All members execute the same three
-//! entries, etcd's members too.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,9 +9,6 @@ use std::time::{Duration, Instant};
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType};
-
-use futures_util::future::{join, join_all};
-use parking_lot::Mutex;
 
 use crate::member::Member;
 use crate::waiting::next_look;
@@ -29,50 +22,6 @@ pub(crate) const WARN: u64 = 80;
 /// The percentage of the quota below which the alarm is disarmed, and the time that the store must be below it.
 const ROOM: u64 = 90;
 const ROOM_FOR: Duration = Duration::from_secs(60);
-
-/// The time between two writes into a full store.
-const EXCEPTION: Duration = Duration::from_secs(1);
-
-/// The time of the last write into a full store.
-#[derive(Default)]
-pub(crate) struct Exceptions(Mutex<Option<Instant>>);
-
-impl Exceptions {
-    /// True once in each period.
-    fn take(&self, now: Instant) -> bool {
-        let mut last = self.0.lock();
-        let is_due = last.is_none_or(|last| now.duration_since(last) >= EXCEPTION);
-        if is_due {
-            *last = Some(now);
-        }
-        is_due
-    }
-}
-
-impl Member {
-    /// Whether a write of a few bytes may be made by [`Member::despite_quota`]: always while there is room, else once a
-    /// second.
-    pub fn makes_exception(&self, cost: u64) -> bool {
-        self.has_room(cost) && !self.alarms().no_space() || self.compaction().exceptions.take(Instant::now())
-    }
-
-    /// Proposes a write, with the alarm NOSPACE lowered for just this entry.
-    pub async fn despite_quota<T>(&self, write: impl Future<Output = T>) -> T {
-        let raised: Vec<u64> =
-            self.alarms().get(AlarmType::Nospace.into()).map(|alarm| alarm.member_id).collect();
-        let set = |action: AlarmAction| {
-            let alarm = AlarmType::Nospace.into();
-            let requests =
-                raised.iter().map(move |&member_id| AlarmRequest { member_id, action: action.into(), alarm });
-            // If one fails, the write is refused, or the next one raises the alarm again.
-            join_all(requests.map(|request| self.propose(request)))
-        };
-        // Each is proposed when it is first polled, so they enter the log in this order and without a gap.
-        let ((_, outcome), _) =
-            join(join(set(AlarmAction::Deactivate), write), set(AlarmAction::Activate)).await;
-        outcome
-    }
-}
 
 /// Watches the quota until the member stops.
 pub(crate) async fn monitor(member: &Arc<Member>) {

@@ -24,28 +24,6 @@ const MARKER: &str = "cairn-console";
 /// Headers that show that the certificate of a connection belongs to a proxy.
 const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-proto", "x-real-ip"];
 
-/// The methods that the console reads with. They are listed one by one, because not all of `inspect/` is read-only.
-const READS: [&str; 18] = [
-    "auth/authenticate",
-    "auth/role/get",
-    "auth/user/get",
-    "cluster/member/list",
-    "inspect/curves",
-    "inspect/history",
-    "inspect/largest",
-    "inspect/locks",
-    "inspect/log",
-    "inspect/members",
-    "inspect/render",
-    "inspect/search",
-    "inspect/top",
-    "inspect/usage",
-    "kv/range",
-    "lease/leases",
-    "lease/timetolive",
-    "maintenance/status",
-];
-
 /// Edits are transactions that compare the key's revision.
 const WRITE: &str = "kv/txn";
 
@@ -85,7 +63,10 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
             "the console is read-only without --enable-console-writes",
         ));
     }
-    let is_served = path == WRITE || READS.contains(&path);
+    let is_served = path == WRITE
+        || api::Method::ALL
+            .iter()
+            .any(|one| one.is_console_read() && one.json_paths().first() == Some(&path));
     let Some(target) = format!("{}{path}", json::PREFIX).parse().ok().filter(|_| is_served) else {
         return Some(error(StatusCode::NOT_FOUND, "Not Found"));
     };

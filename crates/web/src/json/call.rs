@@ -1,13 +1,13 @@
-//! gRPC calls inside this process, for the JSON gateway.
+//! Calls the services for the JSON gateway, and converts their responses.
 
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
-use grpc::{ClientAddress, ClientCertificate, RequestMemory, Services};
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, TE, USER_AGENT};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version};
+use grpc::{RequestMemory, RequestMessages, ResponseMessages, Services};
+use http::header::{ACCEPT, AUTHORIZATION, USER_AGENT};
+use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use http_body::Body as _;
 use prost_reflect::MessageDescriptor;
 use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
@@ -15,7 +15,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::json::long::{Converter, LONG};
-use crate::json::requests::FRAME;
 use crate::json::routes::Route;
 use crate::json::translate;
 
@@ -34,53 +33,47 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// So many bytes of an answer are gathered before the other connections of the thread get a turn.
 const PART: usize = 64 << 10;
 
-/// Begins a call.
+/// The bytes before each message of a stream of responses: a flag, and the length.
+const PREFIX: usize = 5;
+
+/// Starts a call.
 pub(super) async fn begin(
     services: &Services,
     route: &Route,
-    asked: &Request<()>,
-    body: Body,
+    request: &Request<()>,
+    messages: RequestMessages,
     memory: Option<RequestMemory>,
-) -> Answers {
-    let headers = asked.headers();
-    let deadline = match headers.get(TIMEOUT).map_or(Ok(None), timeout) {
+) -> JsonResponses {
+    let deadline = match request.headers().get(TIMEOUT).map_or(Ok(None), timeout) {
         // A time beyond the clock's range is no deadline.
         Ok(timeout) => timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
-        Err(status) => return Answers::refused(route, status),
+        Err(status) => return JsonResponses::refused(route, status),
     };
-    let mut request = Request::new(body);
-    *request.method_mut() = Method::POST;
-    *request.version_mut() = Version::HTTP_2;
-    *request.uri_mut() = http::Uri::from_static(route.method);
-    *request.headers_mut() = metadata(headers);
-    if let Some(address) = asked.extensions().get::<ClientAddress>() {
-        request.extensions_mut().insert(*address);
+    let mut metadata = metadata(request.headers());
+    if request.extensions().get::<super::CertificateIsUser>().is_some() {
+        metadata.remove(GATEWAY);
     }
-    if let Some(certificate) = asked.extensions().get::<ClientCertificate>() {
-        request.extensions_mut().insert(certificate.clone());
-    }
-    if asked.extensions().get::<super::CertificateIsUser>().is_some() {
-        request.headers_mut().remove(GATEWAY);
-    }
-    if let Some(connection) = asked.extensions().get::<admission::Connection>() {
-        request.extensions_mut().insert(connection.clone());
-    }
+    let mut extensions = request.extensions().clone();
     if let Some(memory) = memory {
-        request.extensions_mut().insert(memory);
+        extensions.insert(memory);
     }
-    let call = services.call(request);
-    let response = match deadline {
+    let call = services.call(route.method, metadata, extensions, messages);
+    let responses = match deadline {
         None => call.await,
-        Some(deadline) => match timeout_at(deadline, call).await {
-            Ok(response) => response,
-            Err(_) => return Answers::refused(route, too_late()),
-        },
+        Some(deadline) => timeout_at(deadline, call).await.unwrap_or_else(|_| Err(too_late())),
     };
-    // The status of a call that is refused at once is in the headers.
-    let refused =
-        Status::from_header_map(response.headers()).filter(|status| status.code() != tonic::Code::Ok);
-    let deadline = deadline.map(|deadline| Box::pin(sleep_until(deadline)));
-    Answers { refused, body: Some(response.into_body()), deadline, ..Answers::empty(route) }
+    match responses {
+        Err(status) => JsonResponses::refused(route, status),
+        Ok(ResponseMessages::One(message)) => JsonResponses {
+            length: Some(message.len()),
+            buffer: message.into(),
+            ..JsonResponses::empty(route)
+        },
+        Ok(ResponseMessages::Stream(body)) => {
+            let deadline = deadline.map(|deadline| Box::pin(sleep_until(deadline)));
+            JsonResponses { body: Some(body), deadline, ..JsonResponses::empty(route) }
+        }
+    }
 }
 
 /// The status of a call that missed its deadline.
@@ -117,7 +110,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA) {
-            // This module sets the headers that describe the encoding.
+            // These describe gRPC's encoding.
             Some(name) if name.starts_with("grpc-") || name == "content-type" || name == "te" => continue,
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
             None => [AUTHORIZATION, USER_AGENT, FORWARDED_FOR].into_iter().find(|known| known == name),
@@ -128,8 +121,6 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     }
     // Marks that the certificate of the connection does not count.
     metadata.insert(GATEWAY, headers.get(ACCEPT).cloned().unwrap_or(HeaderValue::from_static("*/*")));
-    metadata.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    metadata.insert(TE, HeaderValue::from_static("trailers"));
     metadata
 }
 
@@ -140,8 +131,8 @@ pub(super) struct Piece {
     pub(super) is_last: bool,
 }
 
-/// The answers of a call as JSON. Dropping this cancels the call.
-pub(super) struct Answers {
+/// The responses of a call as JSON. Dropping this cancels the call.
+pub(super) struct JsonResponses {
     kind: MessageDescriptor,
     /// For a long response that has begun.
     converter: Option<Converter>,
@@ -149,19 +140,30 @@ pub(super) struct Answers {
     /// None once it has ended.
     body: Option<Body>,
     buffer: BytesMut,
+    /// The length of the message that starts the buffer, if it is known.
+    length: Option<usize>,
     /// Bytes that were gathered since other connections last had a turn.
     gathered: usize,
     /// The deadline of the call.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl Answers {
+impl JsonResponses {
     fn empty(route: &Route) -> Self {
         let (kind, buffer) = (route.output.clone(), BytesMut::new());
-        Self { kind, converter: None, refused: None, body: None, buffer, gathered: 0, deadline: None }
+        Self {
+            kind,
+            converter: None,
+            refused: None,
+            body: None,
+            buffer,
+            length: None,
+            gathered: 0,
+            deadline: None,
+        }
     }
 
-    /// The answers of a call that was refused.
+    /// The responses of a call that was refused.
     fn refused(route: &Route, status: Status) -> Self {
         Self { refused: Some(status), ..Self::empty(route) }
     }
@@ -222,12 +224,16 @@ impl Answers {
     fn convert(&mut self) -> Result<Option<Piece>, Status> {
         let mut text = Vec::new();
         if self.converter.is_none() {
-            let Some(&[_, length @ ..]) = self.buffer.first_chunk::<FRAME>() else { return Ok(None) };
-            let length = u32::from_be_bytes(length) as usize;
-            if length <= LONG && self.buffer.len() < FRAME + length {
-                return Ok(None);
+            if self.length.is_none()
+                && let Some(&[_, length @ ..]) = self.buffer.first_chunk::<PREFIX>()
+            {
+                self.length = Some(u32::from_be_bytes(length) as usize);
+                self.buffer.advance(PREFIX);
             }
-            self.buffer.advance(FRAME);
+            let buffered = self.buffer.len();
+            let Some(length) = self.length.take_if(|length| *length > LONG || *length <= buffered) else {
+                return Ok(None);
+            };
             match length <= LONG {
                 true => text = translate::to_json(&self.kind, self.buffer.split_to(length).freeze())?,
                 false => self.converter = Some(Converter::begin(self.kind.clone(), length, &mut text)),
@@ -271,8 +277,7 @@ mod tests {
             (&metadata["authorization"], &metadata["hasleader"]),
             (&"token".parse().unwrap(), &"true".parse().unwrap())
         );
-        assert_eq!(metadata["content-type"], "application/grpc");
         assert_eq!(metadata["grpcgateway-accept"], "*/*");
-        assert_eq!(metadata.len(), 5, "{metadata:?}");
+        assert_eq!(metadata.len(), 3, "{metadata:?}");
     }
 }

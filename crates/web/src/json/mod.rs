@@ -8,7 +8,7 @@
 //! POST /v3/kv/range {"key": "Zm9v"}
 //!   -> routes: /etcdserverpb.KV/Range, RangeRequest -> RangeResponse
 //!   -> split, translate: the message, bytes from base64
-//!   -> call: framed as gRPC, through `grpc::Services`, unframed
+//!   -> call: `grpc::Services` admits and records the call, and calls `service::range::range`
 //!   -> translate: {"header": {"cluster_id": "…", …}, "kvs": [{"key": "Zm9v", …}], "count": "1"}
 //! ```
 //!
@@ -32,7 +32,8 @@ pub(crate) mod socket;
 mod split;
 mod translate;
 
-use grpc::Services;
+use api::MethodKind;
+use grpc::{RequestMessages, Services};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
@@ -41,7 +42,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::json::admitted::Admitted;
-use crate::json::call::{Answers, Piece};
+use crate::json::call::{JsonResponses, Piece};
 use crate::json::requests::Requests;
 use crate::json::results::Results;
 use crate::json::routes::ROUTES;
@@ -54,7 +55,7 @@ pub(crate) const PREFIX: &str = "/v3/";
 /// The path where a user gets a token.
 pub(crate) const AUTHENTICATE: &str = "/v3/auth/authenticate";
 
-/// A header that etcd's gateway adds to answers.
+/// A header that etcd's gateway adds to responses.
 const GRPC_CONTENT_TYPE: (http::HeaderName, HeaderValue) = (
     http::HeaderName::from_static("grpc-metadata-content-type"),
     HeaderValue::from_static("application/grpc"),
@@ -124,10 +125,10 @@ impl Json {
         let Some(body) = body.take() else {
             return refusal::whole(&Status::internal("the request has been read"));
         };
-        let answers = if route.takes_stream {
+        let responses = if route.method.kind() == MethodKind::BidiStream {
             let buffer = admission::StreamBuffer::new(&self.budget, request.extensions().get());
             let requests = Requests::new(body, route.input.clone(), self.limit).within(buffer);
-            call::begin(services, route, request, Body::new(requests), None).await
+            call::begin(services, route, request, RequestMessages::Stream(Box::pin(requests)), None).await
         } else {
             let (body, reservation) = Admitted::new(body, request, &self.budget, self.limit);
             // Further values are ignored.
@@ -135,12 +136,16 @@ impl Json {
                 Ok(message) => {
                     let is_long = reservation.lock().is_shared();
                     let memory = is_long.then(|| grpc::RequestMemory(std::sync::Arc::clone(&reservation)));
-                    call::begin(services, route, request, Body::new(Full::new(message)), memory).await
+                    call::begin(services, route, request, RequestMessages::One(message), memory).await
                 }
                 Err(status) => return refusal::whole(&status),
             }
         };
-        let mut response = if route.gives_stream { stream(answers).await } else { one(answers).await };
+        let mut response = if route.method.kind() != MethodKind::Unary {
+            stream(responses).await
+        } else {
+            one(responses).await
+        };
         let (name, value) = GRPC_CONTENT_TYPE;
         response.headers_mut().insert(name, value);
         response
@@ -148,25 +153,25 @@ impl Json {
 }
 
 /// The answer of a method that has one.
-async fn one(mut answers: Answers) -> Response<Body> {
-    match answers.next().await {
+async fn one(mut responses: JsonResponses) -> Response<Body> {
+    match responses.next().await {
         Some(Ok(Piece { text, is_last: true })) => {
             json(StatusCode::OK, Body::new(Full::new(Bytes::from(text))))
         }
-        Some(Ok(first)) => json(StatusCode::OK, Body::new(Results::new(Some(first), answers, false))),
+        Some(Ok(first)) => json(StatusCode::OK, Body::new(Results::new(Some(first), responses, false))),
         Some(Err(status)) => refusal::whole(&status),
         None => refusal::whole(&Status::internal("a call ended without an answer")),
     }
 }
 
-/// The answers of a method that returns a stream. The headers wait for the first answer: if that is an error, it decides
+/// The responses of a method that returns a stream. The headers wait for the first answer: if that is an error, it decides
 /// the HTTP status.
-async fn stream(mut answers: Answers) -> Response<Body> {
-    match answers.next().await {
+async fn stream(mut responses: JsonResponses) -> Response<Body> {
+    match responses.next().await {
         Some(Err(status)) => refusal::of_stream(&status),
         first => {
             let first = first.and_then(Result::ok);
-            json(StatusCode::OK, Body::new(Results::new(first, answers, true)))
+            json(StatusCode::OK, Body::new(Results::new(first, responses, true)))
         }
     }
 }
@@ -192,7 +197,7 @@ impl<'a> Reading<'a> {
         Self { route: ROUTES.nth(number), limit }
     }
 
-    /// The framed messages of a body.
+    /// The messages of a body.
     pub(crate) fn requests<B>(&self, body: B) -> Requests<B>
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -201,8 +206,8 @@ impl<'a> Reading<'a> {
         Requests::new(body, self.route.input.clone(), self.limit)
     }
 
-    /// A framed request as JSON.
-    pub(crate) fn written(&self, framed: &Bytes) -> Result<Vec<u8>, Status> {
-        translate::to_json(&self.route.input, framed.slice(requests::FRAME..))
+    /// A request as JSON.
+    pub(crate) fn written(&self, message: &Bytes) -> Result<Vec<u8>, Status> {
+        translate::to_json(&self.route.input, message.clone())
     }
 }

@@ -1,11 +1,12 @@
-//! Converts the body of a request from JSON values to framed messages.
+//! Converts the body of a request from JSON values to protobuf messages.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use admission::StreamBuffer;
-use bytes::{BufMut as _, Bytes, BytesMut};
-use http_body::{Body, Frame};
+use bytes::Bytes;
+use futures_util::Stream;
+use http_body::Body;
 use prost_reflect::MessageDescriptor;
 use prost_reflect::prost::Message as _;
 use tonic::Status;
@@ -13,10 +14,7 @@ use tonic::Status;
 use crate::json::split::Splitter;
 use crate::json::{admitted, translate};
 
-/// The bytes before a message in gRPC: a flag for compression, and the length.
-pub(super) const FRAME: usize = 5;
-
-/// A body of gRPC messages, made from one of JSON values.
+/// The messages in a body of JSON values.
 pub(crate) struct Requests<B> {
     /// None once it has ended.
     body: Option<B>,
@@ -43,16 +41,16 @@ where
 
     /// The first message; an empty one if there is none.
     pub(super) async fn first(mut self) -> Result<Bytes, Status> {
-        match std::future::poll_fn(|context| self.poll_next(context)).await {
+        match std::future::poll_fn(|context| self.poll_message(context)).await {
             Some(message) => message,
-            None => self.framed(b"null"),
+            None => self.encode(b"null"),
         }
     }
 
-    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             match self.values.next() {
-                Ok(Some(value)) => return Poll::Ready(Some(self.framed(&value))),
+                Ok(Some(value)) => return Poll::Ready(Some(self.encode(&value))),
                 Ok(None) => {}
                 Err(status) => return Poll::Ready(Some(Err(status))),
             }
@@ -75,7 +73,7 @@ where
                     self.body = None;
                     return Poll::Ready(match self.values.finish() {
                         Ok(None) => None,
-                        Ok(Some(value)) => Some(self.framed(&value)),
+                        Ok(Some(value)) => Some(self.encode(&value)),
                         Err(status) => Some(Err(status)),
                     });
                 }
@@ -83,30 +81,19 @@ where
         }
     }
 
-    fn framed(&self, value: &[u8]) -> Result<Bytes, Status> {
-        let message = translate::from_json(&self.kind, value)?;
-        let length = message.encoded_len();
-        let words = || Status::resource_exhausted("grpc: received message larger than max");
-        let mut framed = BytesMut::with_capacity(FRAME + length);
-        framed.put_u8(0);
-        framed.put_u32(u32::try_from(length).map_err(|_| words())?);
-        message.encode(&mut framed).map_err(|error| Status::internal(error.to_string()))?;
-        Ok(framed.freeze())
+    fn encode(&self, value: &[u8]) -> Result<Bytes, Status> {
+        Ok(translate::from_json(&self.kind, value)?.encode_to_vec().into())
     }
 }
 
-impl<B> Body for Requests<B>
+impl<B> Stream for Requests<B>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::error::Error + Send + Sync + 'static,
 {
-    type Data = Bytes;
-    type Error = Status;
+    type Item = Result<Bytes, Status>;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        self.poll_next(context).map_ok(Frame::data)
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_message(context)
     }
 }

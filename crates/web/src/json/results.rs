@@ -7,7 +7,7 @@ use http_body::{Body, Frame};
 use hyper::body::Bytes;
 use tonic::Status;
 
-use crate::json::call::{Answers, Piece};
+use crate::json::call::{JsonResponses, Piece};
 use crate::json::refusal;
 
 /// For a stream, a line `{"result": …}` for each response, and `{"error": …}` at the end if there was one. Else the one
@@ -15,22 +15,22 @@ use crate::json::refusal;
 pub(super) struct Results {
     first: Option<Piece>,
     /// None after the end.
-    answers: Option<Answers>,
+    responses: Option<JsonResponses>,
     is_stream: bool,
     is_within_response: bool,
 }
 
 impl Results {
-    /// `first` and the other pieces of `answers`.
-    pub(super) fn new(first: Option<Piece>, answers: Answers, is_stream: bool) -> Self {
-        Self { first, answers: Some(answers), is_stream, is_within_response: false }
+    /// `first` and the other pieces of `responses`.
+    pub(super) fn new(first: Option<Piece>, responses: JsonResponses, is_stream: bool) -> Self {
+        Self { first, responses: Some(responses), is_stream, is_within_response: false }
     }
 
     fn text(&mut self, piece: Result<Piece, Status>) -> Result<Bytes, Status> {
         let Piece { text, is_last } = match piece {
             Ok(piece) => piece,
             Err(status) => {
-                self.answers = None;
+                self.responses = None;
                 return if self.is_within_response {
                     Err(status)
                 } else {
@@ -40,7 +40,7 @@ impl Results {
         };
         let is_first = !std::mem::replace(&mut self.is_within_response, !is_last);
         if !self.is_stream {
-            self.answers.take_if(|_| is_last);
+            self.responses.take_if(|_| is_last);
             return Ok(text.into());
         }
         let before: &[u8] = if is_first { b"{\"result\":" } else { b"" };
@@ -59,8 +59,8 @@ impl Body for Results {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let piece = match self.first.take() {
             Some(first) => Some(Ok(first)),
-            None => match &mut self.answers {
-                Some(answers) => std::task::ready!(answers.poll_next(context)),
+            None => match &mut self.responses {
+                Some(responses) => std::task::ready!(responses.poll_next(context)),
                 None => None,
             },
         };

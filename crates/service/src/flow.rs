@@ -1,19 +1,23 @@
 //! Admits the long parts of a call to the member's budget (crate `admission`). Short calls never come here.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
-use admission::{Budget, Class, Client, Connection, Mode, Overloaded, Permit, Resource};
-use api::error::Error as Etcd;
-use futures_util::future::BoxFuture;
+use admission::{Budget, Class, Client, Connection, Overloaded, Permit, Resource};
+use api::Error as Etcd;
 use mvcc::Cost;
-use server::Member;
-use tonic::{Extensions, Status};
+use parking_lot::Mutex;
 
-use crate::facts::{self, Facts};
-use crate::{long_response, status};
+use crate::host::run_blocking;
+use crate::{BlockingJob, Call, Error, ServiceHost};
+
+/// The bytes of a long response that are read at a time.
+pub const PART: usize = 256 << 10;
+
+/// The bytes of parts that are being read or wait in HTTP/2's buffer, if no record is long.
+const WINDOW: usize = 4 * PART;
 
 /// A read that may visit more keys runs on another thread, since other clients of this one would wait meanwhile.
-pub(crate) const LONG_READ_KEYS: usize = 2_048;
+pub const LONG_READ_KEYS: usize = 2_048;
 
 /// Writes that may visit more keys enter the log one at a time, so that another write waits for one of them at most.
 const LONG_WRITE_KEYS: usize = 10_000;
@@ -27,61 +31,63 @@ const CALL_BYTES: usize = 8 << 10;
 /// Locks and elections share one connection, and so the share of one.
 static LOCAL: LazyLock<Connection> = LazyLock::new(|| Connection::new("locks and elections".to_owned()));
 
+/// The memory of a long request, which its transport has reserved.
+#[derive(Clone)]
+pub struct RequestMemory(pub Arc<Mutex<Permit>>);
+
 /// A call as the budget sees it.
 #[derive(Clone)]
-pub(crate) struct Flow {
+pub struct Flow {
     budget: Budget,
+    spawn_blocking: fn(BlockingJob),
     client: Client,
     /// False once the call has had an effect or has sent something: then it waits as long as it takes.
     may_be_refused: bool,
 }
 
-/// The status of a call whose work on another thread has panicked.
-pub(crate) fn interrupted() -> Status {
-    Status::internal("the read was interrupted")
+/// The memory that sending `bytes` occupies at a time, if the longest record has `record` bytes.
+pub fn window(bytes: usize, record: usize) -> usize {
+    bytes.min(WINDOW + 2 * record)
 }
 
-pub(crate) fn overloaded(_: Overloaded) -> Status {
-    status::etcd(Etcd::RequestTooManyRequests)
+/// The error of a request for which the budget has no room.
+pub fn overloaded(_: Overloaded) -> Etcd {
+    Etcd::RequestTooManyRequests
 }
 
 impl Flow {
-    /// The flow of the call with these extensions, which reads or writes `key` first.
-    pub(crate) fn of(member: &Member, extensions: &Extensions, key: &[u8]) -> Flow {
-        Flow::of_facts(member, facts::of(extensions), key)
-    }
-
-    /// The same by the facts of the call. Those of locks and elections have none.
-    pub(crate) fn of_facts(member: &Member, facts: Option<&Facts>, key: &[u8]) -> Flow {
-        let budget = member.memory().budget().clone();
-        let Some(facts) = facts else {
+    /// The flow of a call that reads or writes `key` first.
+    pub fn of(host: &impl ServiceHost, call: &Call, key: &[u8]) -> Flow {
+        let settings = &host.service().settings;
+        let (budget, spawn_blocking) = (settings.budget.clone(), settings.spawn_blocking);
+        let Some(observer) = call.direct_observer() else {
             let client = Client { connection: LOCAL.clone(), user: String::new(), class: Class::Priority };
-            return Flow { budget, client, may_be_refused: false };
+            return Flow { budget, spawn_blocking, client, may_be_refused: false };
         };
-        let prefix = member.config().priority_prefix.as_bytes();
+        let prefix = settings.priority_prefix.as_bytes();
         let class =
             if !prefix.is_empty() && key.starts_with(prefix) { Class::Priority } else { Class::Normal };
-        let client = Client { connection: facts.connection().clone(), user: facts.user(), class };
-        Flow { budget, client, may_be_refused: true }
+        let (connection, user) = observer.client();
+        Flow { budget, spawn_blocking, client: Client { connection, user, class }, may_be_refused: true }
     }
 
     /// The flow of a call that has started, and is no longer refused.
-    pub(crate) fn started(self) -> Flow {
+    pub fn started(self) -> Flow {
         Flow { may_be_refused: false, ..self }
     }
 
     /// The connection of the call.
-    pub(crate) fn connection(&self) -> &Connection {
+    pub fn connection(&self) -> &Connection {
         &self.client.connection
     }
 
     /// Records that the call was refused for lack of a resource, so that operators see its client.
-    pub(crate) fn count_refusal(&self, resource: Resource) {
+    pub fn count_refusal(&self, resource: Resource) {
         self.budget.count_refusal(resource, &self.client);
     }
 
     /// Whether any request waits for this resource.
-    pub(crate) fn is_contended(&self, resource: Resource) -> bool {
+    pub fn is_contended(&self, resource: Resource) -> bool {
         self.budget.is_contended(resource)
     }
 
@@ -90,36 +96,31 @@ impl Flow {
     }
 
     /// Reserves bytes for a response, if that needs no waiting.
-    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Permit> {
+    pub fn try_reserve(&self, bytes: usize) -> Option<Permit> {
         self.budget.try_reserve(Resource::Responses, &self.client.connection, self.client.class, bytes)
     }
 
     /// Reserves bytes for a response, or fewer if those are free first. Returns how many.
-    pub(crate) async fn reserve_or_small(&self, bytes: usize) -> (Permit, usize) {
+    pub async fn reserve_or_small(&self, bytes: usize) -> (Permit, usize) {
         self.budget.reserve_or_small(&self.client, bytes).await
     }
 
     /// Makes `permit` hold the memory of a stream's watchers. False if there is no room for more.
-    pub(crate) fn hold_watchers(&self, permit: &mut Permit, bytes: usize) -> bool {
+    pub fn hold_watchers(&self, permit: &mut Permit, bytes: usize) -> bool {
         self.budget.hold_watchers(&self.client, permit, bytes).is_ok()
     }
 
     /// Reserves bytes. `held` is what the call occupies while it waits.
-    pub(crate) async fn reserve(
-        &self,
-        resource: Resource,
-        bytes: usize,
-        held: usize,
-    ) -> Result<Permit, Status> {
+    pub async fn reserve(&self, resource: Resource, bytes: usize, held: usize) -> Result<Permit, Etcd> {
         self.budget.reserve(resource, &self.client, bytes, self.queued(held)).await.map_err(overloaded)
     }
 
     /// Reserves the lists and the response of a query before it runs. None if it lists nothing.
-    async fn reserve_lists(&self, cost: Cost) -> Result<Option<Permit>, Status> {
+    async fn reserve_lists(&self, cost: Cost) -> Result<Option<Permit>, Etcd> {
         if cost.memory == 0 {
             return Ok(None);
         }
-        let bytes = cost.memory + long_response::window(cost.bytes, cost.record);
+        let bytes = cost.memory + window(cost.bytes, cost.record);
         self.reserve(Resource::Responses, bytes, 0).await.map(Some)
     }
 
@@ -128,17 +129,17 @@ impl Flow {
         self,
         cost: Cost,
         select: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<(T, Option<Permit>), Status> {
+    ) -> Result<(T, Option<Permit>), Error> {
         let permit = self.reserve_lists(cost).await?;
         self.read(cost.keys, move || (select(), permit)).await
     }
 
     /// Runs a long read on another thread, in its turn. `keys` is the number of keys that it visits.
-    pub(crate) async fn read<T: Send + 'static>(
+    pub async fn read<T: Send + 'static>(
         &self,
         keys: usize,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Status> {
+    ) -> Result<T, Error> {
         let turn = self
             .budget
             .turn(Resource::Reads, &self.client, keys, self.queued(0))
@@ -149,21 +150,16 @@ impl Flow {
             let _turn = turn;
             work()
         };
-        tokio::task::spawn_blocking(work).await.map_err(|_| interrupted())
+        run_blocking(self.spawn_blocking, work).await
     }
 }
 
 /// Refuses a transaction that would exceed the memory limit even if it ran alone. `kept` are the bytes of the values that it
 /// copies, which exist twice until they are flushed.
-pub(crate) fn check_txn(member: &Member, cost: Cost, kept: usize) -> Result<(), Status> {
+pub(crate) fn check_txn(host: &impl ServiceHost, cost: Cost, kept: usize) -> Result<(), Error> {
     let needed = cost.memory.saturating_add(2 * kept);
-    match member.memory().limit() {
-        Some(limit) if needed > limit / 4 * 3 && member.config().overload == Mode::Enforce => {
-            let (needed, limit) = (needed >> 20, limit >> 20);
-            Err(Status::resource_exhausted(format!(
-                "the transaction needs about {needed} MiB of memory, which is too much for a --memory-limit of {limit} MiB; split it"
-            )))
-        }
+    match host.enforced_memory_limit() {
+        Some(limit) if needed > limit / 4 * 3 => Err(Error::TxnNeedsTooMuchMemory { needed, limit }),
         _ => Ok(()),
     }
 }
@@ -176,9 +172,11 @@ pub(crate) struct WritePermits {
 }
 
 impl WritePermits {
-    /// Whether the write is short, and holds nothing.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.response.is_none() && self.turn.is_none()
+    /// Call this before the proposal. A write that holds a turn or memory must keep them until it is applied.
+    pub(crate) fn hold_until_applied(&self, call: &Call) {
+        if self.response.is_some() || self.turn.is_some() || call.memory.is_some() {
+            call.record(|details| details.must_finish = true);
+        }
     }
 
     /// Ends the turn, and returns the memory for the response if it was reserved.
@@ -189,55 +187,19 @@ impl WritePermits {
 
 /// Waits until a write of this cost may be proposed.
 pub(crate) async fn admit_write(
-    member: &Member,
-    extensions: &Extensions,
+    host: &impl ServiceHost,
+    call: &Call,
     key: &[u8],
     cost: Cost,
-) -> Result<WritePermits, Status> {
+) -> Result<WritePermits, Error> {
     if cost.keys <= LONG_WRITE_KEYS && cost.memory <= LONG_WRITE_MEMORY {
         return Ok(WritePermits::default());
     }
-    let flow = Flow::of(member, extensions, key);
+    let flow = Flow::of(host, call, key);
     let response = flow.reserve_lists(cost).await?;
     if cost.keys <= LONG_WRITE_KEYS {
         return Ok(WritePermits { response, turn: None });
     }
     let turn = flow.budget.turn(Resource::Writes, &flow.client, cost.keys, flow.queued(0)).await;
     Ok(WritePermits { response, turn: Some(turn.map_err(overloaded)?) })
-}
-
-/// Runs `work`. If the call is canceled after that has begun, it continues in a task of its own.
-pub(crate) async fn to_the_end<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
-    struct Unfinished<T: Send + 'static>(Option<BoxFuture<'static, T>>);
-
-    impl<T: Send + 'static> Drop for Unfinished<T> {
-        fn drop(&mut self) {
-            if let (Some(work), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current())
-                && !std::thread::panicking()
-            {
-                runtime.spawn(work);
-            }
-        }
-    }
-
-    let mut unfinished = Unfinished(None);
-    let result = unfinished.0.insert(Box::pin(work)).await;
-    unfinished.0 = None;
-    result
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt as _;
-    use tokio::sync::oneshot;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn work_that_has_begun_continues_when_its_call_is_canceled() {
-        let ((apply, applied), (release, released)) = (oneshot::channel::<u8>(), oneshot::channel());
-        assert_eq!(to_the_end(async { release.send(applied.await) }).now_or_never(), None);
-        assert_eq!(apply.send(7), Ok(()));
-        assert_eq!(released.await, Ok(Ok(7)));
-    }
 }

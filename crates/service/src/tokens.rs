@@ -76,10 +76,10 @@ impl AuthToken {
         }
     }
 
-    /// The random part of a new simple token; empty for other types. None if the system has no random numbers.
-    pub(crate) fn letters(&self) -> Option<String> {
+    /// The random part of a new simple token; empty for other types. None if `fill` has no random numbers.
+    pub(crate) fn letters(&self, fill: impl Fn(&mut [u8]) -> bool) -> Option<String> {
         match self {
-            Self::Simple => random_letters(),
+            Self::Simple => random_letters(fill),
             Self::Jwt(_) | Self::None => Some(String::new()),
         }
     }
@@ -99,11 +99,11 @@ fn since_1970() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-fn random_letters() -> Option<String> {
+fn random_letters(fill: impl Fn(&mut [u8]) -> bool) -> Option<String> {
     let mut letters = String::with_capacity(TOKEN_LETTERS_COUNT);
     while letters.len() < TOKEN_LETTERS_COUNT {
         let mut bytes = [0; 2 * TOKEN_LETTERS_COUNT];
-        getrandom::fill(&mut bytes).ok()?;
+        fill(&mut bytes).then_some(())?;
         // Numbers below 64 that have no letter are skipped, so that all letters are equally likely.
         let drawn = bytes.iter().filter_map(|byte| TOKEN_LETTERS.get(usize::from(byte & 63)));
         letters.extend(drawn.map(|letter| char::from(*letter)).take(TOKEN_LETTERS_COUNT - letters.len()));
@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn token_letters_are_random() {
-        let drawn: Vec<String> = (0..200).map(|_| random_letters().unwrap()).collect();
+        let drawn: Vec<String> =
+            (0..200).map(|_| random_letters(|bytes| getrandom::fill(bytes).is_ok()).unwrap()).collect();
         assert!(drawn.iter().all(|letters| letters.len() == TOKEN_LETTERS_COUNT));
         assert_eq!(drawn.iter().collect::<BTreeSet<_>>().len(), 200);
         let seen: BTreeSet<u8> = drawn.iter().flat_map(|letters| letters.bytes()).collect();

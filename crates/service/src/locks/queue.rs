@@ -3,15 +3,15 @@
 //! A waiter watches the key that was created last before its own, and no other, so a release wakes one waiter. It watches
 //! its own key too: when its lease expires, it has lost its place.
 //!
-//! # Calls that are given up
+//! # Canceled calls
 //!
-//! The key of a client that waits no more must go, or nobody gets a lock that is free. But a session may ask twice, here or
+//! The key of a client that waits no more must go, or it would block a free lock. But a session may ask twice, here or
 //! at another member, and both calls find the same key. So each call that joins the queue writes the key, and a call that is
-//! given up deletes it only if it is unchanged since ([`Places`]). Nobody deletes a key once a call has returned with it:
+//! canceled deletes it only if it is unchanged since ([`Places`]). No call deletes a key once another has returned with it:
 //!
 //! | a call finds that the session's key | it |
 //! |---|---|
-//! | does not exist | creates it, and deletes it when it is given up |
+//! | does not exist | creates it, and deletes it when it is canceled |
 //! | waits behind an older one | writes it again, so that the earlier call does not delete it, but this one does |
 //! | is the oldest | writes it again and has the lock; from now on no call deletes it |
 
@@ -25,67 +25,61 @@ use api::etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequ
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use server::Error;
-use tonic::Status;
 
-use crate::caller::{self, Caller};
+use super::session::{Session, nested, next_response};
+use super::{LockHost, txn};
+use crate::Error;
 
-/// The time before a place that could not be given back is given back again.
-const AGAIN: Duration = Duration::from_millis(100);
+/// The time before the release of a place is retried.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A client in the queue below a name.
-pub(crate) struct LockWaiter {
-    caller: Caller,
+pub(super) struct LockWaiter<H: LockHost> {
+    session: Session<H>,
     name: Bytes,
     /// Its key in the queue.
-    pub(crate) key: Bytes,
+    pub(super) key: Bytes,
     /// Where the key was created.
-    pub(crate) revision: i64,
+    pub(super) revision: i64,
     /// The header of the transaction that wrote the key.
-    pub(crate) header: Option<ResponseHeader>,
-    /// Whether dropping this gives back the place in the queue.
+    pub(super) header: Option<ResponseHeader>,
+    /// Whether dropping this releases the place in the queue.
     is_waiting: bool,
 }
 
 /// The key for a lease below a name. It is the one of etcd's client library, whose locks are in the same queue.
-pub(crate) fn key(name: &Bytes, lease: i64) -> Bytes {
-    [name.as_ref(), ending(lease).as_bytes()].concat().into()
+fn key(name: &Bytes, lease: i64) -> Bytes {
+    [name.as_ref(), api::undo::lock_suffix(lease).as_bytes()].concat().into()
 }
 
-/// The end of that key.
-pub(crate) fn ending(lease: i64) -> String {
-    api::undo::lock_suffix(lease)
-}
-
-impl LockWaiter {
+impl<H: LockHost> LockWaiter<H> {
     /// Joins the queue at its end, or with the key that the session has there already.
-    pub(crate) async fn join(
-        caller: Caller,
+    pub(super) async fn join(
+        session: Session<H>,
         name: &Bytes,
         lease: i64,
         value: &Bytes,
-    ) -> Result<Self, Status> {
-        let limit = caller.time_limit();
-        // A client may cancel its call while the key is being written, or get an error because that takes too long. The task
-        // goes on, so that the place is given back.
-        let joined = tokio::spawn(Self::take_place(caller, name.clone(), lease, value.clone()));
-        match tokio::time::timeout(limit, joined).await {
-            Ok(joined) => joined.map_err(|_| Status::internal("the wait was interrupted"))?,
-            Err(_) => Err(caller::too_late()),
+    ) -> Result<Self, Error> {
+        let host = Arc::clone(&session.host);
+        // A client may cancel its call or time out while the key is being written. The task continues, so that the place is released.
+        let joined = session.detach(Self::take_place(session.clone(), name.clone(), lease, value.clone()));
+        match clock::timeout(&*host, host.service().settings.request_timeout, joined).await {
+            Some(joined) => joined.map_err(|_| Error::Interrupted)?,
+            None => Err(nested(engine::Error::Timeout)),
         }
     }
 
-    async fn take_place(caller: Caller, name: Bytes, lease: i64, value: Bytes) -> Result<Self, Status> {
+    async fn take_place(session: Session<H>, name: Bytes, lease: i64, value: Bytes) -> Result<Self, Error> {
         let key = key(&name, lease);
         loop {
             let create = TxnRequest {
-                compare: vec![caller::created_at(&key, 0)],
-                success: vec![caller::put(&key, &value, lease)],
-                failure: vec![caller::get(&key), caller::one(Operation::RequestRange(caller::oldest(&name)))],
+                compare: vec![txn::created_at(&key, 0)],
+                success: vec![txn::put(&key, &value, lease)],
+                failure: vec![txn::get(&key), txn::one(Operation::RequestRange(txn::oldest(&name)))],
             };
-            let mut created = caller.write(create).await?;
+            let mut created = session.write(create).await?;
             let of = |header, revision, is_waiting| Self {
-                caller: caller.clone(),
+                session: session.clone(),
                 name: name.clone(),
                 key: key.clone(),
                 revision,
@@ -93,8 +87,8 @@ impl LockWaiter {
                 is_waiting,
             };
             if created.succeeded {
-                let revision = caller::revision(created.header.as_ref());
-                caller.places().take(&key, revision, revision);
+                let revision = txn::revision(created.header.as_ref());
+                session.places().take(&key, revision, revision);
                 return Ok(of(created.header, revision, true));
             }
             let (own, oldest) = (one(&mut created, 0)?, one(&mut created, 1)?);
@@ -102,17 +96,17 @@ impl LockWaiter {
             let join = TxnRequest {
                 // As long as the oldest key exists, this one has the lock or it has not.
                 compare: vec![
-                    caller::created_at(&key, own.create_revision),
-                    caller::created_at(&oldest.key, oldest.create_revision),
+                    txn::created_at(&key, own.create_revision),
+                    txn::created_at(&oldest.key, oldest.create_revision),
                 ],
-                success: vec![caller::put(&key, &value, lease)],
+                success: vec![txn::put(&key, &value, lease)],
                 failure: Vec::new(),
             };
-            let joined = caller.write(join).await?;
+            let joined = session.write(join).await?;
             if joined.succeeded {
                 if is_waiting {
-                    let written = caller::revision(joined.header.as_ref());
-                    caller.places().take(&key, own.create_revision, written);
+                    let written = txn::revision(joined.header.as_ref());
+                    session.places().take(&key, own.create_revision, written);
                 }
                 return Ok(of(joined.header, own.create_revision, is_waiting));
             }
@@ -121,49 +115,48 @@ impl LockWaiter {
 
     /// Waits until every older key is deleted, and returns the header of the transaction that found no other.
     ///
-    /// If this is dropped before, its place is given back.
-    pub(crate) async fn wait(&mut self) -> Result<Option<ResponseHeader>, Status> {
+    /// If this is dropped before, its place is released.
+    pub(super) async fn wait(&mut self) -> Result<Option<ResponseHeader>, Error> {
         loop {
-            let before = caller::last_before(&self.name, self.revision);
+            let before = txn::last_before(&self.name, self.revision);
             let read = TxnRequest {
-                success: vec![caller::get(&self.key), caller::one(Operation::RequestRange(before))],
+                success: vec![txn::get(&self.key), txn::one(Operation::RequestRange(before))],
                 ..TxnRequest::default()
             };
-            let mut seen = self.caller.txn(read).await?;
-            let own = caller::read_at(&mut seen, 0)?.kvs.pop();
+            let mut seen = self.session.txn(read).await?;
+            let own = txn::read_at(&mut seen, 0)?.kvs.pop();
             let Some(own) = own.filter(|own| own.create_revision == self.revision) else {
                 self.leave();
-                return Err(Status::unknown("mutex: session is expired"));
+                return Err(Error::SessionExpired);
             };
-            let Some(before) = caller::read_at(&mut seen, 1)?.kvs.pop() else {
-                if self.is_waiting && !self.caller.places().keep(&self.key, self.revision, own.mod_revision) {
-                    // A call at another member waits with the same key, and must not delete it when it is given up.
-                    let (caller, key) = (self.caller.clone(), self.key.clone());
-                    let written = tokio::spawn(write_again(caller, key, self.revision, own.mod_revision));
-                    written.await.map_err(|_| Status::internal("the wait was interrupted"))??;
+            let Some(before) = txn::read_at(&mut seen, 1)?.kvs.pop() else {
+                if self.is_waiting && !self.session.places().keep(&self.key, self.revision, own.mod_revision)
+                {
+                    // A call at another member waits with the same key, and must not delete it when it is canceled.
+                    let (session, key) = (self.session.clone(), self.key.clone());
+                    let written =
+                        self.session.detach(write_again(session, key, self.revision, own.mod_revision));
+                    written.await.map_err(|_| Error::Interrupted)??;
                     continue;
                 }
                 self.leave();
                 return Ok(seen.header);
             };
-            let now = caller::revision(seen.header.as_ref());
+            let now = txn::revision(seen.header.as_ref());
             self.wait_for_delete([before.key, self.key.clone()], now).await?;
         }
     }
 
     /// Waits until one of the keys, which existed at `revision`, may have been deleted.
-    async fn wait_for_delete(&self, keys: [Bytes; 2], revision: i64) -> Result<(), Status> {
-        let mut watch = self.caller.watch();
-        for key in keys {
-            watch.add(&WatchCreateRequest {
-                key,
-                start_revision: revision + 1,
-                filters: vec![FilterType::Noput.into()],
-                ..WatchCreateRequest::default()
-            });
-        }
+    async fn wait_for_delete(&self, keys: [Bytes; 2], revision: i64) -> Result<(), Error> {
+        let watch = self.session.watch(&keys.map(|key| WatchCreateRequest {
+            key,
+            start_revision: revision + 1,
+            filters: vec![FilterType::Noput.into()],
+            ..WatchCreateRequest::default()
+        }));
         loop {
-            let response = watch.next().await?;
+            let response = next_response(&watch).await?;
             // A compaction cancels a watcher that is behind, and a change of users one whose keys the client may no longer
             // read. The caller reads again.
             if !response.events.is_empty() || response.canceled {
@@ -172,54 +165,57 @@ impl LockWaiter {
         }
     }
 
-    /// Ends the wait. Returns the revision at which the key may be deleted, if nobody else at this member waits with it.
+    /// Ends the wait. Returns the revision at which the key may be deleted, if no other call at this member waits with it.
     fn leave(&mut self) -> Option<i64> {
         let was_waiting = std::mem::take(&mut self.is_waiting);
-        was_waiting.then(|| self.caller.places().leave(&self.key, self.revision)).flatten()
+        was_waiting.then(|| self.session.places().leave(&self.key, self.revision)).flatten()
     }
 }
 
-impl Drop for LockWaiter {
+impl<H: LockHost> Drop for LockWaiter<H> {
     /// Deletes the key of a client that waits no longer, so that the next one gets its turn.
     fn drop(&mut self) {
         let Some(revision) = self.leave() else { return };
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(give_back(self.caller.clone(), self.key.clone(), revision));
-        }
+        self.session.host.spawn(release(self.session.clone(), self.key.clone(), revision));
     }
 }
 
-/// Writes a key of this member's calls that was last written by another member's. The caller spawns this: if the call is given
-/// up meanwhile, the place is given back.
-async fn write_again(caller: Caller, key: Bytes, created: i64, seen: i64) -> Result<(), Status> {
+/// Writes a key of this member's calls that was last written by another member's. The caller spawns this: if the call is
+/// canceled meanwhile, the place is released.
+async fn write_again(
+    session: Session<impl LockHost>,
+    key: Bytes,
+    created: i64,
+    seen: i64,
+) -> Result<(), Error> {
     let write = TxnRequest {
-        compare: vec![caller::modified_at(&key, seen)],
-        success: vec![caller::touch(&key)],
+        compare: vec![txn::modified_at(&key, seen)],
+        success: vec![txn::touch(&key)],
         failure: Vec::new(),
     };
-    let written = caller.write(write).await?;
-    let revision = caller::revision(written.header.as_ref());
-    if written.succeeded && !caller.places().renew(&key, created, revision) {
-        give_back(caller, key, revision).await;
+    let written = session.write(write).await?;
+    let revision = txn::revision(written.header.as_ref());
+    if written.succeeded && !session.places().renew(&key, created, revision) {
+        release(session, key, revision).await;
     }
     Ok(())
 }
 
 /// Deletes a key unless it was written after `revision`.
-async fn give_back(caller: Caller, key: Bytes, revision: i64) {
+async fn release(session: Session<impl LockHost>, key: Bytes, revision: i64) {
     // There may be no quorum for a while. Deleting it twice does no harm.
-    while let Err(error) = caller.give_back(&key, revision).await {
-        tracing::debug!(%error, "failed to give back a place in a queue");
-        if error == Error::Stopped {
+    while let Err(error) = session.release(&key, revision).await {
+        tracing::debug!(%error, "failed to release a place in a queue");
+        if error == engine::Error::Stopped {
             return;
         }
-        tokio::time::sleep(AGAIN).await;
+        session.host.sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// The places in queues with which calls at this member wait, by their keys and where these were created.
-#[derive(Clone, Default)]
-pub(crate) struct Places(Arc<Mutex<BTreeMap<(Bytes, i64), Place>>>);
+#[derive(Default)]
+pub(crate) struct Places(Mutex<BTreeMap<(Bytes, i64), Place>>);
 
 struct Place {
     /// The calls that wait with it.
@@ -250,7 +246,7 @@ impl Places {
         is_ours
     }
 
-    /// A key has been written again at `written`. False if nobody waits with it any more.
+    /// A key has been written again at `written`. False if no call waits with it any more.
     fn renew(&self, key: &Bytes, created: i64, written: i64) -> bool {
         let mut places = self.0.lock();
         let place = places.get_mut(&(key.clone(), created));
@@ -276,21 +272,21 @@ impl Places {
 }
 
 /// The pair that the range at `index` of a transaction must have found.
-fn one(response: &mut TxnResponse, index: usize) -> Result<KeyValue, Status> {
-    let pair = caller::read_at(response, index)?.kvs.pop();
-    pair.ok_or_else(|| Status::internal("a key was there and was not"))
+fn one(response: &mut TxnResponse, index: usize) -> Result<KeyValue, Error> {
+    let pair = txn::read_at(response, index)?.kvs.pop();
+    pair.ok_or(Error::UnexpectedReply)
 }
 
 /// Deletes `key` if it was created at `revision`: a later key of that name is another client's.
-pub(crate) async fn remove(
-    caller: &Caller,
+pub(super) async fn remove(
+    session: &Session<impl LockHost>,
     key: &Bytes,
     revision: i64,
-) -> Result<Option<ResponseHeader>, Status> {
-    let removed = caller
+) -> Result<Option<ResponseHeader>, Error> {
+    let removed = session
         .txn(TxnRequest {
-            compare: vec![caller::created_at(key, revision)],
-            success: vec![caller::delete(key)],
+            compare: vec![txn::created_at(key, revision)],
+            success: vec![txn::delete(key)],
             failure: Vec::new(),
         })
         .await?;
@@ -310,7 +306,7 @@ mod tests {
         assert_eq!(places.leave(&key, 5), Some(7));
         places.take(&key, 9, 9);
         places.take(&key, 9, 10);
-        assert!(!places.keep(&key, 9, 11), "somebody else has written it");
+        assert!(!places.keep(&key, 9, 11), "another member has written it");
         assert!(places.keep(&key, 9, 10));
         assert_eq!((places.leave(&key, 9), places.leave(&key, 9)), (None, None), "the session has the lock");
         assert!(places.0.lock().is_empty());
@@ -322,6 +318,6 @@ mod tests {
         assert_eq!(key(&name, 0x2040a1f9a6befb0c), "lock/2040a1f9a6befb0c");
         assert_eq!(key(&name, -26), "lock/-1a");
         assert_eq!(key(&name, i64::MIN), "lock/-8000000000000000");
-        assert_eq!(caller::below(&name), ("lock/".into(), "lock0".into()));
+        assert_eq!(txn::below(&name), ("lock/".into(), "lock0".into()));
     }
 }

@@ -1,0 +1,254 @@
+//! The table of all RPCs.
+//!
+//! `build.rs` generates [`Method`] from `proto/`, with each method's service, name and kind. The rest is one row in
+//! `Method::row`. That match has no wildcard, so an RPC without a row does not compile.
+
+/// Which sides of an RPC are streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MethodKind {
+    /// One request and one response.
+    Unary,
+    /// One request and a stream of responses.
+    ServerStream,
+    /// A stream in each direction.
+    BidiStream,
+}
+
+/// What the caller needs before an RPC starts, while authentication is enabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Requirement {
+    /// Nothing: the client may have no token yet, or the response is public.
+    Open,
+    /// The caller is checked against each request, where that is read or applied.
+    PerRequest,
+    /// Any user. The keys of the request may need further permissions.
+    User,
+    /// The role `root`.
+    Root,
+}
+
+/// It changes the cluster, unless its request says otherwise.
+const WRITES: u8 = 1;
+/// It waits for other clients, so its latency says nothing about the member.
+const BLOCKS: u8 = 1 << 1;
+/// A learner serves it.
+const LEARNER: u8 = 1 << 2;
+/// It starts without waiting for the current users and roles.
+const NO_WAIT: u8 = 1 << 3;
+/// The read-only console may call it.
+const CONSOLE: u8 = 1 << 4;
+
+macro_rules! methods {
+    ($($variant:ident $service:literal $name:literal $kind:ident;)+) => {
+        /// An RPC of the client API.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Method {
+            $(#[doc = concat!("`", $service, "/", $name, "`")] $variant,)+
+        }
+
+        impl Method {
+            /// All methods. The index of each is `method as usize`.
+            pub const ALL: &'static [Method] = &[$(Method::$variant,)+];
+
+            /// The method at a gRPC path.
+            pub fn from_path(path: &str) -> Option<Method> {
+                match path {
+                    $(concat!("/", $service, "/", $name) => Some(Method::$variant),)+
+                    _ => None,
+                }
+            }
+
+            /// The gRPC path, such as `/etcdserverpb.KV/Put`.
+            pub const fn path(self) -> &'static str {
+                match self { $(Method::$variant => concat!("/", $service, "/", $name),)+ }
+            }
+
+            /// The service with its package, such as `etcdserverpb.KV`.
+            pub const fn service(self) -> &'static str {
+                match self { $(Method::$variant => $service,)+ }
+            }
+
+            /// The name within the service, such as `Put`.
+            pub const fn name(self) -> &'static str {
+                match self { $(Method::$variant => $name,)+ }
+            }
+
+            /// Which sides are streams.
+            pub const fn kind(self) -> MethodKind {
+                match self { $(Method::$variant => MethodKind::$kind,)+ }
+            }
+        }
+    };
+}
+
+include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+
+impl Method {
+    /// The requirement, the flags, and the JSON paths below `/v3/`.
+    #[rustfmt::skip]
+    const fn row(self) -> (Requirement, u8, &'static [&'static str]) {
+        use Method::*;
+        use Requirement::*;
+        match self {
+            Range                => (PerRequest, LEARNER | CONSOLE,           &["kv/range"]),
+            RangeStream          => (PerRequest, 0,                           &[]),
+            Put                  => (PerRequest, WRITES,                      &["kv/put"]),
+            DeleteRange          => (PerRequest, WRITES,                      &["kv/deleterange"]),
+            Txn                  => (PerRequest, WRITES,                      &["kv/txn"]),
+            Compact              => (Root,       WRITES,                      &["kv/compaction"]),
+
+            Watch                => (PerRequest, 0,                           &["watch"]),
+
+            LeaseGrant           => (User,       WRITES,                      &["lease/grant"]),
+            LeaseRevoke          => (User,       WRITES,                      &["lease/revoke", "kv/lease/revoke"]),
+            LeaseKeepAlive       => (PerRequest, 0,                           &["lease/keepalive"]),
+            LeaseTimeToLive      => (User,       CONSOLE,                     &["lease/timetolive", "kv/lease/timetolive"]),
+            LeaseLeases          => (User,       CONSOLE,                     &["lease/leases", "kv/lease/leases"]),
+
+            MemberAdd            => (Root,       WRITES,                      &["cluster/member/add"]),
+            MemberRemove         => (Root,       WRITES,                      &["cluster/member/remove"]),
+            MemberUpdate         => (Root,       WRITES,                      &["cluster/member/update"]),
+            MemberList           => (PerRequest, CONSOLE,                     &["cluster/member/list"]),
+            MemberPromote        => (Root,       WRITES,                      &["cluster/member/promote"]),
+
+            Alarm                => (User,       WRITES,                      &["maintenance/alarm"]),
+            Status               => (User,       LEARNER | NO_WAIT | CONSOLE, &["maintenance/status"]),
+            Defragment           => (Root,       WRITES,                      &["maintenance/defragment"]),
+            Hash                 => (Root,       0,                           &["maintenance/hash"]),
+            HashKV               => (Root,       0,                           &["maintenance/hashkv"]),
+            Snapshot             => (Root,       LEARNER,                     &["maintenance/snapshot"]),
+            MoveLeader           => (Root,       WRITES,                      &["maintenance/transfer-leadership"]),
+            Downgrade            => (Root,       WRITES,                      &["maintenance/downgrade"]),
+
+            Lock                 => (PerRequest, WRITES | BLOCKS,             &["lock/lock"]),
+            Unlock               => (PerRequest, WRITES,                      &["lock/unlock"]),
+
+            Campaign             => (PerRequest, WRITES | BLOCKS,             &["election/campaign"]),
+            Proclaim             => (PerRequest, WRITES,                      &["election/proclaim"]),
+            Leader               => (PerRequest, 0,                           &["election/leader"]),
+            Observe              => (PerRequest, 0,                           &["election/observe"]),
+            Resign               => (PerRequest, WRITES,                      &["election/resign"]),
+
+            AuthEnable           => (PerRequest, WRITES,                      &["auth/enable"]),
+            AuthDisable          => (PerRequest, WRITES,                      &["auth/disable"]),
+            AuthStatus           => (PerRequest, NO_WAIT,                     &["auth/status"]),
+            Authenticate         => (Open,       NO_WAIT | CONSOLE,           &["auth/authenticate"]),
+            UserAdd              => (PerRequest, WRITES,                      &["auth/user/add"]),
+            UserGet              => (PerRequest, CONSOLE,                     &["auth/user/get"]),
+            UserList             => (PerRequest, 0,                           &["auth/user/list"]),
+            UserDelete           => (PerRequest, WRITES,                      &["auth/user/delete"]),
+            UserChangePassword   => (PerRequest, WRITES,                      &["auth/user/changepw"]),
+            UserGrantRole        => (PerRequest, WRITES,                      &["auth/user/grant"]),
+            UserRevokeRole       => (PerRequest, WRITES,                      &["auth/user/revoke"]),
+            RoleAdd              => (PerRequest, WRITES,                      &["auth/role/add"]),
+            RoleGet              => (PerRequest, CONSOLE,                     &["auth/role/get"]),
+            RoleList             => (PerRequest, 0,                           &["auth/role/list"]),
+            RoleDelete           => (PerRequest, WRITES,                      &["auth/role/delete"]),
+            RoleGrantPermission  => (PerRequest, WRITES,                      &["auth/role/grant"]),
+            RoleRevokePermission => (PerRequest, WRITES,                      &["auth/role/revoke"]),
+
+            Overview             => (Root,       LEARNER | NO_WAIT,           &["inspect/overview"]),
+            BackUp               => (Root,       LEARNER,                     &["inspect/backup"]),
+            Usage                => (Root,       LEARNER | CONSOLE,           &["inspect/usage"]),
+            Largest              => (Root,       LEARNER | CONSOLE,           &["inspect/largest"]),
+            Search               => (Root,       LEARNER | CONSOLE,           &["inspect/search"]),
+            Members              => (Root,       LEARNER | NO_WAIT | CONSOLE, &["inspect/members"]),
+            Render               => (User,       LEARNER | CONSOLE,           &["inspect/render"]),
+            History              => (Root,       LEARNER | CONSOLE,           &["inspect/history"]),
+            Moment               => (Root,       LEARNER,                     &["inspect/moment"]),
+            Diff                 => (Root,       LEARNER,                     &["inspect/diff"]),
+            Log                  => (Root,       LEARNER | CONSOLE,           &["inspect/log"]),
+            Locks                => (Root,       LEARNER | CONSOLE,           &["inspect/locks"]),
+            Top                  => (Root,       LEARNER | NO_WAIT | CONSOLE, &["inspect/top"]),
+            Curves               => (Root,       LEARNER | NO_WAIT | CONSOLE, &["inspect/curves"]),
+
+            HealthCheck          => (Open,       0,                           &[]),
+            HealthList           => (Open,       0,                           &[]),
+            HealthWatch          => (Open,       0,                           &[]),
+        }
+    }
+
+    const fn has(self, flag: u8) -> bool {
+        self.row().1 & flag != 0
+    }
+
+    /// What the caller needs before the RPC starts.
+    pub const fn requirement(self) -> Requirement {
+        self.row().0
+    }
+
+    /// The paths of the JSON gateway, below `/v3/`. Empty if it is served only by gRPC.
+    pub const fn json_paths(self) -> &'static [&'static str] {
+        self.row().2
+    }
+
+    /// Whether the access log and `cairn top` count it as a write, if it names no keys.
+    pub const fn writes(self) -> bool {
+        self.has(WRITES)
+    }
+
+    /// Whether it waits for other clients.
+    pub const fn blocks(self) -> bool {
+        self.has(BLOCKS)
+    }
+
+    /// Whether a learner serves it.
+    pub const fn is_served_by_learners(self) -> bool {
+        self.has(LEARNER)
+    }
+
+    /// Whether it starts without waiting for the current users and roles, for example to respond at once without a leader.
+    pub const fn skips_auth_wait(self) -> bool {
+        self.has(NO_WAIT)
+    }
+
+    /// Whether the read-only console may call it.
+    pub const fn is_console_read(self) -> bool {
+        self.has(CONSOLE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(filter: impl Fn(Method) -> bool) -> String {
+        let mut names: Vec<_> =
+            Method::ALL.iter().filter(|method| filter(**method)).map(|one| one.name()).collect();
+        names.sort_unstable();
+        names.join(" ")
+    }
+
+    #[test]
+    fn a_method_is_found_by_its_exact_path() {
+        for (index, &method) in Method::ALL.iter().enumerate() {
+            assert_eq!((Method::from_path(method.path()), method as usize), (Some(method), index));
+        }
+        for path in ["/etcdserverpb.KV/Drop", "/etcdserverpb.Lease/Put", "etcdserverpb.KV/Put", ""] {
+            assert_eq!(Method::from_path(path), None, "{path}");
+        }
+    }
+
+    /// As in etcd since an advisory: some of these methods had no check before.
+    #[test]
+    fn maintenance_methods_need_the_root_role() {
+        assert_eq!(
+            names(|method| method.requirement() == Requirement::Root
+                && !method.service().starts_with("cairnpb")),
+            "Compact Defragment Downgrade Hash HashKV MemberAdd MemberPromote MemberRemove MemberUpdate MoveLeader \
+             Snapshot"
+        );
+        assert_eq!(
+            names(|method| method.requirement() == Requirement::Open),
+            "Authenticate Check List Watch"
+        );
+    }
+
+    #[test]
+    fn the_read_only_console_cannot_write() {
+        assert_eq!(
+            names(|method| method.is_console_read() && (method.writes() || method == Method::BackUp)),
+            ""
+        );
+    }
+}

@@ -1,0 +1,152 @@
+//! The encoded messages of a call, and gRPC's framing around them.
+
+use api::codec::buffers;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt as _};
+use http::HeaderMap;
+use http_body::Frame;
+use http_body_util::StreamBody;
+use prost::Message;
+use tonic::body::Body;
+use tonic::codec::{BufferSettings, CompressionEncoding, DecodeBuf, Decoder, EncodeBody};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Response, Status, Streaming};
+use tonic_prost::ProstEncoder;
+
+use crate::incoming::RequestBody;
+use crate::outgoing;
+use crate::segments::{PREFIX, prefix};
+
+/// The requests of a call as protobuf, without framing.
+pub enum RequestMessages {
+    /// For a method that takes one request.
+    One(Bytes),
+    /// For a method that takes a stream.
+    Stream(BoxStream<'static, Result<Bytes, Status>>),
+}
+
+/// The responses of a call as protobuf.
+pub enum ResponseMessages {
+    /// A whole response, without framing.
+    One(Bytes),
+    /// A stream, or a long response in pieces. Each message follows its length as in gRPC, and the trailers have the status.
+    Stream(Body),
+}
+
+fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
+    M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+}
+
+impl RequestMessages {
+    /// Decodes the only request.
+    pub(crate) fn into_one<M: Message + Default>(self) -> Result<M, Status> {
+        match self {
+            Self::One(bytes) => decode(bytes),
+            Self::Stream(_) => Err(Status::internal("the method takes one request")),
+        }
+    }
+
+    /// Decodes the requests as they arrive.
+    pub(crate) fn into_stream<M: Message + Default + 'static>(self) -> BoxStream<'static, Result<M, Status>> {
+        match self {
+            Self::One(bytes) => futures_util::stream::iter([decode(bytes)]).boxed(),
+            Self::Stream(messages) => messages.map(|bytes| decode(bytes?)).boxed(),
+        }
+    }
+}
+
+/// Refuses a message of more than `limit` bytes, in the words of Go's gRPC library.
+pub(crate) fn check_length(message: Bytes, limit: usize) -> Result<Bytes, Status> {
+    match message.len() {
+        length if length <= limit => Ok(message),
+        length => Err(Status::resource_exhausted(format!(
+            "grpc: received message larger than max ({length} vs. {limit})"
+        ))),
+    }
+}
+
+/// Removes the framing and the compression from a gRPC request. gzip is the only compression that Go's library has by default.
+pub(crate) fn unframe(
+    headers: &HeaderMap,
+    body: RequestBody,
+    limit: usize,
+) -> Result<Streaming<Bytes>, Status> {
+    let encoding = match headers.get("grpc-encoding").map(http::HeaderValue::as_bytes) {
+        None | Some(b"identity") => None,
+        Some(b"gzip") => Some(CompressionEncoding::Gzip),
+        Some(other) => {
+            let other = String::from_utf8_lossy(other);
+            let mut status =
+                Status::unimplemented(format!("Content is compressed with `{other}` which isn't supported"));
+            status.metadata_mut().insert("grpc-accept-encoding", MetadataValue::from_static("gzip,identity"));
+            return Err(status);
+        }
+    };
+    Ok(Streaming::new_request(RawDecoder, body, encoding, Some(limit)))
+}
+
+struct RawDecoder;
+
+impl Decoder for RawDecoder {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+}
+
+/// What the function of an RPC has produced. Responses are not compressed: clients announce that they can read compressed ones
+/// whether or not they want them.
+pub(crate) struct RpcOutput {
+    pub(crate) metadata: MetadataMap,
+    /// A whole response. Its first [`PREFIX`] bytes are gRPC's framing, so that neither transport copies it.
+    pub(crate) message: Option<Bytes>,
+    /// Empty if there is a `message`.
+    pub(crate) body: Body,
+}
+
+impl RpcOutput {
+    /// A response of exactly `length` bytes, which `write` appends.
+    pub(crate) fn written(length: usize, write: impl FnOnce(&mut BytesMut)) -> Result<Self, Status> {
+        let prefix = prefix(length)?;
+        let mut framed = BytesMut::with_capacity(PREFIX + length);
+        framed.put_slice(&prefix);
+        write(&mut framed);
+        assert_eq!(framed.len(), PREFIX + length, "a response has the length that it announces");
+        Ok(Self { message: Some(framed.freeze()), ..Self::body(Body::empty()) })
+    }
+
+    pub(crate) fn message(message: &impl Message) -> Result<Self, Status> {
+        Self::written(message.encoded_len(), |buffer| message.encode_raw(buffer))
+    }
+
+    /// The response of a generated service.
+    pub(crate) fn response(response: Response<impl Message>) -> Result<Self, Status> {
+        let (metadata, message, _) = response.into_parts();
+        Ok(Self { metadata, ..Self::message(&message)? })
+    }
+
+    pub(crate) fn stream<M: Message + 'static>(
+        messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
+    ) -> Self {
+        let encoder = ProstEncoder::<M>::new(buffers());
+        Self::body(Body::new(EncodeBody::new_server(encoder, messages, None, Default::default(), None)))
+    }
+
+    /// Responses that are framed already.
+    pub(crate) fn body(body: Body) -> Self {
+        Self { metadata: MetadataMap::new(), message: None, body }
+    }
+}
+
+/// The gRPC body of a successful call with one framed response.
+pub(crate) fn unary_body(framed: Bytes) -> Body {
+    let frames = [Ok(Frame::data(framed)), outgoing::trailers(&Status::ok(""))];
+    Body::new(StreamBody::new(futures_util::stream::iter(frames)))
+}

@@ -1,0 +1,121 @@
+//! One RPC of a client, and the observer that records it for the access log, traces and `cairn top`.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admission::Connection;
+use api::Method;
+use auth::Identity;
+use parking_lot::MutexGuard;
+
+use crate::RequestEvent;
+use crate::flow::RequestMemory;
+use crate::operations::KeyOperation;
+
+/// What a transport knows about an RPC besides its messages.
+#[derive(Clone)]
+pub struct Call {
+    /// The RPC.
+    pub method: Method,
+    /// Who calls. Credentials are checked at each use, since a token may expire during a call.
+    pub credentials: Credentials,
+    /// When the client stops waiting, on the host's clock. The transport cancels the call then by dropping its future,
+    /// unless [`CallDetails::must_finish`] is set.
+    pub deadline: Option<Duration>,
+    /// None for calls that are not recorded.
+    pub observer: Option<Arc<dyn CallObserver>>,
+    /// The memory of a long request. A write keeps it until it is applied.
+    pub memory: Option<RequestMemory>,
+    /// Set for the requests inside a lock or an election, whose client is identified once: it may wait longer than its token lives.
+    pub(crate) identity: Option<Identity>,
+}
+
+/// The credentials of a call.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Credentials {
+    /// The token in the call's metadata.
+    pub token: Option<String>,
+    /// The common name in the client's certificate, if such certificates are required.
+    pub common_name: Option<String>,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let token = if self.token.is_some() { "a token" } else { "no token" };
+        write!(f, "Credentials {{ {token}, common_name: {:?} }}", self.common_name)
+    }
+}
+
+/// Records a call. Nothing that it does changes the call's result.
+pub trait CallObserver: Send + Sync {
+    /// The details that are known so far.
+    fn details(&self) -> MutexGuard<'_, CallDetails>;
+
+    /// Whether there is an access log, so that expensive details are needed.
+    fn is_logged(&self) -> bool;
+
+    /// The client's connection and name, by which the memory budget takes turns.
+    fn client(&self) -> (Connection, String);
+
+    /// The client's address. None on a Unix socket.
+    fn address(&self) -> Option<SocketAddr>;
+
+    /// A lock or an election has created this revision for the client.
+    fn wrote(&self, revision: i64);
+
+    /// A step has ended. `is_nested` is true for the requests inside a lock or an election.
+    fn observe(&self, event: &RequestEvent<'_>, is_nested: bool);
+}
+
+/// What a call has done.
+#[derive(Default)]
+pub struct CallDetails {
+    /// The authenticated user.
+    pub user: String,
+    /// The operations on keys, in order.
+    pub operations: Vec<KeyOperation>,
+    /// The bytes of keys and values that were sent or returned.
+    pub bytes: usize,
+    /// The lease that was granted or revoked.
+    pub lease: i64,
+    /// The revision of the response.
+    pub revision: i64,
+    /// The request as text, if it names no keys.
+    pub request: String,
+    /// Whether a method that can write has only read.
+    pub only_read: bool,
+    /// The call has begun work that its cancellation would not end, so the transport must run it to its end.
+    pub must_finish: bool,
+}
+
+impl Call {
+    /// A call without a deadline or an observer.
+    pub fn new(method: Method, credentials: Credentials) -> Call {
+        Call { method, credentials, deadline: None, observer: None, memory: None, identity: None }
+    }
+
+    /// The observer, except inside a lock or an election: waiting takes many reads, so those record only their writes.
+    pub(crate) fn direct_observer(&self) -> Option<&dyn CallObserver> {
+        self.observer.as_deref().filter(|_| self.identity.is_none())
+    }
+
+    /// Records details, if the call is observed.
+    pub fn record(&self, change: impl FnOnce(&mut CallDetails)) {
+        if let Some(observer) = self.direct_observer() {
+            change(&mut observer.details());
+        }
+    }
+
+    /// Records the call's only operation on keys.
+    pub(crate) fn record_operation(&self, operation: impl FnOnce() -> KeyOperation) {
+        self.record(|details| details.operations = vec![operation()]);
+    }
+
+    pub(crate) fn observe(&self, event: &RequestEvent<'_>) {
+        if let Some(observer) = &self.observer {
+            observer.observe(event, self.identity.is_some());
+        }
+    }
+}

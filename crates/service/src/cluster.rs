@@ -1,0 +1,44 @@
+//! The member list and alarms.
+
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::{
+    AlarmRequest, AlarmResponse, Member, MemberListRequest, MemberListResponse, ResponseHeader,
+};
+use apply::Body;
+use apply::permission::Need;
+
+use crate::consensus::execute;
+use crate::{Call, Error, ServiceHost, access, header};
+
+/// `Cluster/MemberList`.
+pub async fn member_list(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: MemberListRequest,
+) -> Result<MemberListResponse, Error> {
+    if request.linearizable {
+        host.read_index().await?;
+    }
+    // After the read round, since the user may be new.
+    access::require_user(host, &access::caller(host, call)?)?;
+    let members = host.shared().cluster.get().members.values().map(Member::from).collect();
+    // As in etcd, without a revision: members are not part of the key space.
+    Ok(MemberListResponse { header: Some(ResponseHeader { revision: 0, ..header(host, 0) }), members })
+}
+
+/// `Maintenance/Alarm`. Any user may list alarms, and only `root` may change them.
+pub async fn alarm(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: AlarmRequest,
+) -> Result<AlarmResponse, Error> {
+    let only_read = request.action == AlarmAction::Get as i32;
+    call.record(|details| details.only_read = only_read);
+    if !only_read {
+        access::allow(host, &access::caller(host, call)?, &[Need::Root])?;
+    }
+    match execute(host, call, request).await? {
+        (header, Body::Alarm(response)) => Ok(AlarmResponse { header: Some(header), ..response }),
+        _ => Err(Error::UnexpectedReply),
+    }
+}

@@ -1,0 +1,123 @@
+//! Proposes commands, and waits for their outcomes.
+
+use std::sync::Arc;
+
+use api::etcdserverpb::{RequestHeader, ResponseHeader};
+use api::raft_request::{self, Command};
+use apply::{Body, Rejection, Reply};
+use auth::Caller;
+use engine::{Answer, Applying, MAX_GAP};
+use raft::{EntryKind, Proposal, Term};
+use tokio::sync::oneshot;
+
+use crate::{Call, Error, RequestEvent, ServiceHost, access, header};
+
+/// The result of applying a command. It is the same on every member.
+pub type Outcome = Result<Reply, Rejection>;
+
+/// How a command is proposed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProposalMode {
+    /// It fails after the request timeout, with an unknown outcome.
+    Normal,
+    /// It enters the log only in this term. For a decision of that term's leader, which a successor may have overtaken.
+    InTerm(Term),
+    /// It waits until the outcome is known. For a command that must be undone if its client has gone.
+    UntilKnown,
+}
+
+/// Proposes a command in the name of `caller`, and waits until it is applied here.
+pub async fn propose(
+    host: &impl ServiceHost,
+    caller: &Caller,
+    command: impl Command,
+    mode: ProposalMode,
+) -> Result<Outcome, engine::Error> {
+    propose_entry(host, caller, command, mode, &mut Arc::default()).await
+}
+
+/// Proposes a command that needs no user, such as an alarm or a lease checkpoint.
+pub async fn propose_anonymously(
+    host: &impl ServiceHost,
+    command: impl Command,
+) -> Result<Outcome, engine::Error> {
+    propose(host, &Caller::default(), command, ProposalMode::Normal).await
+}
+
+/// Executes a client's command through the log. Its permissions are checked where it is applied.
+pub(crate) async fn execute<C: Command>(
+    host: &impl ServiceHost,
+    call: &Call,
+    command: C,
+) -> Result<(ResponseHeader, Body), Error> {
+    let began = host.now();
+    let caller = access::caller(host, call)?;
+    let mut entry = Arc::default();
+    let outcome = propose_entry(host, &caller, command, ProposalMode::Normal, &mut entry).await;
+    let reply = outcome.map_err(Error::from).and_then(|outcome| Ok(outcome?));
+    call.observe(&RequestEvent::Executed { op: C::OP, entry: &entry, began, reply: reply.as_ref() });
+    reply.map(|reply| (header(host, reply.revision), reply.body))
+}
+
+/// As [`propose`]. Leaves the encoded command in `entry`, for logs and traces.
+async fn propose_entry<C: Command>(
+    host: &impl ServiceHost,
+    caller: &Caller,
+    command: C,
+    mode: ProposalMode,
+    entry: &mut Arc<[u8]>,
+) -> Result<Outcome, engine::Error> {
+    let began = host.now();
+    let submitted = submit(host, caller, &command, mode, entry);
+    // A large value is not kept twice.
+    drop(command);
+    let outcome = match submitted {
+        Ok(answer) => applied(host, answer).await,
+        Err(error) => Err(error),
+    };
+    if mode != ProposalMode::UntilKnown {
+        host.observe(&RequestEvent::Proposed { op: C::OP, entry, began, outcome: &outcome });
+    }
+    outcome.map(|(outcome, _)| outcome)
+}
+
+fn submit(
+    host: &impl ServiceHost,
+    caller: &Caller,
+    command: &impl Command,
+    mode: ProposalMode,
+    entry: &mut Arc<[u8]>,
+) -> Result<oneshot::Receiver<Answer>, engine::Error> {
+    if host.status().committed().saturating_sub(host.status().applied()) > MAX_GAP {
+        host.observe(&RequestEvent::ProposalFailed);
+        return Err(engine::Error::TooManyRequests);
+    }
+    host.submit_entry(mode == ProposalMode::UntilKnown, |id| {
+        let header =
+            RequestHeader { id: id.0, username: caller.user.clone(), auth_revision: caller.revision };
+        let data = raft_request::encode_as(&header, command);
+        if data.len() > host.service().settings.max_request_bytes {
+            return Err(engine::Error::RequestTooLarge);
+        }
+        *entry = data.into();
+        let only_in = if let ProposalMode::InTerm(term) = mode { Some(term) } else { None };
+        Ok(Proposal { id: id.0, kind: EntryKind::Normal, data: Arc::clone(entry), only_in })
+    })
+}
+
+/// Waits for the outcome of a submitted entry, and counts it as pending meanwhile.
+pub async fn applied(
+    host: &impl ServiceHost,
+    answer: oneshot::Receiver<Answer>,
+) -> Result<(Outcome, Option<Applying>), engine::Error> {
+    let _pending = host.status().pending_proposal();
+    match answer.await {
+        Ok(Answer::Applied(outcome, applying)) => Ok((outcome, applying)),
+        Ok(Answer::Failed(error)) => {
+            host.observe(&RequestEvent::ProposalFailed);
+            Err(error)
+        }
+        // Shards keep postponed requests.
+        Ok(Answer::Postponed) | Err(_) => Err(engine::Error::Stopped),
+    }
+}

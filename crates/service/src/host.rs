@@ -1,0 +1,220 @@
+//! What the functions of this crate need from the process that runs them.
+
+use std::time::Duration;
+
+use admission::Budget;
+use api::etcdserverpb::{
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, ResponseHeader, TxnRequest,
+};
+use api::raft_request::Op;
+use apply::{Body, Reply, Shared};
+use clock::Clock;
+use engine::{Answer, Applying, RaftStatus, RequestId};
+use raft::Proposal;
+use tokio::sync::oneshot;
+
+use crate::consensus::Outcome;
+use crate::leases::{LeaseError, LeaseIds};
+use crate::locks::Places;
+use crate::quota::QuotaExceptions;
+use crate::range::Selection;
+use crate::renewals::{Clearings, ForwardedRenewals, Renewed};
+use crate::{AuthToken, Error};
+
+/// The way to the replicated log and to the leader.
+pub trait Consensus {
+    /// The term, the leader, and the committed and applied indexes.
+    fn status(&self) -> &RaftStatus;
+
+    /// Appends the entry that `encode` makes for a new request ID. The receiver completes when the entry is applied here, or has
+    /// failed. With `ignores_timeout` it waits until the outcome is known, however long that takes.
+    ///
+    /// Entries that one thread submits without yielding enter the log in that order.
+    fn submit_entry(
+        &self,
+        ignores_timeout: bool,
+        encode: impl FnOnce(RequestId) -> Result<Proposal, engine::Error>,
+    ) -> Result<oneshot::Receiver<Answer>, engine::Error>;
+
+    /// Runs a read round (ReadIndex): completes when all entries that were committed before this call are applied here.
+    fn read_index(&self) -> impl Future<Output = Result<(), engine::Error>> + Send;
+
+    /// Makes one attempt to have the leader call [`crate::renewals::renew_as_leader`]. None if it should be retried.
+    fn renew_at_leader(
+        &self,
+        ids: &[i64],
+        limit: Duration,
+    ) -> impl Future<Output = Option<Vec<Renewed>>> + Send;
+
+    /// Makes one attempt to have the leader call [`crate::leases::time_to_live_as_leader`]. `Ok(None)` if it should be retried.
+    fn time_to_live_at_leader(
+        &self,
+        request: LeaseTimeToLiveRequest,
+        limit: Duration,
+    ) -> impl Future<Output = Result<Option<LeaseTimeToLiveResponse>, LeaseError>> + Send;
+}
+
+/// A process that serves clients.
+pub trait ServiceHost: Consensus + Clock {
+    /// The state of this crate.
+    fn service(&self) -> &Service;
+
+    /// The replicated state, as it is applied here.
+    fn shared(&self) -> &Shared;
+
+    /// The bytes of the database that count against the quota.
+    fn bytes_in_use(&self) -> u64;
+
+    /// The memory limit of the process, if it has one and refuses requests for it.
+    fn enforced_memory_limit(&self) -> Option<usize> {
+        None
+    }
+
+    /// Whether the restrictions of a learner apply.
+    fn is_learner(&self) -> bool;
+
+    /// Completes when the process begins to stop.
+    fn stopping(&self) -> impl Future<Output = ()> + Send;
+
+    /// Starts to remove the rows of a compaction that was applied. With `physical`, completes when they are gone from the disk.
+    fn remove_compacted(&self, revision: i64, physical: bool) -> impl Future<Output = ()> + Send;
+
+    /// Starts a task that runs [`crate::renewals::forward`].
+    fn spawn_renewal_forwarder(&self);
+
+    /// The hash of a password, with a new salt.
+    fn hash_password(&self, password: String) -> impl Future<Output = Result<String, Error>> + Send;
+
+    /// Whether a password has this hash. It must take the same time without a hash, so that the time reveals no user names.
+    fn verify_password(
+        &self,
+        password: String,
+        hash: Option<String>,
+    ) -> impl Future<Output = Result<bool, engine::Error>> + Send;
+
+    /// Fills `bytes` with unpredictable values. False if there are none.
+    fn fill_random(&self, bytes: &mut [u8]) -> bool;
+
+    /// Counts a step of a request, and logs it if it was slow.
+    fn observe(&self, _event: &RequestEvent<'_>) {}
+}
+
+/// Work that would block a thread that serves clients.
+pub type BlockingJob = Box<dyn FnOnce() + Send>;
+
+/// The settings that requests depend on.
+pub struct ServiceSettings {
+    /// The member ID in response headers and alarms.
+    pub member_id: u64,
+    /// The cluster ID in response headers.
+    pub cluster_id: u64,
+    /// `--max-request-bytes`.
+    pub max_request_bytes: usize,
+    /// `--max-txn-ops`.
+    pub max_txn_ops: usize,
+    /// `--election-timeout`.
+    pub election_timeout: Duration,
+    /// How long a request may wait for the leader.
+    pub request_timeout: Duration,
+    /// `--auth-token`.
+    pub auth_token: AuthToken,
+    /// `--client-cert-auth`.
+    pub client_cert_auth: bool,
+    /// `--priority-prefix`.
+    pub priority_prefix: String,
+    /// The memory budget for requests and responses.
+    pub budget: Budget,
+    /// Runs a job on a thread that serves no clients.
+    pub spawn_blocking: fn(BlockingJob),
+}
+
+/// The state that the requests of one process share.
+pub struct Service {
+    pub(crate) settings: ServiceSettings,
+    pub(crate) lease_ids: LeaseIds,
+    pub(crate) clearings: Clearings,
+    pub(crate) forwarded: ForwardedRenewals,
+    pub(crate) quota_exceptions: QuotaExceptions,
+    pub(crate) places: Places,
+}
+
+impl Service {
+    /// A service without requests.
+    pub fn new(settings: ServiceSettings) -> Service {
+        Service {
+            settings,
+            lease_ids: LeaseIds::default(),
+            clearings: Clearings::default(),
+            forwarded: ForwardedRenewals::default(),
+            quota_exceptions: QuotaExceptions::default(),
+            places: Places::default(),
+        }
+    }
+}
+
+/// Runs `work` through `spawn`, and waits for its result.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    spawn: fn(BlockingJob),
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    let (sender, result) = oneshot::channel();
+    spawn(Box::new(move || _ = sender.send(work())));
+    result.await.map_err(|_| Error::Interrupted)
+}
+
+/// The header of a response. A `revision` of 0 means the current one.
+pub fn header(host: &impl ServiceHost, revision: i64) -> ResponseHeader {
+    let settings = &host.service().settings;
+    ResponseHeader {
+        cluster_id: settings.cluster_id,
+        member_id: settings.member_id,
+        revision: if revision == 0 { host.shared().store.current_revision() } else { revision },
+        raft_term: host.status().term(),
+        leader_id: host.status().leader(),
+    }
+}
+
+/// When each step of a read ended, on the host's clock. A step that was not reached has the time of the one before it.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadSteps {
+    /// The start of the read.
+    pub began: Duration,
+    /// The end of the read round.
+    pub agreed: Duration,
+    /// The end of the permission check.
+    pub permitted: Duration,
+    /// The end of the read.
+    pub read: Duration,
+}
+
+impl ReadSteps {
+    pub(crate) fn at(now: Duration) -> ReadSteps {
+        ReadSteps { began: now, agreed: now, permitted: now, read: now }
+    }
+}
+
+/// A step of a request that has ended, for metrics, logs and traces. Times are on the host's clock.
+#[allow(missing_docs)]
+pub enum RequestEvent<'a> {
+    /// For the host: a proposal was refused or lost.
+    ProposalFailed,
+    /// For the host: a command was applied here, or has failed. `entry` is empty if it was refused before it was encoded.
+    Proposed {
+        op: Op,
+        entry: &'a [u8],
+        began: Duration,
+        outcome: &'a Result<(Outcome, Option<Applying>), engine::Error>,
+    },
+    /// For the call: its command was applied here, or has failed.
+    Executed { op: Op, entry: &'a [u8], began: Duration, reply: Result<&'a Reply, &'a Error> },
+    /// For the host: keys were selected in the index.
+    Selected { is_ok: bool, took: Duration },
+    /// For both: a range has ended.
+    Range { request: &'a RangeRequest, steps: ReadSteps, outcome: Result<&'a Selection, &'a Error> },
+    /// For both: a read-only transaction has ended.
+    ReadTxn { request: &'a TxnRequest, steps: ReadSteps, outcome: Result<&'a Body, &'a Error> },
+    /// For the call: so many renewals have arrived.
+    RenewalsReceived(usize),
+    /// For the host: it has renewed a lease as the leader.
+    LeaseRenewed,
+}

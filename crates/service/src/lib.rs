@@ -1,0 +1,70 @@
+//! The etcd API as typed functions: every rule of a request, and nothing about its transport.
+//!
+//! Each function takes a [`ServiceHost`], the client's [`Call`] and the request:
+//!
+//! ```text
+//! access::admit(host, &call).await?;
+//! let reply = kv::put(host, &call, request).await?;
+//! ```
+//!
+//! gRPC, the JSON gateway, locks, elections and the simulator all call these functions. The host is a type parameter. It provides
+//! [`Consensus`], a clock and the replicated state, so this crate has no sockets, threads or timers.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `host`, `call`, `error` | the traits, the call with its observer, and the errors with their gRPC codes |
+//! | [`consensus`] | proposals and read rounds |
+//! | [`access`], `tokens` | who calls, and whether the call is permitted |
+//! | [`quota`] | the space quota, and its alarm |
+//! | [`flow`], [`cost`] | admission to the memory budget |
+//! | [`kv`], [`range`], [`watches`] | keys |
+//! | [`leases`], [`renewals`], [`keep_alive`] | leases |
+//! | [`locks`] | locks and elections |
+//! | [`users`] | users, roles and logins |
+//! | [`cluster`] | the member list and alarms |
+//! | [`operations`] | the keys that a call touches, for the access log |
+//!
+//! # Which RPCs involve the leader
+//!
+//! A member may be behind, and does not know how far. So it responds alone only if the client accepts stale data, or asks about
+//! this member.
+//!
+//! | RPC | served |
+//! |---|---|
+//! | `Range`, `RangeStream`, a `Txn` of ranges alone | locally if all ranges are `serializable`, else after a read round |
+//! | a `Txn` with a comparison, or without operations | after a read round: neither can accept stale data |
+//! | `MemberList` | after a read round if `linearizable`, which clients set; else locally |
+//! | `Watch` | locally, as events are applied |
+//! | `Status`, `Hash`, `HashKV`, `Defragment`, `Snapshot` | locally, also without a leader |
+//! | `Inspect` | after a read round if there is a leader; `Overview` at once |
+//! | `LeaseLeases`, `Authenticate` | after a read round |
+//! | `LeaseKeepAlive`, `LeaseTimeToLive`, `MoveLeader` | by the leader |
+//! | `Lock`, `Election` | by the functions above, never serializable |
+//! | all others, including `Alarm`, `AuthStatus` and `UserGet`, which only read | through the Raft log |
+
+pub mod access;
+mod call;
+pub mod cluster;
+pub mod consensus;
+pub mod cost;
+mod error;
+pub mod flow;
+mod host;
+pub mod keep_alive;
+pub mod kv;
+pub mod leases;
+pub mod locks;
+pub mod operations;
+pub mod quota;
+pub mod range;
+pub mod renewals;
+mod tokens;
+pub mod users;
+pub mod watches;
+
+pub use call::{Call, CallDetails, CallObserver, Credentials};
+pub use error::Error;
+pub use host::{
+    BlockingJob, Consensus, ReadSteps, RequestEvent, Service, ServiceHost, ServiceSettings, header,
+};
+pub use tokens::AuthToken;

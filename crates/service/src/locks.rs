@@ -1,0 +1,54 @@
+//! Locks and elections. The owner of the oldest key below a name holds the lock of that name.
+//!
+//! A lock expires with its lease, even if its holder does not notice. The resource that it protects should therefore check the
+//! revision of the key, which grows with each holder.
+
+pub mod election;
+mod queue;
+mod session;
+mod txn;
+
+use std::sync::Arc;
+
+use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use bytes::Bytes;
+
+use crate::watches::HubStream;
+use crate::{Call, Error, ServiceHost};
+use queue::LockWaiter;
+pub(crate) use queue::Places;
+use session::Session;
+
+/// What locks need besides: watches, and tasks that outlive a canceled call.
+pub trait LockHost: ServiceHost + Send + Sync + 'static {
+    /// A stream whose watchers are removed when it is dropped.
+    type Watch: HubStream + Send + Sync;
+
+    /// Opens a watch stream on the calling thread.
+    fn open_watch(self: Arc<Self>) -> Self::Watch;
+
+    /// Starts a task on the calling thread. Does nothing while the process exits.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static);
+}
+
+/// `Lock/Lock`.
+pub async fn lock(
+    host: &Arc<impl LockHost>,
+    call: &Call,
+    request: LockRequest,
+) -> Result<LockResponse, Error> {
+    let session = Session::open(host, call)?;
+    let lease = session.lease(request.lease).await?;
+    let mut waiter = LockWaiter::join(session, &request.name, lease, &Bytes::new()).await?;
+    let header = waiter.wait().await?;
+    Ok(LockResponse { header, key: waiter.key.clone() })
+}
+
+/// `Lock/Unlock`.
+pub async fn unlock(
+    host: &Arc<impl LockHost>,
+    call: &Call,
+    request: UnlockRequest,
+) -> Result<UnlockResponse, Error> {
+    Ok(UnlockResponse { header: Session::open(host, call)?.delete(request.key).await?.header })
+}

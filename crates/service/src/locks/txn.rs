@@ -1,0 +1,102 @@
+//! The comparisons and operations that locks and elections are made of.
+
+use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use api::etcdserverpb::range_request::{SortOrder, SortTarget};
+use api::etcdserverpb::request_op::Request as Operation;
+use api::etcdserverpb::response_op::Response;
+use api::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnResponse,
+};
+use bytes::Bytes;
+
+use crate::Error;
+
+/// Compares the revision at which `key` was created; 0 stands for a key that does not exist.
+pub(crate) fn created_at(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Create.into(),
+        key: key.clone(),
+        range_end: Bytes::new(),
+        target_union: Some(TargetUnion::CreateRevision(revision)),
+    }
+}
+
+/// Compares the revision of the last change of `key`.
+pub(crate) fn modified_at(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..created_at(key, 0)
+    }
+}
+
+pub(crate) fn get(key: &Bytes) -> RequestOp {
+    one(Operation::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() }))
+}
+
+pub(crate) fn put(key: &Bytes, value: &Bytes, lease: i64) -> RequestOp {
+    let put = PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
+    one(Operation::RequestPut(put))
+}
+
+/// Writes `key` without changing anything but its revision.
+pub(crate) fn touch(key: &Bytes) -> RequestOp {
+    let put =
+        PutRequest { key: key.clone(), ignore_value: true, ignore_lease: true, ..PutRequest::default() };
+    one(Operation::RequestPut(put))
+}
+
+pub(crate) fn delete(key: &Bytes) -> RequestOp {
+    one(Operation::RequestDeleteRange(DeleteRangeRequest {
+        key: key.clone(),
+        ..DeleteRangeRequest::default()
+    }))
+}
+
+pub(crate) fn one(request: Operation) -> RequestOp {
+    RequestOp { request: Some(request) }
+}
+
+/// The range of the keys below a name: their prefix, and the first key after them.
+pub(crate) fn below(name: &Bytes) -> (Bytes, Bytes) {
+    let with = |last: u8| [name.as_ref(), &[last]].concat().into();
+    // The slash, and the byte after it.
+    (with(b'/'), with(b'/' + 1))
+}
+
+/// The key below a name that was created first.
+pub(crate) fn oldest(name: &Bytes) -> RangeRequest {
+    let (key, range_end) = below(name);
+    RangeRequest {
+        key,
+        range_end,
+        limit: 1,
+        sort_order: SortOrder::Ascend.into(),
+        sort_target: SortTarget::Create.into(),
+        ..RangeRequest::default()
+    }
+}
+
+/// The key below a name that was created last, but before `revision`.
+pub(crate) fn last_before(name: &Bytes, revision: i64) -> RangeRequest {
+    RangeRequest {
+        sort_order: SortOrder::Descend.into(),
+        // 0 would mean no bound. Revision 1 creates no key.
+        max_create_revision: (revision - 1).max(1),
+        ..oldest(name)
+    }
+}
+
+/// The response to the range at `index` of a transaction's branch.
+pub(crate) fn read_at(response: &mut TxnResponse, index: usize) -> Result<RangeResponse, Error> {
+    match response.responses.get_mut(index).and_then(|operation| operation.response.take()) {
+        Some(Response::ResponseRange(range)) => Ok(range),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+/// The revision of a response.
+pub(crate) fn revision(header: Option<&api::etcdserverpb::ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}

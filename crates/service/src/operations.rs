@@ -1,0 +1,199 @@
+//! The operations of a call on keys, without values: what the access log and `cairn top` record.
+
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::response_op::Response;
+use api::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse};
+use apply::Body;
+use bytes::Bytes;
+
+/// An operation on a key or a range of keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyOperation {
+    /// What it does.
+    pub kind: OperationKind,
+    /// The key, or the first of the range.
+    pub key: Bytes,
+    /// The end of the range, as in a request; empty for a single key.
+    pub range_end: Bytes,
+    /// How many keys a deletion has found.
+    pub deleted: i64,
+    /// Where it took effect, if not at the revision of the entry: the call for a lock writes several times.
+    pub revision: i64,
+    /// In a transaction: the bytes of the keys and values that it sent and returned.
+    pub bytes: usize,
+}
+
+/// The kinds of operations on keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum OperationKind {
+    Range,
+    Put,
+    Delete,
+    Watch,
+}
+
+impl KeyOperation {
+    /// An operation on one key.
+    pub fn on(kind: OperationKind, key: Bytes) -> Self {
+        Self { kind, key, range_end: Bytes::new(), deleted: 0, revision: 0, bytes: 0 }
+    }
+
+    /// Whether it created a revision, if it was executed.
+    pub fn has_changed_keys(&self) -> bool {
+        self.kind == OperationKind::Put || self.deleted > 0
+    }
+
+    /// Whether it writes.
+    pub fn is_write(&self) -> bool {
+        matches!(self.kind, OperationKind::Put | OperationKind::Delete)
+    }
+}
+
+/// A range as an operation.
+pub(crate) fn range(request: &RangeRequest) -> KeyOperation {
+    KeyOperation {
+        range_end: request.range_end.clone(),
+        ..KeyOperation::on(OperationKind::Range, request.key.clone())
+    }
+}
+
+/// A deletion as an operation.
+pub(crate) fn delete(request: &DeleteRangeRequest) -> KeyOperation {
+    KeyOperation {
+        range_end: request.range_end.clone(),
+        ..KeyOperation::on(OperationKind::Delete, request.key.clone())
+    }
+}
+
+/// The operations of a transaction without values, from before it is proposed. Its response shows which were executed.
+pub(crate) struct TxnOperations {
+    success: Vec<TxnOperation>,
+    failure: Vec<TxnOperation>,
+}
+
+enum TxnOperation {
+    One(KeyOperation),
+    Txn(TxnOperations),
+}
+
+impl TxnOperations {
+    pub(crate) fn of(txn: &TxnRequest) -> Self {
+        let branch = |operations: &[RequestOp]| operations.iter().filter_map(TxnOperation::of).collect();
+        Self { success: branch(&txn.success), failure: branch(&txn.failure) }
+    }
+
+    /// The operations that were executed, each with its bytes; all of them if there is no `body`.
+    pub(crate) fn of_body(self, body: Option<&Body>) -> Vec<KeyOperation> {
+        let response = body.and_then(|body| match body.outline() {
+            Body::Txn(response) => Some(response),
+            _ => None,
+        });
+        let mut operations = Vec::new();
+        self.executed(response, &mut operations);
+        if let Some(Body::Long(long)) = body {
+            // Slots are numbered in the order of execution, too.
+            for (slot, records) in &long.lists {
+                operations.get_mut(*slot).into_iter().for_each(|one| one.bytes += records.bytes());
+            }
+        }
+        operations
+    }
+
+    /// As [`TxnOperations::of_body`], for a response that has its records.
+    pub(crate) fn executed(self, answer: Option<&TxnResponse>, into: &mut Vec<KeyOperation>) {
+        let Some(answer) = answer else {
+            for operation in self.success.into_iter().chain(self.failure) {
+                match operation {
+                    TxnOperation::One(one) => into.push(one),
+                    TxnOperation::Txn(txn) => txn.executed(None, into),
+                }
+            }
+            return;
+        };
+        let branch = if answer.succeeded { self.success } else { self.failure };
+        for (operation, response) in branch.into_iter().zip(&answer.responses) {
+            match (operation, &response.response) {
+                (TxnOperation::One(one), response) => {
+                    let (deleted, records) = match response {
+                        Some(Response::ResponseRange(range)) => (0, &range.kvs[..]),
+                        Some(Response::ResponsePut(put)) => (0, put.prev_kv.as_slice()),
+                        Some(Response::ResponseDeleteRange(delete)) => (delete.deleted, &delete.prev_kvs[..]),
+                        Some(Response::ResponseTxn(_)) | None => (0, &[][..]),
+                    };
+                    let returned: usize = records.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
+                    into.push(KeyOperation { deleted, bytes: one.bytes + returned, ..one });
+                }
+                (TxnOperation::Txn(txn), Some(Response::ResponseTxn(answer))) => {
+                    txn.executed(Some(answer), into)
+                }
+                (TxnOperation::Txn(txn), _) => txn.executed(None, into),
+            }
+        }
+    }
+}
+
+impl TxnOperation {
+    fn of(operation: &RequestOp) -> Option<Self> {
+        let (one, value) = match operation.request.as_ref()? {
+            Request::RequestRange(request) => (range(request), 0),
+            Request::RequestPut(request) => (put(&request.key), request.value.len()),
+            Request::RequestDeleteRange(request) => (delete(request), 0),
+            Request::RequestTxn(request) => return Some(Self::Txn(TxnOperations::of(request))),
+        };
+        Some(Self::One(KeyOperation { bytes: one.key.len() + value, ..one }))
+    }
+}
+
+/// An operation that puts a key.
+pub(crate) fn put(key: &Bytes) -> KeyOperation {
+    KeyOperation::on(OperationKind::Put, key.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_branch_that_ran_counts() {
+        use api::etcdserverpb::{DeleteRangeResponse, PutRequest, ResponseOp};
+        let op = |request| RequestOp { request: Some(request) };
+        let put = |key: &'static str| {
+            op(Request::RequestPut(PutRequest { key: key.into(), ..PutRequest::default() }))
+        };
+        let delete = DeleteRangeRequest { key: "d".into(), ..DeleteRangeRequest::default() };
+        let inner = TxnRequest {
+            success: vec![put("a")],
+            failure: vec![op(Request::RequestDeleteRange(delete))],
+            ..TxnRequest::default()
+        };
+        let outer = TxnRequest {
+            success: vec![put("b"), op(Request::RequestTxn(inner))],
+            failure: vec![put("c")],
+            ..TxnRequest::default()
+        };
+        let answer = |succeeded, responses: Vec<Response>| TxnResponse {
+            succeeded,
+            responses: responses.into_iter().map(|one| ResponseOp { response: Some(one) }).collect(),
+            ..TxnResponse::default()
+        };
+        let deleted = DeleteRangeResponse { deleted: 3, ..DeleteRangeResponse::default() };
+        let ran = answer(
+            true,
+            vec![
+                Response::ResponsePut(Default::default()),
+                Response::ResponseTxn(answer(false, vec![Response::ResponseDeleteRange(deleted)])),
+            ],
+        );
+        let keys = |answer: Option<&TxnResponse>| {
+            let mut operations = Vec::new();
+            TxnOperations::of(&outer).executed(answer, &mut operations);
+            let shown = operations.iter().map(|one| (one.key.clone(), one.deleted));
+            shown
+                .map(|(key, deleted)| format!("{}{deleted}", String::from_utf8_lossy(&key)))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(keys(Some(&ran)), ["b0", "d3"]);
+        assert_eq!(keys(None), ["b0", "a0", "d0", "c0"], "a refused one has tried all");
+    }
+}

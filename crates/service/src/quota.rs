@@ -1,0 +1,94 @@
+//! The space quota, as it is checked before a proposal. `apply::quota` has the costs, and checks them again at every member.
+//!
+//! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. But kube-apiserver compacts only after it has
+//! written a counter, so a full database would stay full. The alarm is therefore cleared in the log right before such a write, and
+//! raised right after it. All members execute the same three entries, etcd's members too.
+
+use std::time::Duration;
+
+use api::Error as Etcd;
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::{AlarmRequest, AlarmType, ResponseHeader, TxnRequest};
+use apply::Body;
+use futures_util::future::{join, join_all};
+use parking_lot::Mutex;
+
+use crate::consensus::{execute, propose_anonymously};
+use crate::{Call, Error, ServiceHost};
+
+/// The time between two writes into a full database.
+const EXCEPTION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time of the last write into a full database.
+#[derive(Default)]
+pub(crate) struct QuotaExceptions(Mutex<Option<Duration>>);
+
+impl QuotaExceptions {
+    /// True once in each interval.
+    fn take(&self, now: Duration) -> bool {
+        let mut last = self.0.lock();
+        let is_due = last.is_none_or(|last| now >= last + EXCEPTION_INTERVAL);
+        if is_due {
+            *last = Some(now);
+        }
+        is_due
+    }
+}
+
+fn has_room(host: &impl ServiceHost, cost: u64) -> bool {
+    host.shared().quota.admits(cost, host.bytes_in_use())
+}
+
+fn alarm(member_id: u64, action: AlarmAction) -> AlarmRequest {
+    AlarmRequest { member_id, action: action.into(), alarm: AlarmType::Nospace.into() }
+}
+
+/// The members that have raised the alarm.
+fn alarmed(host: &impl ServiceHost) -> Vec<u64> {
+    host.shared().alarms.get().get(AlarmType::Nospace.into()).map(|alarm| alarm.member_id).collect()
+}
+
+/// Refuses a request if the quota has less than `cost` bytes left, and raises the alarm, as etcd does.
+pub(crate) async fn check(host: &impl ServiceHost, cost: u64) -> Result<(), Error> {
+    if has_room(host, cost) {
+        return Ok(());
+    }
+    let id = host.service().settings.member_id;
+    // A second alarm would only use more space.
+    if !alarmed(host).contains(&id) {
+        // The request is refused even if the alarm cannot be raised.
+        let _ = Box::pin(propose_anonymously(host, alarm(id, AlarmAction::Activate))).await;
+    }
+    Err(Etcd::NoSpace.into())
+}
+
+/// Executes a transaction that writes, within the quota or as the exception for a compaction's counter.
+pub(crate) async fn execute_txn(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: TxnRequest,
+) -> Result<(ResponseHeader, Body), Error> {
+    let cost = apply::quota::txn_cost(&request);
+    let is_full = || !has_room(host, cost) || host.shared().alarms.get().no_space();
+    if apply::quota::counts(&request) && is_full() && host.service().quota_exceptions.take(host.now()) {
+        return Box::pin(execute_despite_alarm(host, call, request)).await;
+    }
+    check(host, cost).await?;
+    execute(host, call, request).await
+}
+
+async fn execute_despite_alarm(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: TxnRequest,
+) -> Result<(ResponseHeader, Body), Error> {
+    let (mut clear, mut raise) = (Vec::new(), Vec::new());
+    for id in alarmed(host) {
+        // If one of these fails, the write is refused, or the next write raises the alarm again.
+        clear.push(propose_anonymously(host, alarm(id, AlarmAction::Deactivate)));
+        raise.push(propose_anonymously(host, alarm(id, AlarmAction::Activate)));
+    }
+    // Each is submitted when it is first polled, so they enter the log in this order and without a gap.
+    let ((_, outcome), _) = join(join(join_all(clear), execute(host, call, request)), join_all(raise)).await;
+    outcome
+}

@@ -1,0 +1,124 @@
+//! Range and RangeStream: a read round, the permission check, and the selection of records in the index.
+//!
+//! The records are not read here. A transport reads them while it sends them, so that a long list needs little memory.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use admission::Permit;
+use api::Error as Etcd;
+use api::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
+use apply::{Body, LongBody, permission};
+use mvcc::Selected;
+
+use crate::access::{LongCall, Reader, Right};
+use crate::flow::{Flow, LONG_READ_KEYS};
+use crate::{Call, Error, ReadSteps, RequestEvent, ServiceHost, header, operations};
+
+/// The result of a range, before its records are read.
+pub struct Selection {
+    /// The records, the count and the revision.
+    pub selected: Selected,
+    /// The memory for the response, if it was reserved before the keys were selected.
+    pub permit: Option<Permit>,
+}
+
+impl Selection {
+    /// The number of records, and their bytes in a response.
+    pub fn extent(&self) -> (usize, usize) {
+        let records = &self.selected.records;
+        // Each has a tag of one byte, and its length as a varint.
+        let encoded = |length: usize| 2 + (length | 1).ilog2() as usize / 7 + length;
+        (records.len(), records.lengths().map(encoded).sum())
+    }
+}
+
+/// The response to a range, with its records unread.
+pub fn long_body(selected: Selected, header: Option<ResponseHeader>) -> LongBody {
+    let Selected { records, count, more, .. } = selected;
+    let outline = Body::Range(RangeResponse { header, kvs: Vec::new(), more, count });
+    LongBody { outline, lists: vec![(0, Arc::new(records))] }
+}
+
+/// `KV/Range`.
+pub async fn range(host: &impl ServiceHost, call: &Call, request: &RangeRequest) -> Result<Selection, Error> {
+    call.record_operation(|| operations::range(request));
+    if !request.serializable && host.is_learner() {
+        return Err(Etcd::NotSupportedForLearner.into());
+    }
+    apply::check::range(request)?;
+    let mut steps = ReadSteps::at(host.now());
+    let outcome = run_steps(host, call, request, &mut steps).await;
+    let event = RequestEvent::Range { request, steps, outcome: outcome.as_ref() };
+    host.observe(&event);
+    call.observe(&event);
+    outcome
+}
+
+/// As [`range`], with all records read into the response. For short results.
+pub async fn range_whole(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: &RangeRequest,
+) -> Result<RangeResponse, Error> {
+    let Selection { selected, permit: _permit } = range(host, call, request).await?;
+    let header = Some(header(host, selected.revision));
+    match long_body(selected, header).read()? {
+        Body::Range(response) => Ok(response),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+async fn run_steps(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: &RangeRequest,
+    steps: &mut ReadSteps,
+) -> Result<Selection, Error> {
+    // Planted: range-without-round.
+    if !request.serializable && !planted::is("range-without-round") {
+        let agreed = host.read_index().await;
+        *steps = ReadSteps { began: steps.began, ..ReadSteps::at(host.now()) };
+        agreed?;
+    }
+    let reader = Reader::of(host, call, &[permission::range(request)])?;
+    steps.permitted = host.now();
+    steps.read = steps.permitted;
+    let selection = select(host, request, || Flow::of(host, call, &request.key), &mut steps.read).await?;
+    reader.check_again(host)?;
+    Ok(selection)
+}
+
+/// Starts `KV/RangeStream`. The transport then calls [`select`] for each chunk, and checks the returned caller again.
+pub async fn begin_stream(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: &RangeRequest,
+) -> Result<LongCall, Error> {
+    call.record_operation(|| operations::range(request));
+    apply::check::range_stream(request)?;
+    if !request.serializable {
+        host.read_index().await?;
+    }
+    LongCall::of(host, call, Right::Read(request.key.clone(), request.range_end.clone()))
+}
+
+/// Selects records on this thread, or in its turn on another if that may take long. `now` is advanced to the end.
+pub async fn select(
+    host: &impl ServiceHost,
+    request: &RangeRequest,
+    flow: impl FnOnce() -> Flow,
+    now: &mut Duration,
+) -> Result<Selection, Error> {
+    let (store, query) = (&host.shared().store, apply::read::query(request));
+    let cost = store.cost(&query);
+    let (result, permit) = if cost.keys <= LONG_READ_KEYS {
+        (store.select(&query), None)
+    } else {
+        let store = store.clone();
+        Box::pin(flow().select(cost, move || store.select(&query))).await?
+    };
+    let began = std::mem::replace(now, host.now());
+    host.observe(&RequestEvent::Selected { is_ok: result.is_ok(), took: *now - began });
+    Ok(Selection { selected: result?, permit })
+}

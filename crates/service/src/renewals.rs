@@ -1,0 +1,247 @@
+//! Renews leases in batches: a client with thousands of leases renews them all at once, especially after a pause.
+//!
+//! The renewals of a batch share one read round at the leader, one log entry if checkpoints must be cleared, and one request if
+//! another member leads.
+//!
+//! The leader renews a lease only after a majority has confirmed its leadership, in a round that began after the request. Its
+//! revocations and checkpoints are bound to its term, so those of a deposed leader have no effect.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use api::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
+use engine::Error;
+use lease::{LeaseId, Renewal};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::consensus::propose_anonymously;
+use crate::leases::{LeaseError, PER_LOCK, RETRY_INTERVAL};
+use crate::{RequestEvent, ServiceHost};
+
+/// The most leases in one request to the leader.
+pub const MAX_FORWARDED: usize = 5_000;
+
+/// The interval at which the renewal of an expired lease checks whether it has been revoked.
+pub(crate) const EXPIRED_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The checkpoints that one entry clears: about 200 kB, and a few milliseconds of the apply thread.
+const CLEARINGS_PER_ENTRY: usize = 10_000;
+
+/// The most bytes of a cleared checkpoint, by which `--max-request-bytes` limits their number.
+const CLEARING_BYTES: usize = 32;
+
+/// The result of the renewal of one lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Renewed {
+    /// It has its whole time to live again, in seconds.
+    For(i64),
+    /// There is no such lease.
+    NotFound,
+    /// It has expired, but it exists until its revocation is applied. Retry before responding to the client.
+    Expired,
+}
+
+impl Renewed {
+    /// The time to live in the leader's response to another member.
+    pub fn ttl(self) -> i64 {
+        match self {
+            Renewed::For(ttl) => ttl,
+            Renewed::NotFound => 0,
+            Renewed::Expired => -1,
+        }
+    }
+
+    /// The inverse of [`Renewed::ttl`].
+    pub fn from_ttl(ttl: i64) -> Self {
+        match ttl {
+            0 => Renewed::NotFound,
+            ..0 => Renewed::Expired,
+            ttl => Renewed::For(ttl),
+        }
+    }
+}
+
+/// Renews leases, here or at the leader. The results are in the order of `ids`. Checks no permissions.
+pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>, LeaseError> {
+    if host.status().is_leader() {
+        match renew_as_leader(host, ids).await {
+            // There is another leader by now.
+            Err(LeaseError::NotPrimary) => {}
+            result => return result,
+        }
+    }
+    let mut results = Vec::with_capacity(ids.len());
+    for part in ids.chunks(MAX_FORWARDED) {
+        let (sender, renewed) = oneshot::channel();
+        if host.service().forwarded.add(QueuedRenewals { ids: part.to_vec(), sender }) {
+            host.spawn_renewal_forwarder();
+        }
+        match clock::timeout(host, host.service().settings.request_timeout, renewed).await {
+            Some(Ok(renewed)) => results.extend(renewed),
+            Some(Err(_)) => return Err(Error::Stopped.into()),
+            None if host.status().leader() == 0 => return Err(Error::NoLeader.into()),
+            None => return Err(Error::Timeout.into()),
+        }
+    }
+    Ok(results)
+}
+
+/// Renews leases by this member's clock, or returns [`LeaseError::NotPrimary`].
+pub async fn renew_as_leader(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>, LeaseError> {
+    let lessor = &host.shared().lessor;
+    let mut results = vec![Renewed::NotFound; ids.len()];
+    let mut waiting: Vec<usize> = (0..ids.len()).collect();
+    while !waiting.is_empty() {
+        // A leader that does not know that it is deposed would promise time that its successor does not give. So each renewal needs
+        // a read round that starts after it, which also ensures that the lease's grant is applied. The renewal is bound to the term
+        // from before the round.
+        let primary_term = lessor.lock().primary_term();
+        // Planted: renew-without-round.
+        if primary_term.is_none() || !planted::is("renew-without-round") {
+            host.read_index().await?;
+        }
+        let Some(primary_term) = primary_term else {
+            // Just elected: the entry that read rounds wait for also starts the clocks of leases.
+            match lessor.lock().is_primary() {
+                true => continue,
+                false => return Err(LeaseError::NotPrimary),
+            }
+        };
+        if failpoints::ARMED {
+            host.sleep(failpoints::delay("beforeCheckpointInLeaseRenew")).await;
+        }
+        let mut checkpointed = Vec::new();
+        for part in waiting.chunks(PER_LOCK) {
+            let mut lessor = lessor.lock();
+            for &at in part {
+                results[at] = match lessor.renew(primary_term, LeaseId(ids[at]), host.now()) {
+                    Ok(Renewal::Renewed(ttl)) => {
+                        host.observe(&RequestEvent::LeaseRenewed);
+                        Renewed::For(ttl)
+                    }
+                    Ok(Renewal::ClearCheckpoint) => {
+                        checkpointed.push(at);
+                        continue;
+                    }
+                    Err(lease::Error::Expired) => Renewed::Expired,
+                    Err(lease::Error::NotPrimary) => return Err(LeaseError::NotPrimary),
+                    Err(_) => Renewed::NotFound,
+                };
+            }
+        }
+        if !checkpointed.is_empty() {
+            clear_checkpoints(host, checkpointed.iter().map(|&at| ids[at]).collect()).await?;
+        }
+        waiting = checkpointed;
+    }
+    Ok(results)
+}
+
+/// Renews one lease as etcd's leader does for a peer: returns its time to live, and waits for the revocation of an expired lease.
+pub async fn renew_one_as_leader(host: &impl ServiceHost, id: i64) -> Result<i64, LeaseError> {
+    loop {
+        match renew_as_leader(host, &[id]).await?[..] {
+            [Renewed::For(ttl)] => return Ok(ttl),
+            [Renewed::Expired] => host.sleep(EXPIRED_POLL_INTERVAL).await,
+            _ => return Err(LeaseError::NotFound),
+        }
+    }
+}
+
+/// Renewed leases whose checkpoints must still be cleared.
+#[derive(Default)]
+pub(crate) struct Clearings {
+    waiting: Mutex<Vec<i64>>,
+    proposing: tokio::sync::Mutex<()>,
+}
+
+/// Clears the checkpoints of leases on all members. After a leader change every lease needs this once, so leases that arrive while an
+/// entry is in flight share the next one.
+async fn clear_checkpoints(host: &impl ServiceHost, ids: Vec<i64>) -> Result<(), Error> {
+    let service = host.service();
+    service.clearings.waiting.lock().extend(ids);
+    let _proposing = service.clearings.proposing.lock().await;
+    // Empty if the previous entry had these leases. If that entry failed, the renewal finds the checkpoint again.
+    let ids = std::mem::take(&mut *service.clearings.waiting.lock());
+    let per_entry = (service.settings.max_request_bytes / CLEARING_BYTES).clamp(1, CLEARINGS_PER_ENTRY);
+    for part in ids.chunks(per_entry) {
+        let checkpoints = part.iter().map(|&id| LeaseCheckpoint { id, remaining_ttl: 0 }).collect();
+        // A rejection means that a lease is gone, which the renewal reports.
+        let _ = propose_anonymously(host, LeaseCheckpointRequest { checkpoints }).await?;
+    }
+    Ok(())
+}
+
+/// Renewals that wait for the leader's response. One request to the leader is in flight at a time, and those that arrive
+/// meanwhile share the next: thousands of clients may renew one lease each, all in the same moment.
+#[derive(Default)]
+pub(crate) struct ForwardedRenewals(Mutex<RenewalQueue>);
+
+#[derive(Default)]
+struct RenewalQueue {
+    waiting: VecDeque<QueuedRenewals>,
+    /// Whether a task runs [`forward`].
+    is_served: bool,
+}
+
+struct QueuedRenewals {
+    ids: Vec<i64>,
+    sender: oneshot::Sender<Vec<Renewed>>,
+}
+
+impl ForwardedRenewals {
+    /// Adds renewals. True if the caller must start the task that forwards them.
+    fn add(&self, waiting: QueuedRenewals) -> bool {
+        let mut queue = self.0.lock();
+        queue.waiting.push_back(waiting);
+        !std::mem::replace(&mut queue.is_served, true)
+    }
+
+    /// The next renewals for one request. None if the task should end.
+    fn take(&self) -> Option<Vec<QueuedRenewals>> {
+        let queue = &mut *self.0.lock();
+        // Some clients have gone, or have waited for too long.
+        queue.waiting.retain(|waiting| !waiting.sender.is_closed());
+        let mut leases = 0;
+        let fits = |waiting: &&QueuedRenewals| {
+            leases += waiting.ids.len();
+            leases <= MAX_FORWARDED
+        };
+        let count = queue.waiting.iter().take_while(fits).count();
+        queue.is_served = count > 0;
+        (count > 0).then(|| queue.waiting.drain(..count).collect())
+    }
+
+    /// Puts renewals back that have no response yet.
+    fn put_back(&self, waiting: Vec<QueuedRenewals>) {
+        let queue = &mut *self.0.lock();
+        waiting.into_iter().rev().for_each(|waiting| queue.waiting.push_front(waiting));
+    }
+}
+
+/// Forwards renewals to the leader until none wait.
+pub async fn forward(host: &impl ServiceHost) {
+    let service = host.service();
+    // After an election timeout there may be another leader. A paused one must not delay a short lease beyond that.
+    let limit = service.settings.election_timeout;
+    while let Some(batch) = service.forwarded.take() {
+        let ids: Vec<i64> = batch.iter().flat_map(|waiting| waiting.ids.iter().copied()).collect();
+        let renewed = if host.status().is_leader() {
+            clock::timeout(host, limit, renew_as_leader(host, &ids)).await.and_then(Result::ok)
+        } else {
+            host.renew_at_leader(&ids, limit).await
+        };
+        let Some(renewed) = renewed else {
+            service.forwarded.put_back(batch);
+            host.sleep(RETRY_INTERVAL).await;
+            continue;
+        };
+        assert_eq!(renewed.len(), ids.len(), "each lease has a result");
+        let mut rest = renewed.into_iter();
+        for QueuedRenewals { ids, sender } in batch {
+            // The client may have gone.
+            let _ = sender.send(rest.by_ref().take(ids.len()).collect());
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! The Auth service: users, roles, permissions and logins.
+//!
+//! As in etcd, everything goes through the log, reads included, and permissions are checked where it is applied. Passwords are
+//! hashed and the letters of a simple token are drawn before the proposal. No password enters the Raft log or the server log.
+
+use api::etcdserverpb::{self as pb, InternalAuthenticateRequest, ResponseHeader};
+use api::limits::NAME_BYTES;
+use api::raft_request::Command;
+use apply::{AuthReply, Body, Rejection};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use futures_util::future::join;
+
+use crate::consensus::{execute, propose_anonymously};
+use crate::{Call, Error, ServiceHost, header};
+
+/// How often a password is checked again because users or roles changed during the check.
+const LOGIN_ATTEMPTS: usize = 16;
+
+/// Defines RPCs that only execute their request, by the reply that each expects and the fields that it takes from it.
+macro_rules! logged_rpcs {
+    ($($name:ident($request:ident): $reply:pat => $response:ident { $($field:ident),* };)+) => {$(
+        #[doc = concat!("Executes an `", stringify!($request), "`.")]
+        pub async fn $name(host: &impl ServiceHost, call: &Call, request: pb::$request) -> Result<pb::$response, Error> {
+            match execute(host, call, request).await? {
+                (header, Body::Auth($reply)) => Ok(pb::$response { header: Some(header), $($field),* }),
+                _ => Err(Error::UnexpectedReply),
+            }
+        }
+    )+};
+}
+
+logged_rpcs! {
+    enable(AuthEnableRequest): AuthReply::Done => AuthEnableResponse {};
+    disable(AuthDisableRequest): AuthReply::Done => AuthDisableResponse {};
+    user_delete(AuthUserDeleteRequest): AuthReply::Done => AuthUserDeleteResponse {};
+    user_grant_role(AuthUserGrantRoleRequest): AuthReply::Done => AuthUserGrantRoleResponse {};
+    user_revoke_role(AuthUserRevokeRoleRequest): AuthReply::Done => AuthUserRevokeRoleResponse {};
+    role_delete(AuthRoleDeleteRequest): AuthReply::Done => AuthRoleDeleteResponse {};
+    role_revoke_permission(AuthRoleRevokePermissionRequest): AuthReply::Done => AuthRoleRevokePermissionResponse {};
+    status(AuthStatusRequest):
+        AuthReply::Status { enabled, revision: auth_revision } => AuthStatusResponse { enabled, auth_revision };
+    user_get(AuthUserGetRequest): AuthReply::UserRoles(roles) => AuthUserGetResponse { roles };
+    user_list(AuthUserListRequest): AuthReply::Users(users) => AuthUserListResponse { users };
+    role_get(AuthRoleGetRequest): AuthReply::Permissions(perm) => AuthRoleGetResponse { perm };
+    role_list(AuthRoleListRequest): AuthReply::Roles(roles) => AuthRoleListResponse { roles };
+}
+
+/// Executes a command whose response is only a header.
+async fn change(
+    host: &impl ServiceHost,
+    call: &Call,
+    command: impl Command,
+) -> Result<Option<ResponseHeader>, Error> {
+    match execute(host, call, command).await? {
+        (header, Body::Auth(AuthReply::Done)) => Ok(Some(header)),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+fn check_name(name: &str) -> Result<(), Error> {
+    if name.len() > NAME_BYTES { Err(Error::NameTooLong(name.len())) } else { Ok(()) }
+}
+
+/// Takes a password out of a request, and returns its hash as the log stores it.
+async fn hash(host: &impl ServiceHost, password: &mut String) -> Result<String, Error> {
+    Ok(BASE64_STANDARD.encode(host.hash_password(std::mem::take(password)).await?))
+}
+
+/// `Auth/UserAdd`.
+pub async fn user_add(
+    host: &impl ServiceHost,
+    call: &Call,
+    mut request: pb::AuthUserAddRequest,
+) -> Result<pb::AuthUserAddResponse, Error> {
+    check_name(&request.name)?;
+    if request.options.is_some_and(|options| options.no_password) {
+        request.password.clear();
+    } else {
+        request.hashed_password = hash(host, &mut request.password).await?;
+    }
+    Ok(pb::AuthUserAddResponse { header: change(host, call, request).await? })
+}
+
+/// `Auth/UserChangePassword`.
+pub async fn user_change_password(
+    host: &impl ServiceHost,
+    call: &Call,
+    mut request: pb::AuthUserChangePasswordRequest,
+) -> Result<pb::AuthUserChangePasswordResponse, Error> {
+    if !request.password.is_empty() {
+        request.hashed_password = hash(host, &mut request.password).await?;
+    }
+    Ok(pb::AuthUserChangePasswordResponse { header: change(host, call, request).await? })
+}
+
+/// `Auth/RoleAdd`.
+pub async fn role_add(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: pb::AuthRoleAddRequest,
+) -> Result<pb::AuthRoleAddResponse, Error> {
+    check_name(&request.name)?;
+    Ok(pb::AuthRoleAddResponse { header: change(host, call, request).await? })
+}
+
+/// `Auth/RoleGrantPermission`.
+///
+/// etcd's members update only the first permission with the same key, and otherwise add one, so an old permission for the same
+/// range could remain. It is revoked by an entry right before the grant.
+pub async fn role_grant_permission(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: pb::AuthRoleGrantPermissionRequest,
+) -> Result<pb::AuthRoleGrantPermissionResponse, Error> {
+    host.read_index().await?;
+    let revoke = request.perm.as_ref().and_then(|permission| {
+        let (role, key, range_end) =
+            (request.name.clone(), permission.key.clone(), permission.range_end.clone());
+        let remains = host.shared().auth.read(|store| store.keeps_permission_beside(&role, &key, &range_end));
+        remains.then_some(pb::AuthRoleRevokePermissionRequest { role, key, range_end })
+    });
+    let header = match revoke {
+        None => change(host, call, request).await?,
+        // The revocation fails if another client was faster.
+        Some(revoke) => join(change(host, call, revoke), change(host, call, request)).await.1?,
+    };
+    Ok(pb::AuthRoleGrantPermissionResponse { header })
+}
+
+/// `Auth/Authenticate`. Neither the response nor its latency shows whether the user exists.
+pub async fn authenticate(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: pb::AuthenticateRequest,
+) -> Result<pb::AuthenticateResponse, Error> {
+    let pb::AuthenticateRequest { name, password } = request;
+    call.record(|details| details.request = format!("authenticate:<name:{name}>"));
+    let response = log_in(host, &name, &password).await;
+    if let Err(Error::Rejected(Rejection::Auth(auth::Error::AuthFailed))) = &response {
+        let address = call.observer.as_ref().and_then(|observer| observer.address());
+        // Go's name for the client of a Unix socket.
+        let remote = address.map_or("@".to_owned(), |address| address.to_string());
+        tracing::warn!(user = name, "remote-addr" = remote, "invalid authentication was requested");
+    }
+    response
+}
+
+async fn log_in(
+    host: &impl ServiceHost,
+    name: &str,
+    password: &str,
+) -> Result<pb::AuthenticateResponse, Error> {
+    let (auth, tokens) = (&host.shared().auth, &host.service().settings.auth_token);
+    host.read_index().await?;
+    for _ in 0..LOGIN_ATTEMPTS {
+        if !auth.is_enabled() {
+            return Err(auth::Error::NotEnabled.into());
+        }
+        let (checked, hash) = auth.read(|store| (store.revision(), store.password_hash(name)));
+        let hash = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
+        if !host.verify_password(password.to_owned(), hash).await? {
+            return Err(auth::Error::AuthFailed.into());
+        }
+        let simple_token = tokens.letters(|bytes| host.fill_random(bytes)).ok_or(engine::Error::Stopped)?;
+        let request =
+            InternalAuthenticateRequest { name: name.to_owned(), password: String::new(), simple_token };
+        let reply = propose_anonymously(host, request).await??;
+        // Otherwise the password may have changed before the token became valid.
+        if checked == auth.revision() {
+            let Body::Auth(AuthReply::Authenticated { user, token, revision }) = reply.body else {
+                return Err(auth::Error::AuthFailed.into());
+            };
+            let token = tokens.token(&user, revision, token)?;
+            return Ok(pb::AuthenticateResponse { header: Some(header(host, reply.revision)), token });
+        }
+    }
+    Err(auth::Error::OldRevision.into())
+}

@@ -1,0 +1,60 @@
+//! The permission to create a watcher.
+
+use std::task::{Context, Poll};
+
+use api::etcdserverpb::WatchCreateRequest;
+use auth::{Identity, Readable};
+use watch::{Frame, Hub, StreamId, WatchRequest};
+
+use crate::Error;
+
+/// A watch stream in the hub of the calling thread.
+pub trait HubStream {
+    /// Makes this user the owner of the stream's watchers, which end when it may no longer read their keys. Returns the keys that it
+    /// may read.
+    fn set_user(&self, identity: Identity) -> Readable;
+
+    /// Calls `f` with the hub, the stream's ID and the current revision.
+    fn with<T>(&self, f: impl FnOnce(&mut Hub, StreamId, i64) -> T) -> T;
+
+    /// The next response. None once the process stops.
+    fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Frame>>;
+}
+
+/// Creates a watcher if the caller may read its keys, and `reserve` finds memory for all watchers of the stream. Otherwise the
+/// stream gets a refusal, whose reason is returned.
+pub fn create(
+    stream: &impl HubStream,
+    identity: Result<Identity, auth::Error>,
+    request: &WatchCreateRequest,
+    reserve: impl FnOnce(usize) -> bool,
+) -> Option<String> {
+    // The hub refuses a negative revision, whatever the permissions.
+    let refusal = if request.start_revision < 0 { None } else { permit(stream, identity, request).err() };
+    let reason = refusal.map(|refusal| {
+        // As Go prints a status.
+        let (code, text) = Error::from(refusal).client_error();
+        format!("rpc error: code = {code:?} desc = {text}")
+    });
+    let watcher = WatchRequest::from_message(request);
+    let reason = reason.or_else(|| {
+        let bytes = stream.with(|hub, id, _| hub.watcher_bytes(id)) + watcher.memory();
+        (!reserve(bytes)).then(|| api::Error::RequestTooManyRequests.to_string())
+    });
+    stream.with(|hub, id, revision| match &reason {
+        Some(reason) => hub.refuse(id, reason, revision),
+        None => hub.create(id, watcher, revision),
+    });
+    reason
+}
+
+fn permit(
+    stream: &impl HubStream,
+    identity: Result<Identity, auth::Error>,
+    request: &WatchCreateRequest,
+) -> Result<(), auth::Error> {
+    let identity = identity?;
+    let refusal = if identity.is_nobody() { auth::Error::UserEmpty } else { auth::Error::PermissionDenied };
+    let key: &[u8] = if request.key.is_empty() { b"\0" } else { &request.key };
+    if stream.set_user(identity).covers(key, &request.range_end) { Ok(()) } else { Err(refusal) }
+}
