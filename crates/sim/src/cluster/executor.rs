@@ -86,7 +86,7 @@ impl<'a> Executor<'a> {
 }
 
 /// A task that waits in a shard for a proposal or a read round.
-pub(crate) struct TaskWaiter<T>(oneshot::Sender<T>);
+pub(crate) struct TaskWaiter<T>(pub(crate) oneshot::Sender<T>);
 
 impl<T> Waiter<T> for TaskWaiter<T> {
     fn complete(self, result: T) {
@@ -137,13 +137,8 @@ impl Thread<'_> {
 
     /// Proposes an entry, and waits until it is applied here or has failed.
     pub(crate) async fn submit(&self, encode: impl FnOnce(RequestId) -> Proposal) -> Answer {
-        let (sender, answer) = oneshot::channel();
-        let submitted = self.shard().shard.propose(self, TaskWaiter(sender), |id| {
-            self.member.proposed.borrow_mut().insert(id);
-            Ok(encode(id))
-        });
-        match submitted {
-            Ok(()) => answer.await.unwrap_or(Answer::Failed(Error::Stopped)),
+        match service::Consensus::submit_entry(self, false, |id| Ok(encode(id))) {
+            Ok(answer) => answer.await.unwrap_or(Answer::Failed(Error::Stopped)),
             Err(error) => Answer::Failed(error),
         }
     }
@@ -160,7 +155,6 @@ impl Thread<'_> {
 
     /// Runs `handle` on the member of another machine, as a request to its peer port does. The network may lose the request or the
     /// response. Returns `None` if no response arrives within `limit`.
-    #[allow(dead_code)]
     pub(crate) fn call_peer<T: Send + 'static>(
         &self,
         machine: usize,

@@ -1,7 +1,5 @@
 //! Clients that hold a lease and check that it does not end before its granted time.
 
-use std::collections::BTreeMap;
-
 use api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 use apply::Body;
 
@@ -139,7 +137,6 @@ impl LeaseClient {
         &mut self,
         step: u64,
         answer: &ClientAnswer,
-        machines: &BTreeMap<u64, usize>,
         random: &mut Random,
         checks: &mut Checks,
     ) -> Result<Next, Violation> {
@@ -170,12 +167,6 @@ impl LeaseClient {
                     self.lease
                 );
                 self.state = State::NoLease;
-            }
-            (State::Renewing, ClientAnswer::NotLeader(leader)) => {
-                if let Some(&machine) = machines.get(leader) {
-                    self.machine = machine;
-                }
-                next.after = Some(50 * MILLISECOND);
             }
             (State::Renewing, _) => next.after = Some(100 * MILLISECOND),
             (State::Putting, _) => self.state = State::Holding,

@@ -50,6 +50,7 @@
 //! | `sim_thread` | threads that run one at a time |
 //! | `executor` | the `async` tasks of a member's shards: timers, proposals, requests to peers |
 //! | `host` | the clock, network and disk of a member's pipeline |
+//! | `service_host` | consensus and peers for the shipped request path |
 //! | `request_handler`, `tasks` | the steps that each thread of a member calls |
 //! | `workload`, `lease_clients`, `watchers` | clients of the cluster |
 //! | `applicants` | machines without data that look for their cluster |
@@ -97,6 +98,7 @@ mod repairs;
 mod request_handler;
 mod requests;
 pub mod seeds;
+mod service_host;
 mod sim_thread;
 mod tasks;
 mod watchers;

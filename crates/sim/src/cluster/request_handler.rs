@@ -1,16 +1,20 @@
 //! Handles the requests of clients, each as a task on the thread of a shard.
 
-use std::time::Duration;
+use std::convert::Infallible;
+use std::pin::pin;
 
-use api::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
-use api::raft_request::{self, Command};
+use api::Method;
+use api::etcdserverpb::{LeaseKeepAliveRequest, ResponseHeader};
+use api::raft_request::Command;
 use api::raftpb::ConfChange;
-use clock::Clock;
+use apply::{Body, Reply};
 use engine::{Answer, Error};
-use lease::{LeaseId, Renewal};
-use mvcc::{KeyRange, RangeQuery};
+use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use raft::{EntryKind, NodeId, Proposal, Term};
+use service::keep_alive::{KeepAliveError, keep_alive};
+use service::kv::{self, KvReply};
+use service::{Call, Credentials, consensus, leases, range};
 
 use super::checks::ensure;
 use super::event::{Event, MemberEvent};
@@ -24,18 +28,6 @@ use super::sim_thread::Thread;
 pub(crate) async fn handle(thread: &Thread<'_>, token: Token, request: ClientRequest) -> Done {
     let engine = &thread.member.engine;
     let answer = match request {
-        ClientRequest::Put(request) => to_client(propose(thread, request).await),
-        ClientRequest::Delete(request) => to_client(propose(thread, request).await),
-        ClientRequest::Txn(request) => to_client(propose(thread, request).await),
-        ClientRequest::Compact(request) => to_client(propose(thread, request).await),
-        ClientRequest::Grant(request) => to_client(propose(thread, request).await),
-        ClientRequest::Revoke(request) => to_client(propose(thread, request).await),
-        ClientRequest::Range(keys) => match thread.linearize().await {
-            Ok(()) => Some(range(thread, keys)?),
-            Err(_) => None,
-        },
-        ClientRequest::Serializable(keys) => Some(read_serializable(thread, keys)?),
-        ClientRequest::Renew(id) => renew(thread, id).await,
         ClientRequest::Change(change) => to_client(propose_change(thread, change, None).await),
         ClientRequest::Promote(id) => promote(thread, id).await,
         ClientRequest::Transfer(to) => {
@@ -48,6 +40,7 @@ pub(crate) async fn handle(thread: &Thread<'_>, token: Token, request: ClientReq
             engine::checkpoint_all_leases(thread);
             None
         }
+        request => serve_client(thread, request).await?,
     };
     if let Some(answer) = answer {
         respond(thread, token, answer);
@@ -75,60 +68,74 @@ fn to_client(answer: Answer) -> Option<ClientAnswer> {
     }
 }
 
-async fn propose(thread: &Thread<'_>, command: impl Command) -> Answer {
-    let encode = |id: engine::RequestId| {
-        let data = raft_request::encode(id.0, &command).into();
-        Proposal { id: id.0, kind: EntryKind::Normal, data, only_in: None }
+/// Admits a client's request and calls its function, as a transport does.
+async fn serve(thread: &Thread<'_>, request: ClientRequest) -> Result<ClientAnswer, service::Error> {
+    let admit = async |method| {
+        let call = Call::new(method, Credentials::default());
+        service::access::admit(thread, &call).await.map(|()| call)
     };
-    thread.submit(encode).await
-}
-
-fn range(thread: &Thread<'_>, range: KeyRange) -> Result<ClientAnswer, Halt> {
-    let result = thread.member.shared().store.range(&RangeQuery::new(range))?;
-    let found = result.records.iter().map(mvcc::Record::decode).collect();
-    Ok(ClientAnswer::Read { revision: result.revision, found })
-}
-
-/// A serializable read may be old, but never older than the last one.
-fn read_serializable(thread: &Thread<'_>, keys: KeyRange) -> Result<ClientAnswer, Halt> {
-    let (member, answer) = (thread.member, range(thread, keys)?);
-    if let ClientAnswer::Read { revision, .. } = &answer {
-        let before = member.read_revision.replace(*revision);
-        ensure!(*revision >= before, "member {} went back to revision {revision}", member.id);
-    }
-    Ok(answer)
-}
-
-/// Renews a lease after a read round that begins now.
-async fn renew(thread: &Thread<'_>, id: i64) -> Option<ClientAnswer> {
-    let lessor = &thread.member.shared().lessor;
-    loop {
-        let Some(primary_term) = lessor.lock().primary_term() else { return Some(not_leader(thread)) };
-        // Planted: renew-without-round.
-        if !planted::is("renew-without-round") {
-            thread.linearize().await.ok()?;
+    let done = |header: Option<ResponseHeader>, body| {
+        ClientAnswer::Done(Reply { revision: header.unwrap_or_default().revision, body })
+    };
+    let whole = |reply: KvReply| Ok(done(Some(reply.header), reply.into_whole()?));
+    match request {
+        ClientRequest::Put(request) => whole(kv::put(thread, &admit(Method::Put).await?, request).await?),
+        ClientRequest::Delete(request) => {
+            whole(kv::delete_range(thread, &admit(Method::DeleteRange).await?, request).await?)
         }
-        let renewal = lessor.lock().renew(primary_term, LeaseId(id), thread.now());
-        match renewal {
-            Ok(Renewal::Renewed(ttl)) => return Some(ClientAnswer::Renewed(ttl)),
-            Ok(Renewal::ClearCheckpoint) => {
-                let checkpoints = vec![LeaseCheckpoint { id, remaining_ttl: 0 }];
-                if let Answer::Failed(_) = propose(thread, LeaseCheckpointRequest { checkpoints }).await {
-                    return None;
-                }
+        ClientRequest::Txn(request) => whole(kv::txn(thread, &admit(Method::Txn).await?, request).await?),
+        ClientRequest::Compact(request) => {
+            let response = kv::compact(thread, &admit(Method::Compact).await?, request).await?;
+            Ok(done(response.header, Body::Compaction(response)))
+        }
+        ClientRequest::Grant(request) => {
+            let response = leases::grant(thread, &admit(Method::LeaseGrant).await?, request).await?;
+            Ok(done(response.header, Body::LeaseGrant(response)))
+        }
+        ClientRequest::Revoke(request) => {
+            let response = leases::revoke(thread, &admit(Method::LeaseRevoke).await?, request).await?;
+            Ok(done(response.header, Body::LeaseRevoke(response)))
+        }
+        ClientRequest::Range(request) => {
+            let response = range::range_whole(thread, &admit(Method::Range).await?, &request).await?;
+            Ok(ClientAnswer::Read {
+                revision: response.header.unwrap_or_default().revision,
+                found: response.kvs,
+            })
+        }
+        ClientRequest::Renew(id) => {
+            let requests = stream::iter([Ok::<_, Infallible>(LeaseKeepAliveRequest { id })]);
+            let mut responses = pin!(keep_alive(thread, admit(Method::LeaseKeepAlive).await?, requests));
+            match responses.next().await.expect("each renewal has a response") {
+                Ok(response) if response.ttl == 0 => Ok(ClientAnswer::LeaseNotFound),
+                Ok(response) => Ok(ClientAnswer::Renewed(response.ttl)),
+                Err(KeepAliveError::Renew(error)) => Err(error),
             }
-            Err(lease::Error::Expired) => Clock::sleep(thread, Duration::from_millis(50)).await,
-            Err(lease::Error::NotPrimary) => return Some(not_leader(thread)),
-            Err(_) => return Some(ClientAnswer::LeaseNotFound),
         }
+        other => unreachable!("{other:?} is a request of the administrator"),
     }
+}
+
+/// What a client learns from a result. A failed disk stops the member.
+async fn serve_client(thread: &Thread<'_>, request: ClientRequest) -> Result<Option<ClientAnswer>, Halt> {
+    let is_serializable = matches!(&request, ClientRequest::Range(range) if range.serializable);
+    Ok(match serve(thread, request).await {
+        Ok(answer) => {
+            // A serializable read may be stale, but never older than the last one.
+            if is_serializable && let ClientAnswer::Read { revision, .. } = &answer {
+                let before = thread.member.read_revision.replace(*revision);
+                ensure!(*revision >= before, "member {} went back to revision {revision}", thread.member.id);
+            }
+            Some(answer)
+        }
+        Err(service::Error::Rejected(_)) => Some(ClientAnswer::Rejected),
+        Err(service::Error::Member(Error::TooManyRequests)) => Some(ClientAnswer::Refused),
+        Err(service::Error::Member(_)) => None,
+        Err(error) => return Err(Halt::Stopped(error.to_string())),
+    })
 }
 
 // ---- membership, and requests of the member's own tasks ----
-
-fn not_leader(thread: &Thread<'_>) -> ClientAnswer {
-    ClientAnswer::NotLeader(thread.member.engine.status().leader())
-}
 
 async fn propose_change(thread: &Thread<'_>, change: ConfChange, only_in: Option<Term>) -> Answer {
     let encode = |id: engine::RequestId| {
@@ -141,7 +148,7 @@ async fn propose_change(thread: &Thread<'_>, change: ConfChange, only_in: Option
 /// Promotes a learner if it has nearly all of this leader's log.
 async fn promote(thread: &Thread<'_>, id: u64) -> Option<ClientAnswer> {
     if !thread.member.engine.status().is_leader() {
-        return Some(not_leader(thread));
+        return Some(ClientAnswer::Refused);
     }
     thread.linearize().await.ok()?;
     let status = engine::status(thread);
@@ -186,8 +193,8 @@ pub(crate) fn change_members(
 pub(crate) fn propose_for_task(thread: &Thread<'_>, request: impl Command + 'static, reply: Pending<bool>) {
     thread.spawn(move |thread| {
         Box::pin(async move {
-            let answer = propose(thread, request).await;
-            answer_task(thread, &reply, matches!(answer, Answer::Applied(Ok(_), _)))
+            let outcome = consensus::propose_anonymously(thread, request).await;
+            answer_task(thread, &reply, matches!(outcome, Ok(Ok(_))))
         })
     });
 }

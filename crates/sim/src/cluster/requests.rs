@@ -1,11 +1,11 @@
 //! Requests of clients, and their responses.
 
 use api::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, TxnRequest,
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    TxnRequest,
 };
 use api::mvccpb::KeyValue;
 use apply::Reply;
-use mvcc::KeyRange;
 
 /// The administrator's number as a client.
 pub(crate) const ADMIN: usize = usize::MAX;
@@ -26,8 +26,7 @@ pub(crate) enum ClientRequest {
     Compact(CompactionRequest),
     Grant(LeaseGrantRequest),
     Revoke(LeaseRevokeRequest),
-    Range(KeyRange),
-    Serializable(KeyRange),
+    Range(RangeRequest),
     Renew(i64),
     /// A change of the members.
     Change(api::raftpb::ConfChange),
@@ -50,8 +49,6 @@ pub(crate) enum ClientAnswer {
     },
     Renewed(i64),
     LeaseNotFound,
-    /// Another member leads.
-    NotLeader(u64),
     /// The request had no effect and never will.
     Refused,
 }

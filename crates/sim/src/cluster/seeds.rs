@@ -89,6 +89,7 @@ pub const PLANTED: &[(&str, &str)] = &[
     ("hasty-elections", "the election timer runs while a vote is being written"),
     ("commit-beyond-match", "heartbeats carry a commit index beyond the match"),
     ("truncate-on-old-append", "5.3: an old append cuts the log"),
+    ("range-without-round", "a linearizable range is read without a read round"),
     ("read-without-round", "a read index without a round of heartbeats"),
     ("read-before-first-commit", "a read index before the term's first commit"),
     ("late-echo-confirms", "a late echo confirms a later round"),

@@ -9,7 +9,6 @@ use api::etcdserverpb::{
 use api::mvccpb;
 use apply::Body;
 use bytes::Bytes;
-use mvcc::KeyRange;
 
 use super::requests::{ClientAnswer, ClientRequest};
 use crate::Random;
@@ -42,13 +41,13 @@ pub(crate) fn request(
         13..18 => {
             let key = key(random);
             let request = lin::Request::Range { key: key.to_vec(), end: None };
-            (Some(request), ClientRequest::Range(KeyRange::Key(key)))
+            (Some(request), ClientRequest::Range(RangeRequest { key, ..RangeRequest::default() }))
         }
         18 => (
             Some(lin::Request::Range { key: FIRST.to_vec(), end: Some(END.to_vec()) }),
-            ClientRequest::Range(KeyRange::Range { start: FIRST.into(), end: END.into() }),
+            ClientRequest::Range(all_keys(false)),
         ),
-        _ => (None, ClientRequest::Serializable(KeyRange::Range { start: FIRST.into(), end: END.into() })),
+        _ => (None, ClientRequest::Range(all_keys(true))),
     }
 }
 
@@ -73,6 +72,10 @@ pub(crate) fn response(answer: &ClientAnswer) -> Option<lin::Response> {
         }
         _ => None,
     }
+}
+
+fn all_keys(serializable: bool) -> RangeRequest {
+    RangeRequest { key: FIRST.into(), range_end: END.into(), serializable, ..RangeRequest::default() }
 }
 
 fn key(random: &mut Random) -> Bytes {

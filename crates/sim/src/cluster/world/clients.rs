@@ -78,7 +78,7 @@ impl World {
         let reads_only = client.reads_only;
         let (recorded, request) =
             workload::request(&mut self.env.random, self.requests, revision, reads_only);
-        let writes = !matches!(request, ClientRequest::Range(_) | ClientRequest::Serializable(_));
+        let writes = !matches!(request, ClientRequest::Range(_));
         let id = recorded.map(|recorded| self.history.begin(self.env.queue.now, recorded));
         self.clients[number].pending = Some(PendingRequest { id, writes });
         self.send(machine, Token { client: number, step }, request);
@@ -151,8 +151,8 @@ impl World {
 
     fn handle_lease_answer(&mut self, token: Token, answer: &ClientAnswer) -> Checked {
         let at = token.client - self.clients.len();
-        let Env { random, checks, machines, .. } = &mut *self.env;
-        let next = self.lease_clients[at].answered(token.step, answer, machines, random, checks)?;
+        let Env { random, checks, .. } = &mut *self.env;
+        let next = self.lease_clients[at].answered(token.step, answer, random, checks)?;
         self.schedule_lease_client(token.client, next);
         Ok(())
     }

@@ -1,0 +1,154 @@
+//! A simulated member as the host of `service`.
+
+use std::time::Duration;
+
+use admission::{Budget, Mode};
+use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
+use apply::Shared;
+use engine::{Answer, Error, RaftStatus, RequestId};
+use futures_util::future::{LocalBoxFuture, OptionFuture};
+use raft::Proposal;
+use service::leases::{LeaseError, time_to_live_as_leader};
+use service::renewals::{self, Renewed};
+use service::{AuthToken, Consensus, Service, ServiceHost, ServiceSettings};
+use tokio::sync::oneshot;
+
+use super::executor::TaskWaiter;
+use super::plan::Plan;
+use super::sim_thread::Thread;
+
+pub(crate) fn new_service(member_id: u64, plan: &Plan) -> Service {
+    Service::new(ServiceSettings {
+        member_id,
+        cluster_id: 1,
+        max_request_bytes: 1536 << 10,
+        max_txn_ops: 128,
+        election_timeout: Duration::from_micros(plan.election_timeout()),
+        request_timeout: Duration::from_secs(7),
+        auth_token: AuthToken::Simple,
+        client_cert_auth: false,
+        priority_prefix: String::new(),
+        budget: Budget::new(Mode::default(), 64 << 20, 2),
+        spawn_blocking: |job| job(),
+    })
+}
+
+impl Thread<'_> {
+    /// Runs `handle` on the member that this one takes for the leader. `None` if there is none, or it does not respond.
+    fn call_leader<T: Send + 'static>(
+        &self,
+        limit: Duration,
+        handle: impl for<'a> FnOnce(&'a Thread<'a>) -> LocalBoxFuture<'a, T> + 'static,
+    ) -> impl Future<Output = Option<T>> + Send {
+        let machine = self.env(|env| env.machines.get(&self.status().leader()).copied());
+        let response = OptionFuture::from(machine.map(|machine| self.call_peer(machine, limit, handle)));
+        async { response.await.flatten() }
+    }
+}
+
+impl Consensus for Thread<'_> {
+    fn status(&self) -> &RaftStatus {
+        self.member.engine.status()
+    }
+
+    fn submit_entry(
+        &self,
+        ignores_timeout: bool,
+        encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
+    ) -> Result<oneshot::Receiver<Answer>, Error> {
+        assert!(!ignores_timeout, "only locks ignore the timeout, and they are not simulated");
+        let (sender, answer) = oneshot::channel();
+        self.shard().shard.propose(self, TaskWaiter(sender), |id| {
+            self.member.proposed.borrow_mut().insert(id);
+            encode(id)
+        })?;
+        Ok(answer)
+    }
+
+    fn read_index(&self) -> impl Future<Output = Result<(), Error>> + Send {
+        self.linearize()
+    }
+
+    fn renew_at_leader(
+        &self,
+        ids: &[i64],
+        limit: Duration,
+    ) -> impl Future<Output = Option<Vec<Renewed>>> + Send {
+        let ids = ids.to_vec();
+        let response = self.call_leader(limit, move |leader| {
+            Box::pin(async move { renewals::renew_as_leader(leader, &ids).await.ok() })
+        });
+        async { response.await.flatten() }
+    }
+
+    fn time_to_live_at_leader(
+        &self,
+        request: LeaseTimeToLiveRequest,
+        limit: Duration,
+    ) -> impl Future<Output = Result<Option<LeaseTimeToLiveResponse>, LeaseError>> + Send {
+        let response =
+            self.call_leader(limit, move |leader| Box::pin(time_to_live_as_leader(leader, request)));
+        async {
+            match response.await {
+                Some(Err(LeaseError::NotFound)) => Err(LeaseError::NotFound),
+                response => Ok(response.and_then(Result::ok)),
+            }
+        }
+    }
+}
+
+impl ServiceHost for Thread<'_> {
+    fn service(&self) -> &Service {
+        &self.member.service
+    }
+
+    fn shared(&self) -> &Shared {
+        self.member.shared()
+    }
+
+    fn bytes_in_use(&self) -> u64 {
+        self.member.engine.backend().size_in_use()
+    }
+
+    /// Simulated learners serve all requests, so that their reads are checked too.
+    fn is_learner(&self) -> bool {
+        false
+    }
+
+    /// A simulated process ends without notice.
+    fn stopping(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
+    /// The compactor's thread polls for work, and no client asks for a physical compaction.
+    fn remove_compacted(&self, _revision: i64, _physical: bool) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+
+    fn spawn_renewal_forwarder(&self) {
+        self.spawn(|thread| {
+            Box::pin(async move {
+                renewals::forward(thread).await;
+                Ok(())
+            })
+        });
+    }
+
+    /// A password is its own hash, since bcrypt would take most of a run's time.
+    fn hash_password(&self, password: String) -> impl Future<Output = Result<String, service::Error>> + Send {
+        std::future::ready(Ok(password))
+    }
+
+    fn verify_password(
+        &self,
+        password: String,
+        hash: Option<String>,
+    ) -> impl Future<Output = Result<bool, Error>> + Send {
+        std::future::ready(Ok(hash == Some(password)))
+    }
+
+    fn fill_random(&self, bytes: &mut [u8]) -> bool {
+        self.env(|env| bytes.fill_with(|| env.random.next_u64() as u8));
+        true
+    }
+}
