@@ -51,7 +51,7 @@ pub(crate) fn rejoin(config: &Config, name: &str, ports: Ports) -> Result<Option
     let peer = std::mem::take(&mut listeners.peer);
     drop(listeners);
     let member = server::Config { peer_tls, ..config.member.clone() };
-    wait(server::rejoin(&member, name, peer))?
+    wait(server::rejoin(&member, name, peer))?.map_err(|error| error.to_string())
 }
 
 /// Replaces this process with one that has the same arguments and the same id. Nothing in memory outlives the damage, and no

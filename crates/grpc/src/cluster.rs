@@ -8,6 +8,7 @@ use api::etcdserverpb::{
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
+use duties::membership;
 use server::Member;
 use tonic::{Request, Response};
 
@@ -36,7 +37,7 @@ impl Cluster for ClusterService {
         access::call(&extensions).record(|details| {
             details.request = format!("member_add:<peerURLs:{peer_ur_ls:?} isLearner:{is_learner}>");
         });
-        let added = self.member.add_member(&peer_ur_ls, is_learner).await;
+        let added = membership::add(&*self.member, &peer_ur_ls, is_learner).await;
         let (added, members) = added.map_err(status::change)?;
         Ok(Response::new(MemberAddResponse {
             header: self.header(),
@@ -48,7 +49,7 @@ impl Cluster for ClusterService {
     async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> Answer<MemberRemoveResponse> {
         let (_, extensions, MemberRemoveRequest { id }) = request.into_parts();
         access::call(&extensions).record(|details| details.request = format!("member_remove:<ID:{id:x}>"));
-        let members = self.member.remove_member(id).await.map_err(status::change)?;
+        let members = membership::remove(&*self.member, id).await.map_err(status::change)?;
         Ok(Response::new(MemberRemoveResponse { header: self.header(), members: messages(&members) }))
     }
 
@@ -57,7 +58,7 @@ impl Cluster for ClusterService {
         access::call(&extensions).record(|details| {
             details.request = format!("member_update:<ID:{id:x} peerURLs:{peer_ur_ls:?}>");
         });
-        let members = self.member.update_member(id, &peer_ur_ls).await.map_err(status::change)?;
+        let members = membership::update(&*self.member, id, &peer_ur_ls).await.map_err(status::change)?;
         Ok(Response::new(MemberUpdateResponse { header: self.header(), members: messages(&members) }))
     }
 
@@ -72,7 +73,7 @@ impl Cluster for ClusterService {
         access::call(&extensions)
             .record(|details| details.request = format!("member_promote:<ID:{:x}>", request.id));
         let token = access::call(&extensions).credentials.token.as_deref();
-        let members = self.member.promote_member(request.id, token).await.map_err(status::change)?;
+        let members = membership::promote(&*self.member, request.id, token).await.map_err(status::change)?;
         Ok(Response::new(MemberPromoteResponse { header: self.header(), members: messages(&members) }))
     }
 }

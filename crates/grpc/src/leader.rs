@@ -5,7 +5,7 @@
 //! all streams again costs more than a short election.
 //!
 //! A member whose disk hangs still hears its leader, but delivers no events. It counts as having none
-//! ([`Member::is_stalled`]).
+//! ([`duties::leadership::LeaderState::is_stalled`]).
 
 use std::sync::Arc;
 
@@ -31,12 +31,12 @@ pub(crate) fn is_required(headers: &HeaderMap) -> bool {
 
 /// Waits for a leader, for an election timeout at most. False if there is none.
 pub(crate) async fn is_there(member: &Member) -> bool {
-    if member.raft().leader() != 0 && !member.is_stalled() {
+    if member.raft().leader() != 0 && !member.leadership.is_stalled() {
         return true;
     }
     let follows = async {
-        member.wait_for_stalled(false).await;
-        member.wait_for_leader().await;
+        member.leadership.wait_for_stalled(false).await;
+        member.leadership.wait_for_leader().await;
     };
     tokio::time::timeout(member.config().election_timeout, follows).await.is_ok()
 }
@@ -58,18 +58,18 @@ impl LeaderWatch {
         let limit = member.config().election_timeout * MOST_WITHOUT;
         let lose = async {
             loop {
-                member.wait_for_no_leader().await;
-                while tokio::time::timeout(limit, member.wait_for_leader()).await.is_err() {
+                member.leadership.wait_for_no_leader().await;
+                while tokio::time::timeout(limit, member.leadership.wait_for_leader()).await.is_err() {
                     self.end_streams();
                 }
             }
         };
         let stall = async {
             loop {
-                member.wait_for_stalled(true).await;
+                member.leadership.wait_for_stalled(true).await;
                 self.end_streams();
                 // A stream that was being opened may be bound just afterwards, so this repeats.
-                let _ = tokio::time::timeout(limit, member.wait_for_stalled(false)).await;
+                let _ = tokio::time::timeout(limit, member.leadership.wait_for_stalled(false)).await;
             }
         };
         tokio::select! {

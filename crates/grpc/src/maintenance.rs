@@ -12,6 +12,7 @@ use api::etcdserverpb::{
     DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
     MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
 };
+use duties::membership::downgrade;
 use server::{ETCD_VERSION, Member, Piece};
 use service::access::{LongCall, Right};
 use tokio_stream::wrappers::ReceiverStream;
@@ -177,7 +178,7 @@ impl Maintenance for MaintenanceService {
         let (_, extensions, MoveLeaderRequest { target_id }) = request.into_parts();
         access::call(&extensions)
             .record(|details| details.request = format!("move_leader:<targetID:{target_id:x}>"));
-        self.member.move_leader(target_id).await.map_err(status::server)?;
+        duties::membership::move_leader(&*self.member, target_id).await.map_err(status::server)?;
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
@@ -188,9 +189,9 @@ impl Maintenance for MaintenanceService {
             details.request = format!("downgrade:<action:{action} version:{version}>");
         });
         let outcome = match DowngradeAction::try_from(action) {
-            Ok(DowngradeAction::Validate) => self.member.validate_downgrade(&version).await,
-            Ok(DowngradeAction::Enable) => self.member.enable_downgrade(&version).await,
-            Ok(DowngradeAction::Cancel) => self.member.cancel_downgrade().await,
+            Ok(DowngradeAction::Validate) => downgrade::validate(&*self.member, &version).await,
+            Ok(DowngradeAction::Enable) => downgrade::enable(&*self.member, &version).await,
+            Ok(DowngradeAction::Cancel) => downgrade::cancel(&*self.member).await,
             Err(_) => return Err(Status::unknown("etcdserver: unknown method")),
         };
         let version = outcome.map_err(|error| {

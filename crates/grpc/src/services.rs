@@ -137,7 +137,7 @@ impl Services {
     pub async fn monitor_load(self) {
         loop {
             tokio::select! {
-                () = server::next_look(load::SLICE) => {}
+                () = duties::sleep_until_aligned_tick(&*self.0.member, load::SLICE) => {}
                 () = self.0.member.stopping() => return,
             }
             let time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64);

@@ -21,7 +21,6 @@
 pub(crate) mod first_start;
 pub(crate) mod first_state;
 pub(crate) mod force_new_cluster;
-pub(crate) mod identity;
 pub(crate) mod log_id;
 mod missing_files;
 pub(crate) mod no_sync;
@@ -35,31 +34,23 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::etcdserverpb::Metadata;
 use apply::{Machine, Member as Other, Quota, Shared};
 use backend::{Backend, Options, Storage, Target};
+use duties::membership::versions;
+use duties::startup;
 use engine::Node;
 use prost::Message as _;
-use raft::{Index, NodeId, Restored, SnapshotMeta, Term};
+use raft::{Index, Term};
 use wal::{Disk, Guard, RealDisk, Recovered, Wal};
 
 use crate::bootstrap::first_start::FirstStart;
 use crate::bootstrap::no_sync::NoSync;
 use crate::config::{Config, has_wal};
-use crate::leadership::lost_entries;
-use crate::membership::{directories, outdated, shared_secret, versions};
-use crate::repair::rejoin::check_forced_start;
+use crate::membership::{directories, outdated, shared_secret};
+use crate::repair::check_forced_start;
 use crate::snapshots;
-
-/// The applied part of raft's log that stays in memory, for followers that are a little behind. Others are sent what the
-/// log on disk has.
-const CATCH_UP_BYTES: usize = 16 << 20;
-
-/// The time after which raft gives up a snapshot of which it has heard nothing. Whoever takes or sends one reports its
-/// end long before, so this is for a thread that has ended by a fault.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(3600);
 
 /// The reason why a member could not start. Nothing on disk was changed, unless the text says so.
 #[derive(Debug)]
@@ -246,41 +237,14 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
     if config.force_new_cluster && !new {
         force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut recovered)?;
     }
-    let applied = machine.applied().0;
-    let conf_state = machine.conf_state().clone();
-    let snapshot = match begin {
-        // There is no configuration before the first entry.
-        Index(0) => SnapshotMeta { conf_state, ..SnapshotMeta::default() },
-        index => SnapshotMeta { conf_state, index, term },
-    };
-    let Recovered { hard_state, entries, history, .. } = recovered;
-    let mut node = restore_node(config, id, seed, Restored { hard_state, snapshot, entries, applied })?;
-    node.compare_logs(history);
+    let raft = startup::raft_config(&config.duty_settings(), id, seed);
+    let node = startup::restore_node(raft, &machine, (begin, term), recovered);
+    let mut node = node.map_err(|error| StartError::Raft(error.to_string()))?;
+    let loss = config.loss_record();
+    loss.resume(&mut node, config.force_new_cluster).map_err(|error| StartError::Io(loss.path(), error))?;
     let directory_ids = directories::Ids::open(config, new)
         .map_err(|error| StartError::Io(directories::path(config), error))?;
     Ok(Parts { id, cluster_id, backend, machine, shared, wal, node, directory_ids, new, remotes, lock })
-}
-
-/// Raft with these settings, in the state that was read.
-fn restore_node(config: &Config, id: u64, seed: u64, restored: Restored) -> Result<Node, StartError> {
-    let settings = raft::Config::new(NodeId(id), seed);
-    let limits = raft::Limits {
-        catch_up_entries: config.catchup_entries,
-        catch_up_bytes: CATCH_UP_BYTES,
-        learners: config.learner_limit(),
-        snapshot_ticks: (SNAPSHOT_LIMIT.as_millis() / config.heartbeat.as_millis().max(1)) as u64,
-        ..settings.limits
-    };
-    let settings = raft::Config {
-        election_ticks: config.election_ticks(),
-        pre_vote: config.pre_vote,
-        snapshot_for_joiners: true,
-        limits,
-        ..settings
-    };
-    let mut node = Node::new(settings, restored).map_err(|error| StartError::Raft(error.to_string()))?;
-    lost_entries::resume(config, &mut node)?;
-    Ok(node)
 }
 
 /// Tells whoever looks for etcd's `member/snap/db` how to make a backup. The member does without it on a full disk.

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use duties::leadership::lost_entries::LossRecord;
+use duties::{AutoCompaction, DutySettings};
 use migrate::MemberDirs;
 use serde::Deserialize;
 use service::AuthToken;
@@ -13,18 +15,6 @@ use smart_default::SmartDefault;
 
 use crate::access::passwords::DEFAULT_COST;
 use crate::access_log::AccessLog;
-
-/// The history that automatic compaction keeps.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum AutoCompaction {
-    /// All of it.
-    #[default]
-    Off,
-    /// The revisions of this time.
-    Periodic(Duration),
-    /// This number of the latest revisions.
-    Revision(i64),
-}
 
 /// `--initial-cluster-state`: the meaning of an empty data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -358,15 +348,50 @@ impl Config {
         u64::try_from(ticks).unwrap_or(u64::MAX).max(2)
     }
 
+    /// The record that this member has lost log entries.
+    pub(crate) fn loss_record(&self) -> LossRecord<'static> {
+        LossRecord { disk: &wal::RealDisk, member_dir: self.data_dir.join("member") }
+    }
+
     /// The path of redb's file.
     pub fn backend_path(&self) -> PathBuf {
         self.data_dir.join("member").join("cairn.redb")
     }
 
-    /// The time after which the outcome of a request is reported as unknown: as in etcd, five seconds for a busy disk
-    /// and two elections.
+    /// The time after which the outcome of a request is reported as unknown.
     pub fn request_timeout(&self) -> Duration {
-        Duration::from_secs(5) + 2 * self.election_timeout
+        duties::request_timeout(self.election_timeout)
+    }
+
+    pub(crate) fn duty_settings(&self) -> DutySettings {
+        DutySettings {
+            name: self.name.clone(),
+            peer_urls: self.peer_urls.clone(),
+            client_urls: self.client_urls.clone(),
+            secret: self.secret.clone(),
+            preferred_leaders: self.preferred_leaders.clone(),
+            heartbeat: self.heartbeat,
+            pre_vote: self.pre_vote,
+            catchup_entries: self.catchup_entries,
+            election_ticks: self.election_ticks(),
+            learner_limit: self.learner_limit(),
+            initial_election_tick_advance: self.initial_election_tick_advance,
+            force_new_cluster: self.force_new_cluster,
+            auto_promote: self.auto_promote,
+            auto_replace: self.auto_replace,
+            auto_repair: self.auto_repair,
+            compact_hash_check_time: self.compact_hash_check_time,
+            initial_corrupt_check: self.initial_corrupt_check,
+            corrupt_check: self.corrupt_check,
+            sum_interval: self.sum_interval,
+            election_timeout: self.election_timeout,
+            strict_reconfig_check: self.strict_reconfig_check,
+            max_learners: self.max_learners,
+            downgrade_check: self.downgrade_check,
+            auto_compaction: self.auto_compaction,
+            compaction_batch: self.compaction_batch,
+            compact_hash_check: self.compact_hash_check,
+        }
     }
 }
 

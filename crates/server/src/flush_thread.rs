@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::{FlushPolicy, Flusher};
-use raft::Index;
 
 use crate::member::Member;
+use crate::snapshots::remove_incoming;
 
 /// The age at which applied changes are flushed. A flush competes with the log for the disk, and must delay less than
 /// one put of a hundred.
@@ -16,7 +16,7 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 pub(crate) const FLUSH_BYTES: usize = 8 << 20;
 
 /// The interval at which the age of what is buffered is checked. A full buffer wakes this thread.
-const LOOK: Duration = Duration::from_secs(1);
+const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the member stops; the last flush leaves the buffer empty.
 pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), backend::Error> {
@@ -30,11 +30,13 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), backend::Err
     loop {
         if !stop.load(Ordering::Acquire) {
             let is_idle = member.backend().buffered_bytes() == 0;
-            member.backend().wait_for_work(if is_idle { MAX_AGE } else { LOOK });
+            member.backend().wait_for_work(if is_idle { MAX_AGE } else { AGE_CHECK_INTERVAL });
         }
         // It may have been set meanwhile.
         let stopping = stop.load(Ordering::Acquire);
-        member.snapshots().remove_stale(Index(member.raft().applied()));
+        for index in member.snapshots.remove_stale(member) {
+            remove_incoming(&member.config().snapshot_dir(), index);
+        }
         if let Some((flushed, took)) = flusher.flush_if_due(member, &policy, stopping)? {
             if flushed.bytes > 0 {
                 member.metrics().committed(flushed.bytes, took);

@@ -10,12 +10,11 @@ use wal::DiskFile;
 
 use crate::access::auth_log;
 use crate::background;
-use crate::leadership::lost_entries;
 use crate::member::Member;
 use crate::membership::peer_events;
 use crate::metrics::op_counters;
 use crate::slow;
-use crate::snapshots::remove_incoming;
+use crate::snapshots::{remove_incoming, transfer};
 
 impl Host for Member {
     fn engine(&self) -> &Engine {
@@ -30,14 +29,14 @@ impl Host for Member {
         // Snapshots are sent with their files.
         let is_snapshot = |message: &mut Message| matches!(message.body, Body::Snapshot(_));
         for message in messages.extract_if(.., is_snapshot) {
-            self.snapshots().send(self, message);
+            transfer::send(self, message);
         }
         if self.raft().is_leader() {
             failpoints::hit("raftBeforeLeaderSend");
         } else {
             failpoints::hit("raftBeforeFollowerSend");
         }
-        let late = self.leadership().late_heartbeats(&messages, self.config().heartbeat);
+        let late = self.leadership.late_heartbeats(&messages, self.config().heartbeat, || self.now());
         self.metrics().heartbeat_failures.inc_by(late);
         self.peers().queue(messages, |id| raft.can_defer_append(id));
     }
@@ -51,7 +50,7 @@ impl Host for Member {
     }
 
     fn recovery_changed(&self, recovery: Option<Recovery>) {
-        lost_entries::record(self, recovery);
+        self.config().loss_record().update(&self.leadership, recovery);
     }
 
     fn has_etcd_peer(&self) -> bool {
@@ -64,7 +63,7 @@ impl Host for Member {
 
     fn make_snapshot(&self, to: NodeId) {
         if let Some(member) = self.this() {
-            self.snapshots().make(&member, to);
+            transfer::make(&member, to);
         }
     }
 
@@ -79,23 +78,15 @@ impl Host for Member {
         );
         let began = Instant::now();
         failpoints::hit("applyBeforeOpenSnapshot");
-        let prepared = self.snapshots().accepted.lock().get_mut(&index).and_then(Option::take);
-        let prepared = prepared.ok_or_else(|| {
-            Failure::Backend(backend::Error::Storage(format!("there is no received snapshot at {index}")))
-        })?;
         let before = self.cluster();
-        let installed = {
-            // No compaction may remove rows meanwhile.
-            let _quiet = self.compaction().exclude();
-            machine.install(prepared)?
-        };
+        let installed = self.snapshots.install(machine, index, &self.compaction().progress)?;
         failpoints::hit("applyAfterOpenSnapshot");
         // The leader may not have finished its last one.
         self.wake_compactor();
         self.moments().fall_behind();
         self.moments().applied(index.0, installed.revision);
         // The received file is no longer needed, and neither are earlier ones.
-        remove_incoming(self.snapshots().dir(), index);
+        remove_incoming(&self.config().snapshot_dir(), index);
         peer_events::replace(self, &before, &self.cluster());
         self.auth_log().installed(self.auth().is_enabled());
         tracing::info!(
@@ -113,7 +104,7 @@ impl Host for Member {
     }
 
     fn leadership_changed(&self, before: Leadership, now: Leadership) {
-        self.leadership().follow(before, now);
+        self.leadership.follow(before, now, self.now());
         if before.leader != now.leader {
             tracing::info!(
                 "local-member-id" = format!("{:x}", self.id()),
@@ -161,8 +152,8 @@ impl Host for Member {
 
     fn log_is_busy(&self, busy: bool) {
         match busy {
-            true => self.stall().begin(self.now()),
-            false => self.stall().end(self.now()),
+            true => self.leadership.wal_wait.begin(self.now()),
+            false => self.leadership.wal_wait.end(self.now()),
         }
     }
 
@@ -181,6 +172,6 @@ impl Host for Member {
     }
 
     fn timeout(&self, since: Duration) -> Error {
-        self.timeout_error(self.started() + since)
+        duties::leadership::explain_timeout(self, since)
     }
 }

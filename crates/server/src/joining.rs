@@ -2,32 +2,18 @@
 //!
 //! The member does not serve yet, so the other machines get an answer from here, on the port for peers.
 
-pub(crate) mod admission;
-
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::Arc;
-use std::time::Duration;
 
 use apply::Member as Other;
-use http::StatusCode;
-use joining::{
-    AdmissionError, Applicant, Found, Grant, JoinRequest, Network, Probe, RepairError, RepairRequest,
-};
-use peer::client::{ClientError, Credentials};
+use duties::calls::PeerNetwork;
+use duties::membership::ids::cluster_id;
+use joining::{Applicant, Found, Probe};
 use tls::Listener;
 
 use crate::bootstrap::first_start::founders;
-use crate::bootstrap::identity::cluster_id;
-use crate::calls::{join, members, repair};
 use crate::config::ClusterState;
-use crate::member::Member;
-
-/// How often the addresses are probed.
-const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long each of them has for its answer.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::duty_host::PeerClient;
 
 /// How a machine without data finds its cluster.
 #[derive(Clone, Debug)]
@@ -77,17 +63,21 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
     for listener in listeners {
         tokio::spawn(peer::answer_all(listener, answer.clone()));
     }
-    let network = Sockets(Credentials { tls: &config.tls, secret: Some(&config.secret) });
-    Ok(match joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &network).await {
-        Found::Bootstrap(names) => InitialCluster {
-            state: ClusterState::New,
-            members: names.into_iter().zip(bootstrapping.iter().map(|url| vec![url.clone()])).collect(),
+    let peers = PeerClient::new(&config.tls, &config.secret);
+    Ok(
+        match joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &PeerNetwork(&peers))
+            .await
+        {
+            Found::Bootstrap(names) => InitialCluster {
+                state: ClusterState::New,
+                members: names.into_iter().zip(bootstrapping.iter().map(|url| vec![url.clone()])).collect(),
+            },
+            Found::Joined { peer_urls, members } => InitialCluster {
+                state: ClusterState::Existing,
+                members: by_name(&config.name, &peer_urls, &members),
+            },
         },
-        Found::Joined { peer_urls, members } => InitialCluster {
-            state: ClusterState::Existing,
-            members: by_name(&config.name, &peer_urls, &members),
-        },
-    })
+    )
 }
 
 /// The members as `--initial-cluster` would name them. Some have no name yet.
@@ -99,39 +89,8 @@ pub(crate) fn by_name(own: &str, peer_urls: &[String], members: &[Other]) -> BTr
     members.iter().map(|member| (name(member), member.peer_urls.clone())).collect()
 }
 
-pub(crate) struct Sockets<'a>(pub(crate) Credentials<'a>);
-
-impl Network for Sockets<'_> {
-    async fn probe(&self, url: &str) -> Probe {
-        match members::ask(self.0.tls, url, PROBE_TIMEOUT).await {
-            Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
-                apply::from_json(response.body()).map_or(Probe::Unreachable, Probe::Applicant)
-            }
-            Ok(response) => members::read(&response).map_or(Probe::Unreachable, Probe::Member),
-            Err(ClientError::Io(_)) => fault(url).await,
-            Err(_) => Probe::Unreachable,
-        }
-    }
-
-    async fn request_admission(
-        &self,
-        url: &str,
-        request: &JoinRequest,
-    ) -> Option<Result<Vec<Other>, AdmissionError>> {
-        join::ask(self.0, url, request).await
-    }
-
-    async fn request_repair(&self, url: &str, request: &RepairRequest) -> Option<Result<Grant, RepairError>> {
-        repair::ask(self.0, url, request).await
-    }
-
-    async fn pause(&self) {
-        tokio::time::sleep(PROBE_INTERVAL).await;
-    }
-}
-
-/// What is wrong with an address where nobody answers, if that can be told from here.
-async fn fault(url: &str) -> Probe {
+/// Finds out why nothing accepts connections at an address, as far as this machine can.
+pub(crate) async fn diagnose(url: &str) -> Probe {
     let Some((host, port)) = host_and_port(url) else { return Probe::Unreachable };
     match dns::lookup(host, port).await {
         Err(_) => Probe::Misaddressed("the name cannot be resolved".to_owned()),
@@ -151,26 +110,6 @@ fn host_and_port(url: &str) -> Option<(&str, u16)> {
     let (_, rest) = url.split_once("://").filter(|(scheme, _)| scheme.starts_with("http"))?;
     let (host, port) = rest.split('/').next()?.rsplit_once(':')?;
     Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
-}
-
-/// `cairn snapshot restore` gives a lone member the default address, unless it is told another one. Machines that join could
-/// not reach it there, so the member tells the cluster where it is.
-pub(crate) async fn tell_address(member: &Arc<Member>) {
-    const RESTORED: &str = "http://localhost:2380";
-    let (cluster, urls) = (member.cluster(), &member.config().peer_urls);
-    let is_restored = |own: &Other| own.peer_urls == [RESTORED] && own.peer_urls != *urls;
-    if !member.config().auto_replace
-        || cluster.members.len() != 1
-        || !cluster.members.get(&member.id()).is_some_and(is_restored)
-    {
-        return;
-    }
-    match member.update_member(member.id(), urls).await {
-        Ok(_) => {
-            tracing::info!("peer-urls" = urls.join(","), "a restored member has told the cluster its address")
-        }
-        Err(error) => tracing::warn!(%error, "a restored member cannot tell the cluster its address"),
-    }
 }
 
 #[cfg(test)]

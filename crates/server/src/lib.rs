@@ -6,24 +6,22 @@
 //! | to find | look in |
 //! |---|---|
 //! | the start and the end of a member, and its threads | `run`, `clock_thread`, `flush_thread` |
-//! | the state that threads and services share | `member`, `phases`, `waiting` |
+//! | the state that threads and services share | `member` |
 //! | the member as the host of `service`: proposals, reads and watches | `requests`, `shard`, `watching` |
-//! | what the pipeline needs from its surroundings | `host` |
+//! | what the pipeline and the [`duties`] need from their surroundings | `host`, `duty_host` |
 //! | the data directory, new clusters, and the first start of a member | `bootstrap` |
 //! | machines that form a cluster by themselves, with `--join` | `joining` |
 //! | what members ask each other over HTTP: paths, answers and requests | `calls` |
-//! | changes of members, the cluster's version, connections to peers | `membership` |
-//! | transfers of leadership, and requests that only the leader can answer | `leadership` |
+//! | connections to peers | `membership` |
 //! | snapshots for other members, and backups | `snapshots` |
-//! | compaction, defragmentation, free space and the quota | `compaction` |
-//! | the comparison of all members' data | `corruption` |
+//! | the compactor, defragmentation and free space | `compaction` |
 //! | the background check of this member's files | `scrub` |
-//! | a member that sets damaged data aside and comes back, with `--auto-repair` | `repair` |
+//! | the files of a repair | `repair` |
 //! | password hashing, the log of user changes, watches that lose their permission | `access` |
 //! | who did what to which keys | `access_log`, `authors` |
 //! | metrics | `metrics` |
 //! | when revisions were written, also before the start | `moments` |
-//! | slow requests, and a disk that does not answer | `slow`, `stall` |
+//! | slow requests | `slow` |
 //! | what `cairn dev` does to a member | `controls` |
 //! | work with low priority | `background` |
 //!
@@ -34,9 +32,9 @@
 //!
 //! | lock | held during |
 //! |---|---|
-//! | `compaction`: quiet | a step of a compaction, or an install; the store's locks may be taken under it |
-//! | `snapshots`: outgoing, accepted | reading or changing the list of transfers |
-//! | `leadership`: elected, heartbeats | reading or changing a time |
+//! | `duties::compaction`: step | a step of a compaction, or an install; the store's locks may be taken under it |
+//! | `duties::snapshots`: outgoing, accepted | reading or changing the list of transfers |
+//! | `duties::leadership`: elected, heartbeats | reading or changing a time |
 //! | `member`: leaving | reading or changing the list |
 //!
 //! Under all but the first no other lock is taken.
@@ -51,17 +49,15 @@ mod clock_thread;
 mod compaction;
 mod config;
 pub mod controls;
-mod corruption;
+mod duty_host;
 mod flush_thread;
 mod host;
 mod joining;
-mod leadership;
 mod member;
 mod membership;
 mod memory;
 mod metrics;
 mod moments;
-mod phases;
 mod repair;
 mod requests;
 mod run;
@@ -69,10 +65,8 @@ mod scrub;
 mod shard;
 mod slow;
 mod snapshots;
-mod stall;
 #[cfg(test)]
 mod tests;
-mod waiting;
 mod watching;
 
 pub use crate::joining::{InitialCluster, JoinConfig, find_cluster};
@@ -82,28 +76,29 @@ pub use backend::Closing;
 pub use background::{give_way, run as run_in_background, run_soon};
 pub use bootstrap::StartError;
 pub use bootstrap::first_start::founders;
-pub use bootstrap::identity::{cluster_id, member_id};
 pub use bootstrap::log_id::bind_log;
 pub use calls::reports::{ReportError, Reports};
-pub use calls::versions::answer as answer_version;
-pub use config::{AutoCompaction, Backups, ClusterState, Config, Feature, Traces};
+pub use config::{Backups, ClusterState, Config, Feature, Traces};
+pub use duties::AutoCompaction;
+pub use duties::calls::versions::respond as answer_version;
+pub use duties::membership::ChangeError;
+pub use duties::membership::downgrade::DowngradeError;
+pub use duties::membership::ids::{cluster_id, member_id};
 pub use engine::{Error, MAX_SHARDS, RaftStatus};
 pub use member::{Member, REQUEST_OVERHEAD};
-pub use membership::downgrade::DowngradeError;
-pub use membership::{ChangeError, Changed};
+pub use membership::voting::voting_obstacle;
 pub use memory::Memory;
 pub use metrics::histogram::Times;
 pub use metrics::scrape::scrape;
 pub use metrics::{ETCD_VERSION, Metrics};
 pub use peer::Secret;
-pub use repair::{begin_repair, is_repairing, rejoin};
+pub use repair::{begin_repair, damage_advice, is_repairing, rejoin, repair_advice};
 pub use run::{Server, Serving, ThreadFailure};
 pub use service::AuthToken;
 pub use service::operations::{KeyOperation, OperationKind};
 pub use slow::{READ_STEPS, slow_range};
 pub use snapshots::backup::{Backup, BackupError, Piece};
 pub use snapshots::scheduled::{BackupHealth, LAST_UPLOAD};
-pub use waiting::next_look;
 pub use watching::WatchStream;
 
 /// The version of the cluster that this member would found.

@@ -8,6 +8,10 @@ use api::etcdserverpb::ResponseHeader;
 use apply::{Alarms, Cluster, Shared};
 use backend::Backend;
 use backup::Moments;
+use duties::leadership::LeaderState;
+use duties::repair::Repairs;
+use duties::snapshots::Snapshots;
+use duties::{DutySettings, Phases};
 use engine::{Engine, Inbox, RaftStatus};
 use joining::Admissions;
 use lease::Lessor;
@@ -21,15 +25,10 @@ use crate::access::auth_log::AuthLog;
 use crate::access::passwords::Passwords;
 use crate::compaction::Compaction;
 use crate::config::Config;
-use crate::leadership::Leadership;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::moments::MomentsFile;
-use crate::phases::Phases;
-use crate::repair::Repairs;
-use crate::snapshots::Snapshots;
 use crate::snapshots::scheduled::ScheduledBackups;
-use crate::stall::Stall;
 
 /// The bytes allowed for gRPC around a request (etcd's `grpcOverheadBytes`).
 pub const REQUEST_OVERHEAD: usize = 512 * 1024;
@@ -37,11 +36,12 @@ pub const REQUEST_OVERHEAD: usize = 512 * 1024;
 /// A running member: its pipeline and its services.
 pub struct Member {
     config: Config,
+    pub(crate) duty_settings: DutySettings,
     /// For threads that run longer than a call.
     this: Weak<Member>,
     started: Instant,
     engine: Engine,
-    snapshots: Snapshots,
+    pub(crate) snapshots: Snapshots,
     /// The number of running backups.
     backups: AtomicUsize,
     pub(crate) authors: crate::Authors,
@@ -55,8 +55,9 @@ pub struct Member {
     pub(crate) scheduled_backups: ScheduledBackups,
     /// Set before raft runs.
     peers: OnceLock<Peers>,
-    admissions: Admissions,
-    leadership: Leadership,
+    pub(crate) admissions: Admissions,
+    /// What this member knows about leaders, and about its own fitness to lead.
+    pub leadership: LeaderState,
     auth_log: AuthLog,
     /// Removed members whose connections are still open, and the times of their removal.
     leaving: Mutex<Vec<(u64, Instant)>>,
@@ -65,7 +66,6 @@ pub struct Member {
     metrics: Metrics,
     /// Produces this member's reports for the consoles of its peers.
     pub reports: crate::Reports,
-    stall: Stall,
     passwords: Passwords,
     /// The number of running defragmentations.
     pub(crate) defragmenting: watch::Sender<usize>,
@@ -84,7 +84,7 @@ impl Member {
             started: Instant::now(),
             auth_log: AuthLog::new(engine.shared().auth.is_enabled()),
             engine,
-            snapshots: Snapshots::new(config.snapshot_dir()),
+            snapshots: Snapshots::default(),
             backups: AtomicUsize::new(0),
             authors: crate::Authors::default(),
             moments: Moments::default(),
@@ -95,17 +95,17 @@ impl Member {
             scheduled_backups: ScheduledBackups::default(),
             peers: OnceLock::new(),
             admissions: Admissions::default(),
-            leadership: Leadership::default(),
+            leadership: LeaderState::default(),
             leaving: Mutex::default(),
-            compaction: Compaction::new(),
+            compaction: Compaction::default(),
             reports: crate::Reports::default(),
-            stall: Stall::default(),
             memory,
             metrics: Metrics::new(),
             passwords: Passwords::new(config.bcrypt_cost),
             defragmenting: watch::Sender::new(0),
             phases: Phases::default(),
-            repairs: Repairs::default(),
+            repairs: Repairs::new(crate::run::random()),
+            duty_settings: config.duty_settings(),
             config,
         }
     }
@@ -125,19 +125,9 @@ impl Member {
         &self.memory
     }
 
-    /// The certificates for connections to other members.
-    pub(crate) fn peer_tls(&self) -> &tls::Client {
-        &self.config.peer_tls
-    }
-
     /// What this member shows to others whom it asks for what strangers are not told.
     pub(crate) fn credentials(&self) -> Credentials<'_> {
         Credentials { tls: &self.config.peer_tls, secret: Some(&self.config.secret) }
-    }
-
-    /// The machines that this member has let into the cluster.
-    pub(crate) fn admissions(&self) -> &Admissions {
-        &self.admissions
     }
 
     /// This member's id.
@@ -221,10 +211,6 @@ impl Member {
         engine::drive(self);
     }
 
-    pub(crate) fn snapshots(&self) -> &Snapshots {
-        &self.snapshots
-    }
-
     pub(crate) fn backups(&self) -> &AtomicUsize {
         &self.backups
     }
@@ -247,10 +233,6 @@ impl Member {
         &self.auth_log
     }
 
-    pub(crate) fn leadership(&self) -> &Leadership {
-        &self.leadership
-    }
-
     /// The connections to other members.
     pub fn peers(&self) -> &Peers {
         self.peers.get().expect("the peers are known before anything runs")
@@ -271,17 +253,53 @@ impl Member {
         engine::status(self)
     }
 
-    pub(crate) fn stall(&self) -> &Stall {
-        &self.stall
-    }
-
     /// The time that the write-ahead log has waited for its disk, if that is longer than an election timeout.
     pub fn disk_silence(&self) -> Option<Duration> {
-        Some(self.stall.waits(self.now())).filter(|waited| *waited > self.config.election_timeout)
+        Some(self.leadership.wal_wait.waits(self.now()))
+            .filter(|waited| *waited > self.config.election_timeout)
     }
 
     pub(crate) fn compaction(&self) -> &Compaction {
         &self.compaction
+    }
+
+    /// The damage that this member has found in its data.
+    pub fn damage(&self) -> Option<String> {
+        self.repairs.damage(self.backend())
+    }
+
+    /// True if this member has requested its repair, so that its removal is expected.
+    pub fn awaits_repair(&self) -> bool {
+        duties::repair::is_requested(self)
+    }
+
+    /// True if this member is a learner.
+    pub fn is_learner(&self) -> bool {
+        duties::membership::is_learner(&self.cluster(), self.id())
+    }
+
+    /// Waits until the member begins to stop.
+    pub async fn stopping(&self) {
+        self.phases.stopping.wait().await;
+    }
+
+    /// Waits until clients may be served: there is a leader, and this member has all that an earlier process has
+    /// acknowledged. Without a leader this ends after a while, for clients that need only this member's own data.
+    pub async fn ready(&self) {
+        self.phases.checked.wait().await;
+        if tokio::time::timeout(self.config.ready_timeout, self.phases.published.wait()).await.is_err() {
+            tracing::warn!("timed out waiting for the ready notification");
+        }
+    }
+
+    /// Waits until the member's name and URLs are published, without a time limit.
+    pub async fn published(&self) {
+        self.phases.published.wait().await;
+    }
+
+    /// Waits until this member is removed from the cluster, and must stop.
+    pub async fn removed(&self) {
+        self.phases.removed.wait().await;
     }
 
     /// How long a request may take.

@@ -7,7 +7,6 @@ use std::time::Duration;
 use admission::{Budget, MemoryLimit, Resource, Shares};
 
 use crate::config::Config;
-use crate::waiting::next_look;
 
 /// The interval at which the limit of the cgroup, and the budget's refusals, are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -96,10 +95,10 @@ impl Memory {
     }
 
     /// Follows changes of the cgroup's limit, and logs one line for the refusals of each interval.
-    pub(crate) async fn monitor(&self) {
+    pub(crate) async fn monitor(&self, clock: &impl clock::Clock) {
         let mut logged = (0, 0);
         loop {
-            next_look(CHECK_INTERVAL).await;
+            duties::sleep_until_aligned_tick(clock, CHECK_INTERVAL).await;
             self.budget.refusals().tick(REFUSALS_KEPT);
             let limit = self.setting.bytes(read);
             if limit != self.limit() {

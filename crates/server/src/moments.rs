@@ -15,7 +15,6 @@ use std::time::Duration;
 use backup::{KEPT, Moment, Note, time_text, unix_time};
 
 use crate::member::Member;
-use crate::waiting::next_look;
 
 /// How often new notes are written.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -202,7 +201,7 @@ pub(crate) fn finish(member: &Member) {
 /// Writes notes as they are made, and finds out when this member knows everything again, until it stops.
 pub(crate) async fn monitor(member: &Arc<Member>) {
     loop {
-        next_look(INTERVAL).await;
+        duties::sleep_until_aligned_tick(&**member, INTERVAL).await;
         member.moments().note(unix_time());
         // Only a round trip shows a follower that no entries are on their way to it.
         let follows = !member.raft().is_leader() && member.raft().leader() != 0;

@@ -7,12 +7,10 @@ use std::time::{Duration, Instant};
 
 use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use api::raft_request::{Command, Op};
-use api::raftpb::{ConfChange, ConfChangeType};
 use apply::{Body, Rejection, Shared};
 use auth::{Caller, Identity, Readable};
 use engine::{Answer, Engine, Error, RaftStatus, RequestId};
-use prost::Message as _;
-use raft::{Change, ChangeKind, EntryKind, Proposal, Term};
+use raft::{Change, EntryKind, Proposal, Term};
 use service::consensus::{self, Outcome, ProposalMode};
 use service::leases::LeaseError;
 use service::locks::LockHost;
@@ -77,29 +75,14 @@ impl Member {
         context: Vec<u8>,
         only_in: Option<Term>,
     ) -> Result<Result<Vec<apply::Member>, Rejection>, Error> {
-        let kind = match change.kind {
-            ChangeKind::AddNode => ConfChangeType::ConfChangeAddNode,
-            ChangeKind::RemoveNode => ConfChangeType::ConfChangeRemoveNode,
-            ChangeKind::UpdateNode => ConfChangeType::ConfChangeUpdateNode,
-            ChangeKind::AddLearnerNode => ConfChangeType::ConfChangeAddLearnerNode,
-        };
         let answer = Shard::with(|shard| {
             shard.propose(false, |id| {
-                let change = ConfChange {
-                    id: Some(id.0),
-                    r#type: Some(kind.into()),
-                    node_id: Some(change.node.0),
-                    context: (!context.is_empty()).then(|| context.into()),
-                };
-                let data = change.encode_to_vec().into();
+                let data = duties::membership::encode_change(id.0, change, context).into();
                 Ok(Proposal { id: id.0, kind: EntryKind::ConfChange, data, only_in })
             })
         })?;
         let (outcome, _) = consensus::applied(self, answer).await?;
-        Ok(outcome.map(|reply| match reply.body {
-            Body::Members(members) => members,
-            _ => Vec::new(),
-        }))
+        Ok(outcome.map(duties::membership::members_after))
     }
 
     /// Waits until all entries that were committed before this call are applied here (ReadIndex, thesis §6.4).
@@ -119,7 +102,15 @@ impl Member {
 /// The ID and the peer URLs of the leader. There are no URLs if there is no leader.
 fn leader_urls(member: &Member) -> (u64, Vec<String>) {
     let leader = member.raft().leader();
-    (leader, member.cluster().members.get(&leader).map(|leader| member.urls_of(leader)).unwrap_or_default())
+    (
+        leader,
+        member
+            .cluster()
+            .members
+            .get(&leader)
+            .map(|leader| duties::membership::urls_of(member, leader))
+            .unwrap_or_default(),
+    )
 }
 
 impl Consensus for Member {

@@ -10,33 +10,24 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use api::membershippb::{Attributes, ClusterMemberAttrSetRequest};
-use api::raft_request::Command;
 use backend::Closing;
+use duties::{DutyFailure, Hooks};
 use engine::{Engine, Error, LogWriter, RequestId, Settings};
 use tokio::sync::mpsc;
 use wal::{Guard, LogReader, WalError};
 
-use crate::bootstrap::first_state;
-use crate::bootstrap::{self, Parts, StartError};
+use crate::bootstrap::{self, Parts, StartError, first_state};
+use crate::calls::members::wait;
 use crate::clock_thread;
-use crate::compaction::auto_compaction;
-use crate::compaction::compactor;
-use crate::compaction::free_space;
-use crate::compaction::quota;
+use crate::compaction::{self, free_space};
 use crate::config::Config;
-use crate::corruption;
 use crate::flush_thread;
-use crate::joining;
-use crate::leadership::lost_entries;
 use crate::member::Member;
 use crate::membership::directories;
 use crate::membership::outdated;
 use crate::membership::peer_events;
 use crate::membership::shared_secret;
-use crate::membership::versions;
 use crate::moments;
-use crate::repair;
 use crate::scrub;
 use crate::shard::Shard;
 use crate::snapshots::scheduled;
@@ -81,7 +72,7 @@ pub struct Server {
 }
 
 /// A random number, different at each start.
-fn random() -> u64 {
+pub(crate) fn random() -> u64 {
     RandomState::new().hash_one(std::process::id())
 }
 
@@ -111,10 +102,7 @@ impl Server {
         let peers = peer_events::start(&member, failures.clone());
         let peers = peers.map_err(|error| StartError::Io("peers".into(), error))?;
         member.set_peers(peers);
-        let has_come_back = repair::resume(&member);
-        if !has_come_back && (parts.new || !member.config().initial_corrupt_check) {
-            member.set_checked();
-        }
+        duties::resume(&*member, parts.new);
         if !forced {
             peer_events::connect(&member, &member.cluster(), &parts.remotes);
         }
@@ -164,7 +152,7 @@ impl Server {
             flush_thread::run(&on, &stop_flushing).map_err(|error| format!("{}: {error}", file.display()))
         }));
         let on = shared();
-        server.compactor = Some(server.spawn("compactor", move || compactor::run(&on, &stop_compacting)));
+        server.compactor = Some(server.spawn("compactor", move || compaction::run(&on, &stop_compacting)));
         let on = shared();
         server.clock = Some(server.spawn("clock", move || -> Result<(), Error> {
             clock_thread::run(&on, &stop_clock);
@@ -228,8 +216,9 @@ impl Server {
     pub fn stop(mut self) -> Closing {
         let member = Arc::clone(&self.member);
         scheduled::flush(&member);
-        member.hand_over();
-        member.begin_to_stop();
+        wait(duties::leadership::hand_over(&*member));
+        member.phases.stopping.set();
+        member.engine().mailboxes().iter().for_each(|mailbox| mailbox.post_stop());
         for shard in self.shards.drain(..) {
             join(Some(shard));
         }
@@ -291,7 +280,7 @@ fn read_log(member: &Member, reader: &LogReader) -> Result<(), WalError> {
         for read in questions.drain(..) {
             let read = engine::read_log(member, reader, read);
             if let Err(error @ WalError::Damaged { .. }) = &read {
-                member.note_damage(error.to_string());
+                member.repairs.note_damage(error.to_string());
             }
             read?;
         }
@@ -313,98 +302,39 @@ fn panic_text(panic: &(dyn Any + Send)) -> String {
 
 /// Runs the member's tasks in its cluster, until it stops.
 async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<ThreadFailure>) {
-    let working = async {
-        if let Err(cause) = first_state::check_other_machines(member).await {
-            let _ = failures.send(ThreadFailure { thread: "startup".to_owned(), cause });
-            return;
-        }
-        if !member.is_checked() {
-            repair::catch_up(member).await;
-            if let Err(cause) = corruption::initial(member).await {
-                tracing::error!(error = cause, "checkInitialHashKV failed");
-                let _ = failures.send(ThreadFailure { thread: "initial corruption check".to_owned(), cause });
-                return;
-            }
-            member.set_checked();
-        }
-        publish(member).await;
+    let fail = |failure: DutyFailure| {
+        let thread = match failure {
+            DutyFailure::InitialCheck(_) => "initial corruption check",
+            DutyFailure::Recovery(_) | DutyFailure::Untrusted(_) => "raft",
+            DutyFailure::RemovedForRepair(_) => "corruption check",
+        };
+        // The receiver is gone once the process is ending.
+        let _ = failures.send(ThreadFailure { thread: thread.to_owned(), cause: failure.to_string() });
+    };
+    let may_serve = async {
+        let Err(cause) = first_state::check_other_machines(member).await else { return true };
+        let _ = failures.send(ThreadFailure { thread: "startup".to_owned(), cause });
+        false
+    };
+    let once_published = async {
+        member.phases.published.wait().await;
         tokio::join!(
-            versions::monitor(Arc::clone(member)),
-            corruption::monitor(member),
-            auto_compaction::run(member),
-            quota::monitor(member),
             free_space::monitor(member),
             moments::monitor(member),
             scheduled::confirm_leadership(member),
-            joining::admission::promote_learners(member),
             shared_secret::demand_once_shared(member)
         );
     };
-    tokio::select! {
-        () = working => {}
-        () = first_state::monitor(member) => {}
-        () = stop_if_untrusted(member, failures) => {}
-        () = repair::monitor(member, failures) => {}
-        () = member.memory().monitor() => {}
-        () = member.stopping() => {}
-    }
-}
-
-/// Waits until the cluster shows that this member's data are not its own, and then ends the member as damaged.
-async fn stop_if_untrusted(member: &Arc<Member>, failures: &mpsc::UnboundedSender<ThreadFailure>) {
-    let cause = tokio::select! {
-        cause = lost_entries::monitor(member) => cause,
-        cause = directories::monitor(member) => cause,
-        cause = outdated::monitor(member) => cause,
+    let caught_up = async {
+        outdated::wait_for_unknown_peers(member).await;
+        member.moments().catch_up(backup::unix_time());
     };
-    repair::remember(member).await;
-    member.note_damage(cause.clone());
-    // The receiver is gone once the process is ending.
-    let _ = failures.send(ThreadFailure { thread: "raft".to_owned(), cause });
-    member.stopping().await;
-}
-
-/// Proposes the member's name and client URLs, once there is a leader and the log is applied.
-async fn publish(member: &Arc<Member>) {
-    let config = member.config();
-    member.wait_for_leader().await;
-    // Clients must not read a state that is older than one which an earlier process has acknowledged.
-    while member.linearize().await.is_err() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    outdated::wait_for_unknown_peers(member).await;
-    member.moments().catch_up(backup::unix_time());
-    joining::tell_address(member).await;
-    let cluster = member.cluster();
-    let known = cluster
-        .members
-        .get(&member.id())
-        .is_some_and(|known| known.name == config.name && known.client_urls == config.client_urls);
-    if !known {
-        let attributes = Attributes { name: config.name.clone(), client_urls: config.client_urls.clone() };
-        let attributes =
-            ClusterMemberAttrSetRequest { member_id: member.id(), member_attributes: Some(attributes) };
-        propose_until_applied(member, attributes).await;
-    }
-    if cluster.version.is_none() && cluster.members.len() == 1 {
-        // A cluster of one can have its version before any client sees it.
-        versions::update(member).await;
-    }
-    tracing::info!(
-        "local-member-id" = format!("{:x}", member.id()),
-        "cluster-id" = format!("{:x}", member.cluster_id()),
-        "published local member to cluster through raft"
-    );
-    member.set_ready();
-}
-
-/// Proposes a command again and again until it is applied, or the member stops. The command may be applied more than
-/// once.
-async fn propose_until_applied(member: &Arc<Member>, command: impl Command + Clone) {
-    while let Err(error) = member.propose(command.clone()).await {
-        if error == Error::Stopped {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+    let untrusted = clock::race(directories::monitor(member), outdated::monitor(member));
+    let hooks = Hooks { may_serve, caught_up, untrusted };
+    tokio::select! {
+        () = duties::run(&**member, hooks, fail) => {}
+        () = first_state::monitor(member) => {}
+        () = once_published => {}
+        () = member.memory().monitor(&**member) => {}
     }
 }

@@ -82,9 +82,13 @@ pub(crate) fn run(member: &Member, log: &LogReader, stop: &Receiver<Infallible>)
         }
         match checked {
             Err(Failure::Damage(damage)) if damage != logged => {
-                tracing::error!(damage, advice = member.damage_advice(), "the scrub found damaged data");
+                tracing::error!(
+                    damage,
+                    advice = crate::damage_advice(member),
+                    "the scrub found damaged data"
+                );
                 logged.clone_from(&damage);
-                member.note_damage(damage);
+                member.repairs.note_damage(damage);
             }
             Err(Failure::Other(error)) => tracing::warn!(error, "the scrub failed, and will be retried"),
             _ => {}

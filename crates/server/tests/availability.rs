@@ -71,10 +71,12 @@ fn a_recorded_loss_keeps_a_member_from_voting_until_the_others_have_a_quorum() {
         || members[0].member().peers().status().iter().map(|peer| peer.received_bytes).sum::<u64>();
     wait_until("b has asked for several votes", || received() > 400);
     assert!(members.iter().all(|running| running.member().raft().leader() == 0) && record.exists());
-    assert!(members[0].member().voting_obstacle().unwrap().contains("has lost log entries"));
-    assert_eq!(members[1].member().voting_obstacle(), None);
+    assert!(server::voting_obstacle(members[0].member()).unwrap().contains("has lost log entries"));
+    assert_eq!(server::voting_obstacle(members[1].member()), None);
     members.push(restart(&setups[2]));
-    wait_until("it has recovered", || !record.exists() && members[0].member().voting_obstacle().is_none());
+    wait_until("it has recovered", || {
+        !record.exists() && server::voting_obstacle(members[0].member()).is_none()
+    });
     ready(&members);
     stop_all(members);
 }
@@ -94,7 +96,7 @@ fn leases_are_renewed_although_a_member_with_a_stale_peer_url_is_elected() {
         RunningMember::start(&setup, TcpListener::bind("127.0.0.1:0").unwrap(), setup.config(&[])).unwrap();
     wait_until("it writes", || moved.put("k", "v").is_ok());
     members.push(moved);
-    members[leader(&members)].member().transfer_leader(members[2].id());
+    duties::leadership::start_transfer(&**members[leader(&members)].member(), members[2].id());
     // A write waits for the end of the transfer.
     wait_until("the transfer is over", || members[0].put("k", "w").is_ok());
     for running in &members {
@@ -130,11 +132,12 @@ fn a_refused_clone_stays_out_until_the_member_is_moved_to_it() {
     let clone = RunningMember::start(&place, listener, config()).unwrap();
     let dropped = || clone.member().peers().status().iter().map(|peer| peer.sent_failures).sum::<u64>();
     wait_until("it has tried to campaign", || dropped() >= 4);
-    assert!(clone.member().voting_obstacle().unwrap().contains("refused as a copy"));
+    assert!(server::voting_obstacle(clone.member()).unwrap().contains("refused as a copy"));
     assert!(clone.member().peers().status().iter().all(|peer| peer.active_since.is_none()));
     wait_until("the member is moved", || {
         let urls = vec![place.url.clone()];
-        members[0].run(move |member| async move { member.update_member(id, &urls).await.is_ok() })
+        members[0]
+            .run(move |member| async move { duties::membership::update(&*member, id, &urls).await.is_ok() })
             || !record.exists()
     });
     wait_until("the clone is the member", || !record.exists() && clone.put("k", "v").is_ok());

@@ -11,6 +11,7 @@ use crate::support::{
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RequestOp, TxnRequest};
 use api::membershippb::ClusterVersionSetRequest;
+use duties::membership;
 use raft::Term;
 use server::{ClusterState, Config, Error, StartError, cluster_id, member_id};
 use service::leases::leaders_time_to_live;
@@ -143,7 +144,7 @@ fn what_a_leader_has_found_out_is_void_under_the_next() {
     let at = leader(&members);
     let (term, next) = (members[at].member().raft().term(), members[(at + 1) % 3].id());
     wait_until("another one leads", || {
-        members[leader(&members)].member().transfer_leader(next);
+        duties::leadership::start_transfer(&**members[leader(&members)].member(), next);
         members[at].member().raft().leader() == next
     });
     let lowest = ClusterVersionSetRequest { ver: "3.0.0".to_owned() };
@@ -167,7 +168,7 @@ fn leadership_is_transferred_to_the_given_member() {
         if members[at].id() == to {
             continue;
         }
-        members[at].member().transfer_leader(to);
+        duties::leadership::start_transfer(&**members[at].member(), to);
         for other in &members {
             wait_until("all follow the new one", || other.member().raft().leader() == to);
         }
@@ -199,7 +200,7 @@ fn no_forwarded_proposal_is_lost_during_a_transfer() {
         let to = rest[turn % 2].id();
         wait_until("it leads", || {
             // A new leader ignores a transfer that was requested before its election.
-            members[leader(&members)].member().transfer_leader(to);
+            duties::leadership::start_transfer(&**members[leader(&members)].member(), to);
             asked.member().raft().leader() == to
         });
     }
@@ -327,7 +328,7 @@ fn a_member_joins_is_promoted_and_removed() {
     let (added, _) = members[at].run(move |member| async move {
         let (member, url) = (&member, &[url]);
         wait_for("connections that have lasted for a while, or the cluster counts as sick", || async {
-            let added = member.add_member(url, true).await;
+            let added = membership::add(&**member, url, true).await;
             added.inspect_err(|error| assert_eq!(*error, server::ChangeError::Unhealthy)).ok()
         })
         .await
@@ -343,7 +344,7 @@ fn a_member_joins_is_promoted_and_removed() {
     members[at].run(move |member| async move {
         let member = &member;
         wait_for("the learner to keep up", || async {
-            let promoted = member.promote_member(id, None).await;
+            let promoted = membership::promote(&**member, id, None).await;
             promoted.inspect_err(|error| assert_eq!(*error, server::ChangeError::LearnerNotReady)).ok()
         })
         .await
@@ -353,7 +354,7 @@ fn a_member_joins_is_promoted_and_removed() {
     members[3].put("k", "2").unwrap();
 
     let gone = members.pop().unwrap();
-    members[0].run(move |member| async move { member.remove_member(id).await.unwrap() });
+    members[0].run(move |member| async move { membership::remove(&*member, id).await.unwrap() });
     gone.run(|member| async move { member.removed().await });
     let setup = gone.stop();
     match RunningMember::start(&setup, setup.listen(), setup.config(&[])) {
@@ -385,7 +386,9 @@ fn simultaneous_changes_of_members_are_all_answered() {
             .iter()
             .map(|running| {
                 let (id, url) = (running.id(), running.setup.url.clone());
-                running.spawn(move |member| async move { member.update_member(id, &[url]).await.map(|_| ()) })
+                running.spawn(move |member| async move {
+                    membership::update(&*member, id, &[url]).await.map(|_| ())
+                })
             })
             .collect();
         for answer in asked {
@@ -408,7 +411,7 @@ fn a_removed_leader_transfers_its_leadership() {
     removed.run(move |member| async move {
         let member = &member;
         wait_for("connections that have lasted for a while", || async {
-            let removed = member.remove_member(id).await;
+            let removed = membership::remove(&**member, id).await;
             removed.inspect_err(|error| assert_eq!(*error, server::ChangeError::Unhealthy)).ok()
         })
         .await

@@ -187,7 +187,7 @@ fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_w
         members.remove(1).stop();
         members[0].run(move |member| async move {
             let is_removed = || async {
-                let _ = member.remove_member(id).await;
+                let _ = duties::membership::remove(&*member, id).await;
                 member.cluster().removed.contains(&id).then_some(())
             };
             wait_for("the damaged member is removed", is_removed).await;
@@ -215,7 +215,7 @@ fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
     ready(&members);
     let add = |url: &str| {
         let urls = vec![url.to_owned()];
-        members[0].run(move |member| async move { member.add_member(&urls, true).await.map(drop) })
+        members[0].run(move |member| async move { duties::membership::add(&*member, &urls, true).await.map(drop) })
     };
     let (d, listener) = MemberSetup::new(directory.path(), "d");
     wait_until("the learner is added", || {

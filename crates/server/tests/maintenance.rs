@@ -13,6 +13,7 @@ use api::etcdserverpb::{
 };
 use backend::Backend;
 use bolt::digest::Digest;
+use duties::membership::downgrade;
 use server::{Backup, BackupError, Config, DowngradeError, Member, Piece, Server};
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -144,15 +145,15 @@ fn a_downgrade_lowers_the_version_and_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let short = |version: &str| Ok(version.to_owned());
     run(directory.path(), move |member| async move {
-        assert_eq!(member.cancel_downgrade().await, short("3.7"), "there is nothing to cancel");
-        assert_eq!(member.validate_downgrade("3.5").await, Err(DowngradeError::Target));
-        assert_eq!(member.enable_downgrade("3.7.0").await, Err(DowngradeError::Target));
-        assert_eq!(member.enable_downgrade("none").await, Err(DowngradeError::Format));
-        assert_eq!(member.validate_downgrade("3.6").await, short("3.7"));
+        assert_eq!(downgrade::cancel(&*member).await, short("3.7"), "there is nothing to cancel");
+        assert_eq!(downgrade::validate(&*member, "3.5").await, Err(DowngradeError::Target));
+        assert_eq!(downgrade::enable(&*member, "3.7.0").await, Err(DowngradeError::Target));
+        assert_eq!(downgrade::enable(&*member, "none").await, Err(DowngradeError::Format));
+        assert_eq!(downgrade::validate(&*member, "3.6").await, short("3.7"));
         assert_eq!(member.cluster().downgrade, None, "it was only asked");
-        assert_eq!(member.enable_downgrade("3.6.0").await, short("3.7"));
-        assert_eq!(member.enable_downgrade("3.6").await, Err(DowngradeError::UnderWay));
-        assert_eq!(member.validate_downgrade("3.6").await, Err(DowngradeError::UnderWay));
+        assert_eq!(downgrade::enable(&*member, "3.6.0").await, short("3.7"));
+        assert_eq!(downgrade::enable(&*member, "3.6").await, Err(DowngradeError::UnderWay));
+        assert_eq!(downgrade::validate(&*member, "3.6").await, Err(DowngradeError::UnderWay));
     });
     run(directory.path(), move |member| async move {
         let downgrade = member.cluster().downgrade.clone().unwrap();
@@ -161,7 +162,7 @@ fn a_downgrade_lowers_the_version_and_survives_a_restart() {
         // The version of the layout in backups follows.
         let (_, version) = read_backup(member.backup().unwrap()).await;
         assert_eq!((version.as_str(), member.cluster().storage_version()), ("3.6.0", "3.6.0"));
-        assert_eq!(member.cancel_downgrade().await, short("3.6"));
+        assert_eq!(downgrade::cancel(&*member).await, short("3.6"));
         assert!(!member.cluster().downgrade.as_ref().unwrap().enabled);
     });
     run(directory.path(), |member| async move { wait_for_version(&member, "3.7.0").await });

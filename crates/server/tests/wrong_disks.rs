@@ -59,7 +59,8 @@ fn an_image_from_the_time_of_a_single_voter_stops_whatever_its_term() {
     ready(&members);
     let (b, listener) = MemberSetup::new(directory.path(), "b");
     let urls = vec![b.url.clone()];
-    members[0].run(move |member| async move { member.add_member(&urls, false).await.unwrap() });
+    members[0]
+        .run(move |member| async move { duties::membership::add(&*member, &urls, false).await.unwrap() });
     members.push(join(&b, listener, &[a.clone(), b.clone()]).unwrap());
     ready(&members);
     wait_until_acquainted(&members);
@@ -111,7 +112,7 @@ fn the_disk_of_an_earlier_cluster_stops_only_its_own_member() {
         replace_directory(&setups[0], &image);
         let (foreign, b) = (restart(&setups[0]), restart(&setups[1]));
         wait_until("both say why they elect no leader", || {
-            [&foreign, &b].iter().all(|running| running.member().voting_obstacle().is_some())
+            [&foreign, &b].iter().all(|running| server::voting_obstacle(running.member()).is_some())
         });
         let majority = vec![b, restart(&setups[2])];
         expect_damage(foreign, "a majority of the voters has another cluster history");
@@ -135,7 +136,9 @@ fn an_emptied_member_does_not_elect_one_that_lags() {
 
     let (emptied, lagging) = (start_emptied(&setups[1], &setups), restart(&setups[2]));
     let failures = || lagging.member().peers().status().iter().map(|peer| peer.sent_failures).sum::<u64>();
-    wait_until("c has asked for votes", || failures() >= 4 && lagging.member().voting_obstacle().is_some());
+    wait_until("c has asked for votes", || {
+        failures() >= 4 && server::voting_obstacle(lagging.member()).is_some()
+    });
     assert_eq!(lagging.member().raft().leader(), 0);
     let complete = restart(&setups[0]);
     expect_damage(emptied, "was started with an emptied directory");
@@ -185,7 +188,10 @@ fn a_missing_truncated_or_replaced_file_is_damage_for_the_scrub() {
         assert_eq!(member.damage(), None);
         accident(&running.setup.data_dir.join(name));
         wait_until(&format!("{name} is found {what}"), || member.damage().is_some());
-        assert!(member.damage_advice().contains("snapshot save"), "a single member cannot be repaired");
+        assert!(
+            server::damage_advice(member).contains("snapshot save"),
+            "a single member cannot be repaired"
+        );
         running.stop_failed();
     }
 }

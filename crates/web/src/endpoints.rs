@@ -28,7 +28,7 @@ pub(crate) async fn answer<B>(
     let path = request.uri().path();
     let query = request.uri().query().unwrap_or_default();
     let response = match (path, request.method()) {
-        ("/version", &Method::GET) => server::answer_version(member),
+        ("/version", &Method::GET) => server::answer_version(&**member),
         ("/version", _) => not_allowed(&Method::GET),
         ("/debug/vars", &Method::GET) => {
             let text = serde_json::to_vec_pretty(&Vars::of(member)).unwrap_or_default();

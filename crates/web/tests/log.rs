@@ -36,7 +36,9 @@ impl Visit for Line {
 impl Subscriber for Log {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= tracing::Level::INFO
-            && ["server", "service", "grpc", "ports"].iter().any(|room| metadata.target().starts_with(room))
+            && ["server", "service", "duties", "grpc", "ports"]
+                .iter()
+                .any(|room| metadata.target().starts_with(room))
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

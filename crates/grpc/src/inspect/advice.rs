@@ -25,7 +25,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     if overview.leader == 0 {
         advice.push("There is no leader, so nothing can be written. More than half of the voting members must run and reach each other.".to_owned());
     }
-    advice.extend(member.voting_obstacle());
+    advice.extend(server::voting_obstacle(member));
     for alarm in &overview.alarms {
         let who = name(member, alarm.member_id);
         advice.push(match alarm.alarm() {
@@ -45,9 +45,9 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         });
     }
     advice.extend(member.damage().map(|damage| {
-        format!("This member's data are damaged. {} The damage: {damage}", member.damage_advice())
+        format!("This member's data are damaged. {} The damage: {damage}", server::damage_advice(member))
     }));
-    advice.extend(member.repair_news());
+    advice.extend(server::repair_advice(member));
     if let Some(silent) = member.disk_silence() {
         advice.push(format!("The disk of the log has not answered for {} s.", silent.as_secs()));
     }

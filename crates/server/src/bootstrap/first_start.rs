@@ -5,17 +5,17 @@
 //! members, which have it since it was added, and starts with an empty log.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use apply::{Cluster, Member};
-use raft::{Entry, HardState, NodeId};
+use duties::membership::ids::{cluster_id, member_id};
+use duties::membership::versions;
+use raft::{Entry, HardState};
 
-use crate::bootstrap::identity::{cluster_id, member_id};
 use crate::bootstrap::urls;
 use crate::calls::members::{self, Failures, Known};
 use crate::config::{ClusterState, Config};
-use crate::membership::versions;
+use crate::duty_host::PeerClient;
 
 /// The time limit of each request of a member that joins (etcd's number).
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -97,9 +97,7 @@ fn create_cluster(config: &Config) -> Result<FirstStart, String> {
         }
     }
     let ids: Vec<u64> = members.keys().copied().collect();
-    let founders: Vec<(NodeId, Arc<[u8]>)> =
-        members.values().map(|member| (NodeId(member.id), Arc::from(&*apply::to_json(member)))).collect();
-    let (hard_state, entries) = raft::bootstrap(&founders);
+    let (hard_state, entries) = duties::startup::founding_entries(members.values());
     Ok(FirstStart {
         id,
         cluster_id: cluster_id(&ids),
@@ -130,7 +128,8 @@ fn join(config: &Config) -> Result<FirstStart, String> {
         members: known.members.iter().map(|member| (member.id, member.clone())).collect(),
         ..Cluster::default()
     };
-    let compatible = versions::is_compatible(&config.peer_tls, &cluster, own, config.request_timeout());
+    let peers = PeerClient::new(&config.peer_tls, &config.secret);
+    let compatible = versions::is_compatible(&peers, &cluster, own, config.request_timeout());
     if members::wait(compatible) != Some(true) {
         return Err("incompatible with current running cluster".to_owned());
     }

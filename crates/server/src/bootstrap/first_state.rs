@@ -14,16 +14,18 @@ use std::time::Duration;
 
 use apply::Cluster;
 use backup::Origin;
+use duties::calls::hashes::{self, HashError};
+use duties::calls::members::{MEMBERS, decode};
+use duties::corruption::hash_at;
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
+use peer::client;
 
 use crate::bootstrap::first_start::FirstStart;
-use crate::calls::hashes::{self, HashError};
 use crate::calls::members::{self, Known};
 use crate::config::Config;
 use crate::member::Member;
-use crate::waiting::next_look;
 
 /// An empty file in the directory of a member that has created its cluster together with others.
 const FILE: &str = "began-empty";
@@ -129,9 +131,9 @@ pub(super) fn record(config: &Config, member_dir: &Path, start: &FirstStart) -> 
 
 /// The cluster of the member at `url`, and its origin.
 async fn ask(tls: &tls::Client, url: &str, limit: Duration) -> Option<(Known, Origin)> {
-    let response = members::ask(tls, url, limit).await.ok()?;
+    let response = client::send(tls, url, client::get(MEMBERS), limit).await.ok()?;
     let origin = response.headers().get(ORIGIN).and_then(|json| serde_json::from_slice(json.as_bytes()).ok());
-    Some((members::read(&response).ok()?, origin.unwrap_or_default()))
+    Some((decode(&response).ok()?, origin.unwrap_or_default()))
 }
 
 fn find(known: &Known, id: u64) -> Option<&apply::Member> {
@@ -162,7 +164,7 @@ pub(crate) async fn monitor(member: &Member) {
                 stored = origin;
             }
         }
-        next_look(if is_in_doubt { INTERVAL } else { IDLE }).await;
+        duties::sleep_until_aligned_tick(member, if is_in_doubt { INTERVAL } else { IDLE }).await;
     }
 }
 
@@ -189,9 +191,8 @@ async fn examine(member: &Member, id: u64, url: &str) {
 
 /// Whether a peer has this member's data at the restored revision, as far as compactions leave that comparable.
 async fn has_restored_data(member: &Member, id: u64, url: &str, revision: i64) -> bool {
-    let ids = (member.cluster_id(), id);
-    match hashes::ask(member.credentials(), url, ids, None, revision, member.request_timeout()).await {
-        Ok(theirs) => !member.hash_at(revision).await.is_ok_and(|(ours, _)| {
+    match hashes::request(member, url, id, None, revision).await {
+        Ok(theirs) => !hash_at(member, revision).await.is_ok_and(|(ours, _)| {
             ours.compact_revision == theirs.compact_revision && ours.hash != theirs.hash
         }),
         Err(error) => matches!(error, HashError::Compacted),

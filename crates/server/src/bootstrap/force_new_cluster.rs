@@ -24,7 +24,7 @@ use wal::{Recovered, Wal};
 use crate::bootstrap::StartError;
 use crate::config::Config;
 use crate::flush_thread::FLUSH_BYTES;
-use crate::repair::rejoin::check_forced_start;
+use crate::repair::check_forced_start;
 
 /// Applies all entries of `recovered`, and appends those that make the member `id` the only one.
 pub(crate) fn alone(

@@ -8,6 +8,7 @@ use api::etcdserverpb::{
 };
 use api::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use bytes::{Buf as _, Bytes};
+use duties::calls::addressed;
 use engine::Error;
 use futures_util::{StreamExt as _, stream};
 use go::page::{error, reply};
@@ -18,7 +19,7 @@ use service::leases::{LeaseError, time_to_live_as_leader};
 use service::renewals::{MAX_FORWARDED, Renewed, renew_as_leader, renew_one_as_leader};
 use tokio::time::timeout;
 
-use super::{PROTOBUF, addressed};
+use super::PROTOBUF;
 use crate::member::Member;
 
 pub(super) const LEASES: &str = "/leases";

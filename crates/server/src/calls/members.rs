@@ -2,22 +2,9 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use go::page::reply;
-use http::{Response, StatusCode};
+use duties::calls::members::{MEMBERS, decode};
 pub(crate) use joining::Known;
-use peer::client::{self, ClientError};
-
-use super::{CLUSTER_ID, JSON};
-
-pub(super) const MEMBERS: &str = "/members";
-
-/// Members in JSON, with their ids as numbers, in one line.
-pub(super) fn answer<'a>(members: impl IntoIterator<Item = &'a apply::Member>) -> Response<Bytes> {
-    let mut text = apply::to_json(&members.into_iter().collect::<Vec<_>>()).to_vec();
-    text.push(b'\n');
-    reply(StatusCode::OK, JSON, text)
-}
+use peer::client;
 
 /// Whether members that do not answer are logged.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,8 +43,10 @@ pub(crate) fn ask_any(
         let mut first = None;
         for url in urls {
             let address = format!("{url}{MEMBERS}");
-            let answer = ask(tls, &url, limit).await.map_err(|error| format!("{error:?}"));
-            match answer.and_then(|answer| read(&answer)) {
+            let answer = client::send(tls, &url, client::get(MEMBERS), limit)
+                .await
+                .map_err(|error| format!("{error:?}"));
+            match answer.and_then(|answer| decode(&answer).map_err(|error| error.to_string())) {
                 Ok(known) if known.members.is_empty() => {
                     return Err("failed to get raft cluster member(s) from the given URLs".to_owned());
                 }
@@ -72,26 +61,6 @@ pub(crate) fn ask_any(
         first.ok_or_else(|| NONE.to_owned())
     };
     wait(asking).unwrap_or_else(|| Err(NONE.to_owned()))
-}
-
-/// Asks the member at `url`. A machine that is none yet answers with its own state instead.
-pub(crate) async fn ask(
-    tls: &tls::Client,
-    url: &str,
-    limit: Duration,
-) -> Result<Response<Bytes>, ClientError> {
-    client::send(tls, url, client::get(MEMBERS), limit).await
-}
-
-/// Reads a member's answer.
-pub(crate) fn read(response: &Response<Bytes>) -> Result<Known, String> {
-    if response.status() != StatusCode::OK {
-        return Err(format!("unexpected status {}", response.status()));
-    }
-    let members = apply::from_json(response.body()).ok_or("unreadable members")?;
-    let id = response.headers().get(CLUSTER_ID).and_then(|id| id.to_str().ok());
-    let cluster_id = id.and_then(|id| u64::from_str_radix(id, 16).ok()).ok_or("no cluster id")?;
-    Ok(Known { cluster_id, members })
 }
 
 #[cfg(test)]

@@ -9,12 +9,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use duties::calls::{CLUSTER_ID, hex};
 use go::page::{error, not_allowed, reply};
 use http::header::AUTHORIZATION;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use peer::client::{self, ClientError};
 
-use super::{CLUSTER_ID, PROTOBUF, hex};
+use super::PROTOBUF;
 use crate::member::Member;
 
 pub(super) const REPORT: &str = "/members/report";

@@ -9,12 +9,12 @@ use crate::compaction::free_space::check_room_on_request;
 use crate::member::Member;
 
 /// The interval at which a defragmentation checks whether the one or the compaction before it has ended.
-const BUSY_LOOK: Duration = Duration::from_millis(20);
+const BUSY_POLL: Duration = Duration::from_millis(20);
 
 impl Member {
     /// Waits until a compaction to `revision` has removed its rows from the disk.
     pub async fn compacted(self: &Arc<Self>, revision: i64) {
-        self.compaction().finished(revision).await;
+        self.compaction().progress.finished(revision).await;
         let backend = self.backend().clone();
         // A failure of the backend ends the member, which its flusher reports.
         let _ = tokio::task::spawn_blocking(move || backend.flush_all()).await;
@@ -34,7 +34,7 @@ impl Member {
         while self.backend().has_free_space() {
             check_room_on_request(self)?;
             match self.backend().defragment() {
-                Err(backend::Error::Busy) => std::thread::sleep(BUSY_LOOK),
+                Err(backend::Error::Busy) => std::thread::sleep(BUSY_POLL),
                 Err(error) => return Err(error),
                 Ok(()) => break,
             }
@@ -48,11 +48,11 @@ impl Member {
     fn finish_compaction(&self) -> Result<(), backend::Error> {
         let revision = self.store().compact_revision();
         self.wake_compactor();
-        while self.compaction().is_due(revision) {
-            if *self.is_stopping().borrow() {
+        while self.compaction().progress.is_due(revision) {
+            if self.phases.stopping.is_set() {
                 return Err(backend::Error::Storage("the member is stopping".to_owned()));
             }
-            std::thread::sleep(BUSY_LOOK);
+            std::thread::sleep(BUSY_POLL);
         }
         self.backend().flush_all().map(drop)
     }

@@ -79,7 +79,7 @@ fn migrate(member: &Member) -> Result<(), Error> {
 fn give_back(member: &Member, soon: u64) -> Result<(), Error> {
     let backend = member.backend();
     // A copy made during a compaction would keep the space of its rows, and soon have to be made again.
-    if member.compaction().is_due(member.store().compact_revision()) {
+    if member.compaction().progress.is_due(member.store().compact_revision()) {
         return Ok(());
     }
     // Removed rows count as live until they are flushed. The next check sees that.

@@ -2,11 +2,11 @@
 //!
 //! The file `member/refused-as-copy` exists until a peer connects to this process at the member's peer URL.
 
+use std::fs::{self, File};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::config::Config;
-use crate::leadership::lost_entries::set_record;
 
 fn path(config: &Config) -> PathBuf {
     config.data_dir.join("member").join("refused-as-copy")
@@ -32,6 +32,16 @@ pub(super) fn record(config: &Config, is_copy: bool) {
     if let Err(error) = set_record(&path(config), is_copy) {
         tracing::warn!(path = %path(config).display(), %error, "cannot create or remove the file");
     }
+}
+
+/// Creates or removes an empty file durably.
+pub(super) fn set_record(path: &Path, exists: bool) -> io::Result<()> {
+    if exists {
+        File::create(path)?.sync_all()?;
+    } else {
+        fs::remove_file(path)?;
+    }
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 fn log_refusal() {

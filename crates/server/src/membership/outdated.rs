@@ -14,17 +14,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use apply::Cluster;
+use duties::calls::members::{MEMBERS, decode};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use peer::client;
 use tokio::sync::Notify;
 
+use super::copy_note::set_record;
 use super::directories::RECENT;
 use crate::bootstrap::StartError;
-use crate::calls::members::{self, Known};
+use crate::calls::members::Known;
 use crate::config::Config;
-use crate::leadership::lost_entries::set_record;
 use crate::member::Member;
-use crate::repair;
 
 /// The most unknown peers that are kept, and the most URLs of each: any request can add one.
 const MAX_PEERS: usize = 16;
@@ -103,7 +104,7 @@ pub(crate) async fn monitor(member: &Arc<Member>) -> String {
     if let Err(error) = set_record(&path, true) {
         tracing::warn!(path = %path.display(), %error, "cannot create or remove the file");
     }
-    repair::remember_newer(member, &known);
+    duties::repair::record_newer_members(&**member, &known);
     reason(member.config())
 }
 
@@ -133,7 +134,9 @@ async fn find_newer_cluster(member: &Arc<Member>) -> Option<Known> {
     let cluster = member.cluster();
     peers.retain(|id, _| is_unknown(id, &cluster));
     let ask = async |id: u64, url: &String| {
-        let known = members::read(&members::ask(member.peer_tls(), url, TIMEOUT).await.ok()?).ok()?;
+        let response =
+            client::send(&member.config().peer_tls, url, client::get(MEMBERS), TIMEOUT).await.ok()?;
+        let known = decode(&response).ok()?;
         // A repair may have given this member's address to a successor.
         let is_here = |other: &apply::Member| {
             other.id == member.id()

@@ -9,11 +9,11 @@ use peer::{Events, Measured, Peers, Receipt, Settings};
 use raft::{Body, Message, NodeId, Raft};
 use tokio::sync::mpsc;
 
-use crate::calls;
 use crate::member::Member;
 use crate::membership::copy_note;
 use crate::metrics::ETCD_VERSION;
 use crate::run::ThreadFailure;
+use crate::snapshots::transfer;
 
 /// The oldest version of a member that may take part (etcd's number).
 const MIN_CLUSTER_VERSION: &str = "3.0.0";
@@ -29,9 +29,9 @@ impl PeerEvents {
         self.member.upgrade()
     }
 
-    fn tell(&self, news: impl FnOnce(&mut Raft) + Send + 'static) {
+    fn call_raft(&self, call: impl FnOnce(&mut Raft) + Send + 'static) {
         if let Some(member) = self.member() {
-            member.inbox().call(news);
+            member.inbox().call(call);
             member.drive();
         }
     }
@@ -51,7 +51,7 @@ impl Events for PeerEvents {
 
     fn receive_snapshot(&self, message: Message, file: PathBuf, receipt: Receipt) {
         if let Some(member) = self.member() {
-            member.snapshots().receive(&member, message, file, receipt);
+            transfer::receive(member, message, file, receipt);
         }
     }
 
@@ -104,22 +104,22 @@ impl Events for PeerEvents {
     }
 
     fn unreachable(&self, id: u64) {
-        self.tell(move |raft| raft.report_unreachable(NodeId(id)));
+        self.call_raft(move |raft| raft.report_unreachable(NodeId(id)));
     }
 
     fn gone(&self, id: u64) {
-        self.tell(move |raft| raft.leader_gone(NodeId(id)));
+        self.call_raft(move |raft| raft.leader_gone(NodeId(id)));
     }
 
     fn snapshot_sent(&self, to: u64, arrived: bool) {
         if let Some(member) = self.member() {
-            member.snapshots().sent(&member, NodeId(to), arrived);
+            member.snapshots.sent(&*member, NodeId(to), arrived);
         }
     }
 
     fn removed_here(&self) {
         if let Some(member) = self.member() {
-            member.is_removed();
+            mark_removed(&member);
         }
     }
 
@@ -140,6 +140,18 @@ impl Events for PeerEvents {
         if let Some(member) = self.member() {
             member.metrics().measured(id, what);
         }
+    }
+}
+
+/// Notes that this member was removed from the cluster.
+fn mark_removed(member: &Member) {
+    if member.phases.removed.set() && !member.awaits_repair() {
+        tracing::error!(
+            "local-member-id" = format!("{:x}", member.id()),
+            error = "the member has been permanently removed from the cluster",
+            "server error"
+        );
+        tracing::warn!("data-dir used by this member must be removed");
     }
 }
 
@@ -170,14 +182,14 @@ pub(crate) fn start(
         write_timeout: config.raft_write_timeout,
         tls: config.peer_tls.clone(),
         secret: config.secret.clone(),
-        open_paths: calls::OPEN,
+        open_paths: duties::calls::OPEN_PATHS,
         restored_state: member.first_state.name(),
         is_copy: copy_note::resume(config)?,
         ..Settings::new(
             member.id(),
             member.cluster_id(),
             config.peer_urls.clone(),
-            member.snapshots().dir().to_owned(),
+            config.snapshot_dir(),
             config.election_timeout,
         )
     };
@@ -210,7 +222,7 @@ pub(crate) fn follow(member: &Member, before: &Cluster, after: &Cluster) {
         member.leaving().lock().push((*id, Instant::now()));
     }
     if after.removed.contains(&member.id()) {
-        member.is_removed();
+        mark_removed(member);
     }
 }
 

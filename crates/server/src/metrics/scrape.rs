@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use admission::{Resource, Usage};
 use api::ETCD_VERSION;
 use api::etcdserverpb::AlarmType;
+use duties::compaction::quota;
+use duties::repair::record::Stage;
 use prometheus::{Counter, Encoder, Gauge, GaugeVec, IntCounterVec, Opts, Registry, TextEncoder};
 
-use crate::compaction::quota;
 use crate::member::Member;
 use crate::memory::Memory;
 use crate::metrics::peers;
@@ -119,7 +120,7 @@ fn read_elsewhere(member: &Member) -> Registry {
     to.gauge(
         "cairn_server_vote_withheld",
         "Whether this member withholds its vote: it has lost entries, is a copy, or has another history than a peer.",
-        flag(member.voting_obstacle().is_some()),
+        flag(crate::voting_obstacle(member).is_some()),
     );
     to.gauge(
         "cairn_server_quota_nearly_reached",
@@ -202,7 +203,8 @@ fn read_elsewhere(member: &Member) -> Registry {
         backups(member, &to);
     }
     if member.config().auto_repair {
-        let (since, is_over) = member.last_repair().unwrap_or((0, true));
+        let (since, is_over) =
+            member.repairs.last().map_or((0, true), |last| (last.since, last.stage == Stage::Done));
         to.gauge(
             "cairn_repair_active",
             "Whether this member repairs itself, and has no vote yet.",

@@ -1,0 +1,101 @@
+//! The sums of what a member has applied ([`apply::Sums`]). Only Cairn's members know this call.
+
+use apply::{Mark, STATE_FORMAT, SUM_FORMAT};
+use bytes::Bytes;
+use go::page::reply;
+use http::{Response, StatusCode};
+use peer::client;
+use serde::{Deserialize, Serialize};
+
+use super::{FIRST_STATE, JSON, Signing};
+use crate::CorruptionHost;
+
+pub(super) const SUMS: &str = "/members/sums";
+
+/// What a member reports of its state. Marks are in the order of their indexes; there are none if its release computes them
+/// in another way, or not at all.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SumsReport {
+    /// The running sum.
+    pub(crate) marks: Vec<Mark>,
+    /// The checksum of the state.
+    pub(crate) states: Vec<Mark>,
+    /// Whether it has found damage in its own data.
+    pub(crate) is_damaged: bool,
+}
+
+impl SumsReport {
+    pub(crate) fn of(host: &impl CorruptionHost) -> SumsReport {
+        let sums = &host.engine().shared().sums;
+        SumsReport { marks: sums.marks(), states: sums.states(), is_damaged: host.damage().is_some() }
+    }
+}
+
+/// Earlier releases send and read only the first four fields.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct SumsJson {
+    cluster: u64,
+    member: u64,
+    format: u32,
+    marks: Vec<(u64, u64)>,
+    state_format: u32,
+    states: Vec<(u64, u64)>,
+    damaged: bool,
+}
+
+/// Responds with this member's report.
+pub(super) fn respond(host: &impl CorruptionHost) -> Response<Bytes> {
+    let report = SumsReport::of(host);
+    let pairs = |marks: Vec<Mark>| marks.into_iter().map(|Mark { index, sum }| (index, sum)).collect();
+    let json = SumsJson {
+        cluster: host.engine().cluster_id(),
+        member: host.id(),
+        format: SUM_FORMAT,
+        marks: pairs(report.marks),
+        state_format: STATE_FORMAT,
+        states: pairs(report.states),
+        damaged: report.is_damaged,
+    };
+    reply(StatusCode::OK, JSON, serde_json::to_vec(&json).expect("numbers make JSON"))
+}
+
+/// Requests the report of the member `id`. `None` if it does not respond, or if another member has the address by now.
+pub(crate) async fn request(host: &impl CorruptionHost, url: &str, id: u64) -> Option<SumsReport> {
+    let mut request = client::get(SUMS);
+    request.headers_mut().extend(host.first_state().map(|state| (FIRST_STATE, state)));
+    let response = host.send(url, request, Signing::Signed, host.settings().request_timeout()).await.ok()?;
+    decode(response.body(), (host.engine().cluster_id(), id))
+}
+
+fn decode(body: &[u8], ids: (u64, u64)) -> Option<SumsReport> {
+    let json: SumsJson = serde_json::from_slice(body).ok()?;
+    let marks = |pairs: Vec<(u64, u64)>, is_comparable: bool| {
+        let pairs = pairs.into_iter().filter(|_| is_comparable);
+        let mut marks: Vec<Mark> = pairs.map(|(index, sum)| Mark { index, sum }).collect();
+        marks.sort_unstable();
+        marks
+    };
+    ((json.cluster, json.member) == ids).then(|| SumsReport {
+        marks: marks(json.marks, json.format == SUM_FORMAT),
+        states: marks(json.states, json.state_format == STATE_FORMAT),
+        is_damaged: json.damaged,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sums_of_other_releases_are_compared_as_far_as_they_are_comparable() {
+        let report = |marks, states| Some(SumsReport { marks, states, is_damaged: false });
+        let marks = || vec![Mark { index: 4, sum: 7 }];
+        let earlier = br#"{"cluster":1,"member":2,"format":1,"marks":[[4,7]]}"#;
+        assert_eq!(decode(earlier, (1, 2)), report(marks(), Vec::new()));
+        assert_eq!(decode(earlier, (1, 3)), None);
+        let later =
+            br#"{"cluster":1,"member":2,"format":9,"marks":[[4,8]],"state_format":1,"states":[[4,7]]}"#;
+        assert_eq!(decode(later, (1, 2)), report(Vec::new(), marks()));
+    }
+}

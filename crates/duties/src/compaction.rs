@@ -1,0 +1,67 @@
+//! Compaction: its schedule, the removal of compacted rows, and the quota that it makes room in.
+
+pub(crate) mod auto_compaction;
+pub mod compactor;
+pub mod quota;
+
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+
+use crate::LocalMember;
+
+/// What compaction needs.
+pub trait CompactionHost: LocalMember {
+    /// The progress of the compactor.
+    fn compaction(&self) -> &CompactionProgress;
+
+    /// The revision that was current so long ago, if the stored map of times has it.
+    fn revision_ago(&self, ago: Duration) -> Option<i64>;
+
+    /// Whether the database counts as full whatever its size, so that the alarm `NOSPACE` stays.
+    fn counts_as_full(&self) -> bool {
+        false
+    }
+}
+
+/// The state that the compactor shares with requests and with the installation of snapshots.
+pub struct CompactionProgress {
+    /// All versions below this revision are removed.
+    finished: watch::Sender<i64>,
+    /// Locked during a step, and during an install.
+    step: Mutex<()>,
+}
+
+impl Default for CompactionProgress {
+    fn default() -> Self {
+        Self { finished: watch::Sender::new(-1), step: Mutex::new(()) }
+    }
+}
+
+impl CompactionProgress {
+    /// Excludes steps of the compactor until the guard is dropped.
+    pub fn exclude(&self) -> MutexGuard<'_, ()> {
+        self.step.lock()
+    }
+
+    /// Notes that all versions below `revision` are removed; true if that is new.
+    fn finish(&self, revision: i64) -> bool {
+        self.finished.send_if_modified(|finished| {
+            let is_new = *finished < revision;
+            *finished = (*finished).max(revision);
+            is_new
+        })
+    }
+
+    /// True if versions below `revision` may still have to be removed.
+    pub fn is_due(&self, revision: i64) -> bool {
+        *self.finished.borrow() < revision
+    }
+
+    /// Waits until all versions below `revision` are removed.
+    pub async fn finished(&self, revision: i64) {
+        // The sender lives as long as `self`, so waiting can only end by the condition.
+        let _ = self.finished.subscribe().wait_for(|finished| *finished >= revision).await;
+    }
+}

@@ -1,0 +1,118 @@
+//! Removes compacted versions, in limited steps.
+
+use std::time::Duration;
+
+use api::human_size;
+use apply::Failure;
+use mvcc::ProgressState;
+
+use super::CompactionHost;
+use crate::Measurement;
+
+/// The number of removed rows after which the compactor flushes them itself, so that they do not fill the write buffer.
+const FLUSH_ROWS: usize = 1 << 17;
+
+/// The pause after hashing, as a multiple of its time. A client that compacts a large store every second gets fewer
+/// hashes, not more of the disk.
+const HASH_PAUSE_FACTOR: u32 = 20;
+
+/// If hashing takes no longer than this, it happens at every compaction.
+const SHORT_HASH: Duration = Duration::from_millis(50);
+
+/// What the caller waits for before the next step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NextStep {
+    /// Rows were removed, and more follow: pause if clients use the store.
+    AfterThrottle,
+    /// No rows could be removed yet: pause.
+    AfterSleep,
+    /// The compaction is complete: wait for the next one, or some seconds for a hash that was postponed.
+    OnRequest,
+}
+
+/// The state of the thread that removes rows.
+#[derive(Default)]
+pub struct Compactor {
+    /// When the first step of this compaction began.
+    began: Option<Duration>,
+    /// The rows that this compaction has removed.
+    removed: usize,
+    unflushed: usize,
+    /// After a start the last compaction is usually complete, and is not reported again.
+    has_finished_one: bool,
+    next_hash: Duration,
+}
+
+impl Compactor {
+    /// Removes one batch of rows. It blocks on the disk, and the member must stop if it fails.
+    pub fn step(&mut self, host: &impl CompactionHost) -> Result<NextStep, Failure> {
+        let compaction_began = *self.began.get_or_insert(host.now());
+        self.hash_history(host)?;
+        let (revision, step) = {
+            let _exclusive = host.compaction().exclude();
+            // Read before the step, which does not cover a compaction that is requested during it.
+            let (began, revision) = (host.now(), host.store().compact_revision());
+            let step = host.store().compact_step(host.settings().compaction_batch)?;
+            if step.rows > 0 || host.compaction().is_due(revision) && self.has_finished_one {
+                host.measure(Measurement::CompactionStep(host.now() - began, step.rows));
+            }
+            (revision, step)
+        };
+        self.removed += step.rows;
+        self.unflushed += step.rows;
+        if self.unflushed >= FLUSH_ROWS {
+            host.engine().backend().flush_all().map_err(Failure::Backend)?;
+            self.unflushed = 0;
+        }
+        Ok(match step.state {
+            ProgressState::More if step.rows > 0 => NextStep::AfterThrottle,
+            ProgressState::More => NextStep::AfterSleep,
+            ProgressState::Done => {
+                if host.compaction().finish(revision) && (self.has_finished_one || self.removed > 0) {
+                    report(host, revision, host.now() - compaction_began, self.removed);
+                }
+                (self.began, self.removed, self.has_finished_one) = (None, 0, true);
+                NextStep::OnRequest
+            }
+        })
+    }
+
+    /// Hashes the history before a compaction, for the leader's comparison and for later requests for the hash at that
+    /// revision.
+    fn hash_history(&mut self, host: &impl CompactionHost) -> Result<(), Failure> {
+        let began = host.now();
+        if !host.settings().compact_hash_check || began < self.next_hash {
+            return Ok(());
+        }
+        if let Some(hash) = host.store().hash_before_compaction()? {
+            let took = host.now() - began;
+            if took > SHORT_HASH {
+                self.next_hash = host.now() + took * HASH_PAUSE_FACTOR;
+            }
+            tracing::info!(
+                hash = hash.hash,
+                revision = hash.revision,
+                "compact-revision" = hash.compact_revision,
+                ?took,
+                "storing new hash"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Counts and logs a complete compaction.
+fn report(host: &impl CompactionHost, revision: i64, took: Duration, removed: usize) {
+    host.measure(Measurement::CompactionFinished(took));
+    let (size, in_use) = (host.engine().backend().size(), host.engine().backend().file_in_use());
+    tracing::info!(
+        "compact-revision" = revision,
+        ?took,
+        "number-of-keys-compacted" = removed,
+        "current-db-size-bytes" = size,
+        "current-db-size" = human_size(size),
+        "current-db-size-in-use-bytes" = in_use,
+        "current-db-size-in-use" = human_size(in_use),
+        "finished scheduled compaction"
+    );
+}

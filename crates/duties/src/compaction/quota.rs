@@ -1,0 +1,122 @@
+//! Warns before the quota is reached, and disarms its alarm when there is room again.
+//!
+//! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. It disarms the alarm once it has
+//! been well below the quota for a while. As in etcd, an operator may do so earlier.
+
+use std::time::Duration;
+
+use api::etcdserverpb::AlarmType;
+use api::etcdserverpb::alarm_request::AlarmAction;
+
+use crate::local::{alarmed_members, set_alarm};
+use crate::{CompactionHost, Measurement, sleep_until_aligned_tick};
+
+/// The interval at which the store is compared with the quota.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The percentage of the quota at which there is a warning.
+pub const WARN: u64 = 80;
+
+/// The percentage of the quota below which the alarm is disarmed, and the time that the store must be below it.
+const ROOM: u64 = 90;
+const ROOM_FOR: Duration = Duration::from_secs(60);
+
+/// Monitors the quota, if there is one.
+pub(crate) async fn monitor(member: &impl CompactionHost) {
+    let Some(quota) = member.engine().shared().quota.limit().filter(|quota| *quota > 0) else { return };
+    let mut usage = QuotaState::default();
+    loop {
+        sleep_until_aligned_tick(member, INTERVAL).await;
+        let used = if member.counts_as_full() { quota } else { member.engine().backend().size_in_use() };
+        let raised = alarmed_members(member, AlarmType::Nospace).contains(&member.id());
+        match usage.check(member.now(), percent(used, quota), raised) {
+            QuotaAction::Nothing => {}
+            QuotaAction::Warn => tracing::warn!(
+                "quota-size-bytes" = quota,
+                "size-in-use-bytes" = used,
+                "the database has reached {WARN}% of its quota; writes will be rejected at 100%"
+            ),
+            QuotaAction::ClearAlarm => {
+                match set_alarm(member, AlarmType::Nospace, member.id(), AlarmAction::Deactivate).await {
+                    Ok(()) => {
+                        member.measure(Measurement::NospaceCleared);
+                        tracing::info!(
+                            "quota-size-bytes" = quota,
+                            "size-in-use-bytes" = used,
+                            "space is available again; cleared the NOSPACE alarm"
+                        );
+                    }
+                    // The next check retries.
+                    Err(error) => tracing::warn!(%error, "failed to clear the NOSPACE alarm"),
+                }
+            }
+        }
+    }
+}
+
+/// The used percentage of the quota.
+pub fn percent(used: u64, quota: u64) -> u64 {
+    used.saturating_mul(100) / quota.max(1)
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum QuotaAction {
+    Nothing,
+    Warn,
+    ClearAlarm,
+}
+
+/// The results of earlier checks.
+#[derive(Default)]
+struct QuotaState {
+    warned: bool,
+    /// Since when there has been room during the alarm.
+    room_since: Option<Duration>,
+}
+
+impl QuotaState {
+    fn check(&mut self, now: Duration, percent: u64, raised: bool) -> QuotaAction {
+        if !raised || percent >= ROOM {
+            self.room_since = None;
+        } else if now - *self.room_since.get_or_insert(now) >= ROOM_FOR {
+            return QuotaAction::ClearAlarm;
+        }
+        // The warning is repeated only after the store was clearly below the limit: a store that stays near it must not
+        // log a line each second.
+        let warn = percent >= WARN && !self.warned;
+        self.warned = percent >= WARN || (self.warned && percent >= WARN - 5);
+        if warn { QuotaAction::Warn } else { QuotaAction::Nothing }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_alarm_is_cleared_after_a_minute_with_space() {
+        let (mut usage, start) = (QuotaState::default(), Duration::ZERO);
+        let mut check =
+            |second, percent, raised| usage.check(start + Duration::from_secs(second), percent, raised);
+        assert_eq!(check(0, 100, true), QuotaAction::Warn);
+        assert_eq!(check(1, 89, true), QuotaAction::Nothing);
+        assert_eq!(check(60, 89, true), QuotaAction::Nothing);
+        assert_eq!(check(60, 90, true), QuotaAction::Nothing, "the minute begins anew");
+        assert_eq!(check(62, 10, true), QuotaAction::Nothing);
+        assert_eq!(check(121, 10, true), QuotaAction::Nothing);
+        assert_eq!(check(122, 10, true), QuotaAction::ClearAlarm);
+        assert_eq!(check(123, 10, true), QuotaAction::ClearAlarm, "it was not lowered");
+        assert_eq!(check(124, 10, false), QuotaAction::Nothing);
+        assert_eq!(check(200, 10, true), QuotaAction::Nothing, "another alarm has its own minute");
+    }
+
+    #[test]
+    fn each_time_the_quota_is_exceeded_there_is_one_warning() {
+        let mut usage = QuotaState::default();
+        let warned: Vec<u64> = [79, 80, 81, 79, 80, 76, 85, 74, 79, 80, 99]
+            .into_iter()
+            .filter(|percent| usage.check(Duration::ZERO, *percent, false) == QuotaAction::Warn)
+            .collect();
+        assert_eq!(warned, [80, 80]);
+    }
+}

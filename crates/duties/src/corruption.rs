@@ -1,0 +1,361 @@
+//! Checks that all members have the same data, in etcd's three ways and one of Cairn's.
+//!
+//! | check | when | by | if members differ |
+//! |---|---|---|---|
+//! | initial | before clients are served, if the gate `InitialCorruptCheck` is on | a member that starts with data | it does not start |
+//! | periodic | every `--corrupt-check-time` | the leader | the alarm `CORRUPT` |
+//! | of compactions | every `--compact-hash-check-time`, unless the gate `CompactHashCheck` is off | the leader | the alarm `CORRUPT` |
+//! | of sums | every five seconds | the leader | the alarm `CORRUPT` |
+//!
+//! The first two hash the whole store on every member when they run. The third compares the hashes that each member made at
+//! its last compactions: the compactor hashes the history that it is about to compact, so a member that compacts every five
+//! minutes reads its store once in that time, with low priority. The last one reads nothing: each member sums up what it
+//! applies, and keeps a checksum of its users, roles, leases, member list and revision ([`apply::Sums`]). Members of etcd
+//! have no such sums.
+//!
+//! A majority decides which members are damaged (`verdict`). If one check leaves no majority, the others run too, and a
+//! difference that still names no member raises the alarm for member 0. While an alarm is raised the leader repeats all
+//! checks, and ends the alarm when its cause is gone (`causes`). Data that are in dispute are not copied (`copies`).
+//!
+//! A lone member hashes too, since HashKV responds for a compacted revision with the hash taken when it was compacted, as etcd does.
+//! Hashing that took more than 50 ms pauses for twenty times as long as it took, so that no client can keep a disk busy by
+//! compacting.
+
+mod causes;
+pub mod copies;
+mod peer_hashes;
+mod verdict;
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use api::etcdserverpb::AlarmType;
+use api::etcdserverpb::alarm_request::AlarmAction;
+use http::HeaderValue;
+use mvcc::{HashKv, ReadError};
+use parking_lot::Mutex;
+
+use self::causes::Causes;
+pub use self::peer_hashes::hash_at;
+use self::peer_hashes::{PeerHash, request_hashes, request_sums};
+use self::verdict::{Findings, Ids, OwnHashes, UNKNOWN_MEMBER};
+use crate::calls::hashes::HashError;
+use crate::local::{alarmed_members, set_alarm};
+use crate::{LocalMember, RepairHost, Transport, repair};
+
+/// The time before members that did not respond, or whose hashes differ, are asked again.
+const RETRY: Duration = Duration::from_millis(250);
+
+/// A comparison of all data is followed by a pause this many times as long, if it is repeated because of an alarm.
+const PAUSE_FACTOR: u32 = 4;
+
+/// What the comparison of members needs.
+pub trait CorruptionHost: LocalMember + Transport {
+    /// Hashes the store at a revision, where 0 is the current one. It reads all data, and must not block the caller.
+    fn hash_kv(&self, revision: i64) -> impl Future<Output = Result<HashKv, ReadError>>;
+
+    /// The state with which this member's log began, if it is known. Members that began with different ones are not compared.
+    fn first_state(&self) -> Option<HeaderValue>;
+
+    /// Whether a peer may still have its data from before a restore. It is not compared either.
+    fn is_unconfirmed(&self, _id: u64) -> bool {
+        false
+    }
+
+    /// The damage that this member has found in its own data.
+    fn damage(&self) -> Option<String>;
+}
+
+/// The reason why a member must not serve clients, with etcd's texts.
+#[derive(Debug, thiserror::Error)]
+pub enum InitialCheckError {
+    /// The store of this member cannot be read.
+    #[error("{0:x} failed to fetch hash ({1})")]
+    Unreadable(u64, ReadError),
+    /// Another member has other data, and no majority agrees with this one.
+    #[error("{0:x} found data inconsistency with peers")]
+    Inconsistent(u64),
+}
+
+/// Runs the periodic checks while this member leads. Never returns.
+pub(crate) async fn monitor(host: &impl RepairHost) {
+    let monitor = Monitor { host, causes: Mutex::default() };
+    tokio::join!(monitor.check_current_data(), monitor.check_compactions(), monitor.check_sums());
+}
+
+/// The checks of one member, which raise and end the alarm.
+struct Monitor<'a, H> {
+    host: &'a H,
+    causes: Mutex<Causes>,
+}
+
+impl<H: RepairHost> Monitor<'_, H> {
+    async fn check_current_data(&self) {
+        let (host, interval) = (self.host, self.host.settings().corrupt_check);
+        if interval.is_zero() {
+            return;
+        }
+        tracing::info!(
+            "local-member-id" = format!("{:x}", host.id()),
+            interval = ?interval,
+            "enabled corruption checking"
+        );
+        loop {
+            host.sleep(interval).await;
+            if host.raft().is_leader() {
+                let findings = compare_current_data(host).await;
+                if findings.has_difference() {
+                    self.raise(&findings.and(compare_sums(host).await)).await;
+                }
+            }
+        }
+    }
+
+    async fn check_compactions(&self) {
+        let host = self.host;
+        if !host.settings().compact_hash_check {
+            return;
+        }
+        let mut checked = 0;
+        loop {
+            host.sleep(host.settings().compact_hash_check_time).await;
+            if host.raft().is_leader() {
+                let mut findings = compare_new_compactions(host, &mut checked).await;
+                if damaged(host, &findings).contains(&UNKNOWN_MEMBER) {
+                    findings = findings.and(compare_all(host).await);
+                }
+                self.raise(&findings).await;
+            }
+        }
+    }
+
+    /// Compares the sums, and all data if these leave no majority, an alarm is raised, or the check before a snapshot has found a
+    /// difference.
+    async fn check_sums(&self) {
+        let host = self.host;
+        let mut pause_ends = host.now();
+        loop {
+            self.causes.lock().follow(&raised(host), &host.cluster());
+            host.sleep(host.settings().sum_interval).await;
+            if !host.raft().is_leader() {
+                continue;
+            }
+            let mut findings = compare_sums(host).await;
+            self.end_alarms(&findings).await;
+            for id in findings.self_reported() {
+                repair::leader::report_unrepaired(host, *id).await;
+            }
+            let has_found_difference = &host.repairs().has_found_difference;
+            if has_found_difference.load(Ordering::Relaxed)
+                || !raised(host).is_empty()
+                || damaged(host, &findings).contains(&UNKNOWN_MEMBER)
+            {
+                let began = host.now();
+                if began < pause_ends {
+                    continue;
+                }
+                has_found_difference.store(false, Ordering::Relaxed);
+                findings = findings.and(compare_all(host).await);
+                pause_ends = host.now() + PAUSE_FACTOR * (host.now() - began);
+            }
+            self.raise(&findings).await;
+            self.end_alarms(&findings).await;
+        }
+    }
+
+    /// Raises the alarm for the damaged members, except for those that repair themselves.
+    async fn raise(&self, findings: &Findings) {
+        let host = self.host;
+        for id in damaged(host, findings).into_iter().filter(|id| !raised(host).contains(id)) {
+            // If writes are refused already, an alarm that names the member is better: it ends with the member's removal.
+            if repair::is_expected(host, id).await && !raised(host).contains(&UNKNOWN_MEMBER) {
+                tracing::warn!("member-id" = format!("{id:x}"), "left a damaged member to repair itself");
+                continue;
+            }
+            let message = match id {
+                UNKNOWN_MEMBER => "members differ, and no majority shows which one is damaged",
+                _ => "a member differs from a majority of the voters",
+            };
+            tracing::error!("member-id" = format!("{id:x}"), "{message}; raising the alarm CORRUPT");
+            self.set_alarm(id, AlarmAction::Activate).await;
+        }
+        self.causes.lock().note(&raised(host), findings);
+    }
+
+    async fn end_alarms(&self, findings: &Findings) {
+        let ended = self.causes.lock().ended(&raised(self.host), findings, &self.host.cluster());
+        for id in ended {
+            tracing::info!(
+                "member-id" = format!("{id:x}"),
+                "the cause of the alarm CORRUPT is gone; ending it"
+            );
+            self.set_alarm(id, AlarmAction::Deactivate).await;
+        }
+    }
+
+    async fn set_alarm(&self, id: u64, action: AlarmAction) {
+        if let Err(error) = set_alarm(self.host, AlarmType::Corrupt, id, action).await {
+            // The next check retries.
+            tracing::warn!("member-id" = format!("{id:x}"), %error, ?action, "failed to change the alarm CORRUPT");
+        }
+    }
+}
+
+/// The members that an alarm names.
+pub(crate) fn raised(host: &impl LocalMember) -> Ids {
+    alarmed_members(host, AlarmType::Corrupt).into_iter().collect()
+}
+
+/// The verdict, without members that were removed while they were compared.
+fn damaged(host: &impl CorruptionHost, findings: &Findings) -> Ids {
+    let cluster = host.cluster();
+    // Planted: alarm-trusts-the-leader.
+    if planted::is("alarm-trusts-the-leader") {
+        return &findings.differing() - &Ids::from([host.id()]);
+    }
+    &findings.damaged(&cluster.voters(), &(&raised(host) | &cluster.removed)) - &cluster.removed
+}
+
+/// True if a majority of the voters has applied, compacted or stored something else than this member.
+pub(crate) async fn differs_from_majority(host: &impl CorruptionHost) -> bool {
+    let is_named = |findings: Findings| damaged(host, &findings).contains(&host.id());
+    is_named(compare_sums(host).await) || is_named(compare_all(host).await)
+}
+
+/// Compares the last compaction, the current data and the sums.
+async fn compare_all(host: &impl CorruptionHost) -> Findings {
+    let compaction = match host.store().compacted_hashes().last() {
+        Some(hash) => compare_compaction(host, hash).await,
+        None => Findings::default(),
+    };
+    compaction.and(compare_current_data(host).await).and(compare_sums(host).await)
+}
+
+async fn compare_sums(host: &impl CorruptionHost) -> Findings {
+    Findings::of_sums(&request_sums(host).await)
+}
+
+/// Repeats a comparison of hashes that has found a difference. A compaction between two responses can change the hash of a
+/// store without keys, in etcd and so here: see [`mvcc::Store::hash_kv`].
+async fn confirmed<F: Future<Output = Findings>>(
+    host: &impl LocalMember,
+    compare: impl Fn() -> F,
+) -> Findings {
+    let findings = compare().await;
+    if !findings.has_difference() {
+        return findings;
+    }
+    host.sleep(RETRY).await;
+    compare().await
+}
+
+async fn compare_current_data(host: &impl CorruptionHost) -> Findings {
+    confirmed(host, || async {
+        hash_current_data(host).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to check hash KV");
+            Findings::default()
+        })
+    })
+    .await
+}
+
+async fn hash_current_data(host: &impl CorruptionHost) -> Result<Findings, Box<dyn std::error::Error>> {
+    let (first, _) = hash_at(host, 0).await?;
+    let responses = request_hashes(host, first.revision).await;
+    // After this the member has applied all that the others had when they responded.
+    host.linearize().await?;
+    let (second, current_revision) = hash_at(host, 0).await?;
+    let checked = responses.iter().filter(|other| other.response.is_ok()).count();
+    tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
+    Ok(Findings::of_current_data(host.id(), &OwnHashes { first, second, current_revision }, &responses))
+}
+
+async fn compare_compaction(host: &impl CorruptionHost, hash: &HashKv) -> Findings {
+    confirmed(host, || async {
+        Findings::of_compaction(host.id(), hash, &request_hashes(host, hash.revision).await)
+    })
+    .await
+}
+
+/// Compares the compactions above `checked` from the latest to the oldest, until one differs or has the hashes of all
+/// members. That one is the new `checked` if all are equal.
+async fn compare_new_compactions(host: &impl CorruptionHost, checked: &mut i64) -> Findings {
+    let members: Vec<u64> = host.cluster().members.keys().copied().collect();
+    let mut hashes = host.store().compacted_hashes();
+    hashes.retain(|hash| hash.revision > *checked && members.len() > 1);
+    let (mut number, mut findings) = (0, Findings::default());
+    for hash in hashes.iter().rev() {
+        number += 1;
+        findings = compare_compaction(host, hash).await;
+        if findings.has_difference() {
+            break;
+        }
+        if members.iter().all(|other| findings.agree(host.id(), *other)) {
+            tracing::info!(
+                "number-of-peers-checked" = members.len() - 1,
+                revision = hash.revision,
+                compactRevision = hash.compact_revision,
+                "successfully checked hash on whole cluster"
+            );
+            *checked = hash.revision;
+            break;
+        }
+    }
+    if number > 0 {
+        tracing::info!("number-of-hashes-checked" = number, "finished compaction hash check");
+    }
+    findings
+}
+
+/// Compares this member's data with all others', before it serves clients.
+pub(crate) async fn initial(host: &impl CorruptionHost) -> Result<(), InitialCheckError> {
+    let id = format!("{:x}", host.id());
+    let timeout = host.settings().request_timeout();
+    tracing::info!("local-member-id" = id, timeout = ?timeout, "starting initial corruption check");
+    let hash = hash_at(host, 0).await;
+    let (hash, _) = hash.map_err(|error| InitialCheckError::Unreadable(host.id(), error))?;
+    let deadline = host.now() + timeout;
+    let (responses, is_in_doubt) = loop {
+        let (responses, sums) = tokio::join!(request_hashes(host, hash.revision), compare_sums(host));
+        // This member may be behind, so only equal revisions are compared, as those of a compaction are.
+        let findings = Findings::of_compaction(host.id(), &hash, &responses).and(sums);
+        let is_in_doubt = findings.is_in_doubt(host.id(), &host.cluster().voters());
+        // Members that start at the same time cannot respond yet, and may have the same data as this one.
+        let may_still_respond =
+            responses.iter().any(|other| matches!(other.response, Err(HashError::Failed(_))));
+        if !is_in_doubt || !may_still_respond || host.now() > deadline {
+            break (responses, is_in_doubt);
+        }
+        host.sleep(RETRY).await;
+    };
+    for PeerHash { id: other, response } in &responses {
+        let message = match response {
+            Ok(response) if response.hash == hash.hash => continue,
+            Ok(response) if response.compact_revision == hash.compact_revision => {
+                "found different hash values from remote peer"
+            }
+            Ok(_) => "found different compact revision values from remote peer",
+            Err(HashError::Future) => "cannot fetch hash from slow remote peer",
+            Err(HashError::Compacted) => "cannot fetch hash from remote peer; local member is behind",
+            Err(HashError::OtherCluster) => "cluster ID mismatch",
+            Err(HashError::Failed(_)) => continue,
+        };
+        let response = response.as_ref().ok();
+        tracing::warn!(
+            "local-member-id" = id,
+            "local-member-revision" = hash.revision,
+            "local-member-compact-revision" = hash.compact_revision,
+            "local-member-hash" = hash.hash,
+            "remote-peer-id" = format!("{other:x}"),
+            "remote-peer-revision" = response.map(|response| response.current_revision),
+            "remote-peer-compact-revision" = response.map(|response| response.compact_revision),
+            "remote-peer-hash" = response.map(|response| response.hash),
+            "{message}"
+        );
+    }
+    if is_in_doubt {
+        return Err(InitialCheckError::Inconsistent(host.id()));
+    }
+    tracing::info!("local-member-id" = id, "initial corruption checking passed; no corruption");
+    Ok(())
+}

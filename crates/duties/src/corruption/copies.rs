@@ -1,0 +1,59 @@
+//! Keeps data that are in dispute from being copied.
+//!
+//! A snapshot is a copy of the leader's data. Its receiver would agree with the leader in every later comparison, and the two
+//! could outvote a healthy member. So while the alarm `CORRUPT` names the leader or member 0, the leader sends no snapshot, and no
+//! member is added or promoted. A difference may not be known yet, so the leader also compares its data with the other voters'
+//! before it sends a snapshot to a new member.
+
+use std::sync::atomic::Ordering;
+
+use super::peer_hashes::{hash_at, request_hashes_of};
+use super::verdict::{Findings, UNKNOWN_MEMBER};
+use super::{RETRY, confirmed, raised};
+use crate::{LocalMember, RepairHost};
+
+/// True if an alarm says that the leader's data may be the damaged ones.
+pub(crate) fn is_leader_disputed(host: &impl LocalMember) -> bool {
+    let raised = raised(host);
+    raised.contains(&UNKNOWN_MEMBER) || raised.contains(&host.raft().leader())
+}
+
+/// Whether this leader may send a snapshot to the member `to`. A refusal is delayed, because raft asks again at once.
+pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
+    let cluster = host.cluster();
+    let voters = cluster.voters();
+    // Without the only other voter nothing can be committed, not even the end of the alarm.
+    if voters.len() == 2 && voters.contains(&to) {
+        return true;
+    }
+    let is_new = !cluster.members.get(&to).is_some_and(apply::Member::has_started);
+    let is_refused = is_leader_disputed(host) || is_new && is_in_doubt(host).await;
+    if is_refused {
+        host.sleep(4 * RETRY).await;
+    }
+    !is_refused
+}
+
+/// True if a voter has other data than this member, and no majority agrees with this one. The next check of the sums then
+/// compares all data, and raises the alarm.
+async fn is_in_doubt(host: &impl RepairHost) -> bool {
+    let cluster = host.cluster();
+    let mut voters = cluster.voters();
+    voters.retain(|id| {
+        cluster.members.get(id).is_some_and(apply::Member::has_started) && !raised(host).contains(id)
+    });
+    let is_witness = |id: u64| id != host.id() && voters.contains(&id) && host.connected_for(id).is_some();
+    if !voters.iter().copied().any(is_witness) {
+        return false;
+    }
+    let findings = confirmed(host, || async {
+        // A store that cannot be read fails the snapshot, too.
+        let Ok((hash, _)) = hash_at(host, 0).await else { return Findings::default() };
+        Findings::of_compaction(host.id(), &hash, &request_hashes_of(host, hash.revision, is_witness).await)
+    })
+    .await;
+    if findings.has_difference() {
+        host.repairs().has_found_difference.store(true, Ordering::Relaxed);
+    }
+    findings.is_in_doubt(host.id(), &voters)
+}

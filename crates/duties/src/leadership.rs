@@ -1,0 +1,129 @@
+//! Elections, and transfers of leadership.
+//!
+//! A follower that hears no leader for an election timeout first asks for pre-votes, which change no term. Members that hear a
+//! leader refuse them, so a member that was cut off does not disturb the others. With a majority it raises its term, votes for
+//! itself, and asks for votes once that is synced. The winner appends an empty entry; when that is committed, so is everything
+//! before it, reads begin, and lease clocks start.
+//!
+//! A leader that does not hear from a majority within an election timeout steps down (CheckQuorum). One that is shut down, is
+//! removed, or whose disk does not answer for an election timeout transfers its leadership first ([`hand_over`]): it brings its
+//! successor up to date and tells it to campaign at once. So does a leader that cannot apply entries, or to which no other
+//! member can connect (`fitness`).
+//!
+//! When a leader's process dies, its kernel closes the connections. The peers' thread sees that within milliseconds and tells
+//! raft. Followers then campaign without waiting for an election timeout, `preferred` leaders first, then by id, two ticks apart, so
+//! that votes do not split. This hint decides when a member campaigns, never which one wins.
+
+mod fitness;
+pub mod lost_entries;
+mod preferred;
+mod stall;
+mod ticks;
+mod transfer;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use engine::Leadership;
+use parking_lot::Mutex;
+use raft::{Body, Message, NodeId};
+use tokio::sync::watch;
+
+use self::lost_entries::RecoveryFailure;
+pub use self::stall::WalWait;
+pub use self::ticks::Ticker;
+pub use self::transfer::{explain_timeout, hand_over, start_transfer};
+
+/// What a member knows about leaders, and about its own fitness to lead. No other lock is taken under its locks.
+#[derive(Default)]
+pub struct LeaderState {
+    /// The leader's ID, or 0.
+    leader: watch::Sender<u64>,
+    /// The last time that this member became leader.
+    elected: Mutex<Option<Duration>>,
+    /// The times of the last heartbeats, by receiver.
+    heartbeats: Mutex<BTreeMap<NodeId, Duration>>,
+    stalled: watch::Sender<bool>,
+    recovery_failure: watch::Sender<Option<RecoveryFailure>>,
+    /// For how long the WAL has waited for its disk.
+    pub wal_wait: WalWait,
+}
+
+// Each sender lives as long as `self`, so a wait ends only by its condition.
+impl LeaderState {
+    /// Notes another term, leader or role.
+    pub fn follow(&self, before: Leadership, after: Leadership, now: Duration) {
+        if after.leads && (!before.leads || before.term != after.term) {
+            *self.elected.lock() = Some(now);
+        }
+        if !after.leads {
+            self.heartbeats.lock().clear();
+        }
+        self.leader.send_replace(after.leader);
+    }
+
+    pub(crate) fn watch_leader(&self) -> watch::Receiver<u64> {
+        self.leader.subscribe()
+    }
+
+    /// Waits until there is a leader.
+    pub async fn wait_for_leader(&self) {
+        let _ = self.leader.subscribe().wait_for(|leader| *leader != 0).await;
+    }
+
+    /// Waits until there is no leader.
+    pub async fn wait_for_no_leader(&self) {
+        let _ = self.leader.subscribe().wait_for(|leader| *leader == 0).await;
+    }
+
+    /// True while this member has long been unable to write or apply entries. It may know a leader, but its watches get no
+    /// events, and its clients are better served by another member.
+    pub fn is_stalled(&self) -> bool {
+        *self.stalled.borrow()
+    }
+
+    /// Waits until [`LeaderState::is_stalled`] returns `stalled`.
+    pub async fn wait_for_stalled(&self, stalled: bool) {
+        let _ = self.stalled.subscribe().wait_for(|now| *now == stalled).await;
+    }
+
+    /// Waits until the recovery of lost entries fails.
+    pub(crate) async fn recovery_failure(&self) -> RecoveryFailure {
+        let mut failure = self.recovery_failure.subscribe();
+        let failure = failure.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());
+        failure.expect("the wait ends only by its condition")
+    }
+
+    /// Counts heartbeats that leave late. They are due every `interval`, and late after two.
+    pub fn late_heartbeats(
+        &self,
+        messages: &[Message],
+        interval: Duration,
+        now: impl FnOnce() -> Duration,
+    ) -> u64 {
+        let is_heartbeat = |message: &&Message| matches!(message.body, Body::Heartbeat { .. });
+        let mut heartbeats = messages.iter().filter(is_heartbeat).peekable();
+        if heartbeats.peek().is_none() {
+            return 0;
+        }
+        let now = now();
+        let limit = interval.saturating_mul(2);
+        let mut failures = 0;
+        let mut sent = self.heartbeats.lock();
+        for heartbeat in heartbeats {
+            let before = sent.insert(heartbeat.to, now);
+            let late = before.map_or(Duration::ZERO, |before| now.saturating_sub(before));
+            if late > limit {
+                failures += 1;
+                tracing::warn!(
+                    "to" = format!("{:x}", heartbeat.to.0),
+                    "heartbeat-interval" = ?interval,
+                    "exceeded-duration" = ?(late - limit),
+                    "leader failed to send out heartbeat on time; took too long, leader is overloaded likely \
+                     from slow disk"
+                );
+            }
+        }
+        failures
+    }
+}

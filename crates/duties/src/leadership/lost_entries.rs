@@ -1,0 +1,119 @@
+//! The record that this member has lost entries, which keeps it from voting across restarts.
+//!
+//! Raft notices the loss and gets the entries again from the leader ([`raft::Raft::recovery`]). The file
+//! `member/lost-entries` exists until then. If the leader cannot resend them, or its log conflicts with committed
+//! entries, the member's data count as damaged: it is replaced under `--auto-repair`, and otherwise exits with the reason.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use engine::Node;
+use raft::Recovery;
+use wal::Disk;
+
+use super::LeaderState;
+
+const FILE: &str = "lost-entries";
+
+const LOST: &str = "this member lacks log entries that the leader believes it has: its disk was rolled back, or a copy of it \
+                    has run";
+
+const ADVICE: &str = "it catches up by itself once a quorum of the other members runs; if those are lost for good, start the \
+                      member with the newest data with --force-new-cluster";
+
+const DIVERGED: &str = "this member has committed log entries that conflict with the leader's log, which a quorum shares: \
+                        this disk is from another cluster with the same IDs, or the others have lost these entries. This data \
+                        directory may have the only copy of acknowledged writes. Keep a copy of it, then remove the member \
+                        and add it with an empty data directory";
+
+/// The reason why a member cannot recover its lost entries.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum RecoveryFailure {
+    /// Its committed entries conflict with the leader's log.
+    #[error("{DIVERGED}")]
+    Diverged,
+    /// The leader does not resend them.
+    #[error(
+        "{LOST}. The leader is an etcd member or an earlier release, and does not resend them. Move the leadership to another \
+         member and start this one again, or remove it and add it with an empty data directory"
+    )]
+    NotResent,
+    /// The file cannot be written.
+    #[error(
+        "{LOST}. That cannot be recorded in {0}: {1}. Remove the member and add it with an empty data directory"
+    )]
+    NotRecorded(PathBuf, Arc<io::Error>),
+}
+
+/// The file whose existence records the loss.
+pub struct LossRecord<'a> {
+    /// The disk that it is on.
+    pub disk: &'a dyn Disk,
+    /// The directory `member`.
+    pub member_dir: PathBuf,
+}
+
+impl LossRecord<'_> {
+    /// The path of the file.
+    pub fn path(&self) -> PathBuf {
+        self.member_dir.join(FILE)
+    }
+
+    /// Whether the loss is recorded.
+    pub fn exists(&self) -> io::Result<bool> {
+        Ok(self.disk.list(&self.member_dir)?.iter().any(|name| name == FILE))
+    }
+
+    /// Continues the recovery of an earlier process. `--force-new-cluster` accepts the loss instead.
+    pub fn resume(&self, node: &mut Node, force_new_cluster: bool) -> io::Result<()> {
+        // Planted: loss-forgotten-at-restart.
+        if !self.exists()? || planted::is("loss-forgotten-at-restart") {
+            return Ok(());
+        }
+        if force_new_cluster {
+            tracing::warn!(
+                path = %self.path().display(),
+                advice = "acknowledged writes may be missing; if another member has newer data, force the new cluster there instead",
+                "forcing a new cluster from a member that has lost log entries"
+            );
+            return self.set(false);
+        }
+        tracing::warn!(reason = LOST, advice = ADVICE, "the member does not vote until it has caught up");
+        node.begin_recovery();
+        Ok(())
+    }
+
+    /// Records a change of Raft's recovery. This blocks Raft for a sync, which delays nothing at the start of a recovery, and
+    /// happens once at its end.
+    pub fn update(&self, state: &LeaderState, recovery: Option<Recovery>) {
+        let failure = match (recovery, self.set(recovery.is_some())) {
+            (None, Ok(())) => {
+                return tracing::info!("the member has recovered its lost entries, and votes again");
+            }
+            (None, Err(error)) => {
+                return tracing::warn!(path = %self.path().display(), %error, "cannot remove the file");
+            }
+            (Some(Recovery::Diverged), _) => RecoveryFailure::Diverged,
+            (Some(Recovery::InProgress), Ok(())) => {
+                return tracing::warn!(
+                    reason = LOST,
+                    advice = ADVICE,
+                    "the member does not vote until it has caught up"
+                );
+            }
+            (Some(_), Ok(())) => RecoveryFailure::NotResent,
+            (Some(_), Err(error)) => RecoveryFailure::NotRecorded(self.path(), Arc::new(error)),
+        };
+        state.recovery_failure.send_replace(Some(failure));
+    }
+
+    fn set(&self, exists: bool) -> io::Result<()> {
+        if !exists {
+            self.disk.remove(&self.path())?;
+        } else if !self.exists()? {
+            self.disk.create(&self.path())?.sync_data()?;
+        }
+        self.disk.sync_dir(&self.member_dir)
+    }
+}

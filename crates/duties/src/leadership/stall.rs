@@ -1,0 +1,71 @@
+//! Detects a disk that does not respond to the WAL.
+//!
+//! A blocked call cannot be cancelled, only watched: the log's thread notes when it begins to write and when it is
+//! done. A leader whose disk does not answer transfers its leadership (see `engine::Node`); this file is for operators
+//! and `/readyz`.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The time since which the log's thread waits for the disk. Times are since the member started.
+#[derive(Default)]
+pub struct WalWait {
+    /// In nanoseconds plus one; 0 while it does not wait.
+    since: AtomicU64,
+    /// True if this was logged.
+    is_reported: AtomicBool,
+}
+
+impl WalWait {
+    /// The log's thread begins to write.
+    pub fn begin(&self, now: Duration) {
+        let now = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX - 1);
+        self.since.store(now + 1, Ordering::Relaxed);
+    }
+
+    /// It is done.
+    pub fn end(&self, now: Duration) {
+        let waited = self.waits(now);
+        self.since.store(0, Ordering::Relaxed);
+        if self.is_reported.swap(false, Ordering::Relaxed) {
+            tracing::warn!(took = ?waited, "the disk of the write-ahead log answers again");
+        }
+    }
+
+    /// For how long it has waited.
+    pub fn waits(&self, now: Duration) -> Duration {
+        match self.since.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            since => now.saturating_sub(Duration::from_nanos(since - 1)),
+        }
+    }
+
+    /// Logs once that it has waited for longer than `limit`.
+    pub(super) fn report(&self, now: Duration, limit: Duration) {
+        let waited = self.waits(now);
+        if waited > limit && !self.is_reported.swap(true, Ordering::Relaxed) {
+            tracing::error!(waited = ?waited, "the disk of the write-ahead log does not answer");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_lasts_until_the_call_returns() {
+        let (stall, second) = (WalWait::default(), Duration::from_secs(1));
+        assert_eq!(stall.waits(5 * second), Duration::ZERO);
+        stall.begin(Duration::ZERO);
+        assert_eq!(stall.waits(5 * second), 5 * second, "also at the very start");
+        stall.end(6 * second);
+        assert_eq!(stall.waits(7 * second), Duration::ZERO);
+        stall.begin(7 * second);
+        assert_eq!(stall.waits(7 * second), Duration::ZERO);
+        stall.report(8 * second, 2 * second);
+        assert!(!stall.is_reported.load(Ordering::Relaxed));
+        stall.report(10 * second, 2 * second);
+        assert!(stall.is_reported.load(Ordering::Relaxed));
+    }
+}

@@ -1,0 +1,75 @@
+//! What a member does at each tick of its clock.
+
+use std::time::Duration;
+
+use clock::Clock;
+
+use super::fitness::Fitness;
+use super::preferred::PreferredLeaders;
+use crate::MembershipHost;
+
+/// The time after a start in which a member may shorten its first election timeout (etcd's number).
+const TICK_ADVANCE_WINDOW: Duration = Duration::from_secs(5);
+
+/// The ticks that are left of that timeout. A leader sends a heartbeat on a new connection within one.
+const REMAINING_TICKS: u64 = 3;
+
+/// The state of the thread that ticks. An idle member ticks as often as a busy one: every skipped heartbeat would shorten the
+/// pause that the cluster tolerates without an election.
+pub struct Ticker {
+    last: Duration,
+    may_advance: bool,
+    fitness: Fitness,
+    preferred: PreferredLeaders,
+}
+
+impl Ticker {
+    /// A ticker whose last tick was at `now`.
+    pub fn new(now: Duration) -> Ticker {
+        Ticker {
+            last: now,
+            may_advance: true,
+            fitness: Fitness::default(),
+            preferred: PreferredLeaders::default(),
+        }
+    }
+
+    /// The time until the next tick is due.
+    pub fn remaining(&self, host: &impl MembershipHost) -> Duration {
+        (self.last + host.settings().heartbeat).saturating_sub(host.now())
+    }
+
+    /// Gives a tick to Raft and to the leases, and checks this member's fitness to lead. Call [`engine::drive`] afterwards.
+    pub fn tick(&mut self, host: &(impl MembershipHost + engine::Host)) {
+        let (now, settings) = (Clock::now(host), host.settings());
+        let elapsed = now - std::mem::replace(&mut self.last, now);
+        engine::tick(host, elapsed > settings.heartbeat + settings.election_timeout);
+        self.may_advance = self.may_advance && settings.initial_election_tick_advance && !advance_clock(host);
+        host.leadership().wal_wait.report(now, settings.election_timeout);
+        self.fitness.tick(host);
+        self.preferred.tick(host);
+    }
+}
+
+/// Shortens the first election timeout. A member that starts hears a leader within a heartbeat or two of being connected; if
+/// there is none, it need not wait. Returns true if this was done, or is not necessary.
+fn advance_clock(host: &impl MembershipHost) -> bool {
+    if host.raft().leader() != 0 || host.raft().is_alone() || host.now() > TICK_ADVANCE_WINDOW {
+        return true;
+    }
+    let is_reached = |id: &&u64| **id != host.id() && host.connected_for(**id).is_some();
+    let reached = host.cluster().members.keys().filter(is_reached).count();
+    // At least two of them, as in etcd.
+    if reached < 2 {
+        return false;
+    }
+    let ticks = host.settings().election_ticks.saturating_sub(REMAINING_TICKS);
+    tracing::info!(
+        "local-member-id" = format!("{:x}", host.id()),
+        "forward-ticks" = ticks,
+        "active-remote-members" = reached,
+        "initialized peer connections; fast-forwarding election ticks"
+    );
+    host.engine().inbox().advance_clock(ticks);
+    true
+}

@@ -1,0 +1,147 @@
+//! Transfers of leadership, and errors of requests that a change of leader has delayed.
+
+use std::time::Duration;
+
+use engine::Error;
+use raft::{NodeId, PeerStatus};
+
+use crate::MembershipHost;
+
+/// The interval at which a leader that is about to stop checks whether there is another one.
+const HAND_OVER_POLL: Duration = Duration::from_millis(2);
+
+/// Asks Raft to transfer the leadership. Raft gives up after an election timeout.
+pub fn start_transfer(pipeline: &impl engine::Host, to: u64) {
+    engine::checkpoint_all_leases(pipeline);
+    pipeline.engine().inbox().transfer(NodeId(to));
+    engine::drive(pipeline);
+}
+
+/// The error of a request that was proposed at `since` and has no response in time.
+pub fn explain_timeout(host: &impl MembershipHost, since: Duration) -> Error {
+    let waited = host.now().saturating_sub(since);
+    let connected = |id: u64| host.connected_for(id).is_some_and(|time| time > waited);
+    let lost = match host.raft().leader() {
+        0 => false,
+        leader if leader == host.id() => {
+            let cluster = host.cluster();
+            let reached = 1 + cluster.members.keys().filter(|id| **id != leader && connected(**id)).count();
+            reached < cluster.members.len() / 2 + 1
+        }
+        leader => !connected(leader),
+    };
+    let elected = *host.leadership().elected.lock();
+    timeout_error(since, elected, host.settings().election_timeout, lost)
+}
+
+/// Transfers the leadership before this member stops, so that the others need not wait for an election timeout. It lasts one
+/// election timeout at most.
+pub async fn hand_over(host: &(impl MembershipHost + engine::Host)) {
+    if host.raft().is_alone() {
+        // This member will lead again, and continue with these lease times.
+        engine::checkpoint_all_leases(host);
+    } else if host.raft().is_leader() {
+        transfer_to_successor(host).await;
+    }
+}
+
+async fn transfer_to_successor(host: &impl MembershipHost) {
+    let Some(to) = successor(&host.raft_status().peers, |id| host.connected_for(id.0).is_some()) else {
+        return tracing::warn!("no connected voter can take over the leadership");
+    };
+    let began = host.now();
+    host.transfer_leader(to.0);
+    while host.raft().is_leader() || host.raft().leader() == 0 {
+        if host.now() - began > host.settings().election_timeout {
+            return tracing::warn!(
+                "local-member-id" = format!("{:x}", host.id()),
+                "transferee-member-id" = format!("{:x}", to.0),
+                "leadership transfer failed"
+            );
+        }
+        host.sleep(HAND_OVER_POLL).await;
+    }
+    tracing::info!(
+        "local-member-id" = format!("{:x}", host.id()),
+        "new-leader-member-id" = format!("{:x}", host.raft().leader()),
+        took = ?(host.now() - began),
+        "leadership transfer finished"
+    );
+}
+
+/// The connected voter with most of the log. Raft counts a member as active until an election timeout after its last message,
+/// so one that has just stopped would be chosen if that were all.
+fn successor(peers: &[PeerStatus], connected: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    let voters = peers.iter().filter(|peer| !peer.learner && connected(peer.id));
+    voters.max_by_key(|peer| (peer.active, peer.matched)).map(|peer| peer.id)
+}
+
+/// The reason why a request of `since` is late. `elected`: this member became leader soon after it, so it may have been
+/// lost with the leader before. `lost`: there is no connection to the leader or a quorum.
+fn timeout_error(
+    since: Duration,
+    elected: Option<Duration>,
+    election_timeout: Duration,
+    lost: bool,
+) -> Error {
+    let failed = elected.is_some_and(|elected| {
+        let before = elected.checked_sub(2 * election_timeout);
+        since < elected && before.is_none_or(|before| since > before)
+    });
+    match (failed, lost) {
+        (true, _) => Error::TimeoutLeaderFail,
+        (false, true) => Error::TimeoutConnectionLost,
+        (false, false) => Error::Timeout,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::{FlowKind, Index};
+
+    use super::*;
+
+    #[test]
+    fn the_successor_is_connected_and_has_most_of_the_log() {
+        let peer = |id, matched, active, learner| PeerStatus {
+            id: NodeId(id),
+            matched: Index(matched),
+            next: Index(matched + 1),
+            flow: FlowKind::Replicate,
+            window: 0,
+            window_bytes: 0,
+            active,
+            learner,
+        };
+        let peers = [
+            peer(2, 7, true, false),
+            peer(3, 8, true, false),
+            peer(4, 9, true, false),
+            peer(5, 9, true, true),
+        ];
+        assert_eq!(successor(&peers, |_| true), Some(NodeId(4)));
+        assert_eq!(successor(&peers, |id| id != NodeId(4)), Some(NodeId(3)), "it stopped a moment ago");
+        assert_eq!(successor(&peers, |_| false), None);
+        let silent = [peer(2, 7, true, false), peer(3, 9, false, false)];
+        assert_eq!(successor(&silent, |_| true), Some(NodeId(2)), "connected, but not answering");
+    }
+
+    #[test]
+    fn a_timeout_names_its_cause() {
+        let (timeout, elected) = (Duration::from_secs(1), Duration::from_secs(9));
+        let why = |before_election: u64, lost| {
+            let since = elected.checked_sub(Duration::from_millis(before_election)).expect("a time");
+            timeout_error(since, Some(elected), timeout, lost)
+        };
+        for lost in [false, true] {
+            assert_eq!(why(1, lost), Error::TimeoutLeaderFail);
+            assert_eq!(why(1_999, lost), Error::TimeoutLeaderFail, "the leader before may have had it");
+        }
+        // The election was long before the request, or after it.
+        for before in [0, 2_001] {
+            assert_eq!(why(before, true), Error::TimeoutConnectionLost);
+            assert_eq!(why(before, false), Error::Timeout);
+        }
+        assert_eq!(timeout_error(elected, None, timeout, false), Error::Timeout);
+    }
+}

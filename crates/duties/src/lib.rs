@@ -1,0 +1,42 @@
+//! The duties of a member: all its work besides serving clients and running Raft.
+//!
+//! Each duty is code over a small trait that provides its time and I/O. `server` implements the traits with threads, sockets
+//! and files, and `sim` with simulated ones, so the simulator runs the code that ships.
+//!
+//! | Module | Duty | Needs |
+//! |---|---|---|
+//! | [`startup`] | Restores Raft from the WAL and the store | no I/O |
+//! | [`membership`] | Adds, removes and promotes members, and maintains the cluster version | [`MembershipHost`] |
+//! | [`leadership`] | Ticks, transfers the leadership, and keeps an unfit member from leading or voting | [`MembershipHost`] |
+//! | [`compaction`] | Compacts on schedule, removes compacted rows, and clears the alarm `NOSPACE` | [`CompactionHost`] |
+//! | [`snapshots`] | Sends and receives snapshots for lagging members | [`engine::Host`] |
+//! | [`corruption`] | Compares the data of all members, and raises the alarm `CORRUPT` | [`CorruptionHost`] |
+//! | [`repair`] | Replaces a damaged member | [`RepairHost`] |
+//! | [`calls`] | Encodes the HTTP requests that the duties of different members exchange | [`Transport`] |
+//!
+//! [`run`] starts them in order. Scheduled backups are in the crate `backup`, and the rules for admissions in `joining`.
+//!
+//! A run of the simulator must be repeatable, so every `select!` here is `biased`.
+
+pub mod calls;
+pub mod compaction;
+pub mod corruption;
+pub mod leadership;
+mod lifecycle;
+mod local;
+pub mod membership;
+mod phases;
+pub mod repair;
+mod settings;
+pub mod snapshots;
+pub mod startup;
+
+pub use calls::{Signing, Transport};
+pub use compaction::CompactionHost;
+pub use corruption::CorruptionHost;
+pub use lifecycle::{DutyFailure, Hooks, resume, run};
+pub use local::{LocalMember, Measurement, ProposalError, sleep_until_aligned_tick};
+pub use membership::MembershipHost;
+pub use phases::{Latch, Phases};
+pub use repair::RepairHost;
+pub use settings::{AutoCompaction, DutySettings, request_timeout};

@@ -1,0 +1,113 @@
+//! What every duty needs of the member that it runs on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::etcdserverpb::AlarmRequest;
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::raft_request::Command;
+use apply::{Cluster, Rejection};
+use clock::Clock;
+use engine::{Engine, Error, RaftStatus};
+use mvcc::Store;
+use raft::Term;
+
+use crate::membership::ChangeError;
+use crate::{DutySettings, Phases};
+
+/// The member that a duty runs on: its clock, its applied state and its access to the log.
+pub trait LocalMember: Clock {
+    /// The pipeline.
+    fn engine(&self) -> &Engine;
+
+    /// The settings.
+    fn settings(&self) -> &DutySettings;
+
+    /// The phases that the member has reached.
+    fn phases(&self) -> &Phases;
+
+    /// The wall clock, in seconds since 1970.
+    fn unix_time(&self) -> i64;
+
+    /// Proposes a command without a user, and waits until it is applied here. With `only_in`, it enters the log only in
+    /// that term, and otherwise times out.
+    fn commit(
+        &self,
+        command: impl Command,
+        only_in: Option<Term>,
+    ) -> impl Future<Output = Result<(), ProposalError>>;
+
+    /// Waits until all entries that were committed at the time of the call are applied here.
+    fn linearize(&self) -> impl Future<Output = Result<(), Error>>;
+
+    /// Updates the metrics.
+    fn measure(&self, measurement: Measurement<'_>);
+
+    /// The member ID.
+    fn id(&self) -> u64 {
+        self.engine().id()
+    }
+
+    /// Raft's term, leader and indexes.
+    fn raft(&self) -> &RaftStatus {
+        self.engine().status()
+    }
+
+    /// The members and versions of the cluster, as applied.
+    fn cluster(&self) -> Arc<Cluster> {
+        self.engine().shared().cluster.get()
+    }
+
+    /// The keys and values.
+    fn store(&self) -> &Store {
+        &self.engine().shared().store
+    }
+}
+
+/// The reason why a proposal had no effect, or may have had none.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProposalError {
+    /// It was not applied here in time.
+    #[error("{0}")]
+    Failed(#[from] Error),
+    /// It was applied, and every member rejected it.
+    #[error("{0}")]
+    Rejected(Rejection),
+}
+
+/// An event that the metrics count or time.
+#[derive(Clone, Copy, Debug)]
+pub enum Measurement<'a> {
+    /// A learner was promoted.
+    LearnerPromoted,
+    /// The promotion of a learner failed.
+    PromotionFailed(&'a ChangeError),
+    /// A step of a compaction took this time and removed this number of rows.
+    CompactionStep(Duration, usize),
+    /// A compaction is complete after this time.
+    CompactionFinished(Duration),
+    /// The member has cleared its alarm `NOSPACE`.
+    NospaceCleared,
+}
+
+/// Sleeps until the clock shows a multiple of `interval`, so that periodic tasks wake an idle member together.
+pub async fn sleep_until_aligned_tick(clock: &impl Clock, interval: Duration) {
+    let interval = interval.as_nanos().max(1);
+    let remaining = interval - clock.now().as_nanos() % interval;
+    clock.sleep(Duration::from_nanos(u64::try_from(remaining).unwrap_or(u64::MAX))).await;
+}
+
+/// The members for which an alarm of this type is raised.
+pub(crate) fn alarmed_members(member: &impl LocalMember, alarm: impl Into<i32>) -> Vec<u64> {
+    member.engine().shared().alarms.get().get(alarm.into()).map(|alarm| alarm.member_id).collect()
+}
+
+/// Raises or clears an alarm for the member `member_id`.
+pub(crate) async fn set_alarm(
+    member: &impl LocalMember,
+    alarm: impl Into<i32>,
+    member_id: u64,
+    action: AlarmAction,
+) -> Result<(), ProposalError> {
+    member.commit(AlarmRequest { member_id, action: action.into(), alarm: alarm.into() }, None).await
+}

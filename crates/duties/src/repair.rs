@@ -1,0 +1,406 @@
+//! `--auto-repair`: a member whose data are damaged returns without them, and gets those of the others.
+//!
+//! The leader decides through the log; the rules are in [`joining`]. This module has the damaged member's side.
+//!
+//! | step | `repair.json` | after a crash |
+//! |---|---|---|
+//! | the member finds damage, or that a majority has other data | `leaving` | the next start asks |
+//! | it asks the leader, and runs on meanwhile if it can | | the next start asks |
+//! | the leader removes it and adds a learner; the process restarts | | the log has its place |
+//! | its data are renamed | `joining` | the next start renames the rest |
+//! | it gets a snapshot, and compares its data with the others' before it serves clients | | the next start compares |
+//! | the leader promotes it if it was a voter | `done` | the log has its role |
+//!
+//! A member never leaves on its own. Until the repair is granted its data stay in place, and it serves and votes as it would
+//! without the flag. If the damage stops it, the process restarts, asks for some seconds, and tries to start again.
+//!
+//! The alarm `CORRUPT` stops the writes of all clients, so the leader raises none for a member whose repair is under way
+//! ([`is_expected`]).
+//!
+//! | module | what |
+//! |---|---|
+//! | this one | a member that runs |
+//! | `rejoin` | the process before its member runs, and after it has failed |
+//! | `leader` | the leader's side |
+//! | `record` | the contents of `repair.json` |
+
+pub(crate) mod leader;
+pub mod record;
+pub mod rejoin;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use api::etcdserverpb::AlarmType;
+use api::etcdserverpb::alarm_request::AlarmAction;
+use backend::Backend;
+use joining::{ALARM_AFTER, Condition, Known, RepairError};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::record::{LastRepair, Obstacle, RepairRecord, Stage};
+use self::rejoin::{log_refusal, log_waiting, record_damage};
+use crate::calls::repair::{report_suspicion, request_vote};
+use crate::calls::{PeerNetwork, first_state};
+use crate::local::set_alarm;
+use crate::membership::is_learner;
+use crate::{CorruptionHost, MembershipHost, ProposalError, corruption};
+
+/// How long the leader waits for the repair of a member with other data before it raises `CORRUPT`.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How often a member checks for damage, and whether the other members have changed.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The delay before a request to the leader is repeated.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The files of a repair. The calls block.
+pub trait RepairFiles {
+    /// Reads the record.
+    fn read_record(&self) -> RepairRecord;
+
+    /// Changes the record, durably.
+    fn update_record(&self, change: impl FnOnce(&mut RepairRecord)) -> io::Result<()>;
+
+    /// Calls [`record::check_room`] with the sizes of the store and of the free space, if these are known.
+    fn check_room(&self) -> Result<(), Obstacle>;
+
+    /// Whether the data directory has a member's WAL.
+    fn has_data(&self) -> bool;
+
+    /// Whether some of the data have been set aside for this repair, so that the member must not start with the rest.
+    fn has_begun_to_set_aside(&self, repair: &LastRepair) -> bool;
+
+    /// Moves the damaged data out of the way. After a crash, the next call does the rest.
+    fn set_aside(&self, repair: &LastRepair) -> io::Result<()>;
+}
+
+/// What repairs need of a running member.
+pub trait RepairHost: MembershipHost + CorruptionHost {
+    /// The files of its repair.
+    type Files: RepairFiles;
+
+    /// What this member knows of damage.
+    fn repairs(&self) -> &Repairs;
+
+    /// The files, for calls that may block the caller.
+    fn files(&self) -> &Self::Files;
+
+    /// Runs `work` on a thread that may block.
+    fn with_files<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self::Files, &Repairs) -> T + Send + 'static,
+    ) -> impl Future<Output = io::Result<T>>;
+
+    /// Whether one of the peers is an etcd member.
+    fn has_etcd_peer(&self) -> bool;
+}
+
+/// What a running member knows of damage, its own and that of others.
+#[derive(Default)]
+pub struct Repairs {
+    /// A copy of `repair.json`.
+    record: Mutex<RepairRecord>,
+    /// True if the record has a newer member list than this member's data.
+    is_record_newer: AtomicBool,
+    damage: OnceLock<String>,
+    /// The random number of this process.
+    process: u64,
+    /// When the repair of this member counts as blocked, unless it is granted before.
+    blocked_at: OnceLock<Duration>,
+    /// The comparison before a snapshot has found a difference, for which no alarm may be raised yet.
+    pub(crate) has_found_difference: AtomicBool,
+    /// The leader suspects this member.
+    suspected: Notify,
+    /// On the leader: since when members are suspected.
+    suspects: Mutex<BTreeMap<u64, Duration>>,
+}
+
+impl Repairs {
+    /// The state of a process with this random number.
+    pub fn new(process: u64) -> Repairs {
+        Repairs { process, ..Repairs::default() }
+    }
+
+    /// The damage that was noted, or that reads of `backend` have found.
+    pub fn damage(&self, backend: &Backend) -> Option<String> {
+        self.damage.get().cloned().or_else(|| backend.damage())
+    }
+
+    /// Notes that this member's data are damaged. With `--auto-repair` it then requests its repair.
+    pub fn note_damage(&self, damage: String) {
+        // The first one is the cause of the others.
+        let _ = self.damage.set(damage);
+    }
+
+    /// The last repair, if there was one.
+    pub fn last(&self) -> Option<LastRepair> {
+        self.record.lock().last.clone()
+    }
+}
+
+/// True if this member has requested its repair, so that its removal is expected.
+pub fn is_requested(host: &impl RepairHost) -> bool {
+    host.settings().auto_repair && host.repairs().record.lock().in_stage(Stage::Leaving).is_some()
+}
+
+pub(crate) fn condition(host: &impl RepairHost) -> Condition {
+    Condition { process: host.repairs().process, is_damaged: host.damage().is_some() }
+}
+
+/// The leader suspects this member, which then compares its data with the others'. Returns true if it can be repaired.
+pub(crate) fn suspect(host: &impl RepairHost) -> bool {
+    host.repairs().suspected.notify_one();
+    host.settings().auto_repair && host.repairs().blocked_at.get().is_none_or(|at| host.now() < *at)
+}
+
+// ---- the damaged member, while it runs
+
+/// Reads the record of an earlier process. Returns true if this member has returned without its data, and has not compared its
+/// new data with the others' yet.
+pub(crate) fn resume(host: &impl RepairHost) -> bool {
+    let settings = host.settings();
+    let mut record = host.files().read_record();
+    // The operator has made a new cluster of this directory, or has replaced its data.
+    let is_void = settings.force_new_cluster
+        || record.in_stage(Stage::Leaving).is_some()
+            && (record.cluster, record.member) != (host.engine().cluster_id(), host.id());
+    if is_void && record.last.take_if(|last| last.stage != Stage::Done).is_some() {
+        log_failure(host.files().update_record(|record| record.last = None).map_err(Obstacle::from));
+    }
+    if let Some(last) = record.in_stage(Stage::Leaving).filter(|_| settings.auto_repair) {
+        host.repairs().note_damage(last.damage.clone());
+    }
+    let joins = record.in_stage(Stage::Joining).is_some();
+    *host.repairs().record.lock() = record;
+    joins
+}
+
+/// Waits until a member that has returned has the data of the others, before these are compared. Ends the alarm `CORRUPT` of
+/// its former id.
+pub(crate) async fn catch_up(host: &impl RepairHost) {
+    let last = host.repairs().record.lock().in_stage(Stage::Joining).cloned();
+    let Some(LastRepair { former, .. }) = last else { return };
+    host.leadership().wait_for_leader().await;
+    let clear = || set_alarm(host, AlarmType::Corrupt, former, AlarmAction::Deactivate);
+    // The response comes once this member has applied it.
+    while matches!(clear().await, Err(ProposalError::Failed(_))) || host.linearize().await.is_err() {
+        host.sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Completes an earlier repair, and then waits for damage. Returns it once the cluster has removed this member for it. Never
+/// returns without `--auto-repair`.
+pub(crate) async fn monitor(host: &impl RepairHost) -> String {
+    finish(host).await;
+    if !host.settings().auto_repair {
+        // The flag may be set only after damage that keeps the member from starting.
+        host.phases().published.wait().await;
+        loop {
+            record_members(host).await;
+            crate::sleep_until_aligned_tick(host, INTERVAL).await;
+        }
+    }
+    let damage = wait_for_damage(host).await;
+    request_until_removed(host, &damage).await;
+    damage
+}
+
+async fn wait_for_damage(host: &impl RepairHost) -> String {
+    // The last comparison because of an alarm, which may last long. A comparison reads all data.
+    let mut compared: Option<Duration> = None;
+    let mut is_suspected = false;
+    loop {
+        let is_ready = host.phases().published.is_set();
+        if is_ready || host.repairs().record.lock().member != host.id() {
+            record_members(host).await;
+        }
+        let is_due = compared.is_none_or(|at| host.now() - at > REPAIR_TIMEOUT)
+            && corruption::raised(host).contains(&host.id());
+        if is_ready && (is_suspected || is_due) && host.damage().is_none() {
+            compared = is_due.then(|| host.now()).or(compared);
+            if corruption::differs_from_majority(host).await {
+                host.repairs()
+                    .note_damage("its data differ from those of a majority of the members".to_owned());
+            }
+        }
+        if host.raft().leader() == 0 && first_state::is_outvoted(host).await {
+            host.repairs()
+                .note_damage("a majority of the members was restored from another state".to_owned());
+        }
+        if let Some(damage) = host.damage() {
+            return damage;
+        }
+        is_suspected = tokio::select! {
+            biased;
+            () = host.repairs().suspected.notified() => true,
+            () = host.phases().published.wait(), if !is_ready => false,
+            () = crate::sleep_until_aligned_tick(host, INTERVAL) => false,
+        };
+    }
+}
+
+/// Asks the leader for the repair until the cluster has removed this member.
+async fn request_until_removed(host: &impl RepairHost, damage: &str) {
+    let mut logged = String::new();
+    let (mut may_hand_over, mut backoff) = (host.now(), RETRY);
+    loop {
+        // With backoff, because `--preferred-leaders` may bring the leadership back again and again.
+        if may_hand_over <= host.now() && leader::hand_over(host).await {
+            may_hand_over = host.now() + backoff;
+            backoff = (2 * backoff).min(REPAIR_TIMEOUT);
+        }
+        record_members(host).await;
+        let (text, now) = (damage.to_owned(), host.unix_time());
+        let (is_forced, has_secret) = (host.settings().force_new_cluster, host.settings().secret.is_set());
+        let recorded = change_files(host, move |files, _| match is_forced {
+            true => Err(Obstacle::ForcedNewCluster),
+            false => record_damage(files, has_secret, now, &text).and_then(|()| files.check_room()),
+        });
+        let obstacle = recorded.await.err();
+        let grace = if obstacle.is_some() { Duration::ZERO } else { ALARM_AFTER };
+        host.repairs().blocked_at.get_or_init(|| host.now() + grace);
+        let cluster = host.cluster();
+        let urls: Vec<String> = cluster.members.values().flat_map(|one| one.peer_urls.clone()).collect();
+        let mut request = host.repairs().record.lock().request(host.repairs().process, obstacle.as_ref());
+        request.member = host.id();
+        let reason =
+            match joining::request_repair(host.engine().cluster_id(), &urls, &request, &PeerNetwork(host))
+                .await
+            {
+                // The next process asks again, and sets the data aside or exits.
+                Ok(_) | Err(RepairError::Removed(_)) => return,
+                Err(RepairError::Blocked(reason)) => request.obstacle.clone().unwrap_or(reason),
+                Err(RepairError::NotLeader) => logged.clone(),
+            };
+        if reason != logged {
+            match obstacle {
+                Some(_) => log_refusal(damage, &reason),
+                None => log_waiting(&reason),
+            }
+            logged = reason;
+        }
+        host.sleep(if request.obstacle.is_some() { INTERVAL } else { RETRY }).await;
+    }
+}
+
+/// Keeps in the record how a damaged member finds the others.
+pub(crate) async fn record_members(host: &impl RepairHost) {
+    let cluster = host.cluster();
+    let Some(own) = cluster.members.get(&host.id()) else { return };
+    let before = host.repairs().record.lock().clone();
+    if cluster.members.len() == 1 && before.member == 0 && !host.settings().auto_repair {
+        return;
+    }
+    let returning = cluster.unfinished_repair().filter(|(_, repair)| !repair.is_learner);
+    let record = RepairRecord {
+        voters: cluster.voters().len() + usize::from(returning.is_some()),
+        closed: host.engine().shared().auth.is_enabled() && !host.settings().secret.is_set(),
+        last: before.last.clone(),
+        ..RepairRecord::of(host.engine().cluster_id(), own, cluster.members.values())
+    };
+    if record != before {
+        store(host, move |stored, repairs| {
+            if !repairs.is_record_newer.load(Ordering::Acquire) {
+                *stored = RepairRecord { last: stored.last.take(), ..record };
+            }
+        })
+        .await;
+    }
+}
+
+/// Keeps in the record the members of the cluster that has gone on without this member. It blocks for a sync.
+pub fn record_newer_members(host: &impl RepairHost, known: &Known) {
+    let Some(own) = known.members.iter().find(|own| own.id == host.id()) else { return };
+    host.repairs().is_record_newer.store(true, Ordering::Release);
+    let record = RepairRecord::of(known.cluster_id, own, &known.members);
+    let replace = |stored: &mut RepairRecord| *stored = RepairRecord { last: stored.last.take(), ..record };
+    log_failure(host.files().update_record(replace).map_err(Obstacle::from));
+}
+
+async fn store(host: &impl RepairHost, change: impl FnOnce(&mut RepairRecord, &Repairs) + Send + 'static) {
+    log_failure(
+        change_files(host, |files, repairs| Ok(files.update_record(|record| change(record, repairs))?)).await,
+    );
+}
+
+fn log_failure(written: Result<(), Obstacle>) {
+    if let Err(error) = written {
+        tracing::warn!(%error, "cannot write repair.json, by which a damaged member finds the others");
+    }
+}
+
+/// Changes `repair.json` on a thread that may block, and then reads it again.
+async fn change_files<H: RepairHost>(
+    host: &H,
+    change: impl FnOnce(&H::Files, &Repairs) -> Result<(), Obstacle> + Send + 'static,
+) -> Result<(), Obstacle> {
+    let work = move |files: &H::Files, repairs: &Repairs| {
+        let changed = change(files, repairs);
+        let record = files.read_record();
+        *repairs.record.lock() = record;
+        changed
+    };
+    host.with_files(work).await?
+}
+
+/// Waits until a member that has returned has its former role, and records the end of its repair.
+async fn finish(host: &impl RepairHost) {
+    let record = host.repairs().record.lock().clone();
+    let Some(last) = record.in_stage(Stage::Joining).cloned() else { return };
+    host.phases().published.wait().await;
+    let mut logged = String::new();
+    // A leader of an earlier release promotes it only on request.
+    while is_learner(&host.cluster(), host.id()) && record.is_owed_vote(host.cluster().voters().len()) {
+        host.sleep(RETRY).await;
+        let (cluster, limit) = (host.cluster(), host.settings().request_timeout());
+        let leader =
+            cluster.members.get(&host.raft().leader()).filter(|_| is_learner(&host.cluster(), host.id()));
+        let Some(leader) = leader else { continue };
+        for url in &leader.peer_urls {
+            if let Err(error) = request_vote(host, (leader.id, url), host.id(), limit).await
+                && error.to_string() != logged
+            {
+                tracing::info!(%error, "the repaired member has no vote yet");
+                logged = error.to_string();
+            }
+        }
+    }
+    let done = LastRepair { stage: Stage::Done, ..last.clone() };
+    store(host, |record, _| record.last = Some(done)).await;
+    tracing::info!(
+        "local-member-id" = format!("{:x}", host.id()),
+        "former-member-id" = format!("{:x}", last.former),
+        damage = last.damage,
+        "the member has repaired itself: it has the data of the others, and {}",
+        if is_learner(&host.cluster(), host.id()) { "is a learner" } else { "its vote" }
+    );
+}
+
+// ---- the leader
+
+/// True if the repair of a member with other data is under way, so that it needs no alarm `CORRUPT` for now.
+pub(crate) async fn is_expected(host: &impl RepairHost, id: u64) -> bool {
+    let cluster = host.cluster();
+    let Some(damaged) = cluster.members.get(&id).filter(|_| host.settings().auto_repair) else {
+        return cluster.repairs.contains_key(&id);
+    };
+    let since = *host.repairs().suspects.lock().entry(id).or_insert(host.now());
+    if host.now() - since > REPAIR_TIMEOUT {
+        return false;
+    }
+    if id == host.id() {
+        return suspect(host);
+    }
+    for url in &damaged.peer_urls {
+        if let Some(repairs) = report_suspicion(host, url, id, host.settings().request_timeout()).await {
+            return repairs;
+        }
+    }
+    // It may have stopped for its repair.
+    true
+}

@@ -1,0 +1,205 @@
+//! A repair while no member runs in this process: before the start, and after a failure.
+
+use std::io;
+use std::time::Duration;
+
+use clock::Clock;
+use futures_util::future::join_all;
+use joining::{Grant, Network as _, Probe, RepairError, RepairRequest};
+
+use super::RepairFiles;
+use super::record::{FILE, LastRepair, Obstacle, RepairRecord, Stage};
+use crate::calls::PeerNetwork;
+use crate::calls::repair::request_of_earlier_release;
+use crate::{DutySettings, Transport};
+
+/// How long a damaged member requests its repair before it tries to start with its data, which a quorum may need.
+const REQUEST_FOR: Duration = Duration::from_secs(5);
+
+/// The reason why a process that has found damage exits instead of restarting for a repair.
+#[derive(Debug)]
+pub enum NotRepaired {
+    /// The flags allow no repair.
+    Disabled,
+    /// The leader should learn of this obstacle.
+    Blocked(Obstacle),
+}
+
+/// The reason why a damaged machine cannot rejoin its cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum RejoinError {
+    /// The member was removed for good, as the leader's text explains.
+    #[error("{0}")]
+    Removed(String),
+    /// The record has no repair any more.
+    #[error("{FILE} is gone")]
+    NoRecord,
+    /// The damaged files cannot be renamed.
+    #[error("cannot set the damaged data aside: {0}")]
+    SetAside(io::Error),
+    /// The record cannot be written.
+    #[error("cannot write {FILE}: {0}")]
+    Record(io::Error),
+}
+
+/// Records at the time `now` that the member is damaged, so that the next start of the process requests the repair. If it
+/// fails, call [`report_refusal`].
+pub fn begin(
+    files: &impl RepairFiles,
+    settings: &DutySettings,
+    now: i64,
+    damage: &str,
+) -> Result<(), NotRepaired> {
+    if !settings.auto_repair || settings.force_new_cluster {
+        return Err(NotRepaired::Disabled);
+    }
+    record_damage(files, settings.secret.is_set(), now, damage).map_err(|obstacle| {
+        log_refusal(damage, &obstacle.to_string());
+        NotRepaired::Blocked(obstacle)
+    })
+}
+
+/// A replacement for a record that is lost or was never written, from the member list of a peer at one of `urls`. This member is the
+/// one with its peer URLs, or else with its name. The leader checks later that this process listens there.
+pub async fn find_record(
+    peers: &(impl Transport + Clock),
+    settings: &DutySettings,
+    urls: &[String],
+) -> Option<RepairRecord> {
+    let network = PeerNetwork(peers);
+    let mut probes = Vec::new();
+    for url in urls {
+        if !settings.peer_urls.contains(url) {
+            probes.push(network.probe(url));
+        }
+    }
+    let probes = join_all(probes).await;
+    probes.into_iter().find_map(|probe| {
+        let Probe::Member(known) = probe else { return None };
+        let started = || known.members.iter().filter(|member| !member.client_urls.is_empty());
+        let own = started().find(|own| own.peer_urls.iter().any(|url| settings.peer_urls.contains(url)));
+        let own = own.or_else(|| started().find(|own| own.name == settings.name))?;
+        Some(RepairRecord::of(known.cluster_id, own, &known.members))
+    })
+}
+
+/// Asks the leader to raise the alarm for a blocked repair. The process exits whatever the response is.
+pub async fn report_refusal(
+    files: &impl RepairFiles,
+    peers: &(impl Transport + Clock),
+    refusal: NotRepaired,
+) {
+    let NotRepaired::Blocked(obstacle) = refusal else { return };
+    let record = files.read_record();
+    let request = record.request(0, Some(&obstacle));
+    let _ = joining::request_repair(record.cluster, &record.others, &request, &PeerNetwork(peers)).await;
+}
+
+/// Writes the beginning of a repair to the record, unless it is there.
+pub(super) fn record_damage(
+    files: &impl RepairFiles,
+    has_secret: bool,
+    now: i64,
+    damage: &str,
+) -> Result<(), Obstacle> {
+    let record = files.read_record();
+    if record.in_stage(Stage::Leaving).is_some() {
+        return Ok(());
+    }
+    record.check(now, has_secret)?;
+    files.check_room()?;
+    let former = record.member;
+    let last = LastRepair {
+        since: now,
+        damage: damage.to_owned(),
+        former,
+        stage: Stage::Leaving,
+        gets_vote: Some(false),
+    };
+    files.update_record(|record| record.last = Some(last))?;
+    tracing::warn!(
+        "local-member-id" = format!("{former:x}"),
+        damage,
+        "the member repairs itself: it asks the leader to replace it with a member without the damaged data"
+    );
+    Ok(())
+}
+
+/// Logs why a damaged member is not repaired.
+pub fn log_refusal(damage: &str, reason: &str) {
+    tracing::error!(damage, reason, "the member is damaged, and does not repair itself");
+}
+
+pub(super) fn log_waiting(reason: &str) {
+    tracing::warn!(reason, "waiting until the cluster takes this member back");
+}
+
+/// True if a start has to begin with [`rejoin`].
+pub fn is_repairing(files: &impl RepairFiles, settings: &DutySettings) -> bool {
+    let last = files.read_record().last.filter(|_| !settings.force_new_cluster);
+    last.is_some_and(|last| match last.stage {
+        Stage::Leaving => settings.auto_repair || files.has_begun_to_set_aside(&last),
+        Stage::Joining => !files.has_data(),
+        Stage::Done => false,
+    })
+}
+
+/// Requests the repair, and sets the damaged data aside once it is granted. Meanwhile the caller must respond at the member's
+/// peer URLs with the condition of `process`, a random number.
+///
+/// Returns none if the repair is blocked and the data are in place: the member then starts with them, and repeats its request.
+pub async fn rejoin(
+    files: &impl RepairFiles,
+    peers: &(impl Transport + Clock),
+    name: &str,
+    process: u64,
+) -> Result<Option<Grant>, RejoinError> {
+    let record = files.read_record();
+    let last = record.last.clone().ok_or(RejoinError::NoRecord)?;
+    let has_data = files.has_data() && !files.has_begun_to_set_aside(&last);
+    let (began, mut logged) = (peers.now(), String::new());
+    let grant = loop {
+        let request = record.request(process, files.check_room().err().as_ref());
+        match request_of_any_release(peers, &record, &request, name, last.gets_vote).await {
+            Ok(grant) => break grant,
+            Err(RepairError::Removed(reason)) => return Err(RejoinError::Removed(reason)),
+            Err(RepairError::Blocked(reason)) if reason != logged => {
+                log_waiting(&reason);
+                logged = reason;
+            }
+            Err(_) => {}
+        }
+        if has_data && peers.now() - began > REQUEST_FOR {
+            return Ok(None);
+        }
+        PeerNetwork(peers).pause().await;
+    };
+    if last.stage == Stage::Leaving {
+        files.set_aside(&last).map_err(RejoinError::SetAside)?;
+    }
+    let joining = LastRepair { stage: Stage::Joining, gets_vote: grant.gets_vote, ..last };
+    let recorded =
+        files.update_record(|record| (record.member, record.last) = (grant.successor.id, Some(joining)));
+    recorded.map_err(RejoinError::Record)?;
+    Ok(Some(grant))
+}
+
+/// Requests the repair once. `gets_vote` counts if the log has no role for the successor, unless the leader runs an earlier
+/// release, which keeps no record of repairs in the log.
+async fn request_of_any_release(
+    peers: &(impl Transport + Clock),
+    record: &RepairRecord,
+    request: &RepairRequest,
+    name: &str,
+    gets_vote: Option<bool>,
+) -> Result<Grant, RepairError> {
+    match joining::request_repair(record.cluster, &record.others, request, &PeerNetwork(peers)).await {
+        Ok(grant) => Ok(Grant { gets_vote: grant.gets_vote.or(gets_vote), ..grant }),
+        Err(RepairError::Blocked(reason)) if request.obstacle.is_none() => {
+            let earlier =
+                request_of_earlier_release(peers, (record.cluster, &record.others), request, name).await;
+            earlier.unwrap_or(Err(RepairError::Blocked(reason)))
+        }
+        Err(error) => Err(error),
+    }
+}

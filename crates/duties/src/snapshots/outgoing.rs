@@ -1,0 +1,203 @@
+//! The snapshots that are being sent to other members: one at a time for each of them.
+//!
+//! ```text
+//! raft asks for one ── Taking ──▶ Taken ── raft sends its message ──▶ Sending ──▶ end
+//!                                                                        │
+//!                                                                  raft gets the result
+//! ```
+//!
+//! During a transfer raft may ask for another snapshot: the receiver has this one, and the log no longer continues from
+//! it. That request is ignored. Raft gets the result of the present transfer, and asks again if necessary.
+//!
+//! Each attempt reads the whole state, which clients notice. So a member that cannot take one, since its disk is full
+//! perhaps, is not sent the next one at once: after two failures in a row, the leader waits for as long as the last
+//! attempt took.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft::{Index, NodeId};
+
+/// The members that are sent a snapshot at the same time. Raft asks again for the others.
+const MAX_TRANSFERS: usize = 4;
+
+/// The time that a snapshot is kept for raft, which sends it at once if it still needs it.
+const KEEP_UNSENT: Duration = Duration::from_secs(10);
+
+/// The snapshots for other members. `State` is a view of the store, which costs disk space until it is dropped.
+pub(crate) struct Outgoing<State> {
+    attempts: BTreeMap<NodeId, Attempt<State>>,
+    /// The members whose last attempt failed, and when they may have the next one.
+    failed: BTreeMap<NodeId, Duration>,
+}
+
+struct Attempt<State> {
+    began: Duration,
+    stage: Stage<State>,
+}
+
+enum Stage<State> {
+    Taking,
+    /// Not sent yet.
+    Taken {
+        index: Index,
+        state: State,
+        since: Duration,
+    },
+    Sending,
+}
+
+/// The result of a request for a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestOutcome {
+    /// The caller must take it.
+    Begin,
+    /// One is being taken or sent. Raft gets the result.
+    InProgress,
+    /// Too many are being sent.
+    TooMany,
+    /// The member could not take the last ones.
+    Backoff,
+}
+
+impl<State> Default for Outgoing<State> {
+    fn default() -> Self {
+        Outgoing { attempts: BTreeMap::new(), failed: BTreeMap::new() }
+    }
+}
+
+impl<State> Outgoing<State> {
+    /// Takes raft's request for a snapshot for `to`.
+    pub(crate) fn request(&mut self, to: NodeId, now: Duration) -> RequestOutcome {
+        match self.attempts.get(&to).map(|attempt| &attempt.stage) {
+            Some(Stage::Taking | Stage::Sending) => return RequestOutcome::InProgress,
+            // Raft has not sent it, or it would not ask again.
+            Some(Stage::Taken { .. }) => {}
+            None if self.failed.get(&to).is_some_and(|next| now < *next) => return RequestOutcome::Backoff,
+            None if self.attempts.len() >= MAX_TRANSFERS => return RequestOutcome::TooMany,
+            None => {}
+        }
+        self.attempts.insert(to, Attempt { began: now, stage: Stage::Taking });
+        RequestOutcome::Begin
+    }
+
+    /// Keeps the snapshot at `index` until raft sends its message.
+    pub(crate) fn taken(&mut self, to: NodeId, index: Index, state: State, now: Duration) {
+        if let Some(attempt) = self.attempts.get_mut(&to) {
+            attempt.stage = Stage::Taken { index, state, since: now };
+        }
+    }
+
+    /// Ends an attempt.
+    pub(crate) fn ended(&mut self, to: NodeId, arrived: bool, now: Duration) {
+        let Some(Attempt { began, .. }) = self.attempts.remove(&to) else { return };
+        let failed_before = self.failed.remove(&to).is_some();
+        if !arrived {
+            // After one failure the member may have been started again.
+            let backoff = if failed_before { now.saturating_sub(began) } else { Duration::ZERO };
+            self.failed.insert(to, now + backoff);
+        }
+    }
+
+    /// The state for raft's message with the snapshot at `index`; none if there is no such snapshot.
+    pub(crate) fn send(&mut self, to: NodeId, index: Index) -> Option<State> {
+        let attempt = self.attempts.get_mut(&to)?;
+        match std::mem::replace(&mut attempt.stage, Stage::Sending) {
+            Stage::Taken { index: taken, state, .. } if taken == index => Some(state),
+            // It is older than what raft wants.
+            Stage::Taken { .. } => {
+                self.attempts.remove(&to);
+                None
+            }
+            other => {
+                attempt.stage = other;
+                None
+            }
+        }
+    }
+
+    /// Drops snapshots that raft has not sent in time: the receivers have caught up by the log, or another member
+    /// leads.
+    pub(crate) fn remove_stale(&mut self, now: Duration) {
+        self.attempts.retain(|_, attempt| match attempt.stage {
+            Stage::Taken { since, .. } => now.saturating_sub(since) <= KEEP_UNSENT,
+            Stage::Taking | Stage::Sending => true,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+
+    #[test]
+    fn a_member_gets_one_snapshot_at_a_time() {
+        let (mut outgoing, now) = (Outgoing::default(), Duration::ZERO);
+        assert_eq!(outgoing.request(A, now), RequestOutcome::Begin);
+        assert_eq!(outgoing.request(A, now), RequestOutcome::InProgress, "one is being taken");
+        outgoing.taken(A, Index(7), "a", now);
+        assert_eq!(outgoing.send(A, Index(7)), Some("a"));
+        assert_eq!(outgoing.request(A, now), RequestOutcome::InProgress, "one is on its way");
+        assert_eq!(outgoing.send(A, Index(7)), None, "it is sent once");
+        assert_eq!(outgoing.request(A, now), RequestOutcome::InProgress, "it is still on its way");
+        outgoing.ended(A, true, now);
+        assert_eq!(outgoing.request(A, now), RequestOutcome::Begin, "that one is over");
+    }
+
+    #[test]
+    fn the_number_of_transfers_is_bounded() {
+        let (mut outgoing, now) = (Outgoing::<()>::default(), Duration::ZERO);
+        for id in 1..=MAX_TRANSFERS as u64 {
+            assert_eq!(outgoing.request(NodeId(id), now), RequestOutcome::Begin);
+        }
+        assert_eq!(outgoing.request(NodeId(99), now), RequestOutcome::TooMany);
+        outgoing.ended(A, true, now);
+        assert_eq!(outgoing.request(NodeId(99), now), RequestOutcome::Begin);
+    }
+
+    #[test]
+    fn a_member_that_cannot_take_one_gets_the_next_one_later() {
+        let (mut outgoing, start) = (Outgoing::<()>::default(), Duration::ZERO);
+        let after = |seconds| start + Duration::from_secs(seconds);
+        let request = |outgoing: &mut Outgoing<()>, seconds| outgoing.request(A, after(seconds));
+        assert_eq!(request(&mut outgoing, 0), RequestOutcome::Begin);
+        outgoing.ended(A, false, after(60));
+        assert_eq!(request(&mut outgoing, 60), RequestOutcome::Begin, "it may have been started again");
+        outgoing.ended(A, false, after(90));
+        assert_eq!(request(&mut outgoing, 119), RequestOutcome::Backoff, "30 s for nothing");
+        assert_eq!(
+            outgoing.request(NodeId(2), after(119)),
+            RequestOutcome::Begin,
+            "another member does not wait"
+        );
+        assert_eq!(request(&mut outgoing, 120), RequestOutcome::Begin);
+        outgoing.ended(A, false, after(121));
+        assert_eq!(request(&mut outgoing, 121), RequestOutcome::Backoff);
+        assert_eq!(request(&mut outgoing, 122), RequestOutcome::Begin);
+        outgoing.ended(A, true, after(182));
+        assert_eq!(request(&mut outgoing, 182), RequestOutcome::Begin, "the last one arrived");
+        outgoing.ended(A, false, after(200));
+        assert_eq!(request(&mut outgoing, 200), RequestOutcome::Begin, "this was the first failure since");
+    }
+
+    #[test]
+    fn a_snapshot_that_raft_does_not_send_is_dropped() {
+        let mut outgoing = Outgoing::default();
+        let (start, state) = (Duration::ZERO, std::rc::Rc::new(()));
+        let uses = || std::rc::Rc::strong_count(&state) - 1;
+        outgoing.request(A, start);
+        outgoing.taken(A, Index(7), std::rc::Rc::clone(&state), start);
+        outgoing.remove_stale(start + KEEP_UNSENT);
+        assert_eq!(uses(), 1);
+        outgoing.remove_stale(start + KEEP_UNSENT + Duration::from_secs(1));
+        assert_eq!(uses(), 0);
+        // It sends another one than was taken.
+        outgoing.request(A, start);
+        outgoing.taken(A, Index(7), std::rc::Rc::clone(&state), start);
+        assert_eq!(outgoing.send(A, Index(8)), None);
+        assert_eq!(uses(), 0);
+        assert_eq!(outgoing.request(A, start), RequestOutcome::Begin);
+    }
+}

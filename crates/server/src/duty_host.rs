@@ -1,0 +1,235 @@
+//! The member as the host of its [`duties`]: their clock, sockets, files and metrics.
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use api::raft_request::Command;
+use apply::Rejection;
+use bytes::Bytes;
+use clock::Clock;
+use duties::compaction::CompactionProgress;
+use duties::leadership::{self, LeaderState};
+use duties::repair::Repairs;
+use duties::{
+    CompactionHost, CorruptionHost, DutySettings, LocalMember, Measurement, MembershipHost, Phases,
+    ProposalError, RepairHost, Signing, Transport,
+};
+use engine::{Engine, Error};
+use http::{HeaderValue, Request, Response};
+use joining::{Admissions, Probe};
+use mvcc::{HashKv, ReadError};
+use peer::client::{self, ClientError, Credentials};
+use raft::{Change, Term};
+
+use crate::background;
+use crate::config::Config;
+use crate::member::Member;
+
+/// Sends requests to peers over sockets. It needs no running member.
+pub(crate) struct PeerClient<'a> {
+    credentials: Credentials<'a>,
+    created: Instant,
+}
+
+impl<'a> PeerClient<'a> {
+    pub(crate) fn new(tls: &'a tls::Client, secret: &'a peer::Secret) -> Self {
+        PeerClient { credentials: Credentials { tls, secret: Some(secret) }, created: Instant::now() }
+    }
+}
+
+impl Clock for PeerClient<'_> {
+    fn now(&self) -> Duration {
+        self.created.elapsed()
+    }
+
+    fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send {
+        tokio::time::sleep(time)
+    }
+}
+
+impl Transport for PeerClient<'_> {
+    async fn send(
+        &self,
+        url: &str,
+        request: Request<Bytes>,
+        signing: Signing,
+        limit: Duration,
+    ) -> Result<Response<Bytes>, ClientError> {
+        let secret = self.credentials.secret.filter(|_| signing == Signing::Signed);
+        client::send(Credentials { secret, ..self.credentials }, url, request, limit).await
+    }
+
+    async fn diagnose(&self, url: &str) -> Probe {
+        crate::joining::diagnose(url).await
+    }
+}
+
+impl Transport for Member {
+    async fn send(
+        &self,
+        url: &str,
+        request: Request<Bytes>,
+        signing: Signing,
+        limit: Duration,
+    ) -> Result<Response<Bytes>, ClientError> {
+        PeerClient::new(&self.config().peer_tls, &self.config().secret)
+            .send(url, request, signing, limit)
+            .await
+    }
+}
+
+impl LocalMember for Member {
+    fn engine(&self) -> &Engine {
+        self.engine()
+    }
+
+    fn settings(&self) -> &DutySettings {
+        &self.duty_settings
+    }
+
+    fn phases(&self) -> &Phases {
+        &self.phases
+    }
+
+    fn unix_time(&self) -> i64 {
+        backup::unix_time()
+    }
+
+    async fn commit(&self, command: impl Command, only_in: Option<Term>) -> Result<(), ProposalError> {
+        let outcome = match only_in {
+            Some(term) => self.propose_in(term, command).await?,
+            None => self.propose(command).await?,
+        };
+        outcome.map(drop).map_err(ProposalError::Rejected)
+    }
+
+    async fn linearize(&self) -> Result<(), Error> {
+        self.linearize().await
+    }
+
+    fn measure(&self, measurement: Measurement<'_>) {
+        let (metrics, millis) = (self.metrics(), |time: Duration| time.as_secs_f64() * 1e3);
+        match measurement {
+            Measurement::LearnerPromoted => metrics.learners_promoted.inc(),
+            Measurement::PromotionFailed(error) => {
+                metrics.learners_refused.with_label_values(&[error.to_string().as_str()]).inc();
+            }
+            Measurement::CompactionStep(took, rows) => {
+                metrics.compaction_step.observe(millis(took));
+                metrics.index_step.observe(millis(took));
+                metrics.compacted_keys.inc_by(rows as u64);
+            }
+            Measurement::CompactionFinished(took) => {
+                metrics.compaction_total.observe(millis(took));
+                metrics.compaction_last.set(backup::unix_time());
+            }
+            Measurement::NospaceCleared => metrics.alarms_lowered.inc(),
+        }
+    }
+}
+
+impl MembershipHost for Member {
+    async fn propose_change(
+        &self,
+        change: Change,
+        context: Vec<u8>,
+        only_in: Option<Term>,
+    ) -> Result<Result<Vec<apply::Member>, Rejection>, Error> {
+        self.propose_change(change, context, only_in).await
+    }
+
+    fn connected_for(&self, id: u64) -> Option<Duration> {
+        self.peers().active_since(id).map(|since| since.elapsed())
+    }
+
+    fn connected_url(&self, id: u64) -> Option<String> {
+        self.peers().connected_url(id)
+    }
+
+    fn raft_status(&self) -> raft::Status {
+        engine::status(self)
+    }
+
+    fn is_unreachable(&self) -> bool {
+        self.peers().is_unreachable()
+    }
+
+    fn transfer_leader(&self, to: u64) {
+        leadership::start_transfer(self, to);
+    }
+
+    fn leadership(&self) -> &LeaderState {
+        &self.leadership
+    }
+
+    fn admissions(&self) -> &Admissions {
+        &self.admissions
+    }
+
+    async fn require_root(&self, token: Option<&str>) -> Result<(), Rejection> {
+        Ok(service::access::require_root(self, token).await?)
+    }
+}
+
+impl CorruptionHost for Member {
+    async fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
+        let (store, began) = (self.store().clone(), Instant::now());
+        let hash = background::run("hash", move || store.hash_kv(revision)).await;
+        let hash = hash.map_err(|error| ReadError::Storage(backend::Error::Storage(error.to_string())))??;
+        self.metrics().hash_rev.observe(began.elapsed().as_secs_f64());
+        Ok(hash)
+    }
+
+    fn first_state(&self) -> Option<HeaderValue> {
+        self.first_state.name()?.parse().ok()
+    }
+
+    fn is_unconfirmed(&self, id: u64) -> bool {
+        self.first_state.is_unconfirmed(id)
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.damage()
+    }
+}
+
+impl RepairHost for Member {
+    type Files = Config;
+
+    fn repairs(&self) -> &Repairs {
+        &self.repairs
+    }
+
+    fn files(&self) -> &Config {
+        self.config()
+    }
+
+    async fn with_files<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Config, &Repairs) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let member = self.this().expect("a member lives as long as its tasks");
+        Ok(tokio::task::spawn_blocking(move || work(member.config(), &member.repairs)).await?)
+    }
+
+    fn has_etcd_peer(&self) -> bool {
+        self.peers().any_is_etcd()
+    }
+}
+
+impl CompactionHost for Member {
+    fn compaction(&self) -> &CompactionProgress {
+        &self.compaction().progress
+    }
+
+    fn counts_as_full(&self) -> bool {
+        self.config().switches.as_ref().is_some_and(|dev| dev.is_full.load(Ordering::Acquire))
+    }
+
+    fn revision_ago(&self, ago: Duration) -> Option<i64> {
+        // The map counts whole seconds, so round towards more history.
+        let ago = i64::try_from(ago.as_secs()).ok()?.checked_add(2)?;
+        self.revision_at(backup::unix_time() - ago).ok().map(|moment| moment.revision)
+    }
+}
