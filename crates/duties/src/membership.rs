@@ -15,11 +15,9 @@ pub mod versions;
 
 use std::time::Duration;
 
-use api::raftpb::ConfChangeType;
 use apply::{ChangeContext, Cluster, Member, Rejection, Repair};
 use engine::Error;
 use joining::{Admissions, CAUGHT_UP_PERCENT, HEALTHY, has_caught_up};
-use prost::Message as _;
 use raft::{Change, ChangeKind, ConfChange, NodeId, Term};
 
 use crate::calls::promote;
@@ -382,26 +380,6 @@ async fn change_with(
         "applied a configuration change through raft"
     );
     Ok(members)
-}
-
-/// The data of the entry for a change, whose proposal has the ID `request`.
-pub fn encode_change(request: u64, change: Change, context: Vec<u8>) -> Vec<u8> {
-    let kind = match change.kind {
-        ChangeKind::AddNode => ConfChangeType::ConfChangeAddNode,
-        ChangeKind::RemoveNode => ConfChangeType::ConfChangeRemoveNode,
-        ChangeKind::UpdateNode => ConfChangeType::ConfChangeUpdateNode,
-        ChangeKind::AddLearnerNode => ConfChangeType::ConfChangeAddLearnerNode,
-    };
-    let (node_id, context) = (Some(change.node.0), (!context.is_empty()).then(|| context.into()));
-    api::raftpb::ConfChange { id: Some(request), r#type: Some(kind.into()), node_id, context }.encode_to_vec()
-}
-
-/// The member list in the reply to a change.
-pub fn members_after(reply: apply::Reply) -> Vec<Member> {
-    match reply.body {
-        apply::Body::Members(members) => members,
-        _ => Vec::new(),
-    }
 }
 
 /// The number of these members that have been connected long enough to count as healthy.

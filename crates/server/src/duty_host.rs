@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use api::raft_request::Command;
 use apply::Rejection;
+use auth::Caller;
 use bytes::Bytes;
 use clock::Clock;
 use duties::compaction::CompactionProgress;
@@ -21,6 +22,7 @@ use joining::{Admissions, Probe};
 use mvcc::{HashKv, ReadError};
 use peer::client::{self, ClientError, Credentials};
 use raft::{Change, Term};
+use service::consensus::{self, ProposalMode};
 
 use crate::background;
 use crate::config::Config;
@@ -97,10 +99,8 @@ impl LocalMember for Member {
     }
 
     async fn commit(&self, command: impl Command, only_in: Option<Term>) -> Result<(), ProposalError> {
-        let outcome = match only_in {
-            Some(term) => self.propose_in(term, command).await?,
-            None => self.propose(command).await?,
-        };
+        let mode = only_in.map_or(ProposalMode::Normal, ProposalMode::InTerm);
+        let outcome = consensus::propose(self, &Caller::default(), command, mode).await?;
         outcome.map(drop).map_err(ProposalError::Rejected)
     }
 
@@ -136,7 +136,7 @@ impl MembershipHost for Member {
         context: Vec<u8>,
         only_in: Option<Term>,
     ) -> Result<Result<Vec<apply::Member>, Rejection>, Error> {
-        self.propose_change(change, context, only_in).await
+        consensus::propose_change(self, change, context, only_in).await
     }
 
     fn connected_for(&self, id: u64) -> Option<Duration> {

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use api::raft_request::{Command, Op};
-use apply::{Body, Rejection, Shared};
-use auth::{Caller, Identity, Readable};
+use apply::{Body, Shared};
+use auth::{Identity, Readable};
 use engine::{Answer, Engine, Error, RaftStatus, RequestId};
-use raft::{Change, EntryKind, Proposal, Term};
-use service::consensus::{self, Outcome, ProposalMode};
+use raft::Proposal;
+use service::consensus::{self, Outcome};
 use service::leases::LeaseError;
 use service::locks::LockHost;
 use service::renewals::Renewed;
@@ -60,29 +60,6 @@ impl Member {
     /// Proposes a command without a user, and waits until it is applied here.
     pub async fn propose(&self, command: impl Command) -> Result<Outcome, Error> {
         consensus::propose_anonymously(self, command).await
-    }
-
-    /// As [`Member::propose`], for a decision of the leader of `term`. In a later term it enters no log, and times out.
-    pub async fn propose_in(&self, term: Term, command: impl Command) -> Result<Outcome, Error> {
-        consensus::propose(self, &Caller::default(), command, ProposalMode::InTerm(term)).await
-    }
-
-    /// Proposes a change of the members, waits until it is applied here, and returns the members after it. With `only_in`,
-    /// the change enters the log only in that term.
-    pub async fn propose_change(
-        &self,
-        change: Change,
-        context: Vec<u8>,
-        only_in: Option<Term>,
-    ) -> Result<Result<Vec<apply::Member>, Rejection>, Error> {
-        let answer = Shard::with(|shard| {
-            shard.propose(false, |id| {
-                let data = duties::membership::encode_change(id.0, change, context).into();
-                Ok(Proposal { id: id.0, kind: EntryKind::ConfChange, data, only_in })
-            })
-        })?;
-        let (outcome, _) = consensus::applied(self, answer).await?;
-        Ok(outcome.map(duties::membership::members_after))
     }
 
     /// Waits until all entries that were committed before this call are applied here (ReadIndex, thesis §6.4).

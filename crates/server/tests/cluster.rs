@@ -148,8 +148,10 @@ fn what_a_leader_has_found_out_is_void_under_the_next() {
         members[at].member().raft().leader() == next
     });
     let lowest = ClusterVersionSetRequest { ver: "3.0.0".to_owned() };
-    let outcome = members[at].run(move |member| async move { member.propose_in(Term(term), lowest).await });
-    assert!(outcome.is_err(), "{outcome:?}");
+    let outcome = members[at].run(move |member| async move {
+        duties::LocalMember::commit(&*member, lowest, Some(Term(term))).await
+    });
+    assert!(matches!(outcome, Err(duties::ProposalError::Failed(_))), "{outcome:?}");
     members[at].put("k", "v").unwrap();
     for running in &members {
         assert_eq!(version(running).as_deref(), Some(server::CLUSTER_VERSION));

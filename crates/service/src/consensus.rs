@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use api::etcdserverpb::{RequestHeader, ResponseHeader};
 use api::raft_request::{self, Command};
+use api::raftpb::{ConfChange, ConfChangeType};
 use apply::{Body, Rejection, Reply};
 use auth::Caller;
 use engine::{Answer, Applying, MAX_GAP};
-use raft::{EntryKind, Proposal, Term};
+use prost::Message as _;
+use raft::{Change, ChangeKind, EntryKind, Proposal, Term};
 use tokio::sync::oneshot;
 
 use crate::{Call, Error, RequestEvent, ServiceHost, access, header};
@@ -42,6 +44,32 @@ pub async fn propose_anonymously(
     command: impl Command,
 ) -> Result<Outcome, engine::Error> {
     propose(host, &Caller::default(), command, ProposalMode::Normal).await
+}
+
+/// Proposes a change of the members, waits until it is applied here, and returns the members after it. With `only_in`, the change
+/// enters the log only in that term.
+pub async fn propose_change(
+    host: &impl ServiceHost,
+    change: Change,
+    context: Vec<u8>,
+    only_in: Option<Term>,
+) -> Result<Result<Vec<apply::Member>, Rejection>, engine::Error> {
+    let kind = match change.kind {
+        ChangeKind::AddNode => ConfChangeType::ConfChangeAddNode,
+        ChangeKind::RemoveNode => ConfChangeType::ConfChangeRemoveNode,
+        ChangeKind::UpdateNode => ConfChangeType::ConfChangeUpdateNode,
+        ChangeKind::AddLearnerNode => ConfChangeType::ConfChangeAddLearnerNode,
+    };
+    let answer = host.submit_entry(false, |id| {
+        let (node_id, context) = (Some(change.node.0), (!context.is_empty()).then(|| context.into()));
+        let data = ConfChange { id: Some(id.0), r#type: Some(kind.into()), node_id, context }.encode_to_vec();
+        Ok(Proposal { id: id.0, kind: EntryKind::ConfChange, data: data.into(), only_in })
+    })?;
+    let (outcome, _) = applied(host, answer).await?;
+    Ok(outcome.map(|reply| match reply.body {
+        Body::Members(members) => members,
+        _ => Vec::new(),
+    }))
 }
 
 /// Executes a client's command through the log. Its permissions are checked where it is applied.
@@ -106,7 +134,7 @@ fn submit(
 }
 
 /// Waits for the outcome of a submitted entry, and counts it as pending meanwhile.
-pub async fn applied(
+async fn applied(
     host: &impl ServiceHost,
     answer: oneshot::Receiver<Answer>,
 ) -> Result<(Outcome, Option<Applying>), engine::Error> {

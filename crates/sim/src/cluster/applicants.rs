@@ -1,101 +1,104 @@
-//! Machines without data, which run the code of `joining` until they have bootstrapped their cluster or joined it.
+//! Processes without a running member: they look for their cluster, or request a repair.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
-use joining::{Applicant, Found, Grant, JoinRequest, Network, Probe, RepairError, RepairRequest};
+use bytes::Bytes;
+use clock::Clock;
+use duties::repair::rejoin::RejoinError;
+use duties::{Signing, Transport};
+use http::{Request, Response};
+use joining::{Found, Grant};
+use peer::client::ClientError;
 
 use super::checks::LogMirror;
 use super::disk::Disk;
-use super::event::{Admission, ProcessId, RepairAnswer};
+use super::duty_host::RecordFile;
+use super::event::{PendingResponse, ProcessId};
 use super::member::Identity;
-use super::network::peer_url;
+use super::network::machine_at;
 use super::pending::{Pending, Task, poll};
+use super::plan::Time;
 
 /// The id of the only cluster.
 pub(crate) const CLUSTER: u64 = 1;
 
-/// What a machine without data asks of the network.
-pub(crate) enum Question {
-    Probe(String, Pending<Probe>),
-    Admission(String, JoinRequest, Pending<Admission>),
-    Repair(String, RepairRequest, Pending<RepairAnswer>),
-    Pause(Pending<()>),
+/// What such a process waits for.
+pub(crate) enum Wait {
+    /// The response of a machine, at most for this time.
+    Response(usize, Box<Request<Bytes>>, Time, PendingResponse),
+    Sleep(Time, Pending<()>),
 }
 
-/// The network as the code of `joining` sees it: questions wait here for the event loop.
-#[derive(Clone, Default)]
-struct Questions(Rc<RefCell<Vec<Question>>>);
+/// The clock and the network of such a process. Its waits are queued here for the event loop.
+#[derive(Default)]
+pub(crate) struct SearchHost {
+    now: Cell<Time>,
+    waits: RefCell<Vec<Wait>>,
+}
 
-impl Questions {
-    fn ask<T>(&self, question: impl FnOnce(Pending<T>) -> Question) -> Pending<T> {
-        let reply = Pending::default();
-        self.0.borrow_mut().push(question(reply.clone()));
-        reply
+impl Clock for SearchHost {
+    fn now(&self) -> Duration {
+        Duration::from_micros(self.now.get())
+    }
+
+    fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send {
+        let expired = Pending::default();
+        self.waits.borrow_mut().push(Wait::Sleep(time.as_micros() as Time, expired.clone()));
+        expired
     }
 }
 
-impl Network for Questions {
-    async fn probe(&self, url: &str) -> Probe {
-        self.ask(|reply| Question::Probe(url.to_owned(), reply)).await
-    }
-
-    async fn request_admission(&self, url: &str, request: &JoinRequest) -> Admission {
-        self.ask(|reply| Question::Admission(url.to_owned(), request.clone(), reply)).await
-    }
-
-    async fn request_repair(&self, url: &str, request: &RepairRequest) -> RepairAnswer {
-        self.ask(|reply| Question::Repair(url.to_owned(), request.clone(), reply)).await
-    }
-
-    async fn pause(&self) {
-        self.ask(Question::Pause).await;
+impl Transport for SearchHost {
+    async fn send(
+        &self,
+        url: &str,
+        request: Request<Bytes>,
+        _: Signing,
+        limit: Duration,
+    ) -> Result<Response<Bytes>, ClientError> {
+        let (response, limit) = (PendingResponse::default(), limit.as_micros() as Time);
+        self.waits.borrow_mut().push(Wait::Response(
+            machine_at(url),
+            request.into(),
+            limit,
+            response.clone(),
+        ));
+        response.await.map(|response| *response).ok_or(ClientError::TimedOut)
     }
 }
 
 /// The result of a [`Search`].
 pub(crate) enum Outcome {
     Cluster(Found),
-    Repair(Result<Grant, RepairError>),
+    Rejoined(Result<Option<Grant>, RejoinError>),
+    /// The process has reported that it cannot be repaired, and exits.
+    NotRepaired,
 }
 
-/// A machine without data that looks for its cluster, or a damaged one that asks for its repair.
+/// A machine without data that looks for its cluster, or a damaged one that requests its repair.
 pub(crate) struct Search {
     pub(crate) process_id: ProcessId,
-    /// None for a repair.
-    pub(crate) applicant: Option<Applicant>,
     task: Task<Outcome>,
-    questions: Questions,
+    host: Rc<SearchHost>,
 }
 
 impl Search {
-    pub(crate) fn new(process_id: ProcessId, applicant: Applicant) -> Search {
-        let questions = Questions::default();
-        let (own, network, url) = (applicant.clone(), questions.clone(), peer_url(process_id.0));
-        let task: Task<Outcome> = Box::pin(async move {
-            Outcome::Cluster(joining::find_cluster(&own, CLUSTER, &[url], &network).await)
-        });
-        Search { process_id, applicant: Some(applicant), task, questions }
-    }
-
-    /// One round of a damaged machine's requests.
-    pub(crate) fn for_repair(
+    pub(crate) fn new(
         process_id: ProcessId,
-        addresses: Vec<String>,
-        request: RepairRequest,
+        work: impl AsyncFnOnce(&SearchHost) -> Outcome + 'static,
     ) -> Search {
-        let questions = Questions::default();
-        let network = questions.clone();
-        let task: Task<Outcome> = Box::pin(async move {
-            Outcome::Repair(joining::request_repair(CLUSTER, &addresses, &request, &network).await)
-        });
-        Search { process_id, applicant: None, task, questions }
+        let host = Rc::<SearchHost>::default();
+        let own = Rc::clone(&host);
+        Search { process_id, task: Box::pin(async move { work(&own).await }), host }
     }
 
-    /// Runs the search until it waits. Returns the cluster if it is found, and new questions.
-    pub(crate) fn run(&mut self) -> (Option<Outcome>, Vec<Question>) {
-        (poll(&mut self.task), self.questions.0.take())
+    /// Runs the search until it waits. Returns its result if it is done, and its new waits.
+    pub(crate) fn run(&mut self, now: Time) -> (Option<Outcome>, Vec<Wait>) {
+        self.host.now.set(now);
+        (poll(&mut self.task), self.host.waits.take())
     }
 }
 
@@ -103,6 +106,7 @@ impl Search {
 pub(crate) struct RemovedDisk {
     pub(crate) disk: Disk,
     pub(crate) identity: Identity,
+    pub(crate) record: RecordFile,
     pub(crate) durable: LogMirror,
     pub(crate) first_unsynced: Option<u64>,
 }

@@ -1,8 +1,13 @@
 //! Runs in which the disks of all members are slow, or the disk of one member is rolled back or cloned.
 
+use std::time::Duration;
+
+use api::etcdserverpb::AlarmType;
+
 use super::Plan;
 use super::checks::{Checked, Violation, ensure};
 use super::event::Event;
+use super::member::loss_record;
 use super::plan::{MILLISECOND, SECOND, Time};
 use super::world::{MACHINES, World};
 use crate::Random;
@@ -106,6 +111,53 @@ pub(crate) fn cloned(seed: u64) -> Checked {
     Ok(())
 }
 
+/// Links, disks and applying are all slow, and nothing fails. Writes must keep succeeding within a bound.
+pub(crate) fn slow_everything(seed: u64) -> Checked {
+    let mut random = Random::new(seed ^ 0x0510_0a11);
+    let members = [1, 3, 3, 5][random.below(4) as usize];
+    let mut world = World::with_plan(plan(seed, members), seed);
+    world.begin();
+    for _ in 0..5 {
+        for machine in 0..members {
+            world.env.sync_delay[machine] = random.below(400 * MILLISECOND);
+            world.env.apply_delay[machine] = random.below(300 * MILLISECOND);
+            for other in 0..members {
+                world.env.network.link(machine, other).delay = random.below(200 * MILLISECOND);
+            }
+        }
+        world.until(world.env.queue.now + 3 * SECOND)?;
+        world.expect_write_within(30 * SECOND, "a slowdown")?;
+    }
+    world.env.apply_delay.fill(0);
+    world.env.network.heal();
+    world.settle()
+}
+
+/// The hashes of one member, often the leader, differ from all others. The alarm must name that member and no other, and must
+/// end when the hashes agree again.
+pub(crate) fn wrong_hashes(seed: u64) -> Checked {
+    let mut random = Random::new(seed ^ 0x0bad_4a54);
+    let members = [3, 3, 5][random.below(3) as usize];
+    let mut world =
+        World::with_plan(Plan { corrupt_check: Duration::from_secs(3), ..plan(seed, members) }, seed);
+    world.begin();
+    world.expect_write_within(20 * SECOND, "the start")?;
+    // The model does not know that the alarm rejects writes.
+    world.clients_stopped = true;
+    world.until(world.env.queue.now + 8 * SECOND)?;
+    let any = random.below(members as u64) as usize;
+    let id = world.leader().filter(|_| random.one_in(2)).unwrap_or(any) as u64 + 1;
+    world.env.corrupt = Some(id);
+    for is_wrong in [true, false] {
+        world.env.wrong_hashes = is_wrong.then_some(id);
+        world.until(world.env.queue.now + 15 * SECOND)?;
+        let alarms = world.slots[any].member().map(|member| member.shared().alarms.get());
+        let is_raised = alarms.is_some_and(|alarms| alarms.get(AlarmType::Corrupt.into()).next().is_some());
+        ensure!(is_raised == is_wrong, "member {id} differs: {is_wrong}; the alarm is raised: {is_raised}");
+    }
+    Ok(())
+}
+
 impl World {
     /// The machine and the term of the leader.
     fn leadership(&self) -> Option<(usize, u64)> {
@@ -163,7 +215,11 @@ impl World {
         self.until(self.env.queue.now + 10 * SECOND)?;
         self.clients_stopped = true;
         self.until(self.env.queue.now + 10 * SECOND)?;
-        let recovering: Vec<usize> = self.up().into_iter().filter(|at| self.env.is_recovering[*at]).collect();
+        let recovering: Vec<usize> = self
+            .up()
+            .into_iter()
+            .filter(|at| loss_record(&self.slots[*at].disk).exists().unwrap_or(true))
+            .collect();
         ensure!(recovering.is_empty(), "machines {recovering:?} do not vote{}", self.describe_members());
         self.check_final_state()?;
         self.check_linearizability().map(drop)

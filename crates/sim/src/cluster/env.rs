@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use super::checks::{Checked, Checks, Violation};
-use super::event::{Admission, Event, JoinEvent, PendingAdmission, ProcessId, RepairAnswer, RepairEvent};
+use super::duty_host::RecordFile;
+use super::event::{Event, ProcessId};
 use super::network::Network;
-use super::pending::Pending;
-use super::plan::{FaultCounts, Plan, Time};
+use super::plan::{FaultCounts, Plan, SECOND, Time};
 use super::queue::Queue;
 use crate::Random;
 
@@ -15,8 +17,6 @@ use crate::Random;
 pub(crate) struct Damage {
     /// The member whose data they are.
     pub(crate) member: u64,
-    /// The random number of the process that asks for the repair.
-    pub(crate) process: u64,
     /// The member cannot run with them.
     pub(crate) is_fatal: bool,
 }
@@ -40,8 +40,16 @@ pub(crate) struct Env {
     pub(crate) sync_delay: Vec<Time>,
     /// Added to each run of entries that is applied, by machine.
     pub(crate) apply_delay: Vec<Time>,
-    /// The durable record that a member has lost entries, by machine.
-    pub(crate) is_recovering: Vec<bool>,
+    /// `repair.json`, by machine.
+    pub(crate) records: Vec<RecordFile>,
+    /// The bodies with which processes without a running member respond on their peer ports, by machine.
+    pub(crate) placeholders: BTreeMap<usize, Bytes>,
+    /// Members that the cluster has just added, with their machines. The event loop takes them.
+    pub(crate) added: Vec<(u64, usize)>,
+    /// A member whose hashes differ from all others.
+    pub(crate) wrong_hashes: Option<u64>,
+    /// The only member that the alarm `CORRUPT` may name.
+    pub(crate) corrupt: Option<u64>,
     /// Out of a thousand answers to clients.
     pub(crate) lost_answers: u64,
     /// The first broken invariant since the last check.
@@ -63,7 +71,11 @@ impl Env {
             starts: vec![0; machines],
             sync_delay: vec![0; machines],
             apply_delay: vec![0; machines],
-            is_recovering: vec![false; machines],
+            records: (0..machines).map(|_| RecordFile::default()).collect(),
+            placeholders: BTreeMap::new(),
+            added: Vec::new(),
+            wrong_hashes: None,
+            corrupt: None,
             lost_answers: 0,
             violation: None,
         }
@@ -92,26 +104,8 @@ impl Env {
         }
     }
 
-    /// Sends a machine's response to a request for a repair.
-    pub(crate) fn answer_repair(
-        &mut self,
-        from: usize,
-        to: ProcessId,
-        reply: Pending<RepairAnswer>,
-        answer: RepairAnswer,
-    ) {
-        let now = self.now();
-        if let Some(time) = self.network.send(from, to.0, now, &mut self.random)[0] {
-            self.queue
-                .at(time, Event::Join(JoinEvent::Repair(RepairEvent::RequestAnswered(to, reply, answer))));
-        }
-    }
-
-    /// Sends a machine's answer to a request for admission.
-    pub(crate) fn answer_admission(&mut self, from: usize, request: PendingAdmission, answer: Admission) {
-        let now = self.now();
-        if let Some(time) = self.network.send(from, request.applicant.0, now, &mut self.random)[0] {
-            self.queue.at(time, Event::Join(JoinEvent::RequestAnswered(request, answer)));
-        }
+    /// The wall clock of a machine. Every start puts it ahead by two days, since a member is repaired once a day at most.
+    pub(crate) fn unix_time(&self, machine: usize) -> i64 {
+        (1_700_000_000 + self.now() / SECOND + self.starts[machine] * 2 * 86_400) as i64
     }
 }

@@ -1,9 +1,7 @@
 //! Events of the simulation. Every other part schedules or handles them, and none is needed to say what they are.
 
-use std::sync::Arc;
-
-use apply::Member;
-use joining::{AdmissionError, Condition, Grant, JoinRequest, Probe, RepairError, RepairRequest};
+use bytes::Bytes;
+use http::{Request, Response};
 use raft::{Message, NodeId};
 
 use super::executor::Task;
@@ -30,6 +28,8 @@ pub(crate) enum Event {
     /// A machine starts.
     Start(usize),
     Join(JoinEvent),
+    /// Connected members exchange the heartbeats of their streams.
+    KeepAlive,
     /// Members are compared.
     Compare,
 }
@@ -51,9 +51,10 @@ pub(crate) enum MemberEvent {
     ReadLog,
     MakeSnapshot(NodeId),
     Messages(Vec<Message>),
-    /// A snapshot with its body, and its sender.
-    SnapshotBody(Box<Message>, Arc<Vec<u8>>, ProcessId),
-    SnapshotSent(NodeId, bool),
+    /// A snapshot with its body, its sender, and the time at which the transfer began.
+    SnapshotBody(Box<Message>, Vec<u8>, ProcessId, Time),
+    /// The transfer that began at this time has ended, with success or without.
+    SnapshotSent(NodeId, Time, bool),
     /// Delayed appends to a member are due.
     SendDeferred(NodeId),
     /// The process of a peer has ended: its connections are closed.
@@ -70,14 +71,8 @@ pub(crate) enum MemberEvent {
     Sweep(usize),
     /// The process resumes after a pause.
     ProcessResumed,
-    /// A machine without data asks for admission, and waits until then.
-    Admit(Box<JoinRequest>, PendingAdmission, Time),
-    /// A damaged process asks for its repair, and waits until then.
-    GrantRepair(Box<RepairRequest>, ProcessId, Pending<RepairAnswer>, Time),
-    /// The member's `async` tasks are polled.
-    RunTasks,
-    /// The pause of an `async` task is over.
-    ResumeTask(Pending<()>),
+    /// The cluster has removed the member for its repair, and its process restarts.
+    RestartForRepair,
     /// The member with this id was removed, and stops.
     Removed(u64),
 }
@@ -87,7 +82,10 @@ impl MemberEvent {
     pub(crate) fn thread(&self, shards: usize) -> ThreadName {
         match self {
             MemberEvent::ResumeThread(name) => *name,
-            MemberEvent::Start | MemberEvent::Tick | MemberEvent::Removed(_) => ThreadName::Clock,
+            MemberEvent::Start
+            | MemberEvent::Tick
+            | MemberEvent::Removed(_)
+            | MemberEvent::RestartForRepair => ThreadName::Clock,
             MemberEvent::WriteLog => ThreadName::Log,
             MemberEvent::Apply => ThreadName::Apply,
             MemberEvent::Flush => ThreadName::Flush,
@@ -106,10 +104,6 @@ impl MemberEvent {
             | MemberEvent::Sweep(shard)
             | MemberEvent::Spawn(shard, _)
             | MemberEvent::PollTasks(shard) => ThreadName::Shard(*shard),
-            MemberEvent::Admit(..)
-            | MemberEvent::GrantRepair(..)
-            | MemberEvent::RunTasks
-            | MemberEvent::ResumeTask(_) => ThreadName::Shard(0),
         }
     }
 }
@@ -186,44 +180,15 @@ pub(crate) enum Repair {
 pub(crate) enum JoinEvent {
     /// The pause of a machine without data is over.
     Resume(ProcessId, Pending<()>),
-    /// Its probe arrives at a machine.
-    ProbeArrives(usize, ProcessId, Pending<Probe>),
-    ProbeAnswered(ProcessId, Pending<Probe>, Probe),
-    /// Its request for admission arrives at a machine.
-    RequestArrives(usize, JoinRequest, PendingAdmission, Time),
-    RequestAnswered(PendingAdmission, Admission),
-    /// A member asks the others for their streams. One that was removed learns so, even if it has nothing to say.
-    Dial(ProcessId),
+    /// Its request arrives at a machine.
+    Request(usize, Box<Request<Bytes>>, ProcessId, PendingResponse),
+    /// The response arrives, or the request times out.
+    Response(ProcessId, PendingResponse, Option<Box<Response<Bytes>>>),
     /// An administrator deletes the data of a removed member.
     Wipe(ProcessId),
     /// A disk is lost, or another fault of such machines is injected.
     Fault,
-    Repair(RepairEvent),
 }
 
-/// An event of a damaged machine and its leader.
-#[derive(Debug)]
-pub(crate) enum RepairEvent {
-    /// The machine begins a round of requests.
-    Ask(usize),
-    /// Its request arrives at a machine, with a deadline.
-    RequestArrives(usize, RepairRequest, ProcessId, Pending<RepairAnswer>, Time),
-    RequestAnswered(ProcessId, Pending<RepairAnswer>, RepairAnswer),
-    /// A leader asks the process at a URL for its condition.
-    AskCondition(ProcessId, String, Pending<Option<Condition>>),
-    ConditionArrives(usize, ProcessId, Pending<Option<Condition>>),
-    ConditionAnswered(ProcessId, Pending<Option<Condition>>, Option<Condition>),
-}
-
-/// A member's response to a request for a repair; none if it does not respond.
-pub(crate) type RepairAnswer = Option<Result<Grant, RepairError>>;
-
-/// What a member answers to a request for admission; none if it does not answer.
-pub(crate) type Admission = Option<Result<Vec<Member>, AdmissionError>>;
-
-/// A request for admission that waits for its answer.
-#[derive(Clone, Debug)]
-pub(crate) struct PendingAdmission {
-    pub(crate) applicant: ProcessId,
-    pub(crate) reply: Pending<Admission>,
-}
+/// The response to a request of a process without a running member; none if there is none in time.
+pub(crate) type PendingResponse = Pending<Option<Box<Response<Bytes>>>>;

@@ -10,11 +10,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use clock::Clock;
-use engine::{Answer, Error, RequestId, Waiter};
+use engine::{Error, Waiter};
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
-use raft::Proposal;
 use tokio::sync::oneshot;
 
 use super::event::{Event, MemberEvent, ThreadName};
@@ -133,14 +132,6 @@ impl Thread<'_> {
         start: impl for<'a> FnOnce(&'a Thread<'a>) -> LocalBoxFuture<'a, Done> + 'static,
     ) {
         self.shard().tasks.push(Task::new(start));
-    }
-
-    /// Proposes an entry, and waits until it is applied here or has failed.
-    pub(crate) async fn submit(&self, encode: impl FnOnce(RequestId) -> Proposal) -> Answer {
-        match service::Consensus::submit_entry(self, false, |id| Ok(encode(id))) {
-            Ok(answer) => answer.await.unwrap_or(Answer::Failed(Error::Stopped)),
-            Err(error) => Answer::Failed(error),
-        }
     }
 
     /// Waits for the next read round.

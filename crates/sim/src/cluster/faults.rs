@@ -1,15 +1,15 @@
 //! The injection of faults, and their end.
 
 use api::etcdserverpb::CompactionRequest;
-use api::raftpb::{ConfChange, ConfChangeType};
+use duties::{leadership, membership};
 
 use super::disk::DiskFailure;
 use super::event::{Event, MemberEvent, Repair};
 use super::member::Identity;
-use super::network::Link;
+use super::network::{Link, peer_url};
 use super::plan::{Fault, MILLISECOND, SECOND, Time};
 use super::requests::ClientRequest;
-use super::world::{LATE_RETURN, MACHINES, Slot, World};
+use super::world::{LATE_RETURN, MACHINES, World};
 
 /// How long a burst of requests lasts when links or members fail.
 const BURST: Time = 3 * SECOND;
@@ -138,7 +138,7 @@ impl World {
                 self.env.fault_counts.count(fault);
                 let to = up[self.env.random.below(up.len() as u64) as usize];
                 if let Some(id) = self.slots[to].identity.as_ref().map(|identity| identity.id) {
-                    self.send_as_admin(machine, ClientRequest::Transfer(id));
+                    self.run_as_admin(machine, async move |thread| leadership::start_transfer(thread, id));
                 }
             }
             Fault::Compaction => {
@@ -302,8 +302,10 @@ impl World {
         let conf = self.env.checks.conf_at(self.env.checks.last());
         let size = conf.voters.len() + conf.learners.len();
         let learner = self.env.random.one_in(2);
-        let free = (0..MACHINES).find(|machine| self.slots[*machine].identity.is_none());
-        let Some(machine) = free.filter(|_| size < 7) else { return };
+        let machine = self.unused_machine;
+        if machine == MACHINES || size >= 7 {
+            return;
+        }
         let runs = |id: &&raft::NodeId| {
             self.env.machines.get(&id.0).is_some_and(|at| self.slots[*at].process.is_some())
         };
@@ -314,28 +316,20 @@ impl World {
             return;
         }
         self.env.fault_counts.count(Fault::AddMember);
-        let id = machine as u64 + 1;
-        self.slots[machine].identity = Some(Identity { id, founders: Vec::new(), name: None });
-        self.env.machines.insert(id, machine);
-        let member = apply::Member {
-            id,
-            peer_urls: vec![format!("http://{id}")],
-            is_learner: learner,
-            ..apply::Member::default()
-        };
-        let kind = if learner {
-            ConfChangeType::ConfChangeAddLearnerNode
-        } else {
-            ConfChangeType::ConfChangeAddNode
-        };
-        let change = ConfChange {
-            id: None,
-            r#type: Some(kind.into()),
-            node_id: Some(id),
-            context: Some(apply::to_json(&member)),
-        };
-        let step = self.send_as_admin(at, ClientRequest::Change(change));
-        self.additions.insert(step, machine);
+        self.unused_machine += 1;
+        self.run_as_admin(at, async move |thread| {
+            drop(membership::add(thread, &[peer_url(machine)], learner).await)
+        });
+    }
+
+    /// Starts the machine of a member that the cluster has added. A hurried operator promotes it at once, if it is a learner.
+    pub(crate) fn start_added_member(&mut self, id: u64, machine: usize) {
+        if self.slots[machine].identity.is_none() {
+            self.slots[machine].identity = Some(Identity { id, founders: Vec::new(), name: None });
+            self.env.machines.insert(id, machine);
+            self.env.queue.after(self.env.plan.tick, Event::Start(machine));
+            self.promote_member();
+        }
     }
 
     fn remove_member(&mut self, at: usize) {
@@ -349,23 +343,19 @@ impl World {
             return;
         }
         self.env.fault_counts.count(Fault::RemoveMember);
-        let change = ConfChange {
-            id: None,
-            r#type: Some(ConfChangeType::ConfChangeRemoveNode.into()),
-            node_id: Some(id),
-            context: None,
-        };
-        self.send_as_admin(at, ClientRequest::Change(change));
+        self.run_as_admin(at, async move |thread| drop(membership::remove(thread, id).await));
     }
 
     pub(crate) fn promote_member(&mut self) {
         let conf = self.env.checks.conf_at(self.env.checks.last());
         let Some(learner) = conf.learners.first().map(|id| id.0) else { return };
-        let leads = |slot: &Slot| slot.member().is_some_and(|member| member.engine.status().is_leader());
-        let leader = self.slots.iter().position(leads);
-        if let Some(machine) = leader {
+        // Any member forwards the request to the leader.
+        let up = self.up();
+        if let Some(&machine) = up.get(self.env.random.below(up.len().max(1) as u64) as usize) {
             self.env.fault_counts.count(Fault::PromoteMember);
-            self.send_as_admin(machine, ClientRequest::Promote(learner));
+            self.run_as_admin(machine, async move |thread| {
+                drop(membership::promote(thread, learner, None).await)
+            });
         }
     }
 

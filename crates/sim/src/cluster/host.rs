@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use api::etcdserverpb::AlarmType;
 use apply::snapshot::Installed;
 use apply::{Failure, Machine};
 use engine::{AppliedEntry, Engine, Error, Host, Leadership, Pause, RequestId, Synced};
@@ -13,8 +14,9 @@ use wal::DiskFile;
 use super::checks::{Checked, Violation, ensure};
 use super::env::Env;
 use super::event::{Event, MemberEvent, ThreadName};
-use super::member::{Member, body_path};
-use super::plan::{Fault, MILLISECOND, Time};
+use super::member::{Member, body_path, loss_record};
+use super::network::machine_at;
+use super::plan::{Fault, MILLISECOND, SECOND, Time};
 use super::sim_thread::Thread;
 
 impl Host for Thread<'_> {
@@ -30,6 +32,10 @@ impl Host for Thread<'_> {
         let checked = self.member.check_commit(raft.hard_state().commit.0);
         self.env(|env| env.check(checked));
         for message in messages {
+            if matches!(message.body, Body::Snapshot(_)) {
+                self.send_snapshot(message);
+                continue;
+            }
             let (to, is_append) = (message.to, matches!(message.body, Body::Append { .. }));
             let can_defer = is_append && raft.can_defer_append(to);
             self.member
@@ -51,8 +57,7 @@ impl Host for Thread<'_> {
     }
 
     fn recovery_changed(&self, recovery: Option<Recovery>) {
-        let machine = self.member.process_id.0;
-        self.env(|env| env.is_recovering[machine] = recovery.is_some());
+        loss_record(&self.member.disk).update(&self.member.duties.leadership, recovery);
     }
 
     fn has_etcd_peer(&self) -> bool {
@@ -65,18 +70,15 @@ impl Host for Thread<'_> {
     }
 
     fn make_snapshot(&self, to: NodeId) {
-        self.after(|env| env.random.below(50 * MILLISECOND), MemberEvent::MakeSnapshot(to));
+        if self.member.duties.snapshots.request(self, to) {
+            self.after(|env| env.random.below(50 * MILLISECOND), MemberEvent::MakeSnapshot(to));
+        }
     }
 
     fn install(&self, machine: &mut Machine, snapshot: &Snapshot) -> Result<Installed, Failure> {
         let (member, meta) = (self.member, &snapshot.meta);
         let path = body_path(meta.index);
-        let Some(prepared) = member.accepted.borrow_mut().get_mut(&meta.index).and_then(Option::take) else {
-            let what = format!("member {} has no state for the snapshot at {}", member.id, meta.index);
-            self.env(|env| env.check(Err(Violation(what.clone()))));
-            return Err(Failure::Backend(backend::Error::Storage(what)));
-        };
-        let installed = machine.install(prepared)?;
+        let installed = member.duties.snapshots.install(machine, meta.index, &member.duties.compaction)?;
         let _ = wal::Disk::remove(&member.disk, &path);
         self.env(|env| {
             env.add_to_trace(&[8, member.id, meta.index.0, installed.revision as u64]);
@@ -97,6 +99,7 @@ impl Host for Thread<'_> {
     }
 
     fn leadership_changed(&self, before: Leadership, now: Leadership) {
+        self.member.duties.leadership.follow(before, now, self.now());
         self.env(|env| {
             env.add_to_trace(&[4, self.member.id, now.term, now.leader]);
             if now.leads && (!before.leads || before.term != now.term) {
@@ -117,7 +120,10 @@ impl Host for Thread<'_> {
         self.env(|env| env.fault_counts.0[Fault::LeaseExpiry as usize] += leases as u64);
     }
 
-    fn log_is_busy(&self, _busy: bool) {}
+    fn log_is_busy(&self, busy: bool) {
+        let wait = &self.member.duties.leadership.wal_wait;
+        if busy { wait.begin(self.now()) } else { wait.end(self.now()) }
+    }
 
     fn log_synced(&self, synced: &Synced) {
         let member = self.member;
@@ -134,8 +140,8 @@ impl Host for Thread<'_> {
 
     fn watchers_changed(&self, _before: watch::Counts, _now: watch::Counts) {}
 
-    fn timeout(&self, _since: Duration) -> Error {
-        Error::Timeout
+    fn timeout(&self, since: Duration) -> Error {
+        duties::leadership::explain_timeout(self, since)
     }
 
     /// Lets other threads run here, at random.
@@ -182,6 +188,30 @@ impl Thread<'_> {
         self.env(|env| {
             let delay = delay(env);
             env.queue.after(delay, Event::Member(self.member.process_id, event));
+        });
+    }
+
+    /// Sends a snapshot with its body. The transfer fails if no response arrives within some seconds.
+    fn send_snapshot(&self, message: Message) {
+        let (member, to) = (self.member, message.to);
+        let Some(state) = member.duties.snapshots.begin_transfer(self, &message) else { return };
+        let (body, meta) = (state.view.stream(&state.layout, Vec::new()), state.view.meta());
+        self.env(|env| {
+            let now = env.now();
+            env.check(env.checks.check_conf(member.id, meta.index.0, &meta.conf_state));
+            env.add_to_trace(&[10, member.id, to.0, meta.index.0]);
+            member.transfers.borrow_mut().insert(to.0, now);
+            let slow = env.random.below(200 * MILLISECOND);
+            let mut timeout = slow;
+            if let (Ok(body), Some(&machine)) = (body, env.machines.get(&to.0))
+                && let Some(time) = env.network.send(member.process_id.0, machine, now, &mut env.random)[0]
+            {
+                let event = MemberEvent::SnapshotBody(Box::new(message), body, member.process_id, now);
+                env.queue.at(time + slow, Event::Member(env.process_on(machine), event));
+                timeout = 5 * SECOND;
+            }
+            env.queue
+                .after(timeout, Event::Member(member.process_id, MemberEvent::SnapshotSent(to, now, false)));
         });
     }
 
@@ -247,10 +277,19 @@ impl Member {
         if before.is_some() {
             let cluster = self.shared().cluster.get();
             env.checks.check_conf_change(self.id, index, &cluster.conf_state)?;
+            let added = cluster.members.values().filter(|member| !env.machines.contains_key(&member.id));
+            env.added.extend(added.map(|member| (member.id, machine_at(&member.peer_urls[0]))));
             if cluster.removed.contains(&self.id) {
                 env.queue
                     .after(1000 * MILLISECOND, Event::Member(self.process_id, MemberEvent::Removed(self.id)));
             }
+        }
+        for alarm in self.shared().alarms.get().get(AlarmType::Corrupt.into()) {
+            let id = alarm.member_id;
+            ensure!(
+                env.corrupt == Some(id),
+                "entry {index} raises the alarm CORRUPT for the healthy member {id:x}"
+            );
         }
         if self.proposed.borrow_mut().remove(&RequestId(applied.id)) {
             env.checks.check_acknowledged(index, &env.machines)?;
@@ -279,7 +318,7 @@ impl Member {
         }
     }
 
-    /// Sends a message; a snapshot with its body.
+    /// Sends a message.
     fn send(&self, message: Message, env: &mut Env) {
         let to = message.to;
         let Some(&machine) = env.machines.get(&to.0) else { return };
@@ -287,24 +326,6 @@ impl Member {
         let checked = self.check_vote_request(&message, env);
         env.check(checked);
         let receiver = env.process_on(machine);
-        if let Body::Snapshot(snapshot) = &message.body {
-            let made = self.snapshot_bodies.borrow_mut().remove(&to.0);
-            let Some((_, body)) = made.filter(|(index, _)| *index == snapshot.meta.index) else {
-                return self.engine.inbox().call(move |raft| raft.report_snapshot(to, false));
-            };
-            let now = env.now();
-            let slow = env.random.below(200 * MILLISECOND);
-            match env.network.send(self.process_id.0, machine, now, &mut env.random)[0] {
-                Some(time) => {
-                    let event = MemberEvent::SnapshotBody(Box::new(message), body, self.process_id);
-                    env.queue.at(time + slow, Event::Member(receiver, event));
-                }
-                None => env
-                    .queue
-                    .after(slow, Event::Member(self.process_id, MemberEvent::SnapshotSent(to, false))),
-            }
-            return;
-        }
         let now = env.now();
         let [first, second] = env.network.send(self.process_id.0, machine, now, &mut env.random);
         // A transport may deliver a message twice if raft ignores the second copy. Raft would append a proposal again, so

@@ -2,8 +2,8 @@
 //! hold meanwhile.
 //!
 //! Nobody is a member at first. Each machine runs the code of `joining` over the simulated network until it has
-//! bootstrapped the cluster or joined it ([`super::applicants`]), and each member runs the leader's part of that code
-//! ([`super::admissions`]). Disks are lost, damaged, or come back with old data, DNS resolves only some of the names, and
+//! bootstrapped the cluster or joined it ([`super::applicants`]), and each member runs the leader's part of that code.
+//! Disks are lost, damaged, or come back with old data, DNS resolves only some of the names, and
 //! one machine has the name of another.
 //!
 //! Checked beside the invariants of [`super::checks`]:
@@ -17,24 +17,23 @@
 use std::collections::BTreeSet;
 
 use apply::Member;
-use joining::{Applicant, Found, Known, Probe};
+use bytes::Bytes;
+use duties::calls::PeerNetwork;
+use http::Request;
+use joining::{Applicant, Found};
 use raft::NodeId;
 
-use super::applicants::{CLUSTER, Joining, Outcome, Question, RemovedDisk, Search};
+use super::applicants::{CLUSTER, Joining, Outcome, RemovedDisk, Search, SearchHost, Wait};
 use super::checks::{Checked, LogMirror, ensure};
 use super::disk::Disk;
+use super::duty_host;
 use super::env::Env;
-use super::event::{Event, JoinEvent, MemberEvent, PendingAdmission, ProcessId, RepairEvent};
+use super::event::{Event, JoinEvent, MemberEvent, PendingResponse, ProcessId};
+use super::executor::Task;
 use super::member::Identity;
 use super::network::peer_url;
-use super::pending::Pending;
-use super::plan::{MILLISECOND, SECOND, Time};
+use super::plan::SECOND;
 use super::world::World;
-
-// The server's, in `server/joining.rs`.
-const PROBE_INTERVAL: Time = 200 * MILLISECOND;
-const PROBE_TIMEOUT: Time = 2 * SECOND;
-const ADMISSION_TIMEOUT: Time = 15 * SECOND;
 
 impl World {
     pub(crate) fn joining(&mut self) -> &mut Joining {
@@ -47,33 +46,16 @@ impl World {
                 reply.set(());
                 self.run_search(process_id)
             }
-            JoinEvent::ProbeArrives(machine, from, reply) => {
-                self.answer_probe(machine, from, reply);
+            JoinEvent::Request(machine, request, from, reply) => {
+                self.deliver_request(machine, *request, from, reply);
                 Ok(())
             }
-            JoinEvent::ProbeAnswered(process_id, reply, probe) => {
-                reply.set(probe);
+            JoinEvent::Response(process_id, reply, response) => {
+                reply.set(response);
                 self.run_search(process_id)
             }
-            JoinEvent::RequestArrives(machine, request, pending, deadline) => {
-                match self.slots[machine].process {
-                    Some(_) => {
-                        let admit = MemberEvent::Admit(Box::new(request), pending, deadline);
-                        self.env.queue.after(1, Event::Member(self.env.process_on(machine), admit));
-                    }
-                    None => self.env.answer_admission(machine, pending, None),
-                }
-                Ok(())
-            }
-            JoinEvent::RequestAnswered(pending, answer) => {
-                pending.reply.set(answer);
-                self.run_search(pending.applicant)
-            }
-            JoinEvent::Repair(event) => self.handle_repair_event(event),
-            JoinEvent::Dial(process_id) => self.dial(process_id),
             JoinEvent::Wipe((machine, start)) => {
-                // A damaged machine learns from the leader whether it may return.
-                let is_due = self.env.starts[machine] == start && !self.env.damaged.contains_key(&machine);
+                let is_due = self.env.starts[machine] == start;
                 if is_due && self.slots[machine].removed && !self.env.plan.auto_promote {
                     self.return_after_removal(machine);
                 } else if is_due && self.slots[machine].removed {
@@ -93,24 +75,6 @@ impl World {
         }
     }
 
-    fn dial(&mut self, process_id: ProcessId) -> Checked {
-        let machine = process_id.0;
-        let member = self.slots[machine].member().filter(|member| member.process_id == process_id);
-        let Some(id) = member.map(|member| member.id) else { return Ok(()) };
-        let others = (0..=self.joining().founders).filter(|other| *other != machine);
-        let is_removed = others.into_iter().any(|other| {
-            let network = &mut self.env.network;
-            let is_cut = network.link(machine, other).cut || network.link(other, machine).cut;
-            let answers = self.slots[other].member().filter(|_| !is_cut);
-            answers.is_some_and(|member| member.shared().cluster.get().removed.contains(&id))
-        });
-        if is_removed {
-            return self.deliver(machine, MemberEvent::Removed(id));
-        }
-        self.env.queue.after(5 * SECOND, Event::Join(JoinEvent::Dial(process_id)));
-        Ok(())
-    }
-
     // ---- machines without data --------------------------------------------------------------
 
     /// Starts a machine that has no data.
@@ -120,8 +84,6 @@ impl World {
         if machine > joining.founders || joining.searches.contains_key(&machine) {
             return Ok(());
         }
-        self.env.starts[machine] += 1;
-        let process_id = self.env.process_on(machine);
         let applicant = Applicant {
             process,
             name: joining.name(machine),
@@ -129,95 +91,87 @@ impl World {
             founders: joining.founders,
             token: String::new(),
         };
-        joining.searches.insert(machine, Search::new(process_id, applicant));
+        self.begin_search(machine, Some(apply::to_json(&applicant)), async move |host| {
+            Outcome::Cluster(
+                joining::find_cluster(&applicant, CLUSTER, &[peer_url(machine)], &PeerNetwork(host)).await,
+            )
+        })
+    }
+
+    /// Starts a process without a member, which responds with `placeholder` on its peer port.
+    pub(crate) fn begin_search(
+        &mut self,
+        machine: usize,
+        placeholder: Option<Bytes>,
+        work: impl AsyncFnOnce(&SearchHost) -> Outcome + 'static,
+    ) -> Checked {
+        self.env.starts[machine] += 1;
+        let process_id = self.env.process_on(machine);
+        self.env.placeholders.extend(placeholder.map(|body| (machine, body)));
+        self.joining().searches.insert(machine, Search::new(process_id, work));
         self.run_search(process_id)
     }
 
-    /// Runs the search of a machine until it waits, and sends its questions.
-    pub(crate) fn run_search(&mut self, process_id: ProcessId) -> Checked {
-        let machine = process_id.0;
+    fn end_search(&mut self, machine: usize) {
+        self.joining().searches.remove(&machine);
+        self.env.placeholders.remove(&machine);
+    }
+
+    /// Runs the search of a machine until it waits, and schedules what it waits for.
+    fn run_search(&mut self, process_id: ProcessId) -> Checked {
+        let (machine, now) = (process_id.0, self.env.now());
         let search = self.joining().searches.get_mut(&machine);
         let Some(search) = search.filter(|search| search.process_id == process_id) else { return Ok(()) };
-        let (found, questions) = search.run();
-        if let Some(found) = found {
-            self.joining().searches.remove(&machine);
-            return match found {
+        let (outcome, waits) = search.run(now);
+        if let Some(outcome) = outcome {
+            self.end_search(machine);
+            return match outcome {
                 Outcome::Cluster(found) => self.start_member(machine, found),
-                Outcome::Repair(decision) => self.repair_decided(machine, decision),
+                Outcome::Rejoined(decision) => self.repair_decided(machine, decision),
+                Outcome::NotRepaired => {
+                    self.exit_unrepaired(machine);
+                    Ok(())
+                }
             };
         }
-        for question in questions {
-            self.send_question(process_id, question);
+        for wait in waits {
+            match wait {
+                Wait::Sleep(time, reply) => {
+                    self.env.queue.after(time, Event::Join(JoinEvent::Resume(process_id, reply)))
+                }
+                Wait::Response(to, request, limit, reply) => {
+                    self.env
+                        .queue
+                        .after(limit, Event::Join(JoinEvent::Response(process_id, reply.clone(), None)));
+                    if !self.joining().unresolved.contains(&(machine, to)) {
+                        send(&mut self.env, machine, to, JoinEvent::Request(to, request, process_id, reply));
+                    }
+                }
+            }
         }
         Ok(())
     }
 
-    fn send_question(&mut self, process_id: ProcessId, question: Question) {
-        match question {
-            Question::Pause(reply) => {
-                self.env.queue.after(PROBE_INTERVAL, Event::Join(JoinEvent::Resume(process_id, reply)));
-            }
-            Question::Probe(address, reply) => {
-                let timeout = JoinEvent::ProbeAnswered(process_id, reply.clone(), Probe::Unreachable);
-                self.env.queue.after(PROBE_TIMEOUT, Event::Join(timeout));
-                if let Some((machine, time)) = self.send_to_address(process_id.0, &address) {
-                    let probe = JoinEvent::ProbeArrives(machine, process_id, reply);
-                    self.env.queue.at(time, Event::Join(probe));
-                }
-            }
-            Question::Repair(address, request, reply) => {
-                let timeout = RepairEvent::RequestAnswered(process_id, reply.clone(), None);
-                self.env.queue.after(ADMISSION_TIMEOUT, Event::Join(JoinEvent::Repair(timeout)));
-                let deadline = self.env.queue.now + ADMISSION_TIMEOUT;
-                if let Some((machine, time)) = self.send_to_address(process_id.0, &address) {
-                    let request = RepairEvent::RequestArrives(machine, request, process_id, reply, deadline);
-                    self.env.queue.at(time, Event::Join(JoinEvent::Repair(request)));
-                }
-            }
-            Question::Admission(address, request, reply) => {
-                let pending = PendingAdmission { applicant: process_id, reply };
-                let timeout = JoinEvent::RequestAnswered(pending.clone(), None);
-                self.env.queue.after(ADMISSION_TIMEOUT, Event::Join(timeout));
-                let deadline = self.env.queue.now + ADMISSION_TIMEOUT;
-                if let Some((machine, time)) = self.send_to_address(process_id.0, &address) {
-                    let request = JoinEvent::RequestArrives(machine, request, pending, deadline);
-                    self.env.queue.at(time, Event::Join(request));
-                }
-            }
+    fn deliver_request(
+        &mut self,
+        machine: usize,
+        request: Request<Bytes>,
+        from: ProcessId,
+        reply: PendingResponse,
+    ) {
+        if self.slots[machine].process.is_none() {
+            let response =
+                self.env.placeholders.get(&machine).map(|body| duty_host::unavailable(body.clone()).into());
+            return send(&mut self.env, machine, from.0, JoinEvent::Response(from, reply, response));
         }
-    }
-
-    /// Sends something to an address. Returns the machine there and the time of arrival, unless it is lost or the sender
-    /// cannot resolve the address.
-    pub(crate) fn send_to_address(&mut self, from: usize, address: &str) -> Option<(usize, Time)> {
-        let machine = (0..self.slots.len()).find(|machine| peer_url(*machine) == address)?;
-        let resolved = !self.joining().unresolved.contains(&(from, machine));
-        let Env { network, queue, random, .. } = &mut *self.env;
-        let time = network.send(from, machine, queue.now, random)[0];
-        time.filter(|_| resolved).map(|time| (machine, time))
-    }
-
-    fn answer_probe(&mut self, machine: usize, from: ProcessId, reply: Pending<Probe>) {
-        let slot = &self.slots[machine];
-        let probe = match slot.member() {
-            // A paused process answers later, perhaps after the timeout.
-            Some(_) if slot.paused_until > self.env.queue.now => {
-                let again = JoinEvent::ProbeArrives(machine, from, reply);
-                return self.env.queue.at(slot.paused_until, Event::Join(again));
-            }
-            Some(member) => {
-                let members = member.shared().cluster.get().members.values().cloned().collect();
-                Probe::Member(Known { cluster_id: CLUSTER, members })
-            }
-            None => match self.joining().searches.get(&machine) {
-                Some(search) => search.applicant.clone().map_or(Probe::Unreachable, Probe::Applicant),
-                None => Probe::Unreachable,
-            },
-        };
-        let Env { network, queue, random, .. } = &mut *self.env;
-        if let Some(time) = network.send(machine, from.0, queue.now, random)[0] {
-            queue.at(time, Event::Join(JoinEvent::ProbeAnswered(from, reply, probe)));
-        }
+        let task = Task::new(move |thread| {
+            Box::pin(async move {
+                let response = Some(duty_host::respond(thread, request).await.into());
+                thread.env(|env| send(env, machine, from.0, JoinEvent::Response(from, reply, response)));
+                Ok(())
+            })
+        });
+        self.env.queue.after(1, Event::Member(self.env.process_on(machine), MemberEvent::Spawn(0, task)));
     }
 
     /// Starts a machine that has found its cluster as a member of it.
@@ -290,12 +244,13 @@ impl World {
             3 if self.joining().removed_disks.contains_key(&machine) && self.may_lose_disk(machine) => {
                 self.stop_machine(machine);
                 self.remove_disk(machine);
-                if let Some(RemovedDisk { disk, identity, durable, first_unsynced }) =
+                if let Some(RemovedDisk { disk, identity, record, durable, first_unsynced }) =
                     self.joining().removed_disks.remove(&machine)
                 {
                     self.slots[machine].first_unsynced = first_unsynced;
                     self.env.checks.removed_disks.remove(&identity.id);
                     self.env.checks.durable[machine] = durable;
+                    self.env.records[machine] = record;
                     (self.slots[machine].disk, self.slots[machine].identity) = (disk, Some(identity));
                 }
                 self.env.queue.after(away, Event::Start(machine));
@@ -315,10 +270,7 @@ impl World {
     }
 
     pub(crate) fn stop_machine(&mut self, machine: usize) {
-        self.joining().searches.remove(&machine);
-        if self.env.damaged.contains_key(&machine) {
-            self.ask_later(machine);
-        }
+        self.end_search(machine);
         let power = self.env.random.one_in(2);
         self.power_off(machine, power);
     }
@@ -326,6 +278,7 @@ impl World {
     /// Gives a machine an empty disk. Returns the old one if it had a member's data, and these are not known to be damaged.
     pub(crate) fn remove_disk(&mut self, machine: usize) -> Option<RemovedDisk> {
         let is_damaged = self.env.damaged.remove(&machine).is_some();
+        let record = std::mem::take(&mut self.env.records[machine]);
         let slot = &mut self.slots[machine];
         slot.removed = false;
         let first_unsynced = slot.first_unsynced.take();
@@ -333,7 +286,7 @@ impl World {
         let identity = slot.identity.take()?;
         let durable = std::mem::take(&mut self.env.checks.durable[machine]);
         self.env.checks.removed_disks.insert(identity.id, durable.clone());
-        (!is_damaged).then_some(RemovedDisk { disk, identity, durable, first_unsynced })
+        (!is_damaged).then_some(RemovedDisk { disk, identity, record, durable, first_unsynced })
     }
 
     /// True if a quorum would still have its data. Without one no cluster can heal.
@@ -386,6 +339,11 @@ impl World {
 
     /// Checks the configurations that a member has just applied first.
     pub(crate) fn check_conf_changes(&mut self) -> Checked {
+        for (id, machine) in std::mem::take(&mut self.env.added) {
+            if self.joining.is_none() {
+                self.start_added_member(id, machine);
+            }
+        }
         for (index, conf) in std::mem::take(&mut self.env.checks.changed_confs) {
             let before = self.env.checks.conf_at(index - 1);
             for promoted in conf.voters.iter().filter(|id| before.learners.contains(id)) {
@@ -429,5 +387,12 @@ impl World {
             && !names.contains("")
             && cluster.members.values().all(|member| !member.is_learner)
             && cluster.members.keys().all(runs)
+    }
+}
+
+/// Schedules an event after the network's delay, unless the network loses it.
+fn send(env: &mut Env, from: usize, to: usize, event: JoinEvent) {
+    if let Some(time) = env.network.send(from, to, env.queue.now, &mut env.random)[0] {
+        env.queue.at(time, Event::Join(event));
     }
 }

@@ -7,7 +7,7 @@ use api::etcdserverpb::LeaseGrantRequest;
 
 use super::Plan;
 use super::checks::{Checked, ensure};
-use super::event::{Event, MemberEvent};
+use super::event::Event;
 use super::plan::{MILLISECOND, SECOND, Time};
 use super::requests::{ADMIN, ClientRequest, Token};
 use super::world::World;
@@ -127,10 +127,10 @@ impl World {
         let others: Vec<usize> = self.up().into_iter().filter(|machine| *machine != leader).collect();
         if change != Change::Kill {
             let to = others.get(random.below(others.len().max(1) as u64) as usize).copied();
-            // A lone member has no successor: it writes checkpoints before it stops.
-            let request =
-                to.map_or(ClientRequest::LastCheckpoints, |to| ClientRequest::Transfer(to as u64 + 1));
-            self.deliver(leader, MemberEvent::ClientRequest(IGNORED, Box::new(request)))?;
+            self.run_as_admin(leader, async move |thread| match to.filter(|_| change == Change::Transfer) {
+                Some(to) => _ = duties::membership::move_leader(thread, to as u64 + 1).await,
+                None => duties::leadership::hand_over(thread).await,
+            });
             self.until(self.env.queue.now + SECOND / 5)?;
         }
         if change != Change::Transfer {

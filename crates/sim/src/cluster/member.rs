@@ -1,4 +1,4 @@
-//! One member: the shipping parts, opened as in `server/bootstrap.rs`.
+//! One member: the shipping parts, opened from a simulated disk.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -8,18 +8,21 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use apply::snapshot::Prepared;
 use apply::{Machine, Shared};
 use backend::{Backend, Storage, Target};
-use engine::{Engine, Flusher, LogWriter, Mail, Node, Parts, RequestId, Settings, Shard};
+use duties::compaction::compactor::Compactor;
+use duties::leadership::Ticker;
+use duties::leadership::lost_entries::LossRecord;
+use duties::startup;
+use engine::{Engine, Flusher, LogWriter, Mail, Parts, RequestId, Settings, Shard};
 use peer::AppendBatcher;
-use raft::{Index, NodeId, Persist, Restored, SnapshotMeta, Term};
+use raft::{Index, Persist, Term};
 use wal::{LogReader, Wal};
 use watch::Hub;
 
-use super::admissions::JoinTasks;
 use super::checks::{LogMirror, Violation, ensure};
 use super::disk::Disk;
+use super::duty_host::{self, DutyState};
 use super::env::Env;
 use super::event::ProcessId;
 use super::executor::{TaskQueue, TaskWaiter};
@@ -118,9 +121,6 @@ pub(crate) struct ShardThread {
     pub(crate) waker: Waker,
 }
 
-/// The bodies of snapshots, by receiver.
-type SnapshotBodies = BTreeMap<u64, (Index, Arc<Vec<u8>>)>;
-
 /// A member that runs.
 pub(crate) struct Member {
     pub(crate) id: u64,
@@ -133,17 +133,15 @@ pub(crate) struct Member {
     pub(crate) log_writer: RefCell<LogWriter>,
     pub(crate) log_reader: LogReader,
     pub(crate) flusher: RefCell<Flusher>,
-    pub(crate) last_tick: Cell<Time>,
-    /// Set where machines find their cluster by themselves.
-    pub(crate) join_tasks: Option<JoinTasks>,
+    pub(crate) ticker: RefCell<Ticker>,
+    pub(crate) compactor: RefCell<Compactor>,
+    pub(crate) duties: DutyState,
     /// Time zero of the batchers' clock.
     pub(crate) started: Instant,
     /// Appends that wait for the next ones, by receiver.
     pub(crate) batchers: RefCell<BTreeMap<u64, AppendBatcher>>,
-    /// Snapshots that raft has not sent yet, by receiver.
-    pub(crate) snapshot_bodies: RefCell<SnapshotBodies>,
-    /// The states of received snapshots that raft has got; `None` once one is being installed.
-    pub(crate) accepted: RefCell<BTreeMap<Index, Option<Prepared<'static>>>>,
+    /// When the present transfer of a snapshot began, by receiver.
+    pub(crate) transfers: RefCell<BTreeMap<u64, Time>>,
     // The rest is for the checks.
     pub(crate) log: RefCell<LogMirror>,
     /// Writes of raft that are not known to be durable.
@@ -181,14 +179,14 @@ pub(crate) fn target(disk: &Disk, index: Index) -> Target<'static> {
     Target::Custom { medium, install }
 }
 
+/// The record that the member on a disk has lost entries.
+pub(crate) fn loss_record(disk: &Disk) -> LossRecord<'_> {
+    LossRecord { disk, member_dir: PathBuf::from("/member") }
+}
+
 /// Writes the first log of a member.
 fn bootstrap(disk: &Disk, identity: &Identity, options: wal::Options) -> Done {
-    let founders: Vec<(NodeId, Arc<[u8]>)> = identity
-        .founders
-        .iter()
-        .map(|member| (NodeId(member.id), Arc::from(&*apply::to_json(member))))
-        .collect();
-    let (hard_state, entries) = raft::bootstrap(&founders);
+    let (hard_state, entries) = startup::founding_entries(&identity.founders);
     let hard_state = (!entries.is_empty()).then_some(hard_state);
     let shared: Arc<dyn wal::Disk> = Arc::new(disk.clone());
     let id = identity.id.to_be_bytes();
@@ -210,7 +208,7 @@ impl Member {
         first_unsynced: Option<u64>,
         env: &mut Env,
     ) -> Result<Member, Halt> {
-        let Env { plan, random, checks, is_recovering, .. } = env;
+        let Env { plan, random, checks, records, .. } = env;
         let plan = &*plan;
         let options = backend::Options {
             cache_bytes: 1 << 20,
@@ -253,11 +251,6 @@ impl Member {
         let machine_options = apply::Options { lease, ..apply::Options::default() };
         let (machine, shared) = Machine::open(backend.clone(), machine_options)?;
         let applied = machine.applied().0;
-        let snapshot = SnapshotMeta {
-            conf_state: machine.conf_state().clone(),
-            index: Index(consistent.index),
-            term: Term(consistent.term),
-        };
 
         // The disk must still have what was durable on it.
         let base = (recovered.begins_after.0, consistent.term);
@@ -270,19 +263,15 @@ impl Member {
         checks.check_conf(identity.id, index, machine.conf_state())?;
 
         let seed = random.next_u64();
-        let mut config = raft::Config::new(NodeId(identity.id), seed);
-        config.election_ticks = plan.election_ticks;
-        config.limits.catch_up_entries = plan.catch_up;
-        config.limits.snapshot_ticks = 50;
+        let flags = duty_host::settings(plan, process_id.0, identity.name.as_deref());
+        let mut config = startup::raft_config(&flags, identity.id, seed);
+        // Small, so that a follower needs several messages to catch up.
         config.limits.append_bytes = 4096;
-        let restored =
-            Restored { hard_state: recovered.hard_state, snapshot, entries: recovered.entries, applied };
-        let stored = restored.hard_state;
-        let mut node = Node::new(config, restored)
+        let (stored, begin) = (recovered.hard_state, (Index(consistent.index), Term(consistent.term)));
+        let mut node = startup::restore_node(config, &machine, begin, recovered)
             .map_err(|error| Violation(format!("member {} cannot start: {error}", identity.id)))?;
-        if is_recovering[process_id.0] {
-            node.begin_recovery();
-        }
+        loss_record(&disk).resume(&mut node, false).map_err(|error| Halt::Stopped(error.to_string()))?;
+        let duties = DutyState::new(flags, records[process_id.0].clone(), random.next_u64());
         let started = node.raft().hard_state();
         ensure!(
             started.term > stored.term || (started.term, started.vote) == (stored.term, stored.vote),
@@ -324,15 +313,12 @@ impl Member {
             log_reader: wal.reader(),
             log_writer: RefCell::new(LogWriter::new(wal)),
             flusher: RefCell::new(Flusher::new(now)),
-            last_tick: Cell::new(clock.read(env.queue.now)),
-            join_tasks: identity
-                .name
-                .clone()
-                .map(|name| JoinTasks::new(identity.id, name, plan.auto_promote)),
+            ticker: RefCell::new(Ticker::new(now)),
+            compactor: RefCell::default(),
+            duties,
             started: Instant::now(),
             batchers: RefCell::default(),
-            snapshot_bodies: RefCell::default(),
-            accepted: RefCell::default(),
+            transfers: RefCell::default(),
             log: RefCell::new(log),
             unsynced: RefCell::default(),
             last_commit: Cell::new((0, None)),

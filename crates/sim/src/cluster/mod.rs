@@ -6,7 +6,7 @@
 //! tests names the histories in which they do not.
 //!
 //! # Idea
-//! The shipping pipeline runs here on simulated threads, with a simulated clock, network and disk: `engine`, and below
+//! The shipping pipeline runs here on simulated threads, with a simulated clock, network and disk: `duties`, `engine`, and below
 //! it `wal`, `apply`, `backend` with redb, `mvcc`, `lease`, `watch`. A `World` takes the next event off a queue and
 //! gives it to the thread that handles it; new events go to the queue. Wherever a scheduler could suspend a real
 //! thread, a random number decides whether that happens. One seed decides everything: sizes, clients, faults, delays.
@@ -45,7 +45,7 @@
 //! | `checks` | invariants |
 //! | `requests`, `event` | requests of clients, and all other events |
 //! | `env` | the state that all threads share |
-//! | `admissions` | `async` tasks of a member: it admits machines and promotes learners |
+//! | `duty_host` | the settings, connections and files of a member's duties |
 //! | `member` | a member and its parts, opened from a disk |
 //! | `sim_thread` | threads that run one at a time |
 //! | `executor` | the `async` tasks of a member's shards: timers, proposals, requests to peers |
@@ -73,12 +73,12 @@
 //! Known, and as in etcd: of two members of which one is removed and stops before the other has heard that the removal is committed, the
 //! other waits for ever.
 
-mod admissions;
 mod applicants;
 mod backups;
 mod bad_disks;
 mod checks;
 mod disk;
+mod duty_host;
 mod env;
 mod event;
 mod executor;
@@ -126,6 +126,10 @@ pub fn run(seed: u64) -> Result<Report, String> {
         }
         if seed % 8 == 3 {
             repairs::run(seed)?;
+        }
+        if seed % 8 == 7 {
+            bad_disks::slow_everything(seed)?;
+            bad_disks::wrong_hashes(seed)?;
         }
         if seed % 4 == 1 {
             backups::run(seed)?;

@@ -8,6 +8,12 @@ pub(crate) fn peer_url(machine: usize) -> String {
     format!("http://m{machine}:2380")
 }
 
+/// The machine with this peer URL.
+pub(crate) fn machine_at(url: &str) -> usize {
+    let number = url.strip_prefix("http://m").and_then(|rest| rest.strip_suffix(":2380")?.parse().ok());
+    number.expect("every URL is that of a machine")
+}
+
 /// One direction between two machines.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Link {

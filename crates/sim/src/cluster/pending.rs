@@ -1,32 +1,32 @@
 //! What `async` code needs in simulated time: answers that are set later, tasks, and wakers.
 
-use std::cell::RefCell;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
+use parking_lot::Mutex;
+
 /// An answer that is set later. It wakes nobody: the code that sets it polls the task.
 #[derive(Debug)]
-pub(crate) struct Pending<T>(Rc<RefCell<Option<T>>>);
+pub(crate) struct Pending<T>(Arc<Mutex<Option<T>>>);
 
 impl<T> Pending<T> {
     /// Sets the answer, unless there is one.
     pub(crate) fn set(&self, answer: T) {
-        self.0.borrow_mut().get_or_insert(answer);
+        self.0.lock().get_or_insert(answer);
     }
 }
 
 impl<T> Clone for Pending<T> {
     fn clone(&self) -> Self {
-        Pending(Rc::clone(&self.0))
+        Pending(Arc::clone(&self.0))
     }
 }
 
 impl<T> Default for Pending<T> {
     fn default() -> Self {
-        Pending(Rc::default())
+        Pending(Arc::default())
     }
 }
 
@@ -34,7 +34,7 @@ impl<T> Future for Pending<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<T> {
-        self.0.borrow_mut().take().map_or(Poll::Pending, Poll::Ready)
+        self.0.lock().take().map_or(Poll::Pending, Poll::Ready)
     }
 }
 

@@ -1,5 +1,7 @@
 //! What one seed decides before the run: sizes, timers, and which faults there are.
 
+use std::time::Duration;
+
 use crate::Random;
 
 /// A point or span of simulated time, in microseconds.
@@ -154,6 +156,12 @@ pub struct Plan {
     pub small_streams: bool,
     /// Threads of each member for clients.
     pub shards: usize,
+    /// Rows per step of a compaction.
+    pub compaction_batch: usize,
+    /// The history that automatic compaction keeps, if it is on.
+    pub retention: Option<Duration>,
+    /// The interval at which the leader compares the hashes of all members; zero means never.
+    pub corrupt_check: Duration,
 }
 
 impl Plan {
@@ -193,6 +201,9 @@ impl Plan {
             drift: random.below(60),
             small_streams: random.one_in(2),
             shards: 1 + random.below(3) as usize,
+            compaction_batch: 5 + random.below(35) as usize,
+            retention: None,
+            corrupt_check: Duration::from_secs(20 * random.below(2)),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Damaged members that ask for their repair, and a run in which two faults come at once.
 //!
-//! A damaged machine runs [`joining::request_repair`] over the simulated network, and each member runs the leader's part
-//! ([`super::admissions`]). Damage either stops a member or lets it run on. Beside that the operator removes a member whose
+//! Damaged machines and their leaders run [`duties::repair`] over the simulated network.
+//! Damage either stops a member or lets it run on. Beside that the operator removes a member whose
 //! machine then asks to return, a copy of a member's directory asks in its name, and a learner is meant to remain one.
 //!
 //! Checked beside the invariants of [`super::checks`] and [`super::joining`]:
@@ -13,25 +13,24 @@
 
 use std::collections::BTreeSet;
 
-use api::raftpb::{ConfChange, ConfChangeType};
 use apply::REPAIR_BLOCKED;
-use joining::{Condition, Found, Grant, RepairError, RepairRequest};
+use duties::repair::RepairFiles as _;
+use duties::repair::rejoin::{self, RejoinError};
+use duties::{DutySettings, membership};
+use joining::{Condition, Found, Grant};
 use raft::ConfState;
 
-use super::applicants::{Joining, RepairCounts, Search};
+use super::applicants::{Joining, Outcome, RepairCounts};
 use super::checks::{Checked, Violation, ensure};
 use super::env::Damage;
-use super::event::{Event, JoinEvent, MemberEvent, RepairEvent};
-use super::healing;
-use super::network::peer_url;
+use super::event::Event;
 use super::plan::{Plan, SECOND, Time};
-use super::requests::ClientRequest;
 use super::world::World;
+use super::{duty_host, healing};
 use crate::Random;
 
-/// The server's, in `server/repair.rs` and `server/calls/repair.rs`.
-const RETRY: Time = SECOND / 2;
-const CONDITION_TIMEOUT: Time = 2 * SECOND;
+/// The damage that a member is given.
+pub(crate) const DAMAGE: &str = "simulated damage";
 
 /// How long repairs may take once faults have ended.
 const SETTLES_WITHIN: Time = 180 * SECOND;
@@ -83,96 +82,88 @@ pub(crate) fn run(seed: u64) -> Result<RepairCounts, Violation> {
 impl World {
     // ---- the damaged machine ----------------------------------------------------------------
 
-    /// Notes that the data of a machine are damaged, and has it ask for its repair.
+    /// Damages the data of a machine. A member that runs notices it.
     pub(crate) fn note_damage(&mut self, machine: usize, member: u64, is_fatal: bool) {
+        self.env.damaged.insert(machine, Damage { member, is_fatal });
+        match self.slots[machine].member() {
+            Some(running) => running.duties.repairs.note_damage(DAMAGE.to_owned()),
+            None => self.env.queue.after(SECOND / 2, Event::Start(machine)),
+        }
+    }
+
+    fn repair_settings(&self, machine: usize) -> Option<DutySettings> {
+        Some(duty_host::settings(&self.env.plan, machine, Some(&self.joining.as_ref()?.name(machine))))
+    }
+
+    /// True if the next process on a machine begins with the request for its repair.
+    pub(crate) fn is_repairing(&self, machine: usize) -> bool {
+        self.repair_settings(machine)
+            .is_some_and(|settings| rejoin::is_repairing(&self.env.records[machine], &settings))
+    }
+
+    /// Starts a process that requests its repair.
+    pub(crate) fn start_rejoin(&mut self, machine: usize) -> Checked {
+        let (record, name) = (self.env.records[machine].clone(), self.joining().name(machine));
         let process = self.env.random.next_u64();
-        self.env.damaged.insert(machine, Damage { member, process, is_fatal });
-        self.ask_later(machine);
+        self.begin_search(
+            machine,
+            Some(apply::to_json(&Condition { process, is_damaged: true })),
+            async move |host| Outcome::Rejoined(rejoin::rejoin(&record, host, &name, process).await),
+        )
     }
 
-    pub(crate) fn ask_later(&mut self, machine: usize) {
-        self.env.queue.after(RETRY, Event::Join(JoinEvent::Repair(RepairEvent::Ask(machine))));
-    }
-
-    pub(crate) fn handle_repair_event(&mut self, event: RepairEvent) -> Checked {
-        match event {
-            RepairEvent::Ask(machine) => return self.ask_for_repair(machine),
-            RepairEvent::RequestArrives(machine, request, from, reply, deadline) => {
-                if self.slots[machine].process.is_some() {
-                    let event = MemberEvent::GrantRepair(Box::new(request), from, reply, deadline);
-                    self.env.queue.after(1, Event::Member(self.env.process_on(machine), event));
-                } else {
-                    self.env.answer_repair(machine, from, reply, None);
-                }
-            }
-            RepairEvent::RequestAnswered(process_id, reply, answer) => {
-                reply.set(answer);
-                return self.run_search(process_id);
-            }
-            RepairEvent::AskCondition(from, url, reply) => {
-                let timeout = RepairEvent::ConditionAnswered(from, reply.clone(), None);
-                self.env.queue.after(CONDITION_TIMEOUT, Event::Join(JoinEvent::Repair(timeout)));
-                if let Some((machine, time)) = self.send_to_address(from.0, &url) {
-                    let arrives = RepairEvent::ConditionArrives(machine, from, reply);
-                    self.env.queue.at(time, Event::Join(JoinEvent::Repair(arrives)));
-                }
-            }
-            RepairEvent::ConditionArrives(machine, from, reply) => {
-                let condition = match self.env.damaged.get(&machine) {
-                    Some(damage) => Some(Condition { process: damage.process, is_damaged: true }),
-                    None => self.slots[machine].member().map(|_| Condition { process: 0, is_damaged: false }),
-                };
-                if let Some((_, time)) = self.send_to_address(machine, &peer_url(from.0)) {
-                    let answered = RepairEvent::ConditionAnswered(from, reply, condition);
-                    self.env.queue.at(time, Event::Join(JoinEvent::Repair(answered)));
-                }
-            }
-            RepairEvent::ConditionAnswered(process_id, reply, condition) => {
-                reply.set(condition);
-                self.env.queue.after(1, Event::Member(process_id, MemberEvent::RunTasks));
-            }
-        }
-        Ok(())
-    }
-
-    fn ask_for_repair(&mut self, machine: usize) -> Checked {
-        let Some(&Damage { member, process, .. }) = self.env.damaged.get(&machine) else { return Ok(()) };
-        if self.joining().searches.contains_key(&machine) {
+    /// A process has failed to start with its damaged data. It restarts for its repair, or reports why not.
+    pub(crate) fn fail_to_start(&mut self, machine: usize) -> Checked {
+        let settings = self.repair_settings(machine).expect("only such runs have damage");
+        let record = self.env.records[machine].clone();
+        self.env.starts[machine] += 1;
+        let Err(refusal) = rejoin::begin(&record, &settings, self.env.unix_time(machine), DAMAGE) else {
+            self.env.queue.after(SECOND / 10, Event::Start(machine));
             return Ok(());
-        }
-        // A copy has the address of the original in its `repair.json`.
-        let peer_urls = vec![peer_url(self.env.machines[&member])];
-        let request = RepairRequest { member, peer_urls, process: Some(process), obstacle: None };
-        let addresses = (0..self.joining().founders).map(peer_url).collect();
-        let process_id = self.env.process_on(machine);
-        self.joining().searches.insert(machine, Search::for_repair(process_id, addresses, request));
-        self.run_search(process_id)
+        };
+        self.begin_search(machine, None, async move |host| {
+            rejoin::report_refusal(&record, host, refusal).await;
+            Outcome::NotRepaired
+        })
     }
 
-    /// Handles the end of one round of requests.
-    pub(crate) fn repair_decided(&mut self, machine: usize, decision: Result<Grant, RepairError>) -> Checked {
+    /// A damaged process exits, and is started again. With `--auto-promote` the operator deletes its data before.
+    pub(crate) fn exit_unrepaired(&mut self, machine: usize) {
+        if self.env.plan.auto_promote {
+            self.remove_disk(machine);
+        }
+        self.env.queue.after(SECOND, Event::Start(machine));
+    }
+
+    /// Handles the end of the requests of a process.
+    pub(crate) fn repair_decided(
+        &mut self,
+        machine: usize,
+        decision: Result<Option<Grant>, RejoinError>,
+    ) -> Checked {
         let is_copy = machine > self.joining().founders;
         let is_removed = self.joining().locked_out.contains(&machine);
         match decision {
-            Ok(Grant { successor, members, .. }) => {
+            Ok(Some(Grant { successor, members, .. })) => {
                 ensure!(!is_copy, "a copy gets the place of member {:x}", successor.id);
                 ensure!(!is_removed, "the removed machine {machine} returns as {:x}", successor.id);
                 let beside_another = u64::from(self.damaged_members().len() > 1);
                 let counts = &mut self.joining().repairs;
                 (counts.granted, counts.beside_another) =
                     (counts.granted + 1, counts.beside_another + beside_another);
-                self.stop_machine(machine);
+                let record = self.env.records[machine].clone();
                 self.remove_disk(machine);
+                self.env.records[machine] = record;
                 self.start_member(machine, Found::Joined { peer_urls: successor.peer_urls, members })
             }
             // With `--join` another machine may have replaced it. The operator then deletes its data.
-            Err(RepairError::Removed(_)) if self.env.plan.auto_promote => {
+            Err(RejoinError::Removed(_)) if self.env.plan.auto_promote => {
                 self.stop_machine(machine);
                 self.remove_disk(machine);
                 self.env.queue.after(SECOND, Event::Start(machine));
                 Ok(())
             }
-            Err(RepairError::Removed(reason)) => {
+            Err(RejoinError::Removed(reason)) => {
                 let is_expected = is_copy || self.joining().dismissed == Some(machine);
                 ensure!(is_expected, "machine {machine} is locked out: {reason}");
                 self.joining().repairs.refused += 1;
@@ -182,10 +173,10 @@ impl World {
                 self.joining().locked_out.insert(machine);
                 Ok(())
             }
-            Err(_) => {
+            Err(error) => Err(Violation(format!("machine {machine} cannot rejoin: {error}"))),
+            Ok(None) => {
                 self.joining().repairs.refused += u64::from(is_copy);
-                self.ask_later(machine);
-                Ok(())
+                self.start(machine)
             }
         }
     }
@@ -194,6 +185,7 @@ impl World {
     pub(crate) fn return_after_removal(&mut self, machine: usize) {
         let id = self.slots[machine].identity.as_ref().map(|identity| identity.id);
         if let Some(id) = id.filter(|_| self.joining().locked_out.insert(machine)) {
+            self.slots[machine].removed = false;
             self.note_damage(machine, id, true);
         }
     }
@@ -212,10 +204,16 @@ impl World {
         else {
             return;
         };
+        // A member that has never known its cluster cannot request a repair.
+        if self.env.records[machine].read_record().member != id {
+            return;
+        }
         match self.env.random.below(8) {
             // A copy of its directory is started, and the original is restarted.
             0 => {
-                self.joining().searches.remove(&(founders + 1));
+                self.stop_machine(founders + 1);
+                self.slots[founders + 1].removed = false;
+                self.env.records[founders + 1] = self.env.records[machine].copy();
                 self.note_damage(founders + 1, id, true);
                 self.stop_machine(machine);
                 self.env.queue.after(8 * SECOND, Event::Start(machine));
@@ -227,10 +225,7 @@ impl World {
             {
                 if let Some(leader) = self.leader().filter(|_| self.may_lose_disk(machine)) {
                     self.joining().dismissed = Some(machine);
-                    let kind = ConfChangeType::ConfChangeRemoveNode;
-                    let change =
-                        ConfChange { id: None, r#type: Some(kind.into()), node_id: Some(id), context: None };
-                    self.send_as_admin(leader, ClientRequest::Change(change));
+                    self.run_as_admin(leader, async move |thread| drop(membership::remove(thread, id).await));
                 }
             }
             1..=5 if self.may_lose_disk(machine) => {

@@ -5,44 +5,23 @@ use std::pin::pin;
 
 use api::Method;
 use api::etcdserverpb::{LeaseKeepAliveRequest, ResponseHeader};
-use api::raft_request::Command;
-use api::raftpb::ConfChange;
 use apply::{Body, Reply};
-use engine::{Answer, Error};
+use engine::Error;
 use futures_util::{StreamExt as _, stream};
-use prost::Message as _;
-use raft::{EntryKind, NodeId, Proposal, Term};
 use service::keep_alive::{KeepAliveError, keep_alive};
 use service::kv::{self, KvReply};
-use service::{Call, Credentials, consensus, leases, range};
+use service::{Call, Credentials, leases, range};
 
 use super::checks::ensure;
-use super::event::{Event, MemberEvent};
+use super::event::Event;
 use super::member::{Done, Halt};
-use super::pending::Pending;
 use super::plan::{Fault, MILLISECOND};
 use super::requests::{ClientAnswer, ClientRequest, Token};
 use super::sim_thread::Thread;
 
 /// Serves a request. The client gets no response if the outcome is unknown.
 pub(crate) async fn handle(thread: &Thread<'_>, token: Token, request: ClientRequest) -> Done {
-    let engine = &thread.member.engine;
-    let answer = match request {
-        ClientRequest::Change(change) => to_client(propose_change(thread, change, None).await),
-        ClientRequest::Promote(id) => promote(thread, id).await,
-        ClientRequest::Transfer(to) => {
-            engine::checkpoint_all_leases(thread);
-            engine.inbox().transfer(NodeId(to));
-            engine::drive(thread);
-            Some(ClientAnswer::Refused)
-        }
-        ClientRequest::LastCheckpoints => {
-            engine::checkpoint_all_leases(thread);
-            None
-        }
-        request => serve_client(thread, request).await?,
-    };
-    if let Some(answer) = answer {
+    if let Some(answer) = serve_client(thread, request).await? {
         respond(thread, token, answer);
     }
     Ok(())
@@ -57,15 +36,6 @@ fn respond(thread: &Thread<'_>, token: Token, answer: ClientAnswer) {
         let delay = 100 + env.random.below(2 * MILLISECOND);
         env.queue.after(delay, Event::Answer(token, answer));
     });
-}
-
-fn to_client(answer: Answer) -> Option<ClientAnswer> {
-    match answer {
-        Answer::Applied(Ok(reply), _) => Some(ClientAnswer::Done(reply)),
-        Answer::Applied(Err(_), _) => Some(ClientAnswer::Rejected),
-        Answer::Failed(Error::TooManyRequests) => Some(ClientAnswer::Refused),
-        Answer::Failed(_) | Answer::Postponed => None,
-    }
 }
 
 /// Admits a client's request and calls its function, as a transport does.
@@ -112,7 +82,6 @@ async fn serve(thread: &Thread<'_>, request: ClientRequest) -> Result<ClientAnsw
                 Err(KeepAliveError::Renew(error)) => Err(error),
             }
         }
-        other => unreachable!("{other:?} is a request of the administrator"),
     }
 }
 
@@ -133,74 +102,4 @@ async fn serve_client(thread: &Thread<'_>, request: ClientRequest) -> Result<Opt
         Err(service::Error::Member(_)) => None,
         Err(error) => return Err(Halt::Stopped(error.to_string())),
     })
-}
-
-// ---- membership, and requests of the member's own tasks ----
-
-async fn propose_change(thread: &Thread<'_>, change: ConfChange, only_in: Option<Term>) -> Answer {
-    let encode = |id: engine::RequestId| {
-        let data = ConfChange { id: Some(id.0), ..change }.encode_to_vec().into();
-        Proposal { id: id.0, kind: EntryKind::ConfChange, data, only_in }
-    };
-    thread.submit(encode).await
-}
-
-/// Promotes a learner if it has nearly all of this leader's log.
-async fn promote(thread: &Thread<'_>, id: u64) -> Option<ClientAnswer> {
-    if !thread.member.engine.status().is_leader() {
-        return Some(ClientAnswer::Refused);
-    }
-    thread.linearize().await.ok()?;
-    let status = engine::status(thread);
-    let keeps_up = status.peers.iter().any(|peer| {
-        let has_caught_up = joining::has_caught_up(peer.matched.0, status.stable.0);
-        peer.id.0 == id && peer.learner && peer.active && has_caught_up
-    });
-    if !keeps_up {
-        return Some(ClientAnswer::Refused);
-    }
-    let member = apply::Member { id, ..apply::Member::default() };
-    let context = apply::ChangeContext { member, is_promote: true };
-    let change = ConfChange {
-        id: None,
-        r#type: Some(api::raftpb::ConfChangeType::ConfChangeAddNode.into()),
-        node_id: Some(id),
-        context: Some(apply::to_json(&context)),
-    };
-    to_client(propose_change(thread, change, None).await)
-}
-
-pub(crate) fn linearize(thread: &Thread<'_>, reply: Pending<bool>) {
-    thread.spawn(move |thread| {
-        Box::pin(async move { answer_task(thread, &reply, thread.linearize().await.is_ok()) })
-    });
-}
-
-pub(crate) fn change_members(
-    thread: &Thread<'_>,
-    change: ConfChange,
-    only_in: Option<Term>,
-    reply: Pending<bool>,
-) {
-    thread.spawn(move |thread| {
-        Box::pin(async move {
-            let answer = propose_change(thread, change, only_in).await;
-            answer_task(thread, &reply, matches!(answer, Answer::Applied(Ok(_), _)))
-        })
-    });
-}
-
-pub(crate) fn propose_for_task(thread: &Thread<'_>, request: impl Command + 'static, reply: Pending<bool>) {
-    thread.spawn(move |thread| {
-        Box::pin(async move {
-            let outcome = consensus::propose_anonymously(thread, request).await;
-            answer_task(thread, &reply, matches!(outcome, Ok(Ok(_))))
-        })
-    });
-}
-
-fn answer_task(thread: &Thread<'_>, reply: &Pending<bool>, is_done: bool) -> Done {
-    reply.set(is_done);
-    thread.after(|_| 1, MemberEvent::RunTasks);
-    Ok(())
 }

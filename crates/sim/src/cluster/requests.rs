@@ -28,13 +28,6 @@ pub(crate) enum ClientRequest {
     Revoke(LeaseRevokeRequest),
     Range(RangeRequest),
     Renew(i64),
-    /// A change of the members.
-    Change(api::raftpb::ConfChange),
-    /// Promotes a learner that has caught up. For the leader.
-    Promote(u64),
-    Transfer(u64),
-    /// Writes checkpoints of all leases, before the process stops.
-    LastCheckpoints,
 }
 
 /// An answer to a client.

@@ -86,6 +86,8 @@ pub const PLANTED: &[(&str, &str)] = &[
     ("commit-old-term", "an entry of an old term is committed by counting"),
     ("vote-for-shorter-log", "5.4.1: a vote for a log that lacks committed entries"),
     ("vote-after-loss", "a member that knows that it has lost entries goes on voting"),
+    ("loss-forgotten-at-restart", "a member that has lost entries votes again after a restart"),
+    ("alarm-trusts-the-leader", "the alarm CORRUPT names the members that differ from a damaged leader"),
     ("hasty-elections", "the election timer runs while a vote is being written"),
     ("commit-beyond-match", "heartbeats carry a commit index beyond the match"),
     ("truncate-on-old-append", "5.3: an old append cuts the log"),

@@ -5,7 +5,7 @@ mod cluster_checks;
 mod run;
 mod watching;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
@@ -21,7 +21,9 @@ use super::env::Env;
 use super::event::{Event, JoinEvent, MemberEvent, ThreadName};
 use super::lease_clients::LeaseClient;
 use super::member::{Clock, Halt, Identity, Member, min_ttl};
+use super::network::peer_url;
 use super::plan::{Fault, MILLISECOND, Plan, SECOND, Time};
+use super::repairs::DAMAGE;
 use super::sim_thread::{SimThread, Thread};
 use super::tasks;
 use super::watchers::Watcher;
@@ -111,23 +113,23 @@ pub(crate) struct World {
     pub(crate) kept_off: BTreeSet<usize>,
     /// The machine that the last fault hit.
     pub(crate) last_hit: usize,
-    /// Machines whose members start once the cluster has added them, by step of the administrator.
-    pub(crate) additions: BTreeMap<u64, usize>,
-    pub(crate) admin_step: u64,
+    /// The first machine that has not been proposed as a member.
+    pub(crate) unused_machine: usize,
     /// Set where machines find their cluster by themselves.
     pub(crate) joining: Option<Joining>,
 }
 
 impl World {
     pub(crate) fn new(seed: u64) -> World {
-        World::with_plan(Plan::from_seed(seed), seed)
+        let retention = (seed % 5 == 2).then(|| std::time::Duration::from_secs(8));
+        World::with_plan(Plan { retention, ..Plan::from_seed(seed) }, seed)
     }
 
     /// A world with this plan instead of the seed's.
     pub(crate) fn with_plan(plan: Plan, seed: u64) -> World {
         let mut random = Random::new(seed);
         let founder =
-            |id| apply::Member { id, peer_urls: vec![format!("http://{id}")], ..apply::Member::default() };
+            |id| apply::Member { id, peer_urls: vec![peer_url(id as usize - 1)], ..apply::Member::default() };
         let founders: Vec<apply::Member> = (1..=plan.members as u64).map(founder).collect();
         let slots = (0..MACHINES).map(|number| Slot {
             disk: Disk::new(),
@@ -172,8 +174,7 @@ impl World {
             readers_machine: None,
             kept_off: BTreeSet::new(),
             last_hit: 0,
-            additions: BTreeMap::new(),
-            admin_step: 0,
+            unused_machine: plan.members,
             joining: None,
             slots,
             env: Box::new(Env::new(plan, MACHINES, checks, random, seed)),
@@ -196,6 +197,13 @@ impl World {
 
     /// Gives an event to the thread of a member that handles it.
     pub(crate) fn deliver(&mut self, machine: usize, event: MemberEvent) -> Checked {
+        if matches!(event, MemberEvent::Removed(_) | MemberEvent::RestartForRepair)
+            && self.is_repairing(machine)
+        {
+            self.power_off(machine, false);
+            self.env.queue.after(SECOND / 10, Event::Start(machine));
+            return Ok(());
+        }
         if let MemberEvent::Removed(id) = event {
             if self.slots[machine].identity.as_ref().is_some_and(|identity| identity.id == id) {
                 self.slots[machine].removed = true;
@@ -305,16 +313,32 @@ impl World {
 
     // ---- processes --------------------------------------------------------------------------
 
+    /// Starts a process, which looks for its cluster, requests its repair, or runs its member.
+    fn boot(&mut self, machine: usize) -> Checked {
+        let slot = &self.slots[machine];
+        let is_searching =
+            self.joining.as_ref().is_some_and(|joining| joining.searches.contains_key(&machine));
+        if slot.process.is_some() || slot.removed || is_searching {
+            Ok(())
+        } else if self.is_repairing(machine) {
+            self.start_rejoin(machine)
+        } else if slot.identity.is_none() && !self.env.damaged.contains_key(&machine) {
+            self.start_search(machine)
+        } else {
+            self.start(machine)
+        }
+    }
+
     /// Starts the member of a machine, unless it runs or must stay off.
     pub(crate) fn start(&mut self, machine: usize) -> Checked {
         let slot = &mut self.slots[machine];
         if slot.process.is_some() || slot.removed || self.healed && self.kept_off.contains(&machine) {
             return Ok(());
         }
-        let Some(identity) = slot.identity.clone() else { return Ok(()) };
         if self.env.damaged.get(&machine).is_some_and(|damage| damage.is_fatal) {
-            return Ok(());
+            return self.fail_to_start(machine);
         }
+        let Some(identity) = slot.identity.clone() else { return Ok(()) };
         let disk = slot.disk.restart();
         slot.disk = disk.clone();
         self.env.starts[machine] += 1;
@@ -344,13 +368,13 @@ impl World {
             }
             Ok(member) => {
                 let removed = member.shared().cluster.get().removed.contains(&identity.id);
+                if self.env.damaged.contains_key(&machine) {
+                    member.duties.repairs.note_damage(DAMAGE.to_owned());
+                }
                 let member = Rc::new(member);
                 let threads = ThreadName::all(self.env.plan.shards)
                     .map(|name| SimThread::new(&member, name, tasks::perform));
                 self.slots[machine].process = Some(Process { threads: threads.collect(), member });
-                if self.joining.is_some() {
-                    self.env.queue.after(SECOND, Event::Join(JoinEvent::Dial(process_id)));
-                }
                 self.deliver(
                     machine,
                     if removed { MemberEvent::Removed(identity.id) } else { MemberEvent::Start },

@@ -4,9 +4,11 @@ use super::{MACHINES, PendingRequest, World};
 use crate::cluster::checks::Checked;
 use crate::cluster::env::Env;
 use crate::cluster::event::{Event, MemberEvent};
+use crate::cluster::executor::Task;
 use crate::cluster::lease_clients::Next;
 use crate::cluster::plan::{MILLISECOND, SECOND, Time};
 use crate::cluster::requests::{ADMIN, ClientAnswer, ClientRequest, Token};
+use crate::cluster::sim_thread::Thread;
 use crate::cluster::workload;
 
 /// The longest pause of a client between two requests in a burst.
@@ -20,12 +22,21 @@ impl World {
         self.env.queue.after(delay, Event::Member(self.env.process_on(machine), event));
     }
 
-    /// Sends a request of the administrator. Returns its step.
-    pub(crate) fn send_as_admin(&mut self, machine: usize, request: ClientRequest) -> u64 {
-        self.admin_step += 1;
-        let token = Token { client: ADMIN, step: self.admin_step };
-        self.send(machine, token, request);
-        self.admin_step
+    /// Sends a request of the administrator, who ignores the response.
+    pub(crate) fn send_as_admin(&mut self, machine: usize, request: ClientRequest) {
+        self.send(machine, Token { client: ADMIN, step: 0 }, request);
+    }
+
+    /// Has a member run one of its duties for the administrator.
+    pub(crate) fn run_as_admin(&mut self, machine: usize, work: impl AsyncFnOnce(&Thread<'_>) + 'static) {
+        let task = Task::new(move |thread| {
+            Box::pin(async move {
+                work(thread).await;
+                Ok(())
+            })
+        });
+        let delay = 100 + self.env.random.below(2 * MILLISECOND);
+        self.env.queue.after(delay, Event::Member(self.env.process_on(machine), MemberEvent::Spawn(0, task)));
     }
 
     /// Machines that clients use. Once faults have ended, those of members only.
@@ -100,7 +111,6 @@ impl World {
     /// Gives an answer to the client that waits for it.
     pub(super) fn handle_answer(&mut self, token: Token, answer: ClientAnswer) -> Checked {
         if token.client == ADMIN {
-            self.handle_admin_answer(token.step, &answer);
             return Ok(());
         }
         if token.client >= self.clients.len() {
@@ -127,17 +137,6 @@ impl World {
         }
         self.pause_client(token.client);
         Ok(())
-    }
-
-    /// The machine of a member starts once the cluster has added the member. A hurried operator promotes it at once, if it
-    /// is a learner.
-    fn handle_admin_answer(&mut self, step: u64, answer: &ClientAnswer) {
-        if let Some(machine) = self.additions.remove(&step)
-            && let ClientAnswer::Done(_) = answer
-        {
-            self.env.queue.after(self.env.plan.tick, Event::Start(machine));
-            self.promote_member();
-        }
     }
 
     fn step_lease_client(&mut self, number: usize, step: u64) -> Checked {

@@ -71,7 +71,7 @@ impl World {
         Ok(())
     }
 
-    /// Every client has had an answer since faults ended.
+    /// Every client has had an answer since faults ended, and a write has succeeded.
     pub(crate) fn check_progress(&self) -> Checked {
         if self.needs_removed_voters() {
             return Ok(());
@@ -85,6 +85,11 @@ impl World {
                 self.describe_members()
             );
         }
+        ensure!(
+            self.clients.iter().any(|client| client.answered.0 > 0),
+            "no progress: no write has succeeded since faults ended; up are {up:?}, {}",
+            self.describe_members()
+        );
         Ok(())
     }
 
@@ -125,6 +130,14 @@ impl World {
     pub(crate) fn check_final_state(&mut self) -> Checked {
         if self.needs_removed_voters() {
             return Ok(());
+        }
+        // A duty may have proposed an entry just now.
+        for _ in 0..10 {
+            let last = self.env.checks.last();
+            self.until(self.env.queue.now + SECOND)?;
+            if self.env.checks.last() == last {
+                break;
+            }
         }
         let conf = self.env.checks.conf_at(self.env.checks.last()).clone();
         let last = self.env.checks.last();

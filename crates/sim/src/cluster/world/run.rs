@@ -109,6 +109,7 @@ impl World {
             self.env.queue.at(at, Event::Watcher(watcher, 0));
         }
         self.env.queue.at(SECOND, Event::Compare);
+        self.env.queue.at(SECOND / 5, Event::KeepAlive);
     }
 
     /// Handles all events up to a time.
@@ -150,11 +151,37 @@ impl World {
                 self.repair(repair);
                 Ok(())
             }
-            Event::Start(machine) if self.slots[machine].identity.is_none() => self.start_search(machine),
-            Event::Start(machine) => self.start(machine),
+            Event::Start(machine) => self.boot(machine),
+            Event::KeepAlive => {
+                self.keep_alive();
+                Ok(())
+            }
             Event::Join(event) => self.handle_join_event(event),
             Event::Compare => self.compare(),
         }
+    }
+
+    /// Members that can reach each other stay connected. One that was removed learns so, even if it has nothing to send.
+    fn keep_alive(&mut self) {
+        let World { slots, env, .. } = self;
+        let now = env.now();
+        let awake = || slots.iter().filter(|slot| slot.paused_until <= now).filter_map(super::Slot::member);
+        for receiver in awake() {
+            let (to, cluster) = (receiver.process_id.0, receiver.shared().cluster.get());
+            for sender in awake().filter(|sender| sender.id != receiver.id) {
+                let from = sender.process_id.0;
+                if env.network.link(from, to).cut {
+                    continue;
+                }
+                if !cluster.removed.contains(&sender.id) {
+                    receiver.duties.note_received(sender.id, now);
+                } else if !env.network.link(to, from).cut {
+                    env.queue
+                        .after(SECOND, Event::Member(sender.process_id, MemberEvent::Removed(sender.id)));
+                }
+            }
+        }
+        env.queue.after(700 * MILLISECOND, Event::KeepAlive);
     }
 
     /// The sender of an event learns that the process has ended.
@@ -163,8 +190,8 @@ impl World {
             MemberEvent::ClientRequest(token, _) => {
                 self.env.queue.after(MILLISECOND, Event::Answer(token, ClientAnswer::Refused));
             }
-            MemberEvent::SnapshotBody(message, _, from) => {
-                let failed = MemberEvent::SnapshotSent(message.to, false);
+            MemberEvent::SnapshotBody(message, _, from, began) => {
+                let failed = MemberEvent::SnapshotSent(message.to, began, false);
                 self.env.queue.after(MILLISECOND, Event::Member(from, failed));
             }
             _ => {}

@@ -1,0 +1,314 @@
+//! A simulated member as the host of its [`duties`]: their settings, connections and files.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::raft_request::Command;
+use apply::Rejection;
+use auth::Caller;
+use bytes::Bytes;
+use clock::Clock;
+use duties::compaction::CompactionProgress;
+use duties::leadership::{self, LeaderState};
+use duties::repair::record::{LastRepair, Obstacle, RepairRecord};
+use duties::repair::{RepairFiles, Repairs};
+use duties::snapshots::Snapshots;
+use duties::{
+    AutoCompaction, CompactionHost, CorruptionHost, DutySettings, LocalMember, Measurement, MembershipHost,
+    Phases, ProposalError, RepairHost, Signing, Transport,
+};
+use engine::{Engine, Error};
+use http::{HeaderValue, Request, Response, StatusCode};
+use joining::Admissions;
+use mvcc::{HashKv, ReadError};
+use peer::client::ClientError;
+use raft::{Change, Term};
+use service::consensus::{self, ProposalMode};
+
+use super::network::{machine_at, peer_url};
+use super::plan::{Plan, SECOND, Time};
+use super::sim_thread::Thread;
+
+/// A member counts as disconnected when nothing was received from it for so long.
+const DISCONNECTED_AFTER: Time = 2 * SECOND;
+
+/// The state of one member's duties.
+pub(crate) struct DutyState {
+    pub(crate) settings: DutySettings,
+    pub(crate) phases: Phases,
+    pub(crate) leadership: LeaderState,
+    pub(crate) compaction: CompactionProgress,
+    pub(crate) snapshots: Snapshots,
+    pub(crate) repairs: Repairs,
+    admissions: Admissions,
+    record: RecordFile,
+    /// By member: since when messages have arrived without a break, and when the last one did.
+    received: RefCell<BTreeMap<u64, (Time, Time)>>,
+}
+
+impl DutyState {
+    pub(crate) fn new(settings: DutySettings, record: RecordFile, process: u64) -> DutyState {
+        DutyState {
+            settings,
+            phases: Phases::default(),
+            leadership: LeaderState::default(),
+            compaction: CompactionProgress::default(),
+            snapshots: Snapshots::default(),
+            repairs: Repairs::new(process),
+            admissions: Admissions::default(),
+            record,
+            received: RefCell::default(),
+        }
+    }
+
+    /// Notes that something has arrived from a member, which is therefore connected.
+    pub(crate) fn note_received(&self, id: u64, now: Time) {
+        let mut received = self.received.borrow_mut();
+        let (since, last) = received.entry(id).or_insert((now, now));
+        if now > *last + DISCONNECTED_AFTER {
+            *since = now;
+        }
+        *last = now;
+    }
+
+    /// The connection to a member is closed.
+    pub(crate) fn disconnect(&self, id: u64) {
+        self.received.borrow_mut().remove(&id);
+    }
+}
+
+/// The flags of the member on a machine. Only a machine that was started with `--join` has a name of its own.
+pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutySettings {
+    let joins = name.is_some();
+    let max_learners = if joins { 1 } else { 3 };
+    DutySettings {
+        name: name.map_or_else(|| format!("m{machine}"), str::to_owned),
+        peer_urls: vec![peer_url(machine)],
+        client_urls: vec![format!("http://m{machine}:2379")],
+        secret: peer::Secret::default(),
+        heartbeat: Duration::from_micros(plan.tick),
+        election_timeout: Duration::from_micros(plan.election_timeout()),
+        election_ticks: plan.election_ticks,
+        pre_vote: true,
+        catchup_entries: plan.catch_up,
+        initial_election_tick_advance: true,
+        preferred_leaders: Vec::new(),
+        force_new_cluster: false,
+        auto_promote: joins && plan.auto_promote,
+        auto_replace: joins,
+        auto_repair: joins,
+        strict_reconfig_check: true,
+        max_learners,
+        // One more beside a learner that is meant to remain one.
+        learner_limit: max_learners + usize::from(!plan.auto_promote),
+        downgrade_check: Duration::from_secs(5),
+        auto_compaction: plan.retention.map_or(AutoCompaction::Off, AutoCompaction::Periodic),
+        compaction_batch: plan.compaction_batch,
+        compact_hash_check: true,
+        compact_hash_check_time: Duration::from_secs(20),
+        initial_corrupt_check: false,
+        corrupt_check: plan.corrupt_check,
+        sum_interval: Duration::from_secs(5),
+    }
+}
+
+/// The `repair.json` of a machine. The world exchanges the disk when a repair is granted, so nothing is renamed.
+#[derive(Clone, Default)]
+pub(crate) struct RecordFile(Rc<RefCell<RepairRecord>>);
+
+impl RecordFile {
+    /// A copy that changes independently.
+    pub(crate) fn copy(&self) -> RecordFile {
+        RecordFile(Rc::new(RefCell::new(self.read_record())))
+    }
+}
+
+impl RepairFiles for RecordFile {
+    fn read_record(&self) -> RepairRecord {
+        self.0.borrow().clone()
+    }
+
+    fn update_record(&self, change: impl FnOnce(&mut RepairRecord)) -> io::Result<()> {
+        change(&mut self.0.borrow_mut());
+        Ok(())
+    }
+
+    fn check_room(&self) -> Result<(), Obstacle> {
+        Ok(())
+    }
+
+    fn has_data(&self) -> bool {
+        true
+    }
+
+    fn has_begun_to_set_aside(&self, _: &LastRepair) -> bool {
+        false
+    }
+
+    fn set_aside(&self, _: &LastRepair) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The response of a process whose member does not run.
+pub(crate) fn unavailable(body: Bytes) -> Response<Bytes> {
+    let mut response = Response::new(body);
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response
+}
+
+/// Handles a request on the peer port.
+pub(crate) async fn respond(thread: &Thread<'_>, request: Request<Bytes>) -> Response<Bytes> {
+    duties::calls::respond(thread, &request).await.expect("only duties send such requests")
+}
+
+impl Transport for Thread<'_> {
+    async fn send(
+        &self,
+        url: &str,
+        request: Request<Bytes>,
+        _: Signing,
+        limit: Duration,
+    ) -> Result<Response<Bytes>, ClientError> {
+        let (from, to) = (self.member.process_id.0, machine_at(url));
+        let Some(body) = self.env(|env| env.placeholders.get(&to).cloned()) else {
+            let response = self.call_peer(to, limit, |peer| Box::pin(respond(peer, request)));
+            return response.await.ok_or(ClientError::TimedOut);
+        };
+        let round_trip = self.env(|env| {
+            let now = env.now();
+            let arrival = env.network.send(from, to, now, &mut env.random)[0]?;
+            Some(Duration::from_micros(env.network.send(to, from, arrival, &mut env.random)[0]? - now))
+        });
+        let round_trip = round_trip.filter(|time| *time < limit);
+        Clock::sleep(self, round_trip.unwrap_or(limit)).await;
+        round_trip.map(|_| unavailable(body)).ok_or(ClientError::TimedOut)
+    }
+}
+
+impl LocalMember for Thread<'_> {
+    fn engine(&self) -> &Engine {
+        &self.member.engine
+    }
+
+    fn settings(&self) -> &DutySettings {
+        &self.member.duties.settings
+    }
+
+    fn phases(&self) -> &Phases {
+        &self.member.duties.phases
+    }
+
+    fn unix_time(&self) -> i64 {
+        self.env(|env| env.unix_time(self.member.process_id.0))
+    }
+
+    async fn commit(&self, command: impl Command, only_in: Option<Term>) -> Result<(), ProposalError> {
+        let mode = only_in.map_or(ProposalMode::Normal, ProposalMode::InTerm);
+        let outcome = consensus::propose(self, &Caller::default(), command, mode).await?;
+        outcome.map(drop).map_err(ProposalError::Rejected)
+    }
+
+    async fn linearize(&self) -> Result<(), Error> {
+        Thread::linearize(self).await
+    }
+
+    fn measure(&self, _: Measurement<'_>) {}
+}
+
+impl MembershipHost for Thread<'_> {
+    async fn propose_change(
+        &self,
+        change: Change,
+        context: Vec<u8>,
+        only_in: Option<Term>,
+    ) -> Result<Result<Vec<apply::Member>, Rejection>, Error> {
+        consensus::propose_change(self, change, context, only_in).await
+    }
+
+    fn connected_for(&self, id: u64) -> Option<Duration> {
+        let (since, last) = *self.member.duties.received.borrow().get(&id)?;
+        let now = self.env(|env| env.now());
+        (now <= last + DISCONNECTED_AFTER).then(|| Duration::from_micros(now - since))
+    }
+
+    fn connected_url(&self, _: u64) -> Option<String> {
+        None
+    }
+
+    fn raft_status(&self) -> raft::Status {
+        engine::status(self)
+    }
+
+    fn is_unreachable(&self) -> bool {
+        false
+    }
+
+    fn transfer_leader(&self, to: u64) {
+        leadership::start_transfer(self, to);
+    }
+
+    fn leadership(&self) -> &LeaderState {
+        &self.member.duties.leadership
+    }
+
+    fn admissions(&self) -> &Admissions {
+        &self.member.duties.admissions
+    }
+
+    async fn require_root(&self, token: Option<&str>) -> Result<(), Rejection> {
+        Ok(service::access::require_root(self, token).await?)
+    }
+}
+
+impl CompactionHost for Thread<'_> {
+    fn compaction(&self) -> &CompactionProgress {
+        &self.member.duties.compaction
+    }
+
+    fn revision_ago(&self, _: Duration) -> Option<i64> {
+        None
+    }
+}
+
+impl CorruptionHost for Thread<'_> {
+    async fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
+        let hash = self.store().hash_kv(revision)?;
+        let is_wrong = self.env(|env| env.wrong_hashes == Some(self.member.id));
+        Ok(HashKv { hash: hash.hash ^ u32::from(is_wrong), ..hash })
+    }
+
+    fn first_state(&self) -> Option<HeaderValue> {
+        None
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.member.duties.repairs.damage(self.member.engine.backend())
+    }
+}
+
+impl RepairHost for Thread<'_> {
+    type Files = RecordFile;
+
+    fn repairs(&self) -> &Repairs {
+        &self.member.duties.repairs
+    }
+
+    fn files(&self) -> &RecordFile {
+        &self.member.duties.record
+    }
+
+    async fn with_files<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&RecordFile, &Repairs) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        Ok(work(self.files(), self.repairs()))
+    }
+
+    fn has_etcd_peer(&self) -> bool {
+        false
+    }
+}
