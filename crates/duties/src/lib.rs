@@ -5,7 +5,7 @@
 //!
 //! | Module | Duty | Needs |
 //! |---|---|---|
-//! | [`startup`] | Restores Raft from the WAL and the store | no I/O |
+//! | [`startup`] | Creates or reads the WAL, and restores Raft | [`startup::DataDirectory`] |
 //! | [`membership`] | Adds, removes and promotes members, and maintains the cluster version | [`MembershipHost`] |
 //! | [`leadership`] | Ticks, transfers the leadership, and keeps an unfit member from leading or voting | [`MembershipHost`] |
 //! | [`compaction`] | Compacts on schedule, removes compacted rows, and clears the alarm `NOSPACE` | [`CompactionHost`] |

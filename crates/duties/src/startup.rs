@@ -1,14 +1,26 @@
-//! How a member gets from its WAL and its store to a running Raft node. The host opens the files.
+//! How a member gets from its WAL and its database to a running Raft node: [`recover`], and then [`restore_node`].
+//!
+//! A new member writes the log that etcd would: an entry for each first member of the cluster, committed in term 1, or none if it
+//! joins an existing cluster. From then on a first start and a restart are the same: read the WAL after the database's consistent
+//! index, finish an interrupted install, and let Raft apply what is committed.
 
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use apply::{Machine, Member};
+use api::etcdserverpb::Metadata;
+use apply::{Machine, Member, Shared};
+use backend::Backend;
 use engine::Node;
+use prost::Message as _;
 use raft::{Entry, HardState, Index, NodeId, Restored, SnapshotMeta, Term};
-use wal::Recovered;
+use wal::{Disk, Recovered, Wal, WalError};
 
 use crate::DutySettings;
+use crate::leadership::lost_entries::LossRecord;
+use crate::membership::versions;
 
 /// The applied part of Raft's log that stays in memory, for followers that are a little behind. Others get entries from the WAL.
 const CATCH_UP_BYTES: usize = 16 << 20;
@@ -16,6 +28,142 @@ const CATCH_UP_BYTES: usize = 16 << 20;
 /// The time after which Raft gives up a snapshot without a report. Every transfer reports its end long before, so this covers
 /// only a thread that has failed.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(3600);
+
+/// The files of a member besides its database.
+pub trait DataDirectory {
+    /// Why the member cannot start.
+    type Error: From<StartupError>;
+
+    /// The disk, the directory and the options of the WAL.
+    fn wal(&self) -> (Arc<dyn Disk>, &Path, wal::Options);
+
+    /// Whether the WAL exists. If not, this is the member's first start.
+    fn has_wal(&self) -> Result<bool, Self::Error>;
+
+    /// Decides how the log of a new member begins, and writes all files that must exist before its WAL does.
+    fn prepare_first_start(&mut self) -> Result<FirstLog, Self::Error>;
+
+    /// Checks that a WAL with this metadata belongs to the database.
+    fn check_wal(&self, metadata: &[u8]) -> Result<(), Self::Error>;
+
+    /// Installs the snapshot that the WAL refers to, if there is one, and removes the files of all others.
+    fn finish_install(&self, backend: &Backend, snapshot: Option<&SnapshotMeta>) -> Result<(), Self::Error>;
+}
+
+/// The identity and the first entries of a new member.
+#[derive(Debug)]
+pub struct FirstLog {
+    /// The member ID.
+    pub id: u64,
+    /// The cluster ID.
+    pub cluster_id: u64,
+    /// The hard state, by which all of `entries` are committed.
+    pub hard_state: Option<HardState>,
+    /// One configuration entry for each first member; none for a member that joins.
+    pub entries: Vec<Entry>,
+}
+
+/// Why the stored data cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum StartupError {
+    /// The database has applied so many entries, and there is no WAL. With a new WAL they would be applied twice.
+    #[error("{0} entries are applied, and there is no WAL")]
+    WalMissing(u64),
+    /// The WAL cannot be read or created.
+    #[error("{0}")]
+    Wal(#[from] WalError),
+    /// The WAL is not a member's.
+    #[error("unreadable metadata: {0}")]
+    Metadata(#[from] prost::DecodeError),
+    /// The data in the database is invalid for the state machine.
+    #[error("{0}")]
+    Machine(apply::Failure),
+    /// The member with this ID was removed from its cluster, and must not return with its old data.
+    #[error("member {0:x} was removed from the cluster")]
+    Removed(u64),
+    /// The cluster has a later version than this member. The text is etcd's.
+    #[error("{0}")]
+    Version(String),
+    /// The data in the WAL is invalid for Raft.
+    #[error("{0}")]
+    Raft(raft::Error),
+    /// The record of lost entries cannot be read or removed.
+    #[error("{0}: {1}")]
+    LossRecord(PathBuf, io::Error),
+}
+
+/// What a member has read from its disk.
+pub struct StoredMember {
+    /// The member ID.
+    pub id: u64,
+    /// The cluster ID.
+    pub cluster_id: u64,
+    /// The state machine.
+    pub machine: Machine,
+    /// The state that readers share.
+    pub shared: Shared,
+    /// The WAL, open for appending.
+    pub wal: Wal,
+    /// The contents of the WAL.
+    pub log: Recovered,
+    /// The last entry that the database had applied. `log` continues after it.
+    pub log_start: (Index, Term),
+}
+
+/// Reads the WAL and the state of a member whose database is open. At its first start, creates the WAL.
+pub fn recover<D: DataDirectory>(
+    directory: &mut D,
+    settings: &DutySettings,
+    backend: &Backend,
+    options: apply::Options,
+) -> Result<StoredMember, D::Error> {
+    let applied = backend.consistent().index;
+    if !directory.has_wal()? {
+        if applied > 0 {
+            return Err(StartupError::WalMissing(applied).into());
+        }
+        let FirstLog { id, cluster_id, hard_state, entries } = directory.prepare_first_start()?;
+        let metadata = Metadata { node_id: Some(id), cluster_id: Some(cluster_id) }.encode_to_vec();
+        let (disk, path, options) = directory.wal();
+        // All at once: a log with only some of its first entries would have only some of the voters.
+        let wal = Wal::bootstrap(disk, path, &metadata, options, hard_state.as_ref(), &entries);
+        drop(wal.map_err(StartupError::Wal)?);
+    }
+    let (disk, path, wal_options) = directory.wal();
+    let (wal, log) = Wal::open_with(disk, path, Index(applied), wal_options).map_err(StartupError::Wal)?;
+    if let Some(repair) = &log.repaired {
+        // The removed part was never acknowledged, but operators should know of it.
+        tracing::warn!(
+            file = %repair.file.display(),
+            offset = repair.offset,
+            reason = repair.reason,
+            "cut the torn end of the write-ahead log"
+        );
+    }
+    let metadata = Metadata::decode(log.metadata.as_slice()).map_err(StartupError::Metadata)?;
+    let (id, cluster_id) = (metadata.node_id(), metadata.cluster_id());
+    directory.check_wal(&log.metadata)?;
+    directory.finish_install(backend, log.install.as_ref())?;
+    let log_start = (Index(backend.consistent().index), Term(backend.consistent().term));
+    let (machine, shared) = open_machine(backend, options).map_err(StartupError::Machine)?;
+    let cluster = shared.cluster.get();
+    if cluster.removed.contains(&id) && !settings.force_new_cluster {
+        return Err(StartupError::Removed(id).into());
+    }
+    if let Some(reason) = versions::refuses(cluster.version.as_deref()) {
+        return Err(StartupError::Version(reason).into());
+    }
+    Ok(StoredMember { id, cluster_id, machine, shared, wal, log, log_start })
+}
+
+/// Opens the state machine. A panic at a damaged page becomes an error.
+fn open_machine(backend: &Backend, options: apply::Options) -> Result<(Machine, Shared), apply::Failure> {
+    let opened = catch_unwind(AssertUnwindSafe(|| Machine::open(backend.clone(), options)));
+    opened.unwrap_or_else(|panic| match backend.damage() {
+        Some(damage) => Err(apply::Failure::Backend(backend::Error::Corrupt(damage))),
+        None => resume_unwind(panic),
+    })
+}
 
 /// The log that every founder of a cluster begins with: one committed entry for each of them, as in etcd.
 pub fn founding_entries<'a>(founders: impl IntoIterator<Item = &'a Member>) -> (HardState, Vec<Entry>) {
@@ -42,13 +190,15 @@ pub fn raft_config(settings: &DutySettings, id: u64, seed: u64) -> raft::Config 
     }
 }
 
-/// Restores Raft from the `recovered` WAL, which continues after the entry `(index, term)` that the store had when it was opened.
+/// Restores Raft from the `recovered` WAL, which continues after the entry `(index, term)`. A member that had lost entries
+/// continues its recovery.
 pub fn restore_node(
     config: raft::Config,
     machine: &Machine,
-    (index, term): (Index, Term),
-    recovered: Recovered,
-) -> Result<Node, raft::Error> {
+    ((index, term), recovered): ((Index, Term), Recovered),
+    loss: &LossRecord<'_>,
+    settings: &DutySettings,
+) -> Result<Node, StartupError> {
     let conf_state = machine.conf_state().clone();
     let snapshot = match index {
         // There is no term before the first entry.
@@ -56,8 +206,10 @@ pub fn restore_node(
         index => SnapshotMeta { conf_state, index, term },
     };
     let Recovered { hard_state, entries, history, .. } = recovered;
-    let mut node =
-        Node::new(config, Restored { hard_state, snapshot, entries, applied: machine.applied().0 })?;
+    let restored = Restored { hard_state, snapshot, entries, applied: machine.applied().0 };
+    let mut node = Node::new(config, restored).map_err(StartupError::Raft)?;
     node.compare_logs(history);
+    let resumed = loss.resume(&mut node, settings.force_new_cluster);
+    resumed.map_err(|error| StartupError::LossRecord(loss.path(), error))?;
     Ok(node)
 }

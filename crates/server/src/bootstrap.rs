@@ -1,8 +1,6 @@
 //! Opens the data directory of a member, or creates it.
 //!
-//! A new member writes the log that etcd would: an entry for each first member of the cluster, committed in term 1, or
-//! none if it joins an existing cluster. From then on a first start and a restart are the same: finish an interrupted
-//! install, open redb, read the WAL after redb's consistent index, and let raft apply what is committed.
+//! [`duties::startup`] has the steps of a start. This module has their files, and the checks of the directories.
 //!
 //! Term and vote are synced before any answer that rests on them leaves. A member whose log is shorter than what it once
 //! acknowledged would break its promises, so a disk that was wiped does not come back under the same id: the member is removed
@@ -31,19 +29,16 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, BufReader};
 use std::os::unix::fs::DirBuilderExt as _;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use api::etcdserverpb::Metadata;
 use apply::{Machine, Member as Other, Quota, Shared};
 use backend::{Backend, Options, Storage, Target};
-use duties::membership::versions;
-use duties::startup;
+use duties::startup::{self, DataDirectory, FirstLog, StartupError, StoredMember};
 use engine::Node;
-use prost::Message as _;
-use raft::{Index, Term};
-use wal::{Disk, Guard, RealDisk, Recovered, Wal};
+use raft::SnapshotMeta;
+use wal::{Disk, Guard, RealDisk, Wal, WalError};
 
 use crate::bootstrap::first_start::FirstStart;
 use crate::bootstrap::no_sync::NoSync;
@@ -190,64 +185,99 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
     let backend = opened.map_err(StartError::Backend)?;
     closing.0 = Some(backend.clone());
     leave_note(&member_dir);
-    let mut remotes = Vec::new();
     if config.force_new_cluster {
         check_forced_start(config, new).map_err(StartError::Cluster)?;
     }
-    if new {
-        // `missing_files` cannot tell while another process has the database open.
-        if backend.consistent().index > 0 {
-            return Err(StartError::Wal(wal::WalError::Missing(wal_dir)));
-        }
-        let first_start = first_start::decide(config).map_err(StartError::Cluster)?;
-        shared_secret::inherit(config, &first_start.remotes).map_err(StartError::Cluster)?;
-        first_state::record(config, &member_dir, &first_start)
-            .map_err(|error| StartError::Io(member_dir.clone(), error))?;
-        for dir in [&member_dir, &wal_dir] {
-            sync_above(&*disk, dir)?;
-        }
-        write_first_log(&first_start, Arc::clone(&disk), &wal_dir)?;
-        remotes = first_start.remotes;
-    }
-    let applied = Index(backend.consistent().index);
-    let (mut wal, mut recovered) = Wal::open(disk, &wal_dir, applied).map_err(StartError::Wal)?;
-    if let Some(repair) = &recovered.repaired {
-        // The removed part was never acknowledged, but operators should know of it.
-        tracing::warn!(
-            file = %repair.file.display(),
-            offset = repair.offset,
-            reason = repair.reason,
-            "cut the torn end of the write-ahead log"
-        );
-    }
-    let metadata = Metadata::decode(recovered.metadata.as_slice())
-        .map_err(|error| StartError::NotOurs(wal_dir.clone(), format!("unreadable metadata: {error}")))?;
-    let (id, cluster_id) = (metadata.node_id(), metadata.cluster_id());
-    log_id::check(&recovered.metadata, &member_dir, &wal_dir)?;
-    finish_install(config, &backend, &recovered)?;
-    let begin = Index(backend.consistent().index);
-    let (mut machine, shared) = open_machine(config, &backend)?;
-    let term = Term(backend.consistent().term);
-    if shared.cluster.get().removed.contains(&id) && !config.force_new_cluster {
-        return Err(StartError::Removed(id));
-    }
-    if let Some(words) = versions::refuses(shared.cluster.get().version.as_deref()) {
-        return Err(StartError::Cluster(words));
-    }
+    let settings = config.duty_settings();
+    let mut files = MemberFiles { config, disk, member_dir, wal_dir, remotes: Vec::new() };
+    let stored = startup::recover(&mut files, &settings, &backend, machine_options(config));
+    let StoredMember { id, cluster_id, mut machine, shared, mut wal, mut log, log_start } =
+        stored.map_err(|error| error.into_start_error(config))?;
     if config.force_new_cluster && !new {
-        force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut recovered)?;
+        force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut log)?;
     }
-    let raft = startup::raft_config(&config.duty_settings(), id, seed);
-    let node = startup::restore_node(raft, &machine, (begin, term), recovered);
-    let mut node = node.map_err(|error| StartError::Raft(error.to_string()))?;
-    let loss = config.loss_record();
-    loss.resume(&mut node, config.force_new_cluster).map_err(|error| StartError::Io(loss.path(), error))?;
+    let raft = startup::raft_config(&settings, id, seed);
+    let node = startup::restore_node(raft, &machine, (log_start, log), &config.loss_record(), &settings);
+    let node = node.map_err(|error| OpenError::Startup(error).into_start_error(config))?;
     let directory_ids = directories::Ids::open(config, new)
         .map_err(|error| StartError::Io(directories::path(config), error))?;
+    let remotes = files.remotes;
     Ok(Parts { id, cluster_id, backend, machine, shared, wal, node, directory_ids, new, remotes, lock })
 }
 
-/// Tells whoever looks for etcd's `member/snap/db` how to make a backup. The member does without it on a full disk.
+/// The data directory of a member that starts.
+struct MemberFiles<'a> {
+    config: &'a Config,
+    disk: Arc<dyn Disk>,
+    member_dir: PathBuf,
+    wal_dir: PathBuf,
+    /// Set at a first start: the members that the log does not name yet.
+    remotes: Vec<Other>,
+}
+
+/// A [`StartError`], or an error that becomes one with the paths of the files.
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error(transparent)]
+    Files(#[from] StartError),
+    #[error(transparent)]
+    Startup(#[from] StartupError),
+}
+
+impl OpenError {
+    fn into_start_error(self, config: &Config) -> StartError {
+        let error = match self {
+            OpenError::Files(error) => return error,
+            OpenError::Startup(error) => error,
+        };
+        match error {
+            // `missing_files` cannot tell while another process has the database open.
+            StartupError::WalMissing(_) => StartError::Wal(WalError::Missing(config.wal_dir())),
+            StartupError::Wal(error) => StartError::Wal(error),
+            StartupError::Metadata(_) => StartError::NotOurs(config.wal_dir(), error.to_string()),
+            StartupError::Machine(failure) => StartError::Machine(failure),
+            StartupError::Removed(id) => StartError::Removed(id),
+            StartupError::Version(reason) => StartError::Cluster(reason),
+            StartupError::Raft(error) => StartError::Raft(error.to_string()),
+            StartupError::LossRecord(path, error) => StartError::Io(path, error),
+        }
+    }
+}
+
+impl DataDirectory for MemberFiles<'_> {
+    type Error = OpenError;
+
+    fn wal(&self) -> (Arc<dyn Disk>, &Path, wal::Options) {
+        (Arc::clone(&self.disk), &self.wal_dir, wal::Options::default())
+    }
+
+    fn has_wal(&self) -> Result<bool, OpenError> {
+        Ok(has_wal(&self.wal_dir))
+    }
+
+    fn prepare_first_start(&mut self) -> Result<FirstLog, OpenError> {
+        let first_start = first_start::decide(self.config).map_err(StartError::Cluster)?;
+        shared_secret::inherit(self.config, &first_start.remotes).map_err(StartError::Cluster)?;
+        first_state::record(self.config, &self.member_dir, &first_start)
+            .map_err(|error| StartError::Io(self.member_dir.clone(), error))?;
+        for dir in [&self.member_dir, &self.wal_dir] {
+            sync_above(&*self.disk, dir)?;
+        }
+        let FirstStart { id, cluster_id, hard_state, entries, remotes } = first_start;
+        self.remotes = remotes;
+        Ok(FirstLog { id, cluster_id, hard_state, entries })
+    }
+
+    fn check_wal(&self, metadata: &[u8]) -> Result<(), OpenError> {
+        Ok(log_id::check(metadata, &self.member_dir, &self.wal_dir)?)
+    }
+
+    fn finish_install(&self, backend: &Backend, snapshot: Option<&SnapshotMeta>) -> Result<(), OpenError> {
+        Ok(finish_install(self.config, backend, snapshot)?)
+    }
+}
+
+/// Tells an operator who looks for etcd's `member/snap/db` how to make a backup. The member does without it on a full disk.
 fn leave_note(member_dir: &Path) {
     const NOTE: &str = "These are the files of a Cairn member. A copy of them is no backup, and there is no snap/db.\n\
                         Use `etcdctl snapshot save FILE` while the member runs: etcd and Cairn can restore that file.\n";
@@ -258,10 +288,14 @@ fn leave_note(member_dir: &Path) {
 
 /// Installs a snapshot that has a record in the log and is not in the store yet. Then removes all other files of
 /// snapshots.
-fn finish_install(config: &Config, backend: &Backend, recovered: &Recovered) -> Result<(), StartError> {
+fn finish_install(
+    config: &Config,
+    backend: &Backend,
+    snapshot: Option<&SnapshotMeta>,
+) -> Result<(), StartError> {
     let dir = config.snapshot_dir();
     make_dir(&dir)?;
-    if let Some(meta) = &recovered.install {
+    if let Some(meta) = snapshot {
         let path = snapshots::incoming_path(&dir, meta.index);
         let body = File::open(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => StartError::Damaged(
@@ -280,21 +314,15 @@ fn finish_install(config: &Config, backend: &Backend, recovered: &Recovered) -> 
     snapshots::clean(&dir, None).map_err(|error| StartError::Io(dir, error))
 }
 
-fn open_machine(config: &Config, backend: &Backend) -> Result<(Machine, Shared), StartError> {
-    let options = apply::Options {
+fn machine_options(config: &Config) -> apply::Options {
+    apply::Options {
         lease: lease::Config {
             checkpoint_interval: Some(config.checkpoint_interval),
             ..lease::Config::for_elections(config.election_ticks(), config.heartbeat)
         },
         quota: Quota::from_flag(config.quota_bytes),
         token_ttl: config.auth_token_ttl,
-    };
-    let opened = catch_unwind(AssertUnwindSafe(|| Machine::open(backend.clone(), options)));
-    let opened = opened.unwrap_or_else(|panic| match backend.damage() {
-        Some(damage) => Err(apply::Failure::Backend(backend::Error::Corrupt(damage))),
-        None => resume_unwind(panic),
-    });
-    opened.map_err(StartError::Machine)
+    }
 }
 
 fn backend_options(config: &Config) -> Options {
@@ -364,15 +392,4 @@ fn sync_above(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
         }
     }
     Ok(())
-}
-
-/// Writes the log of a new member.
-fn write_first_log(first_start: &FirstStart, disk: Arc<dyn Disk>, dir: &Path) -> Result<(), StartError> {
-    let metadata = Metadata { node_id: Some(first_start.id), cluster_id: Some(first_start.cluster_id) };
-    // All at once: a log with only some of its first entries would have only some of the voters.
-    let metadata = metadata.encode_to_vec();
-    let options = wal::Options::default();
-    Wal::bootstrap(disk, dir, &metadata, options, first_start.hard_state.as_ref(), &first_start.entries)
-        .map(drop)
-        .map_err(StartError::Wal)
 }

@@ -66,7 +66,7 @@ impl LossRecord<'_> {
     }
 
     /// Continues the recovery of an earlier process. `--force-new-cluster` accepts the loss instead.
-    pub fn resume(&self, node: &mut Node, force_new_cluster: bool) -> io::Result<()> {
+    pub(crate) fn resume(&self, node: &mut Node, force_new_cluster: bool) -> io::Result<()> {
         // Planted: loss-forgotten-at-restart.
         if !self.exists()? || planted::is("loss-forgotten-at-restart") {
             return Ok(());

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use apply::{Machine, Shared};
+use apply::Shared;
 use backend::{Backend, Storage, Target};
 use duties::compaction::compactor::Compactor;
 use duties::leadership::Ticker;
 use duties::leadership::lost_entries::LossRecord;
-use duties::startup;
+use duties::startup::{self, DataDirectory, FirstLog, StartupError, StoredMember};
 use engine::{Engine, Flusher, LogWriter, Mail, Parts, RequestId, Settings, Shard};
 use peer::AppendBatcher;
-use raft::{Index, Persist, Term};
+use raft::{Index, Persist, SnapshotMeta};
 use wal::{LogReader, Wal};
 use watch::Hub;
 
@@ -35,6 +35,8 @@ use crate::Random;
 pub(crate) enum Halt {
     /// Its disk failed: the process exits.
     Stopped(String),
+    /// It does not start, because its cluster has removed it.
+    Removed,
     /// An invariant is broken.
     Violation(Violation),
 }
@@ -42,6 +44,19 @@ pub(crate) enum Halt {
 impl From<Violation> for Halt {
     fn from(violation: Violation) -> Halt {
         Halt::Violation(violation)
+    }
+}
+
+impl From<StartupError> for Halt {
+    fn from(error: StartupError) -> Halt {
+        match error {
+            StartupError::Removed(_) => Halt::Removed,
+            // No fault of a disk may cause these.
+            StartupError::WalMissing(_) | StartupError::Raft(_) => {
+                Halt::Violation(Violation(format!("a member cannot start: {error}")))
+            }
+            error => Halt::Stopped(error.to_string()),
+        }
     }
 }
 
@@ -184,14 +199,42 @@ pub(crate) fn loss_record(disk: &Disk) -> LossRecord<'_> {
     LossRecord { disk, member_dir: PathBuf::from("/member") }
 }
 
-/// Writes the first log of a member.
-fn bootstrap(disk: &Disk, identity: &Identity, options: wal::Options) -> Done {
-    let (hard_state, entries) = startup::founding_entries(&identity.founders);
-    let hard_state = (!entries.is_empty()).then_some(hard_state);
-    let shared: Arc<dyn wal::Disk> = Arc::new(disk.clone());
-    let id = identity.id.to_be_bytes();
-    drop(Wal::bootstrap(shared, Path::new(WAL_DIR), &id, options, hard_state.as_ref(), &entries)?);
-    Ok(())
+/// The files of a member that starts.
+struct MemberFiles<'a> {
+    disk: &'a Disk,
+    identity: &'a Identity,
+    segment_bytes: u64,
+}
+
+impl DataDirectory for MemberFiles<'_> {
+    type Error = Halt;
+
+    fn wal(&self) -> (Arc<dyn wal::Disk>, &Path, wal::Options) {
+        (Arc::new(self.disk.clone()), Path::new(WAL_DIR), wal::Options { segment_bytes: self.segment_bytes })
+    }
+
+    fn has_wal(&self) -> Result<bool, Halt> {
+        Ok(Wal::exists(self.disk, Path::new(WAL_DIR))?)
+    }
+
+    fn prepare_first_start(&mut self) -> Result<FirstLog, Halt> {
+        let (hard_state, entries) = startup::founding_entries(&self.identity.founders);
+        let hard_state = (!entries.is_empty()).then_some(hard_state);
+        Ok(FirstLog { id: self.identity.id, cluster_id: 1, hard_state, entries })
+    }
+
+    fn check_wal(&self, _metadata: &[u8]) -> Done {
+        Ok(())
+    }
+
+    fn finish_install(&self, backend: &Backend, snapshot: Option<&SnapshotMeta>) -> Done {
+        let Some(meta) = snapshot else { return Ok(()) };
+        let body = self.disk.read(&body_path(meta.index));
+        ensure!(body.is_some(), "the log of member {} refers to a body that is not there", self.identity.id);
+        let body = Cursor::new(body.unwrap_or_default());
+        apply::snapshot::finish(backend, body, meta, target(self.disk, meta.index))?;
+        Ok(())
+    }
 }
 
 pub(crate) fn min_ttl(plan: &Plan) -> i64 {
@@ -219,41 +262,21 @@ impl Member {
         };
         let storage = Storage::Custom(Box::new(disk.storage(Path::new(STORE))));
         let backend = Backend::open(storage, options)?;
-        let wal_options = wal::Options { segment_bytes: plan.segment_bytes };
-        if !Wal::exists(&disk, Path::new(WAL_DIR))? {
-            let applied = backend.consistent().index;
-            ensure!(
-                applied == 0,
-                "{applied} entries are applied at member {}, and there is no log",
-                identity.id
-            );
-            bootstrap(&disk, identity, wal_options.clone())?;
-        }
-        let applied = Index(backend.consistent().index);
-        let shared_disk: Arc<dyn wal::Disk> = Arc::new(disk.clone());
-        let (mut wal, recovered) = Wal::open_with(shared_disk, Path::new(WAL_DIR), applied, wal_options)?;
-        wal.keep(plan.log_kept);
-        if let Some(meta) = &recovered.install {
-            let body = disk.read(&body_path(meta.index));
-            ensure!(body.is_some(), "the log of member {} refers to a body that is not there", identity.id);
-            apply::snapshot::finish(
-                &backend,
-                Cursor::new(body.unwrap_or_default()),
-                meta,
-                target(&disk, meta.index),
-            )?;
-        }
-        let consistent = backend.consistent();
         let lease = lease::Config {
             checkpoint_interval: Some(Duration::from_micros(plan.checkpoint)),
             ..lease::Config::for_elections(plan.election_ticks, Duration::from_micros(plan.tick))
         };
         let machine_options = apply::Options { lease, ..apply::Options::default() };
-        let (machine, shared) = Machine::open(backend.clone(), machine_options)?;
+        let flags = duty_host::settings(plan, process_id.0, identity.name.as_deref());
+        let mut files = MemberFiles { disk: &disk, identity, segment_bytes: plan.segment_bytes };
+        let StoredMember { id, cluster_id, machine, shared, mut wal, log: recovered, log_start } =
+            startup::recover(&mut files, &flags, &backend, machine_options)?;
+        ensure!(id == identity.id, "member {} finds the WAL of member {id}", identity.id);
+        wal.keep(plan.log_kept);
         let applied = machine.applied().0;
 
         // The disk must still have what was durable on it.
-        let base = (recovered.begins_after.0, consistent.term);
+        let base = (recovered.begins_after.0, log_start.1.0);
         let log = LogMirror::new(base, &recovered.entries, recovered.hard_state);
         checks.check_recovered(process_id.0, identity.id, &log, first_unsynced)?;
         checks.durable[process_id.0] = log.clone();
@@ -263,14 +286,12 @@ impl Member {
         checks.check_conf(identity.id, index, machine.conf_state())?;
 
         let seed = random.next_u64();
-        let flags = duty_host::settings(plan, process_id.0, identity.name.as_deref());
         let mut config = startup::raft_config(&flags, identity.id, seed);
         // Small, so that a follower needs several messages to catch up.
         config.limits.append_bytes = 4096;
-        let (stored, begin) = (recovered.hard_state, (Index(consistent.index), Term(consistent.term)));
-        let mut node = startup::restore_node(config, &machine, begin, recovered)
-            .map_err(|error| Violation(format!("member {} cannot start: {error}", identity.id)))?;
-        loss_record(&disk).resume(&mut node, false).map_err(|error| Halt::Stopped(error.to_string()))?;
+        let stored = recovered.hard_state;
+        let node =
+            startup::restore_node(config, &machine, (log_start, recovered), &loss_record(&disk), &flags)?;
         let duties = DutyState::new(flags, records[process_id.0].clone(), random.next_u64());
         let started = node.raft().hard_state();
         ensure!(
@@ -328,7 +349,7 @@ impl Member {
             read_revision: Cell::new(0),
             engine: Engine::new(Parts {
                 id: identity.id,
-                cluster_id: 1,
+                cluster_id,
                 backend,
                 machine,
                 shared,

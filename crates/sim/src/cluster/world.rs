@@ -246,6 +246,7 @@ impl World {
             }
             Ok(None) => {}
             Err(Halt::Violation(violation)) => return Err(violation),
+            Err(Halt::Removed) => unreachable!("only a start fails in this way"),
             Err(Halt::Stopped(why)) => {
                 let disk_failed = self.slots[machine].disk.has_failed();
                 ensure!(disk_failed, "member on machine {machine} stopped: {why}");
@@ -367,7 +368,6 @@ impl World {
                 Ok(())
             }
             Ok(member) => {
-                let removed = member.shared().cluster.get().removed.contains(&identity.id);
                 if self.env.damaged.contains_key(&machine) {
                     member.duties.repairs.note_damage(DAMAGE.to_owned());
                 }
@@ -375,10 +375,11 @@ impl World {
                 let threads = ThreadName::all(self.env.plan.shards)
                     .map(|name| SimThread::new(&member, name, tasks::perform));
                 self.slots[machine].process = Some(Process { threads: threads.collect(), member });
-                self.deliver(
-                    machine,
-                    if removed { MemberEvent::Removed(identity.id) } else { MemberEvent::Start },
-                )
+                self.deliver(machine, MemberEvent::Start)
+            }
+            Err(Halt::Removed) => {
+                self.slots[machine].first_unsynced = first_unsynced;
+                self.deliver(machine, MemberEvent::Removed(identity.id))
             }
             Err(Halt::Violation(violation)) => Err(violation),
             Err(Halt::Stopped(why)) => Err(Violation(format!("member {} cannot start: {why}", identity.id))),
