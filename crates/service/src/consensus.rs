@@ -121,8 +121,10 @@ fn submit(
         return Err(engine::Error::TooManyRequests);
     }
     host.submit_entry(mode == ProposalMode::UntilKnown, |id| {
-        let header =
-            RequestHeader { id: id.0, username: caller.user.clone(), auth_revision: caller.revision };
+        // Planted: stale-token-writes.
+        let is_planted = planted::is("stale-token-writes") && caller.revision != 0;
+        let auth_revision = if is_planted { u64::MAX } else { caller.revision };
+        let header = RequestHeader { id: id.0, username: caller.user.clone(), auth_revision };
         let data = raft_request::encode_as(&header, command);
         if data.len() > host.service().settings.max_request_bytes {
             return Err(engine::Error::RequestTooLarge);

@@ -152,7 +152,11 @@ async fn log_in(
     password: &str,
 ) -> Result<pb::AuthenticateResponse, Error> {
     let (auth, tokens) = (&host.shared().auth, &host.service().settings.auth_token);
-    host.read_index().await?;
+    // Planted: stale-password-accepted.
+    let is_planted = planted::is("stale-password-accepted");
+    if !is_planted {
+        host.read_index().await?;
+    }
     for _ in 0..LOGIN_ATTEMPTS {
         if !auth.is_enabled() {
             return Err(auth::Error::NotEnabled.into());
@@ -167,7 +171,7 @@ async fn log_in(
             InternalAuthenticateRequest { name: name.to_owned(), password: String::new(), simple_token };
         let reply = propose_anonymously(host, request).await??;
         // Otherwise the password may have changed before the token became valid.
-        if checked == auth.revision() {
+        if checked == auth.revision() || is_planted {
             let Body::Auth(AuthReply::Authenticated { user, token, revision }) = reply.body else {
                 return Err(auth::Error::AuthFailed.into());
             };

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use api::etcdserverpb::InternalRaftRequest;
-use apply::{Applied, Outcome};
+use apply::{Applied, Outcome, Rejection};
 use mvcc::Store;
 use prost::Message as _;
 use raft::{ConfState, Entry, EntryKind, HardState, NodeId, Persist};
 
+use super::permissions::PermissionHistory;
 use super::plan::Time;
 use crate::model::Model;
 
@@ -148,6 +149,7 @@ pub(crate) struct Checks {
     pub(crate) copied: Option<(u64, [usize; 2])>,
     hashes: HashMap<(i64, i64, bool), u32>,
     pub(crate) model: Model,
+    pub(crate) permissions: PermissionHistory,
     /// The log that is known to be durable on each machine.
     pub(crate) durable: Vec<LogMirror>,
     /// The number of hashes that were compared.
@@ -193,6 +195,7 @@ impl Checks {
             copied: None,
             hashes: HashMap::new(),
             model: Model::default(),
+            permissions: PermissionHistory::new(),
             durable: vec![LogMirror::default(); machines],
             compared: 0,
             min_ttl,
@@ -321,8 +324,14 @@ impl Checks {
         let by = self.durable.iter().map(|log| log.hard_state.term.0).max().unwrap_or_default();
         self.committed.push(Committed { term, by, hash, outcome, revision, changes });
         if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
-            self.model.apply(&entry.data);
-            self.update_leases(entry, applied, now)?;
+            // The model has no users. `authentication` checks these rejections.
+            if !matches!(applied.outcome, Err(Rejection::Auth(_))) {
+                self.model.apply(&entry.data);
+            }
+            if let (Ok(_), Ok(request)) = (&applied.outcome, InternalRaftRequest::decode(&*entry.data)) {
+                self.permissions.record(index, &request);
+                self.update_leases(index, &request, now)?;
+            }
         }
         ensure!(
             self.model.revision == revision,
@@ -345,12 +354,7 @@ impl Checks {
         self.changes.insert(revision, list);
     }
 
-    fn update_leases(&mut self, entry: &Entry, applied: &Applied, now: Time) -> Checked {
-        let Ok(request) = InternalRaftRequest::decode(&*entry.data) else { return Ok(()) };
-        if applied.outcome.is_err() {
-            return Ok(());
-        }
-        let index = entry.index.0;
+    fn update_leases(&mut self, index: u64, request: &InternalRaftRequest, now: Time) -> Checked {
         let mut table = LeaseTable::clone(self.leases_at(index));
         if let Some(grant) = &request.lease_grant {
             table.insert(grant.id, (grant.ttl.max(self.min_ttl), 0));

@@ -95,7 +95,7 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         pre_vote: true,
         catchup_entries: plan.catch_up,
         initial_election_tick_advance: true,
-        preferred_leaders: Vec::new(),
+        preferred_leaders: plan.preferred_leaders.iter().map(|machine| format!("m{machine}")).collect(),
         force_new_cluster: false,
         auto_promote: joins && plan.auto_promote,
         auto_replace: joins,

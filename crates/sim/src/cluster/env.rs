@@ -21,6 +21,13 @@ pub(crate) struct Damage {
     pub(crate) is_fatal: bool,
 }
 
+/// A token, and the password for which it was issued.
+#[derive(Clone, Debug)]
+pub(crate) struct Login {
+    pub(crate) password: String,
+    pub(crate) token: String,
+}
+
 /// The plan, time, chance, the network, and the invariants.
 pub(crate) struct Env {
     pub(crate) plan: Plan,
@@ -50,6 +57,10 @@ pub(crate) struct Env {
     pub(crate) wrong_hashes: Option<u64>,
     /// The only member that the alarm `CORRUPT` may name.
     pub(crate) corrupt: Option<u64>,
+    /// The logins of the user whose permission changes, in the order of their responses.
+    pub(crate) logins: Vec<Login>,
+    /// A request of that user has succeeded since faults ended.
+    pub(crate) user_was_served: bool,
     /// Out of a thousand answers to clients.
     pub(crate) lost_answers: u64,
     /// The first broken invariant since the last check.
@@ -76,6 +87,8 @@ impl Env {
             added: Vec::new(),
             wrong_hashes: None,
             corrupt: None,
+            logins: Vec::new(),
+            user_was_served: false,
             lost_answers: 0,
             violation: None,
         }

@@ -22,6 +22,8 @@ pub(crate) enum Event {
     Client(usize, u64),
     /// A watcher's next step, if it still is at this one.
     Watcher(usize, u64),
+    /// The next request of the clients of authentication.
+    Authentication,
     /// A fault is injected.
     Fault,
     Repair(Repair),

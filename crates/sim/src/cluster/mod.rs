@@ -6,8 +6,8 @@
 //! tests names the histories in which they do not.
 //!
 //! # Idea
-//! The shipping pipeline runs here on simulated threads, with a simulated clock, network and disk: `duties`, `engine`, and below
-//! it `wal`, `apply`, `backend` with redb, `mvcc`, `lease`, `watch`. A `World` takes the next event off a queue and
+//! The shipping pipeline runs here on simulated threads, with a simulated clock, network and disk: `service`, `duties`,
+//! `engine`, and below it `wal`, `apply`, `backend` with redb, `mvcc`, `lease`, `watch`. A `World` takes the next event off a queue and
 //! gives it to the thread that handles it; new events go to the queue. Wherever a scheduler could suspend a real
 //! thread, a random number decides whether that happens. One seed decides everything: sizes, clients, faults, delays.
 //! So a run can be repeated, and its trace, a hash of everything that happened, shows whether it was the same.
@@ -32,6 +32,7 @@
 //! | linearizable | [`crate::linearizability`] |
 //! | watches | every response against all of history: ordered, unique, atomic, complete, progress, `prev_kv` |
 //! | leases | none expires early, or much too late, however often leaders change; log and members agree on them |
+//! | authentication | a login or a request with a token succeeds or is denied as the log says |
 //! | snapshots | index, revision, leases and configuration are those of that entry |
 //! | equal history, equal hash | `HashKV` at equal revisions, all along |
 //! | progress | every client gets answers from a healthy majority; at the end every member has applied the whole log |
@@ -42,7 +43,7 @@
 //! |---|---|
 //! | `plan` | what a seed decides |
 //! | `disk`, `network`, `queue`, `pending` | the simulated disk, network and clock, and `async` code in simulated time |
-//! | `checks` | invariants |
+//! | `permissions`, `checks` | invariants |
 //! | `requests`, `event` | requests of clients, and all other events |
 //! | `env` | the state that all threads share |
 //! | `duty_host` | the settings, connections and files of a member's duties |
@@ -55,6 +56,7 @@
 //! | `workload`, `lease_clients`, `watchers` | clients of the cluster |
 //! | `applicants` | machines without data that look for their cluster |
 //! | `world` | machines, processes, clients, and the event loop |
+//! | `authentication` | clients that log in, and an administrator who changes their password and permission |
 //! | `faults`, `joining` | the handling of faults, and of machines that find their cluster by themselves |
 //! | `healing`, `repairs`, `leader_changes`, `links`, `backups` | runs of their own: lost disks, damaged members, a lease under many leaders, cut links, a store of backups that fails |
 //! | `bad_disks` | runs of their own: slow disks on all members, a rolled-back disk, a cloned disk |
@@ -64,7 +66,7 @@
 //!
 //! A run is a storm of at least six kinds of faults out of 30 (links, disks, clocks, processes, membership), then a quiet phase
 //! in which a majority must make progress. A third of the faults hits the leader, a third the machine that was hit last. In half
-//! of the runs one member misses the end and returns when nobody writes any more. A quarter of the runs also starts machines with
+//! of the runs one member misses the end and returns when nobody writes any more. A third of the runs has authentication. A quarter of the runs also starts machines with
 //! `--join` and no data, which lose disks or find them damaged, lose names, and must become and stay one cluster (`joining`).
 //! After another quarter, leaders that die write backups to a store that fails: all that was committed must be in one, and
 //! whatever comes back must be what members had (`backups`). The last quarter has slow disks on all members, with a bound
@@ -74,6 +76,7 @@
 //! other waits for ever.
 
 mod applicants;
+mod authentication;
 mod backups;
 mod bad_disks;
 mod checks;
@@ -92,6 +95,7 @@ pub mod links;
 mod member;
 mod network;
 mod pending;
+mod permissions;
 mod plan;
 mod queue;
 mod repairs;

@@ -162,6 +162,10 @@ pub struct Plan {
     pub retention: Option<Duration>,
     /// The interval at which the leader compares the hashes of all members; zero means never.
     pub corrupt_check: Duration,
+    /// Authentication is enabled early in the run.
+    pub authentication: bool,
+    /// The machines of `--preferred-leaders`.
+    pub preferred_leaders: Vec<usize>,
 }
 
 impl Plan {
@@ -204,6 +208,8 @@ impl Plan {
             compaction_batch: 5 + random.below(35) as usize,
             retention: None,
             corrupt_check: Duration::from_secs(20 * random.below(2)),
+            authentication: false,
+            preferred_leaders: Vec::new(),
         }
     }
 

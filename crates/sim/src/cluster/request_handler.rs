@@ -38,12 +38,24 @@ fn respond(thread: &Thread<'_>, token: Token, answer: ClientAnswer) {
     });
 }
 
-/// Admits a client's request and calls its function, as a transport does.
+/// Admits a call, as a transport does before it reads the request.
+pub(crate) async fn admit(
+    thread: &Thread<'_>,
+    method: Method,
+    credentials: Credentials,
+) -> Result<Call, service::Error> {
+    let call = Call::new(method, credentials);
+    service::access::admit(thread, &call).await.map(|()| call)
+}
+
+/// Admits a call with the client certificate of the user `root`.
+pub(crate) async fn admit_root(thread: &Thread<'_>, method: Method) -> Result<Call, service::Error> {
+    admit(thread, method, Credentials { token: None, common_name: Some(auth::ROOT_USER.to_owned()) }).await
+}
+
+/// Calls the function of a client's request.
 async fn serve(thread: &Thread<'_>, request: ClientRequest) -> Result<ClientAnswer, service::Error> {
-    let admit = async |method| {
-        let call = Call::new(method, Credentials::default());
-        service::access::admit(thread, &call).await.map(|()| call)
-    };
+    let admit = |method| admit_root(thread, method);
     let done = |header: Option<ResponseHeader>, body| {
         ClientAnswer::Done(Reply { revision: header.unwrap_or_default().revision, body })
     };

@@ -92,6 +92,8 @@ pub const PLANTED: &[(&str, &str)] = &[
     ("commit-beyond-match", "heartbeats carry a commit index beyond the match"),
     ("truncate-on-old-append", "5.3: an old append cuts the log"),
     ("range-without-round", "a linearizable range is read without a read round"),
+    ("stale-password-accepted", "a member checks a password against the users that it has applied so far"),
+    ("stale-token-writes", "a write is applied although users have changed since its caller was identified"),
     ("read-without-round", "a read index without a round of heartbeats"),
     ("read-before-first-commit", "a read index before the term's first commit"),
     ("late-echo-confirms", "a late echo confirms a later round"),

@@ -26,7 +26,7 @@ pub(crate) fn new_service(member_id: u64, plan: &Plan) -> Service {
         election_timeout: Duration::from_micros(plan.election_timeout()),
         request_timeout: Duration::from_secs(7),
         auth_token: AuthToken::Simple,
-        client_cert_auth: false,
+        client_cert_auth: true,
         priority_prefix: String::new(),
         budget: Budget::new(Mode::default(), 64 << 20, 2),
         spawn_blocking: |job| job(),

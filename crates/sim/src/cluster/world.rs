@@ -122,7 +122,9 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(seed: u64) -> World {
         let retention = (seed % 5 == 2).then(|| std::time::Duration::from_secs(8));
-        World::with_plan(Plan { retention, ..Plan::from_seed(seed) }, seed)
+        let (authentication, preferred_leaders) =
+            (seed % 3 == 1, if seed % 7 == 3 { vec![1] } else { Vec::new() });
+        World::with_plan(Plan { retention, authentication, preferred_leaders, ..Plan::from_seed(seed) }, seed)
     }
 
     /// A world with this plan instead of the seed's.

@@ -40,7 +40,7 @@ impl World {
     }
 
     /// Machines that clients use. Once faults have ended, those of members only.
-    pub(super) fn serving(&self) -> Vec<usize> {
+    pub(crate) fn serving(&self) -> Vec<usize> {
         let mut up = self.up();
         if self.healed {
             let conf = self.env.checks.conf_at(self.env.checks.last());

@@ -90,6 +90,11 @@ impl World {
             "no progress: no write has succeeded since faults ended; up are {up:?}, {}",
             self.describe_members()
         );
+        ensure!(
+            self.env.user_was_served || !self.env.plan.authentication,
+            "no progress: no request with a token has succeeded since faults ended; up are {up:?}, {}",
+            self.describe_members()
+        );
         Ok(())
     }
 

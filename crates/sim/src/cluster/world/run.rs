@@ -108,6 +108,9 @@ impl World {
             let at = self.env.random.below(5 * SECOND);
             self.env.queue.at(at, Event::Watcher(watcher, 0));
         }
+        if self.env.plan.authentication {
+            self.env.queue.at(2 * SECOND, Event::Authentication);
+        }
         self.env.queue.at(SECOND, Event::Compare);
         self.env.queue.at(SECOND / 5, Event::KeepAlive);
     }
@@ -143,6 +146,10 @@ impl World {
             Event::Answer(token, answer) => self.handle_answer(token, answer),
             Event::Client(number, step) => self.step_client(number, step),
             Event::Watcher(number, step) => self.step_watcher(number, step),
+            Event::Authentication => {
+                self.step_authentication();
+                Ok(())
+            }
             Event::Fault => {
                 self.inject_fault();
                 Ok(())
