@@ -66,7 +66,7 @@ pub(crate) struct Health {
 impl Health {
     pub(crate) fn of(member: &Member) -> Self {
         let changes_state = member.config().not_serving_on_defrag;
-        Self { defragmentations: changes_state.then(|| member.defragmentations()) }
+        Self { defragmentations: changes_state.then(|| member.defragmentations.subscribe()) }
     }
 
     fn now(&self) -> Serving {

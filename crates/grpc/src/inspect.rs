@@ -74,7 +74,7 @@ impl Inspect for InspectService {
     }
 
     async fn back_up(&self, _: Request<BackUpRequest>) -> Answer<BackUpResponse> {
-        let full = self.member.back_up_now().await.map_err(Status::failed_precondition)?;
+        let full = server::back_up_now(&self.member).await.map_err(Status::failed_precondition)?;
         let size = i64::try_from(full.size).unwrap_or(i64::MAX);
         let backup = Backup { time: full.time, revision: full.revision, size, error: String::new() };
         Ok(Response::new(BackUpResponse {
@@ -163,7 +163,7 @@ impl Inspect for InspectService {
         let header = Some(member.header(0));
         match request.into_inner() {
             MomentRequest { time, revision: 0 } => {
-                let found = member.revision_at(time).map_err(Status::out_of_range)?;
+                let found = server::revision_at(member, time).map_err(Status::out_of_range)?;
                 Ok(Response::new(MomentResponse { header, revision: found.revision, time: found.time }))
             }
             MomentRequest { time: 0, revision } if revision > member.store().current_revision() => {

@@ -90,7 +90,7 @@ impl Maintenance for MaintenanceService {
         let work = move || {
             let started = Instant::now();
             tracing::info!("starting defragment");
-            let done = member.defragment();
+            let done = server::defragment(&member);
             match &done {
                 Ok(()) => tracing::info!(took = ?started.elapsed(), "finished defragment"),
                 Err(error) => tracing::warn!(%error, "failed to defragment"),
@@ -159,7 +159,7 @@ impl Maintenance for MaintenanceService {
         let member = Arc::clone(&self.member);
         let call = access::call(request.extensions()).clone();
         let mut caller = LongCall::of(&*member, &call, Right::Root).map_err(status::of)?;
-        let pieces = member.backup().map_err(|error| {
+        let pieces = server::start_backup(&member).map_err(|error| {
             if matches!(error, server::BackupError::TooMany) {
                 service::flow::Flow::of(&*member, &call, b"").count_refusal(admission::Resource::Reads);
             }

@@ -103,7 +103,7 @@ impl CallRecord {
             Body::Txn(response) if has_changed_keys(response) => self.wrote(reply.revision),
             Body::LeaseRevoke(_) => {
                 let details = self.details();
-                self.member.authors().revoked(reply.revision, details.lease, self.writer(&details.user));
+                self.member.authors.revoked(reply.revision, details.lease, self.writer(&details.user));
             }
             _ => {}
         }
@@ -201,7 +201,7 @@ impl CallObserver for CallRecord {
     }
 
     fn wrote(&self, revision: i64) {
-        self.member.authors().wrote(revision, self.writer(&self.details().user));
+        self.member.authors.wrote(revision, self.writer(&self.details().user));
     }
 
     fn observe(&self, event: &RequestEvent<'_>, is_nested: bool) {

@@ -3,10 +3,3 @@
 pub(crate) mod auth_log;
 pub(crate) mod passwords;
 pub(crate) mod watch_rights;
-
-impl crate::Member {
-    /// Users, roles and tokens.
-    pub fn auth(&self) -> &auth::Auth {
-        &self.shared().auth
-    }
-}

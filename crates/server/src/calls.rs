@@ -1,7 +1,7 @@
 //! Routes the requests of other members on the peer port, except Raft's messages, which [`peer`] handles. Those of the duties
 //! are in [`duties::calls`].
 
-mod authors;
+pub(crate) mod authors;
 pub(crate) mod leases;
 pub(crate) mod members;
 pub(crate) mod reports;
@@ -24,30 +24,28 @@ const MAX_WAITING: usize = 1024;
 const JSON: &str = "application/json";
 const PROTOBUF: &str = "application/protobuf";
 
-impl Member {
-    /// Serves the ports for peers. Requests that are not raft's are answered on the calling thread's runtime, each in a task of
-    /// its own, until the member stops.
-    pub fn serve_peers(self: Arc<Self>, listeners: impl IntoIterator<Item = impl Into<Listener>>) {
-        let (sender, mut requests) = mpsc::channel::<Other>(MAX_WAITING);
-        for listener in listeners {
-            self.peers().serve(listener, sender.clone());
-        }
-        tokio::spawn(async move {
-            loop {
-                tokio::select! {
-                    request = requests.recv() => {
-                        let Some((request, answer_to)) = request else { return };
-                        let member = Arc::clone(&self);
-                        tokio::spawn(async move {
-                            // The other member may have gone.
-                            let _ = answer_to.send(answer(&member, request).await);
-                        });
-                    }
-                    () = self.stopping() => return,
-                }
-            }
-        });
+/// Serves the ports for peers. Requests that are not raft's are answered on the calling thread's runtime, each in a task of
+/// its own, until the member stops.
+pub fn serve_peers(member: Arc<Member>, listeners: impl IntoIterator<Item = impl Into<Listener>>) {
+    let (sender, mut requests) = mpsc::channel::<Other>(MAX_WAITING);
+    for listener in listeners {
+        member.peers().serve(listener, sender.clone());
     }
+    tokio::spawn(async move {
+        loop {
+            tokio::select! {
+                request = requests.recv() => {
+                    let Some((request, answer_to)) = request else { return };
+                    let member = Arc::clone(&member);
+                    tokio::spawn(async move {
+                        // The other member may have gone.
+                        let _ = answer_to.send(answer(&member, request).await);
+                    });
+                }
+                () = member.stopping() => return,
+            }
+        }
+    });
 }
 
 /// Answers a request by its path.

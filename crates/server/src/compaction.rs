@@ -49,7 +49,7 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), Failure> {
         match compactor.step(member)? {
             NextStep::AfterThrottle => member.backend().pause(pause),
             NextStep::AfterSleep => std::thread::sleep(pause),
-            NextStep::OnRequest => member.compaction().wait_for_request(),
+            NextStep::OnRequest => member.compaction.wait_for_request(),
         }
     }
     Ok(())

@@ -220,7 +220,7 @@ impl RepairHost for Member {
 
 impl CompactionHost for Member {
     fn compaction(&self) -> &CompactionProgress {
-        &self.compaction().progress
+        &self.compaction.progress
     }
 
     fn counts_as_full(&self) -> bool {
@@ -230,6 +230,6 @@ impl CompactionHost for Member {
     fn revision_ago(&self, ago: Duration) -> Option<i64> {
         // The map counts whole seconds, so round towards more history.
         let ago = i64::try_from(ago.as_secs()).ok()?.checked_add(2)?;
-        self.revision_at(backup::unix_time() - ago).ok().map(|moment| moment.revision)
+        crate::revision_at(self, backup::unix_time() - ago).ok().map(|moment| moment.revision)
     }
 }

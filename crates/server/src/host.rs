@@ -79,16 +79,16 @@ impl Host for Member {
         let began = Instant::now();
         failpoints::hit("applyBeforeOpenSnapshot");
         let before = self.cluster();
-        let installed = self.snapshots.install(machine, index, &self.compaction().progress)?;
+        let installed = self.snapshots.install(machine, index, &self.compaction.progress)?;
         failpoints::hit("applyAfterOpenSnapshot");
         // The leader may not have finished its last one.
-        self.wake_compactor();
+        self.compaction.request();
         self.moments().fall_behind();
         self.moments().applied(index.0, installed.revision);
         // The received file is no longer needed, and neither are earlier ones.
         remove_incoming(&self.config().snapshot_dir(), index);
         peer_events::replace(self, &before, &self.cluster());
-        self.auth_log().installed(self.auth().is_enabled());
+        self.auth_log.installed(self.auth().is_enabled());
         tracing::info!(
             "local-member-id" = format!("{:x}", self.id()),
             "incoming-leader-snapshot-index" = index.0,
@@ -134,7 +134,7 @@ impl Host for Member {
             log.expired(&entry.data, applied, *took);
         }
         if auth_log::concerns(applied.op) && applied.outcome.is_ok() {
-            self.auth_log().changed(self.auth(), applied.op, &entry.data);
+            self.auth_log.changed(self.auth(), applied.op, &entry.data);
         }
         if let Some(before) = before {
             peer_events::follow(self, before, &self.cluster());
@@ -143,7 +143,7 @@ impl Host for Member {
     }
 
     fn compaction_applied(&self) {
-        self.wake_compactor();
+        self.compaction.request();
     }
 
     fn leases_expired(&self, leases: usize) {

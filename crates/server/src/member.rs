@@ -19,11 +19,11 @@ use mvcc::Store;
 use parking_lot::Mutex;
 use peer::Peers;
 use peer::client::Credentials;
-use tokio::sync::watch;
 
 use crate::access::auth_log::AuthLog;
 use crate::access::passwords::Passwords;
 use crate::compaction::Compaction;
+use crate::compaction::defragment::Defragmentations;
 use crate::config::Config;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
@@ -39,12 +39,13 @@ pub struct Member {
     pub(crate) duty_settings: DutySettings,
     /// For threads that run longer than a call.
     this: Weak<Member>,
-    started: Instant,
+    pub(crate) started: Instant,
     engine: Engine,
     pub(crate) snapshots: Snapshots,
     /// The number of running backups.
-    backups: AtomicUsize,
-    pub(crate) authors: crate::Authors,
+    pub(crate) backups: AtomicUsize,
+    /// The authors of the writes that this member served.
+    pub authors: crate::Authors,
     /// Which revision was current when.
     moments: Moments,
     /// Where that is kept for the next start.
@@ -52,23 +53,24 @@ pub struct Member {
     pub(crate) first_state: crate::bootstrap::first_state::FirstState,
     pub(crate) directories: crate::membership::directories::Directories,
     pub(crate) unknown_peers: crate::membership::outdated::UnknownPeers,
-    pub(crate) scheduled_backups: ScheduledBackups,
+    /// The state of the scheduled backups. Only the leader writes them.
+    pub scheduled_backups: ScheduledBackups,
     /// Set before raft runs.
     peers: OnceLock<Peers>,
     pub(crate) admissions: Admissions,
     /// What this member knows about leaders, and about its own fitness to lead.
     pub leadership: LeaderState,
-    auth_log: AuthLog,
+    pub(crate) auth_log: AuthLog,
     /// Removed members whose connections are still open, and the times of their removal.
-    leaving: Mutex<Vec<(u64, Instant)>>,
-    compaction: Compaction,
+    pub(crate) leaving: Mutex<Vec<(u64, Instant)>>,
+    pub(crate) compaction: Compaction,
     memory: Memory,
     metrics: Metrics,
     /// Produces this member's reports for the consoles of its peers.
     pub reports: crate::Reports,
-    passwords: Passwords,
+    pub(crate) passwords: Passwords,
     /// The number of running defragmentations.
-    pub(crate) defragmenting: watch::Sender<usize>,
+    pub defragmentations: Defragmentations,
     /// The state of client requests.
     pub(crate) service: service::Service,
     pub(crate) phases: Phases,
@@ -102,7 +104,7 @@ impl Member {
             memory,
             metrics: Metrics::new(),
             passwords: Passwords::new(config.bcrypt_cost),
-            defragmenting: watch::Sender::new(0),
+            defragmentations: Defragmentations::default(),
             phases: Phases::default(),
             repairs: Repairs::new(crate::run::random()),
             duty_settings: config.duty_settings(),
@@ -140,6 +142,11 @@ impl Member {
         self.engine.cluster_id()
     }
 
+    /// Users, roles and tokens.
+    pub fn auth(&self) -> &auth::Auth {
+        &self.shared().auth
+    }
+
     /// The pipeline.
     pub(crate) fn engine(&self) -> &Engine {
         &self.engine
@@ -147,10 +154,6 @@ impl Member {
 
     pub(crate) fn shared(&self) -> &Shared {
         self.engine.shared()
-    }
-
-    pub(crate) fn passwords(&self) -> &Passwords {
-        &self.passwords
     }
 
     /// Keys and values.
@@ -198,10 +201,6 @@ impl Member {
         self.started.elapsed()
     }
 
-    pub(crate) fn started(&self) -> Instant {
-        self.started
-    }
-
     pub(crate) fn inbox(&self) -> &Inbox {
         self.engine.inbox()
     }
@@ -211,26 +210,9 @@ impl Member {
         engine::drive(self);
     }
 
-    pub(crate) fn backups(&self) -> &AtomicUsize {
-        &self.backups
-    }
-
     /// Which revision was current when, as far as this member knows.
     pub fn moments(&self) -> &Moments {
         &self.moments
-    }
-
-    /// How the scheduled backups go, as far as this member knows: only the leader writes them.
-    pub fn backup_status(&self) -> backup::Status {
-        self.scheduled_backups.control.status()
-    }
-
-    pub(crate) fn leaving(&self) -> &Mutex<Vec<(u64, Instant)>> {
-        &self.leaving
-    }
-
-    pub(crate) fn auth_log(&self) -> &AuthLog {
-        &self.auth_log
     }
 
     /// The connections to other members.
@@ -257,10 +239,6 @@ impl Member {
     pub fn disk_silence(&self) -> Option<Duration> {
         Some(self.leadership.wal_wait.waits(self.now()))
             .filter(|waited| *waited > self.config.election_timeout)
-    }
-
-    pub(crate) fn compaction(&self) -> &Compaction {
-        &self.compaction
     }
 
     /// The damage that this member has found in its data.
@@ -300,11 +278,6 @@ impl Member {
     /// Waits until this member is removed from the cluster, and must stop.
     pub async fn removed(&self) {
         self.phases.removed.wait().await;
-    }
-
-    /// How long a request may take.
-    pub fn request_timeout(&self) -> Duration {
-        self.config.request_timeout()
     }
 
     /// The header of an answer; `revision` 0 means the current one.

@@ -139,28 +139,26 @@ fn add(member: &Member, running: i64) {
     }
 }
 
-impl Member {
-    /// The revision at the beginning of the second `time`, and when it was written.
-    ///
-    /// # Errors
-    /// This member does not know it. The message has the nearest times that it knows.
-    pub fn revision_at(&self, time: i64) -> Result<Moment, String> {
-        self.moments().note(unix_time());
-        self.moments().at(time).map_err(|(until, since)| {
-            let known = match (until.map(time_text), since.map(time_text)) {
-                (None, None) => "no time yet".to_owned(),
-                (None, Some(since)) => format!("times since {since}"),
-                (Some(until), None) => format!("times until {until}"),
-                (Some(until), Some(since)) => {
-                    format!("{until} and {since}, and another member may know the time between")
-                }
-            };
-            format!(
-                "this member does not know which revision was current at {}; it knows {known}",
-                time_text(time)
-            )
-        })
-    }
+/// The revision at the beginning of the second `time`, and when it was written.
+///
+/// # Errors
+/// This member does not know it. The message has the nearest times that it knows.
+pub fn revision_at(member: &Member, time: i64) -> Result<Moment, String> {
+    member.moments().note(unix_time());
+    member.moments().at(time).map_err(|(until, since)| {
+        let known = match (until.map(time_text), since.map(time_text)) {
+            (None, None) => "no time yet".to_owned(),
+            (None, Some(since)) => format!("times since {since}"),
+            (Some(until), None) => format!("times until {until}"),
+            (Some(until), Some(since)) => {
+                format!("{until} and {since}, and another member may know the time between")
+            }
+        };
+        format!(
+            "this member does not know which revision was current at {}; it knows {known}",
+            time_text(time)
+        )
+    })
 }
 
 /// Makes the notes at each tick of the clock thread.

@@ -163,9 +163,9 @@ impl ServiceHost for Member {
     }
 
     async fn remove_compacted(&self, revision: i64, physical: bool) {
-        self.wake_compactor();
-        if physical && let Some(member) = self.this() {
-            member.compacted(revision).await;
+        self.compaction.request();
+        if physical {
+            crate::compaction::defragment::compacted(self, revision).await;
         }
     }
 
@@ -176,7 +176,7 @@ impl ServiceHost for Member {
     }
 
     async fn hash_password(&self, password: String) -> Result<String, service::Error> {
-        self.passwords().hash(password).await
+        self.passwords.hash(password).await
     }
 
     async fn verify_password(&self, password: String, hash: Option<String>) -> Result<bool, Error> {
@@ -184,7 +184,7 @@ impl ServiceHost for Member {
             store.password_hashes().filter_map(|hash| cost_of(str::from_utf8(hash).ok()?)).max()
         };
         let highest_cost = self.auth().read(cost).unwrap_or(0);
-        self.passwords().verify(password, hash, highest_cost).await
+        self.passwords.verify(password, hash, highest_cost).await
     }
 
     fn fill_random(&self, bytes: &mut [u8]) -> bool {

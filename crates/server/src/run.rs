@@ -239,7 +239,7 @@ impl Server {
         member.engine().apply_queue().close();
         join(self.apply.take());
         self.stop_compacting.store(true, Ordering::Release);
-        member.wake_compactor();
+        member.compaction.request();
         let scrub = self.scrub.take().map(|(_stop, thread)| thread);
         join(scrub);
         join(self.compactor.take());

@@ -81,7 +81,7 @@ impl Shard {
         std::future::poll_fn(|context| {
             // An idle thread sleeps until this task is woken for a request or a stream.
             while !shard.pipeline.is_idle() && sweep.poll_tick(context).is_ready() {
-                shard.pipeline.sweep(&*shard.member, shard.member.request_timeout());
+                shard.pipeline.sweep(&*shard.member, shard.member.config().request_timeout());
                 shard.watch_rights.borrow_mut().begin_round(shard.member.auth());
             }
             if turn.poll_next_unpin(context) == Poll::Ready(Some(())) {

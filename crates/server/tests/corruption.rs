@@ -79,7 +79,7 @@ fn compact(running: &RunningMember, revision: i64) {
     running.run(move |member| async move {
         let request = CompactionRequest { revision, ..CompactionRequest::default() };
         member.propose(request).await.unwrap().unwrap();
-        member.wake_compactor();
+        service::ServiceHost::remove_compacted(&*member, revision, false).await;
     });
 }
 

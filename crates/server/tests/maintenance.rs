@@ -107,7 +107,7 @@ fn a_backup_has_one_revision_under_writes() {
         for number in 0..1_000 {
             put(&member, number).await;
         }
-        let backup = member.backup().unwrap();
+        let backup = server::start_backup(&member).unwrap();
         let writing = async {
             for number in 0..500 {
                 put(&member, number).await;
@@ -129,12 +129,12 @@ fn a_slow_or_disconnected_client_blocks_no_other_backup() {
         for number in 0..3_000 {
             put(&member, number).await;
         }
-        let silent: Vec<Backup> = (0..MOST).map(|_| member.backup().unwrap()).collect();
-        assert!(matches!(member.backup(), Err(BackupError::TooMany)));
+        let silent: Vec<Backup> = (0..MOST).map(|_| server::start_backup(&member).unwrap()).collect();
+        assert!(matches!(server::start_backup(&member), Err(BackupError::TooMany)));
         put(&member, 0).await;
         drop(silent);
         // Their threads notice when they send the next piece.
-        let next = wait_for("room for a backup", async || member.backup().ok()).await;
+        let next = wait_for("room for a backup", async || server::start_backup(&member).ok()).await;
         let (database, _) = read_backup(next).await;
         assert_eq!((rows(database).len(), files(&member)), (3_001, 0));
     });
@@ -160,7 +160,7 @@ fn a_downgrade_lowers_the_version_and_survives_a_restart() {
         assert_eq!((downgrade.enabled, downgrade.target_version.as_str()), (true, "3.6.0"));
         wait_for_version(&member, "3.6.0").await;
         // The version of the layout in backups follows.
-        let (_, version) = read_backup(member.backup().unwrap()).await;
+        let (_, version) = read_backup(server::start_backup(&member).unwrap()).await;
         assert_eq!((version.as_str(), member.cluster().storage_version()), ("3.6.0", "3.6.0"));
         assert_eq!(downgrade::cancel(&*member).await, short("3.6"));
         assert!(!member.cluster().downgrade.as_ref().unwrap().enabled);
@@ -207,7 +207,7 @@ fn a_compaction_shrinks_the_file() {
             let last = PutRequest { key: "last".into(), ..PutRequest::default() };
             let revision = member.propose(last).await.unwrap().unwrap().revision;
             member.propose(CompactionRequest { revision, physical: false }).await.unwrap().unwrap();
-            member.wake_compactor();
+            service::ServiceHost::remove_compacted(&*member, revision, false).await;
             // A record is a value, a key, and some numbers.
             let live = (keys / 2) as u64 * Backend::row_cost(length + 32) + 1_000;
             // A fifth of what the data needs may stay free, and 4 MiB.

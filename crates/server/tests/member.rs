@@ -370,11 +370,11 @@ fn defragmentations_wait_for_each_other() {
         for _ in 0..8 {
             scope.spawn(|| {
                 together.wait();
-                server.member().defragment().unwrap();
+                ::server::defragment(server.member()).unwrap();
             });
         }
     });
-    assert_eq!(server.member().defragmenting(), 0);
+    assert_eq!(server.member().defragmentations.running(), 0);
     server.stop();
 }
 

@@ -100,7 +100,7 @@ impl MemberPorts {
         if shard == 0
             && let Some((listeners, dealer)) = self.0.accepting.lock().take()
         {
-            Arc::clone(&self.0.member).serve_peers(listeners.peer);
+            server::serve_peers(Arc::clone(&self.0.member), listeners.peer);
             tokio::spawn(self.0.answer.services().clone().monitor_leader());
             tokio::spawn(self.0.answer.services().clone().monitor_load());
             for listener in listeners.metrics {

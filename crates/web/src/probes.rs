@@ -131,7 +131,7 @@ pub(crate) async fn run(
     }
     if asked.checks == READY
         && !excluded.iter().any(|name| name == "backup")
-        && let Some(backups) = member.backup_health()
+        && let Some(backups) = server::backup_health(member)
     {
         let _ = match backups {
             server::BackupHealth::Good(words) => writeln!(found.lines, "[+]backup ok: {words}"),

@@ -38,13 +38,13 @@ pub(super) async fn log(member: &Arc<Member>, request: LogRequest) -> Result<Log
     let mut response = apart(move || read(&store, &request, current)).await?.map_err(status::store)?;
     for entry in &mut response.entries {
         entry.time = member.moments().written(entry.revision).unwrap_or(0);
-        if let Some(end) = member.authors().lease_end(entry.revision) {
+        if let Some(end) = member.authors.lease_end(entry.revision) {
             (entry.lease, entry.lease_expired) = (end.lease, end.has_expired);
         }
     }
     let by_clients = response.entries.iter().filter(|entry| !entry.lease_expired);
     let revisions: Vec<i64> = by_clients.map(|entry| entry.revision).collect();
-    let (mut authors, unreachable) = member.find_authors(&revisions).await;
+    let (mut authors, unreachable) = server::find_authors(member, &revisions).await;
     for entry in &mut response.entries {
         entry.author = authors.remove(&entry.revision);
     }

@@ -27,7 +27,7 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
         db_size: signed(backend.size()),
         db_size_in_use: signed(backend.file_in_use()),
         quota: signed(member.quota()),
-        disk_free: signed(member.disk_free().unwrap_or(0)),
+        disk_free: signed(server::disk_free(member).unwrap_or(0)),
         keys: signed(store.live_keys()),
         compact_revision: store.compact_revision().max(0),
         leases: member.lessor().lock().len() as i64,
@@ -61,7 +61,7 @@ fn backup(member: &Member) -> Option<Backup> {
     if !member.raft().is_leader() {
         return Some(Backup::default());
     }
-    let status = member.backup_status();
+    let status = member.scheduled_backups.status();
     let newest = status.newest.unwrap_or_default();
     Some(Backup {
         time: newest.time,

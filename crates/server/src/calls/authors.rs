@@ -38,7 +38,7 @@ pub(super) fn answer(member: &Member, body: &[u8]) -> Response<Bytes> {
             error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch")
         }
         Ok(query) if query.revisions.len() <= MAX_REVISIONS => {
-            let found = member.authors().of(&query.revisions).into_iter();
+            let found = member.authors.of(&query.revisions).into_iter();
             let rows: Vec<Row> = found.map(|(at, by)| (at, by.user, by.address, by.user_agent)).collect();
             reply(StatusCode::OK, JSON, serde_json::to_vec(&rows).expect("texts and numbers make JSON"))
         }
@@ -46,50 +46,43 @@ pub(super) fn answer(member: &Member, body: &[u8]) -> Response<Bytes> {
     }
 }
 
-impl Member {
-    /// The authors of the writes that this member served.
-    pub fn authors(&self) -> &crate::Authors {
-        &self.authors
-    }
-
-    /// The authors of `revisions` as far as any member knows them, and the names of the members that could not be asked. Returns
-    /// as soon as all authors are known, and then names no member.
-    pub async fn find_authors(&self, revisions: &[i64]) -> (BTreeMap<i64, Author>, Vec<String>) {
-        let mut found = self.authors().of(revisions);
-        let missing = revisions.iter().copied().filter(|revision| !found.contains_key(revision));
-        let query = Query { cluster: self.cluster_id(), revisions: missing.collect() };
-        let body = &Bytes::from(serde_json::to_vec(&query).expect("numbers make JSON"));
-        let cluster = self.cluster();
-        // Learners serve no writes.
-        let peers = cluster.members.values().filter(|peer| peer.id != self.id() && !peer.is_learner);
-        let mut asked: FuturesUnordered<_> =
-            peers
-                .map(|peer| async move {
-                    (peer.name.clone(), self.ask_authors(peer.id, &peer.peer_urls, body).await)
-                })
-                .collect();
-        let mut unreachable = Vec::new();
-        while found.len() < revisions.len() {
-            match asked.next().await {
-                Some((_, Some(rows))) => found.extend(
-                    rows.into_iter()
-                        .map(|(at, user, address, user_agent)| (at, Author { user, address, user_agent })),
-                ),
-                Some((name, None)) => unreachable.push(name),
-                None => return (found, unreachable),
-            }
+/// The authors of `revisions` as far as any member knows them, and the names of the members that could not be asked. Returns
+/// as soon as all authors are known, and then names no member.
+pub async fn find_authors(member: &Member, revisions: &[i64]) -> (BTreeMap<i64, Author>, Vec<String>) {
+    let mut found = member.authors.of(revisions);
+    let missing = revisions.iter().copied().filter(|revision| !found.contains_key(revision));
+    let query = Query { cluster: member.cluster_id(), revisions: missing.collect() };
+    let body = &Bytes::from(serde_json::to_vec(&query).expect("numbers make JSON"));
+    let cluster = member.cluster();
+    // Learners serve no writes.
+    let peers = cluster.members.values().filter(|peer| peer.id != member.id() && !peer.is_learner);
+    let mut asked: FuturesUnordered<_> =
+        peers
+            .map(|peer| async move {
+                (peer.name.clone(), ask_authors(member, peer.id, &peer.peer_urls, body).await)
+            })
+            .collect();
+    let mut unreachable = Vec::new();
+    while found.len() < revisions.len() {
+        match asked.next().await {
+            Some((_, Some(rows))) => found.extend(
+                rows.into_iter()
+                    .map(|(at, user, address, user_agent)| (at, Author { user, address, user_agent })),
+            ),
+            Some((name, None)) => unreachable.push(name),
+            None => return (found, unreachable),
         }
-        (found, Vec::new())
     }
+    (found, Vec::new())
+}
 
-    async fn ask_authors(&self, id: u64, urls: &[String], body: &Bytes) -> Option<Vec<Row>> {
-        self.active_since(id)?;
-        for url in urls {
-            let request = client::post(AUTHORS, JSON, body.clone());
-            if let Ok(response) = client::send(self.credentials(), url, request, LIMIT).await {
-                return serde_json::from_slice(response.body()).ok();
-            }
+async fn ask_authors(member: &Member, id: u64, urls: &[String], body: &Bytes) -> Option<Vec<Row>> {
+    member.active_since(id)?;
+    for url in urls {
+        let request = client::post(AUTHORS, JSON, body.clone());
+        if let Ok(response) = client::send(member.credentials(), url, request, LIMIT).await {
+            return serde_json::from_slice(response.body()).ok();
         }
-        None
     }
+    None
 }

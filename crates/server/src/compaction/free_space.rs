@@ -79,7 +79,7 @@ fn migrate(member: &Member) -> Result<(), Error> {
 fn give_back(member: &Member, soon: u64) -> Result<(), Error> {
     let backend = member.backend();
     // A copy made during a compaction would keep the space of its rows, and soon have to be made again.
-    if member.compaction().progress.is_due(member.store().compact_revision()) {
+    if member.compaction.progress.is_due(member.store().compact_revision()) {
         return Ok(());
     }
     // Removed rows count as live until they are flushed. The next check sees that.
@@ -94,12 +94,10 @@ fn give_back(member: &Member, soon: u64) -> Result<(), Error> {
     Ok(())
 }
 
-impl Member {
-    /// The free bytes on the store's disk; none if the file system does not say.
-    pub fn disk_free(&self) -> Option<u64> {
-        let disk = rustix::fs::statvfs(self.config().backend_path().as_path()).ok()?;
-        Some(disk.f_bavail.saturating_mul(disk.f_frsize))
-    }
+/// The free bytes on the store's disk; none if the file system does not say.
+pub fn disk_free(member: &Member) -> Option<u64> {
+    let disk = rustix::fs::statvfs(member.config().backend_path().as_path()).ok()?;
+    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 /// Refuses a copy that somebody asks for if it would fill the disk.
@@ -114,7 +112,7 @@ fn check_room(member: &Member) -> Result<(), Error> {
 fn check_room_with(member: &Member, reserve: u64) -> Result<(), Error> {
     let needed = member.backend().size_in_use() / 4 * 5 + reserve;
     // If the file system does not say, try it.
-    let Some(free) = member.disk_free().filter(|free| *free < needed) else { return Ok(()) };
+    let Some(free) = disk_free(member).filter(|free| *free < needed) else { return Ok(()) };
     Err(Error::Storage(format!(
         "defragmentation needs {needed} bytes of free disk space, but only {free} are available"
     )))

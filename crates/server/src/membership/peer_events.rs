@@ -219,7 +219,7 @@ pub(crate) fn follow(member: &Member, before: &Cluster, after: &Cluster) {
     }
     // A member that joins applies the changes one after the other, so a member that is missing now need not be removed.
     for id in after.removed.difference(&before.removed).filter(|id| **id != member.id()) {
-        member.leaving().lock().push((*id, Instant::now()));
+        member.leaving.lock().push((*id, Instant::now()));
     }
     if after.removed.contains(&member.id()) {
         mark_removed(member);
@@ -230,7 +230,7 @@ pub(crate) fn follow(member: &Member, before: &Cluster, after: &Cluster) {
 /// a removed leader has still to name its successor.
 pub(crate) fn disconnect_removed(member: &Member) {
     let timeout = member.config().election_timeout;
-    for (id, _) in member.leaving().lock().extract_if(.., |(_, since)| since.elapsed() > timeout) {
+    for (id, _) in member.leaving.lock().extract_if(.., |(_, since)| since.elapsed() > timeout) {
         member.peers().remove(id);
     }
 }

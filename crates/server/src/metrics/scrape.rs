@@ -130,7 +130,7 @@ fn read_elsewhere(member: &Member) -> Registry {
     to.gauge(
         "etcd_disk_defrag_inflight",
         "Whether a defragmentation is running.",
-        flag(member.defragmenting() > 0),
+        flag(member.defragmentations.running() > 0),
     );
     let store = member.store();
     to.gauge(
@@ -234,7 +234,7 @@ fn read_elsewhere(member: &Member) -> Registry {
 }
 
 fn backups(member: &Member, to: &Readings) {
-    let status = member.backup_status();
+    let status = member.scheduled_backups.status();
     let backup::Status { newest, full, failures, gaps, .. } = status;
     // Zero before the first backup of this leader: as old as can be.
     let newest = newest.map_or((0, 0), |newest| (newest.time, newest.revision));

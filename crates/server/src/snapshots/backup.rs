@@ -64,45 +64,43 @@ struct Turn(Arc<Member>);
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.0.backups().fetch_sub(1, Ordering::Relaxed);
+        self.0.backups.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Member {
-    /// Starts a backup of the present state. Dropping the receiver ends it.
-    ///
-    /// # Errors
-    /// [`BackupError::TooMany`], or there is no thread for it.
-    pub fn backup(self: &Arc<Self>) -> Result<Backup, BackupError> {
-        self.begin_backup(drop)
-    }
+/// Starts a backup of the present state. Dropping the receiver ends it.
+///
+/// # Errors
+/// [`BackupError::TooMany`], or there is no thread for it.
+pub fn start_backup(member: &Arc<Member>) -> Result<Backup, BackupError> {
+    begin_backup(member, drop)
+}
 
-    /// As [`Member::backup`]. `begun` is called before the first piece.
-    pub(crate) fn begin_backup(
-        self: &Arc<Self>,
-        begun: impl FnOnce(Begun) + Send + 'static,
-    ) -> Result<Backup, BackupError> {
-        let under_way = self.backups().fetch_add(1, Ordering::Relaxed);
-        let turn = Turn(Arc::clone(self));
-        if under_way >= MOST {
-            return Err(BackupError::TooMany);
-        }
-        let (send, receive) = mpsc::channel(AHEAD);
-        let make = move || {
-            let Turn(member) = &turn;
-            give_way();
-            if let Err(error) = make(member, &send, begun) {
-                // If the client has disconnected, this is no failure.
-                if !send.is_closed() {
-                    tracing::warn!(error, "failed to send database snapshot to client");
-                    let _ = send.blocking_send(Err(BackupError::Failed(error)));
-                }
-            }
-        };
-        let thread = std::thread::Builder::new().name("backup".to_owned()).spawn(make);
-        thread.map_err(|error| BackupError::Failed(error.to_string()))?;
-        Ok(receive)
+/// As [`start_backup`]. `begun` is called before the first piece.
+pub(crate) fn begin_backup(
+    member: &Arc<Member>,
+    begun: impl FnOnce(Begun) + Send + 'static,
+) -> Result<Backup, BackupError> {
+    let under_way = member.backups.fetch_add(1, Ordering::Relaxed);
+    let turn = Turn(Arc::clone(member));
+    if under_way >= MOST {
+        return Err(BackupError::TooMany);
     }
+    let (send, receive) = mpsc::channel(AHEAD);
+    let make = move || {
+        let Turn(member) = &turn;
+        give_way();
+        if let Err(error) = make(member, &send, begun) {
+            // If the client has disconnected, this is no failure.
+            if !send.is_closed() {
+                tracing::warn!(error, "failed to send database snapshot to client");
+                let _ = send.blocking_send(Err(BackupError::Failed(error)));
+            }
+        }
+    };
+    let thread = std::thread::Builder::new().name("backup".to_owned()).spawn(make);
+    thread.map_err(|error| BackupError::Failed(error.to_string()))?;
+    Ok(receive)
 }
 
 type Channel = mpsc::Sender<Result<Piece, BackupError>>;

@@ -24,7 +24,7 @@ use wal::LogReader;
 use crate::background::give_way;
 use crate::config::Backups;
 use crate::member::Member;
-use crate::snapshots::backup::BackupError;
+use crate::snapshots::backup::{BackupError, begin_backup};
 
 /// The pieces of a full backup that are read ahead of the upload.
 const AHEAD: usize = 8;
@@ -41,11 +41,18 @@ const SPARE: u64 = 256 << 20;
 
 /// What the member shares with its backup thread.
 #[derive(Default)]
-pub(crate) struct ScheduledBackups {
+pub struct ScheduledBackups {
     pub(crate) control: Control,
     /// The writer's request for a linearizable read, which only a thread that serves clients can make.
     confirmation: Mutex<Option<oneshot::Sender<bool>>>,
     wants_confirmation: Notify,
+}
+
+impl ScheduledBackups {
+    /// How the backups go, as far as this member knows.
+    pub fn status(&self) -> backup::Status {
+        self.control.status()
+    }
 }
 
 /// Writes backups while this member leads, until [`finish`]. A panic here ends the backups, but not the member.
@@ -96,7 +103,7 @@ pub(crate) fn flush(member: &Member) {
     if member.config().backup.is_none() || !member.raft().is_leader() {
         return;
     }
-    let limit = if member.backup_status().failures == 0 { LAST_UPLOAD } else { LAST_INCREMENT };
+    let limit = if member.scheduled_backups.status().failures == 0 { LAST_UPLOAD } else { LAST_INCREMENT };
     // The caller may be within a runtime.
     let wait = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
@@ -139,40 +146,36 @@ pub enum BackupHealth {
     Bad(String),
 }
 
-impl Member {
-    /// The state of the backups. None without `--backup-url`.
-    pub fn backup_health(&self) -> Option<BackupHealth> {
-        self.config().backup.as_ref()?;
-        if !self.raft().is_leader() {
-            return Some(match self.raft().leader() {
-                0 => BackupHealth::Bad("there is no leader to write backups".to_owned()),
-                leader => {
-                    BackupHealth::Unknown(format!("only the leader writes backups; ask member {leader:x}"))
-                }
-            });
-        }
-        let status = self.backup_status();
-        let newest = status.newest.map_or_else(
-            || "this leader has no restorable backup yet".to_owned(),
-            |newest| format!("the newest is of {}, revision {}", time_text(newest.time), newest.revision),
-        );
-        Some(match (status.problem(), status.newest) {
-            (None, Some(_)) => BackupHealth::Good(newest),
-            (None, None) => BackupHealth::Unknown(newest),
-            (Some(problem), _) => BackupHealth::Bad(format!("{problem}; {newest}")),
-        })
+/// The state of the backups. None without `--backup-url`.
+pub fn backup_health(member: &Member) -> Option<BackupHealth> {
+    member.config().backup.as_ref()?;
+    if !member.raft().is_leader() {
+        return Some(match member.raft().leader() {
+            0 => BackupHealth::Bad("there is no leader to write backups".to_owned()),
+            leader => BackupHealth::Unknown(format!("only the leader writes backups; ask member {leader:x}")),
+        });
     }
+    let status = member.scheduled_backups.status();
+    let newest = status.newest.map_or_else(
+        || "this leader has no restorable backup yet".to_owned(),
+        |newest| format!("the newest is of {}, revision {}", time_text(newest.time), newest.revision),
+    );
+    Some(match (status.problem(), status.newest) {
+        (None, Some(_)) => BackupHealth::Good(newest),
+        (None, None) => BackupHealth::Unknown(newest),
+        (Some(problem), _) => BackupHealth::Bad(format!("{problem}; {newest}")),
+    })
+}
 
-    /// Writes a full backup now.
-    ///
-    /// # Errors
-    /// The member has no `--backup-url` or does not lead, or the backup failed.
-    pub async fn back_up_now(&self) -> Result<Full, String> {
-        if self.config().backup.is_none() {
-            return Err("this member has no --backup-url".to_owned());
-        }
-        self.scheduled_backups.control.back_up().await
+/// Writes a full backup now.
+///
+/// # Errors
+/// The member has no `--backup-url` or does not lead, or the backup failed.
+pub async fn back_up_now(member: &Member) -> Result<Full, String> {
+    if member.config().backup.is_none() {
+        return Err("this member has no --backup-url".to_owned());
     }
+    member.scheduled_backups.control.back_up().await
 }
 
 fn drill_dir(member: &Member) -> PathBuf {
@@ -182,7 +185,7 @@ fn drill_dir(member: &Member) -> PathBuf {
 /// Restores a route beside the member's data, and compares the hashes of both.
 fn drill(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) -> Result<(), Error> {
     let needed = 3 * route.full.size + 2 * route.log.iter().map(|part| part.size).sum::<u64>() + SPARE;
-    if let Some(free) = member.disk_free().filter(|free| *free < needed) {
+    if let Some(free) = crate::disk_free(member).filter(|free| *free < needed) {
         let (needed, free) = (human_size(needed), human_size(free));
         return Err(Error::Local(format!("it needs {needed} in the data directory, where {free} are free")));
     }
@@ -241,7 +244,7 @@ impl Source for ThisMember {
     }
 
     fn elapsed(&self) -> Duration {
-        self.member.started().elapsed()
+        self.member.started.elapsed()
     }
 
     async fn sleep(&self, time: Duration) {
@@ -278,7 +281,7 @@ impl Source for ThisMember {
         };
         // Read first, since the size of a large state takes seconds to compute.
         let (time, (begin, begun)) = (unix_time(), oneshot::channel());
-        let mut backup = self.member.begin_backup(|taken| drop(begin.send(taken))).map_err(words)?;
+        let mut backup = begin_backup(&self.member, |taken| drop(begin.send(taken))).map_err(words)?;
         let begun = match begun.await {
             Ok(begun) => begun,
             Err(_) => {

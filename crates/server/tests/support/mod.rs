@@ -85,7 +85,7 @@ impl RunningMember {
                 Box::pin(async move {
                     assert_eq!(shard, 0, "these members have one shard");
                     let Some((mut to_do, listener)) = taken else { return };
-                    Arc::clone(&member).serve_peers([listener]);
+                    server::serve_peers(Arc::clone(&member), [listener]);
                     loop {
                         tokio::select! {
                             Some(work) = to_do.recv() => {
