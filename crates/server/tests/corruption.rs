@@ -215,7 +215,8 @@ fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
     ready(&members);
     let add = |url: &str| {
         let urls = vec![url.to_owned()];
-        members[0].run(move |member| async move { duties::membership::add(&*member, &urls, true).await.map(drop) })
+        members[0]
+            .run(move |member| async move { duties::membership::add(&*member, &urls, true).await.map(drop) })
     };
     let (d, listener) = MemberSetup::new(directory.path(), "d");
     wait_until("the learner is added", || {
@@ -236,7 +237,7 @@ fn a_lone_member_whose_database_was_deleted_still_makes_a_backup() {
     let running = start_cluster_with(directory.path(), &["a"], quiet).remove(0);
     std::fs::remove_file(running.member().config().backend_path()).unwrap();
     running.put("key", "rescued").unwrap();
-    let (mut pieces, mut bytes) = (running.member().backup().unwrap(), Vec::new());
+    let (mut pieces, mut bytes) = (server::start_backup(running.member()).unwrap(), Vec::new());
     while let Some(piece) = pieces.blocking_recv() {
         bytes.extend(piece.unwrap().bytes);
     }
