@@ -109,7 +109,7 @@ async fn until_blocked(cluster: &Cluster, at: usize, is_blocked: bool) -> Result
 /// Writes into `repair.json` what fbcf692 writes when its member has found damage.
 fn begin_as_fbcf692(data: &Path) -> Result<()> {
     const FIXTURE: &str =
-        include_str!("../../crates/server/tests/fixtures/repair-fbcf692/leaving/repair.json");
+        include_str!("../../crates/member/server/tests/fixtures/repair-fbcf692/leaving/repair.json");
     let (path, mut record) = (data.join("repair.json"), serde_json::from_str::<serde_json::Value>(FIXTURE)?);
     let own: serde_json::Value = serde_json::from_slice(&fs::read(&path)?)?;
     for field in ["cluster", "member", "peer_urls", "others"] {

@@ -163,7 +163,12 @@ fn reference_page_of_metrics_is_current() {
     let mut exported = exported();
     let mut declared = BTreeMap::new();
     for entry in fs::read_dir("../crates").unwrap() {
-        find_declared(&entry.unwrap().path().join("src"), &mut declared);
+        let path = entry.unwrap().path();
+        let crates = match path.join("Cargo.toml").exists() {
+            true => vec![path],
+            false => fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()).collect(),
+        };
+        crates.iter().for_each(|one| find_declared(&one.join("src"), &mut declared));
     }
     assert!(
         exported.len() > 100 && declared.len() > 100,

@@ -132,14 +132,15 @@ fn is_unsafe(char: char) -> bool {
         || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// `server/run.rs` for `crates/server/src/run.rs`. Paths of dependencies are cut to their last two parts, as zap
+/// `server/run.rs` for `crates/member/server/src/run.rs`. Paths of dependencies are cut to their last two parts, as zap
 /// does.
 fn short(file: &str) -> String {
-    let parts: Vec<&str> = file.split(['/', '\\']).filter(|part| *part != "src").collect();
-    match parts.iter().rposition(|part| *part == "crates") {
-        Some(at) => parts[at + 1..].join("/"),
-        None => parts[parts.len().saturating_sub(2)..].join("/"),
-    }
+    let parts: Vec<&str> = file.split(['/', '\\']).collect();
+    let own = parts.iter().rposition(|part| *part == "crates").map(|at| &parts[at + 1..]);
+    // Most crates have the folder of their group above them.
+    let own = own.map(|own| if own.get(2) == Some(&"src") { &own[1..] } else { own });
+    let kept: Vec<&str> = own.unwrap_or(&parts).iter().copied().filter(|part| *part != "src").collect();
+    kept[if own.is_some() { 0 } else { kept.len().saturating_sub(2) }..].join("/")
 }
 
 /// Formats a time in UTC with microseconds: `2026-11-20T05:46:02.123456Z`. One that no calendar has becomes 1970.
@@ -163,7 +164,7 @@ mod tests {
 
     fn line(format: Format) -> Line {
         let at = UNIX_EPOCH + Duration::from_micros(1_795_153_562_123_456);
-        Line::new(format, Level::Info, at, "crates/server/src/run.rs", 42)
+        Line::new(format, Level::Info, at, "crates/member/server/src/run.rs", 42)
     }
 
     #[test]
@@ -210,7 +211,7 @@ mod tests {
 
     #[test]
     fn callers_name_the_crate() {
-        assert_eq!(short("crates/wal/src/segment/writer.rs"), "wal/segment/writer.rs");
+        assert_eq!(short("crates/disk/wal/src/segment/writer.rs"), "wal/segment/writer.rs");
         assert_eq!(short("/home/x/crates/cairn/src/main.rs"), "cairn/main.rs");
         assert_eq!(short("/registry/tonic-0.14.9/src/server.rs"), "tonic-0.14.9/server.rs");
     }

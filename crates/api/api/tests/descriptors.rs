@@ -36,7 +36,7 @@ struct Found {
 }
 
 fn found() -> Found {
-    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../proto");
+    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../proto");
     let mut files = Vec::new();
     for package in std::fs::read_dir(&root).unwrap().map(Result::unwrap) {
         if package.file_name() == "cairnpb" {

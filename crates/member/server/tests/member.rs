@@ -391,7 +391,7 @@ fn a_log_directory_may_be_a_relative_path() {
 fn the_data_of_an_earlier_version_is_read_and_rewritten() {
     let directory = tempfile::tempdir().unwrap();
     let settings = config(directory.path());
-    let packed = Path::new(env!("CARGO_MANIFEST_DIR")).join("../mvcc/tests/format-1");
+    let packed = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../state/mvcc/tests/format-1");
     let unpack = |name: &str, to: &Path| {
         fs::create_dir_all(to.parent().unwrap()).unwrap();
         let mut file = fs::File::create_new(to).unwrap();

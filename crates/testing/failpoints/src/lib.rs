@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn the_names_are_sorted_and_each_is_used() {
         assert!(NAMES.is_sorted());
-        let crates = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let crates = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let mut used = String::new();
         let mut directories = vec![crates];
         while let Some(directory) = directories.pop() {

@@ -37,7 +37,7 @@ use crate::common::{ask, with_config, with_member};
 /// In etcd such a member cannot speak for itself: its leases never end, and `/health` is false.
 #[test]
 fn a_member_that_only_verifies_tokens_ends_leases_and_is_healthy() {
-    let key = concat!(env!("CARGO_MANIFEST_DIR"), "/../auth/tests/data/p256.pub");
+    let key = concat!(env!("CARGO_MANIFEST_DIR"), "/../../state/auth/tests/data/p256.pub");
     let tokens = AuthToken::parse(&format!("jwt,sign-method=ES256,pub-key={key}")).unwrap();
     with_config(
         Access::default(),

@@ -7,7 +7,7 @@ use std::path::Path;
 /// # Panics
 /// If there are none.
 pub fn corpus(target: &str, mut run: impl FnMut(&[u8])) {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fuzz/corpus").join(target);
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/fuzz/corpus").join(target);
     let mut inputs = 0;
     for file in directory.read_dir().expect("a corpus") {
         let path = file.expect("a file").path();

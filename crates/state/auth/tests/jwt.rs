@@ -201,7 +201,7 @@ fn a_ttl_is_read_as_go_reads_it() {
 #[test]
 fn keys_of_all_forms_sign_tokens() {
     let data = |name: &str| {
-        let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tls/tests/data/openssl");
+        let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../net/tls/tests/data/openssl");
         std::fs::read(data.join(name))
     };
     for (method, private, public) in [
