@@ -85,7 +85,7 @@ fn duration(text: Option<String>) -> Result<Duration, Error> {
     let nanos = go::duration::parse(&text).ok().and_then(|nanos| u64::try_from(nanos).ok());
     nanos.map(Duration::from_nanos).ok_or_else(|| {
         Error::Invalid(format!(
-            "invalid duration {text:?}: it needs a unit and cannot be negative, as in 60s or 1h30m"
+            "invalid duration {text:?}: it needs a unit and must be between 0 and 292 years, as in 60s or 1h30m"
         ))
     })
 }
