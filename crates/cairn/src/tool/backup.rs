@@ -34,7 +34,10 @@ const URL: Flag = text("url", "URL of the backups (default: $ETCD_BACKUP_URL)");
 const KEY_FILE: Flag =
     text("key-file", "files with the encryption keys, separated by commas (default: $ETCD_BACKUP_KEY_FILE)");
 const CLUSTER: Flag = text("cluster", "cluster ID, if the URL has backups of several clusters");
-const LIFE: Flag = text("life", "life of the cluster, if several have the moment; see `cairn backup list`");
+const LIFE: Flag = text(
+    "life",
+    "ID of the life (timeline) to use if several contain the time or revision; see `cairn backup list`",
+);
 const TIME: Flag = text("time", "point in time, such as 14:05 (local time) or 2026-12-20T14:05:00Z");
 const REVISION: Flag = flag("revision", Kind::Int, "0", "revision to use instead of a time");
 

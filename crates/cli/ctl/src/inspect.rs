@@ -283,7 +283,7 @@ static COMMANDS: &[Command] = &[
             text("url", "location of the backups (default $ETCD_BACKUP_URL)"),
             text("key-file", "encryption key of the backups (default $ETCD_BACKUP_KEY_FILE)"),
             text("backup-cluster", "use the backups of the cluster with this ID instead of this cluster's"),
-            text("life", "life of the cluster in the backups, if several have the moment"),
+            text("life", "ID of the life (timeline) in the backups, if several contain the time or revision"),
             flag(
                 "max-txn-ops",
                 Kind::Uint32,
