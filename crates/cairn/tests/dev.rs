@@ -295,7 +295,7 @@ fn invalid_controls_are_refused_and_change_nothing() {
         ("POST /advance", "", "", 400, "a duration is required"),
         ("POST /advance?by=60", "", "", 400, "needs a unit"),
         ("POST /advance?by=3000000h", "", "", 400, "between 0 and 292 years"),
-        ("POST /advance?by=-1s", "", "", 400, "negative"),
+        ("POST /advance?by=-1s", "", "", 400, "between 0 and"),
         ("POST /compact?revision=0", "", "", 400, "positive"),
         ("POST /compact?revision=9", "", "", 409, "future revision"),
         ("GET /status", "", "", 200, r#""state":"running""#),
