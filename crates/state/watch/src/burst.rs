@@ -31,7 +31,7 @@ pub(crate) struct Burst {
 impl Hub {
     /// Begins or extends the burst of a stream whose progress request is answered at `revision` or later.
     pub(crate) fn begin_burst(&mut self, stream: Key, revision: i64) {
-        if self.options.progress_bursts && self.streams[stream].notified > 0 {
+        if self.subs.options.progress_bursts && self.subs.streams[stream].notified > 0 {
             let pause_ends = self.bursts.get(&stream).map_or(Duration::ZERO, |burst| burst.pause_ends);
             self.bursts.insert(stream, Burst { ends: None, pause_ends, revision });
         }
@@ -48,7 +48,7 @@ impl Hub {
         bursts.retain(|_, burst| now < *burst.ends.get_or_insert(now + LENGTH));
         for (&stream, burst) in &mut bursts {
             if burst.revision < self.revision && burst.pause_ends <= now {
-                let watchers = u32::try_from(self.streams[stream].watchers.len()).unwrap_or(u32::MAX);
+                let watchers = u32::try_from(self.subs.streams[stream].watchers.len()).unwrap_or(u32::MAX);
                 burst.pause_ends = now + PAUSE.max(PAUSE_PER_WATCHER * watchers);
                 if self.send_round(stream) {
                     burst.revision = self.revision;
@@ -64,16 +64,16 @@ impl Hub {
 
     /// Notifies the watchers of a stream. False if the round must be repeated, because one of them is behind.
     fn send_round(&mut self, stream: Key) -> bool {
-        let open = &self.streams[stream];
+        let open = &self.subs.streams[stream];
         if !open.takes_notifications(self.revision) {
             return false;
         }
         let watchers = open.watchers.values().flatten().copied();
         let (ready, behind): (Vec<Key>, Vec<Key>) = watchers
-            .filter(|&watcher| self.watchers[watcher].request.progress_notify)
-            .partition(|&watcher| self.watchers[watcher].has_reached(self.revision));
+            .filter(|&watcher| self.subs.watchers[watcher].request.progress_notify)
+            .partition(|&watcher| self.subs.watchers[watcher].has_reached(self.revision));
         for watcher in ready {
-            self.push(stream, Item::Notify { watcher, revision: self.revision });
+            self.subs.push(stream, Item::Notify { watcher, revision: self.revision });
         }
         behind.is_empty()
     }

@@ -1,10 +1,10 @@
 //! Reads history for the unsynced watchers of one stream, in bounded steps.
 
 use crate::arena::Key;
-use crate::fan_out::Distributor;
 use crate::history::{Chunk, History, HistoryError};
 use crate::hub::Hub;
 use crate::stream::Item;
+use crate::subscriptions::Subscriptions;
 use crate::unsynced::CatchUpGroup;
 
 /// Maximum number of revisions that a step covers, however few events they have.
@@ -16,8 +16,8 @@ impl Hub {
     /// # Errors
     /// When history cannot be read. Nothing has changed then, and the step can be repeated.
     pub(crate) fn catch_up(&mut self, stream: Key, history: &dyn History) -> Result<(), HistoryError> {
-        self.cancel_compacted(stream, history.compact_revision());
-        if let Some(group) = self.streams[stream].unsynced.pick() {
+        self.subs.cancel_compacted(stream, history.compact_revision());
+        if let Some(group) = self.subs.streams[stream].unsynced.pick() {
             self.advance(stream, group, history)?;
         }
         self.answer_progress(stream);
@@ -25,25 +25,25 @@ impl Hub {
     }
 
     fn advance(&mut self, stream: Key, key: Key, history: &dyn History) -> Result<(), HistoryError> {
-        let from = self.streams[stream].unsynced.groups[key].position;
+        let from = self.subs.streams[stream].unsynced.groups[key].position;
         let to = self.revision.min(from.saturating_add(self.span - 1));
-        self.merge_between(stream, key, from, to);
+        self.subs.merge_between(stream, key, from, to);
 
         let mut rows = 0;
-        let members = &self.streams[stream].unsynced.groups[key].members;
+        let members = &self.subs.streams[stream].unsynced.groups[key].members;
         let mut filter = |name: &[u8]| {
             rows += 1;
             members.matches(name)
         };
-        let limit = self.streams[stream].step_limit;
+        let limit = self.subs.streams[stream].step_limit;
         let chunk = match limit {
             Some(limit) => history.short_events(from, to, limit, &mut filter),
-            None => history.events(from, to, self.options.step_bytes, &mut filter),
+            None => history.events(from, to, self.subs.options.step_bytes, &mut filter),
         };
         let chunk = match chunk {
             Ok(chunk) if chunk.next > from => chunk,
             Ok(_) if limit.is_some() => {
-                self.streams[stream].stopped = Some(key);
+                self.subs.streams[stream].stopped = Some(key);
                 return Ok(());
             }
             Ok(_) => {
@@ -52,20 +52,33 @@ impl Hub {
             // Compacted since the step began: this cancels the watchers that needed it. The others continue
             // with the next step.
             Err(HistoryError::Compacted(revision)) if revision > from => {
-                self.cancel_compacted(stream, revision);
+                self.subs.cancel_compacted(stream, revision);
                 return Ok(());
             }
             Err(failure) => return Err(failure),
         };
         self.adapt_span(rows, chunk.next - from, to + 1 - from);
-        self.finish_step(stream, key, &chunk);
+        self.subs.finish_step(stream, key, &chunk, self.revision);
         Ok(())
     }
 
-    /// Queues the events that were read for a group, and moves the group behind them.
-    pub(crate) fn finish_step(&mut self, stream: Key, key: Key, chunk: &Chunk) {
-        self.enqueue(stream, key, chunk);
-        if chunk.next > self.revision {
+    /// Adapts the number of revisions per step to the number of rows that a step should read.
+    fn adapt_span(&mut self, rows: usize, read: i64, asked: i64) {
+        let rows = i64::try_from(rows).unwrap_or(i64::MAX);
+        let target = i64::try_from(self.subs.options.step_rows).unwrap_or(i64::MAX);
+        if rows > target {
+            self.span = (read.saturating_mul(target) / rows).max(1);
+        } else if rows < target / 2 && read == asked && asked >= self.span {
+            self.span = (self.span * 2).min(MAX_SPAN);
+        }
+    }
+}
+
+impl Subscriptions {
+    /// Queues the events that were read for a group, and moves the group behind them. `revision` is the hub's.
+    pub(crate) fn finish_step(&mut self, stream: Key, key: Key, chunk: &Chunk, revision: i64) {
+        self.deliver_to_group(stream, key, chunk, revision);
+        if chunk.next > revision {
             let Some(done) = self.streams[stream].unsynced.remove(key) else { return };
             for watcher in done.members.watchers() {
                 let state = &mut self.watchers[watcher];
@@ -87,26 +100,13 @@ impl Hub {
     }
 
     /// Adds events to the queues of the group's members.
-    fn enqueue(&mut self, stream: Key, key: Key, chunk: &Chunk) {
+    fn deliver_to_group(&mut self, stream: Key, key: Key, chunk: &Chunk, revision: i64) {
         let unsynced = &mut self.streams[stream].unsynced;
         let mut members = std::mem::take(&mut unsynced.groups[key].members);
-        let Hub { watchers, streams, options, counts, woken, revision, .. } = self;
-        let mut distributor = Distributor { watchers, streams, options, counts, woken };
-        distributor.deliver(&mut members, &chunk.events, 0, Some(*revision), &mut |_, _| {
+        self.deliver(&mut members, &chunk.events, 0, Some(revision), &mut |_, _| {
             unreachable!("the events of one step always fit into a queue")
         });
         self.streams[stream].unsynced.groups[key].members = members;
-    }
-
-    /// Adapts the number of revisions per step to the number of rows that a step should read.
-    fn adapt_span(&mut self, rows: usize, read: i64, asked: i64) {
-        let rows = i64::try_from(rows).unwrap_or(i64::MAX);
-        let target = i64::try_from(self.options.step_rows).unwrap_or(i64::MAX);
-        if rows > target {
-            self.span = (read.saturating_mul(target) / rows).max(1);
-        } else if rows < target / 2 && read == asked && asked >= self.span {
-            self.span = (self.span * 2).min(MAX_SPAN);
-        }
     }
 
     /// Cancels the watchers of the stream whose next revision was compacted, so that their events are lost.

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use mvcc::Events;
 
-use crate::arena::{Arena, Key};
+use crate::arena::Key;
 use crate::batch::Batch;
 use crate::delivery::Delivery;
 use crate::hub::{Counts, Hub, StreamId};
 use crate::options::Options;
 use crate::registry::Registry;
 use crate::stream::{Item, Stream};
-use crate::watcher::{SyncState, Watcher};
+use crate::subscriptions::Subscriptions;
+use crate::watcher::SyncState;
 
 impl Hub {
     /// Adds a batch to the queues of all synced watchers that match it.
@@ -25,13 +26,13 @@ impl Hub {
         self.skip_to(batch.first - 1);
         let news = batch.events.before(self.revision + 1);
         let mut evicted = Vec::new();
-        let Hub { synced, watchers, streams, options, counts, woken, .. } = self;
-        let mut distributor = Distributor { watchers, streams, options, counts, woken };
-        distributor.deliver(synced, &batch.events, news, None, &mut |key, at| evicted.push((key, at)));
+        let mut synced = std::mem::take(&mut self.subs.synced);
+        self.subs.deliver(&mut synced, &batch.events, news, None, &mut |key, at| evicted.push((key, at)));
+        self.subs.synced = synced;
         for (watcher, position) in evicted {
-            self.unregister(watcher);
-            self.watchers[watcher].min_revision = position;
-            self.add_unsynced(watcher, position);
+            self.subs.unregister(watcher);
+            self.subs.watchers[watcher].min_revision = position;
+            self.subs.add_unsynced(watcher, position);
         }
         self.revision = batch.last;
         self.answer_all_progress();
@@ -45,27 +46,18 @@ impl Hub {
             return;
         }
         let next = self.revision + 1;
-        let missed = |key: &Key| self.watchers[*key].min_revision <= revision;
-        let unsynced: Vec<Key> = self.synced.watchers().filter(missed).collect();
+        let missed = |key: &Key| self.subs.watchers[*key].min_revision <= revision;
+        let unsynced: Vec<Key> = self.subs.synced.watchers().filter(missed).collect();
         self.revision = revision;
         for watcher in unsynced {
-            self.unregister(watcher);
-            self.add_unsynced(watcher, next);
+            self.subs.unregister(watcher);
+            self.subs.add_unsynced(watcher, next);
         }
         self.answer_all_progress();
     }
 }
 
-/// The parts of the hub that adding events to queues changes.
-pub(crate) struct Distributor<'a> {
-    pub(crate) watchers: &'a mut Arena<Watcher>,
-    pub(crate) streams: &'a mut Arena<Stream>,
-    pub(crate) options: &'a Options,
-    pub(crate) counts: &'a mut Counts,
-    pub(crate) woken: &'a mut Vec<StreamId>,
-}
-
-impl Distributor<'_> {
+impl Subscriptions {
     /// Adds `events` from position `from` on to the queues of the watchers in `registry` that match them. `header` is the revision in
     /// the responses' headers, by default that of the last event. If a watcher's stream has no room for a
     /// delivery, the watcher gets neither that nor later ones, and `evicted` is called once with its first
@@ -120,7 +112,7 @@ impl Distributor<'_> {
         let watcher = &mut self.watchers[key];
         let stream = &mut self.streams[watcher.stream];
         let in_sync = matches!(watcher.sync, SyncState::Synced(_));
-        if in_sync && !has_room(stream, delivery, self.counts, self.options) {
+        if in_sync && !has_room(stream, delivery, &self.counts, &self.options) {
             return false;
         }
         // Events are sent together with those that are queued already, unless a response without events

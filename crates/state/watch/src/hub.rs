@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use api::key_range::KeyRange;
 
-use crate::arena::{Arena, Key};
+use crate::arena::Key;
 use crate::burst::Burst;
 use crate::frame::Identity;
 use crate::interest::Interest;
 use crate::mix::mix;
 use crate::options::Options;
-use crate::registry::{Registry, Slot};
 use crate::request::WatchRequest;
 use crate::stream::{Item, Stream};
+use crate::subscriptions::Subscriptions;
 use crate::watcher::{SyncState, Watcher};
 
 /// The id in responses that are not for a single watcher.
@@ -43,29 +43,18 @@ pub struct Counts {
 
 /// All watchers of one runtime thread; see the crate's documentation.
 ///
-/// Invariants:
-/// * A synced watcher has all its events up to and including `revision` in its queue or has sent them.
-/// * `synced` holds exactly the synced watchers.
+/// Invariant: a synced watcher has all its events up to and including `revision` in its queue or has sent them.
 #[derive(Debug)]
 pub struct Hub {
-    pub(crate) options: Options,
-    pub(crate) identity: Identity,
+    pub(crate) subs: Subscriptions,
     /// The last revision that was published here.
     pub(crate) revision: i64,
     pub(crate) now: Duration,
-    pub(crate) streams: Arena<Stream>,
-    pub(crate) watchers: Arena<Watcher>,
-    pub(crate) synced: Registry,
     /// The number of revisions that the next step through history reads.
     pub(crate) span: i64,
     /// Streams with unanswered progress requests.
     pub(crate) awaiting_progress: BTreeSet<Key>,
-    /// Streams with watchers that receive progress notifications, by the time of the next one.
-    pub(crate) deadlines: BTreeSet<(Duration, Key)>,
     pub(crate) bursts: BTreeMap<Key, Burst>,
-    interest: Arc<Interest>,
-    pub(crate) woken: Vec<StreamId>,
-    pub(crate) counts: Counts,
 }
 
 impl Hub {
@@ -78,25 +67,17 @@ impl Hub {
     pub fn with_options(revision: i64, options: Options) -> Hub {
         Hub {
             span: i64::try_from(options.step_rows).unwrap_or(i64::MAX).max(1),
-            options,
-            identity: Identity::default(),
+            subs: Subscriptions { options, ..Subscriptions::default() },
             revision,
             now: Duration::ZERO,
-            streams: Arena::default(),
-            watchers: Arena::default(),
-            synced: Registry::default(),
             awaiting_progress: BTreeSet::new(),
-            deadlines: BTreeSet::new(),
             bursts: BTreeMap::new(),
-            interest: Arc::default(),
-            woken: Vec::new(),
-            counts: Counts::default(),
         }
     }
 
     /// Sets the values for the headers of all responses from now on.
     pub fn set_identity(&mut self, identity: Identity) {
-        self.identity = identity;
+        self.subs.identity = identity;
     }
 
     /// The last revision that was published here.
@@ -106,27 +87,27 @@ impl Hub {
 
     /// What this hub waits for, for the thread that makes the batches.
     pub fn interest(&self) -> &Arc<Interest> {
-        &self.interest
+        &self.subs.interest
     }
 
     /// To be called when streams begin or cease to wait for progress.
     pub(crate) fn update_interest(&self) {
-        self.interest.set_wants_every_revision(self.has_bursts() || !self.awaiting_progress.is_empty());
+        self.subs.interest.set_wants_every_revision(self.has_bursts() || !self.awaiting_progress.is_empty());
     }
 
     /// Numbers for metrics.
     pub fn counts(&self) -> Counts {
-        let (streams, watchers) = (self.streams.len(), self.watchers.len());
-        let synced = self.synced.len();
+        let (streams, watchers) = (self.subs.streams.len(), self.subs.watchers.len());
+        let synced = self.subs.synced.len();
         assert!(synced <= watchers, "{synced} synced watchers of {watchers}");
         let slow_watchers = watchers - synced;
-        Counts { streams, watchers, slow_watchers, ..self.counts }
+        Counts { streams, watchers, slow_watchers, ..self.subs.counts }
     }
 
     /// Opens a stream without watchers.
     pub fn open_stream(&mut self) -> StreamId {
-        let key = self.streams.insert(Stream::default());
-        self.streams[key].deadline = self.now + self.interval(key);
+        let key = self.subs.streams.insert(Stream::default());
+        self.subs.streams[key].deadline = self.now + self.interval(key);
         StreamId(key)
     }
 
@@ -134,13 +115,13 @@ impl Hub {
     ///
     /// The server also closes a stream whose client requires a leader when there is none.
     pub fn close_stream(&mut self, stream: StreamId) {
-        let Some(open) = self.streams.get(stream.0) else { return };
+        let Some(open) = self.subs.streams.get(stream.0) else { return };
         let watchers: Vec<Key> = open.watchers.values().copied().flatten().collect();
-        watchers.into_iter().for_each(|watcher| self.remove_watcher(watcher));
+        watchers.into_iter().for_each(|watcher| self.subs.remove_watcher(watcher));
         self.awaiting_progress.remove(&stream.0);
         self.bursts.remove(&stream.0);
         self.update_interest();
-        self.streams.remove(stream.0);
+        self.subs.streams.remove(stream.0);
     }
 
     /// Creates a watcher or refuses to. In both cases one response with `created` is queued.
@@ -148,7 +129,7 @@ impl Hub {
     /// `current_revision` is that of the store, which may be ahead of the hub. A watcher without a start
     /// revision starts behind it.
     pub fn create(&mut self, stream: StreamId, request: WatchRequest, current_revision: i64) {
-        let Some(open) = self.streams.get_mut(stream.0) else { return };
+        let Some(open) = self.subs.streams.get_mut(stream.0) else { return };
         let current = current_revision.max(self.revision);
         let id = match choose_id(open, &request) {
             Ok(id) => id,
@@ -166,8 +147,8 @@ impl Hub {
                 self.schedule_notification(stream.0);
             }
         }
-        self.interest.add(&request.range);
-        let watcher = self.watchers.insert(Watcher {
+        self.subs.interest.add(&request.range);
+        let watcher = self.subs.watchers.insert(Watcher {
             stream: stream.0,
             id,
             request,
@@ -177,33 +158,33 @@ impl Hub {
             queue: VecDeque::new(),
             idle: true,
         });
-        self.streams[stream.0].watchers.insert(id, Some(watcher));
-        self.streams[stream.0].active += 1;
+        self.subs.streams[stream.0].watchers.insert(id, Some(watcher));
+        self.subs.streams[stream.0].active += 1;
         if start > self.revision {
-            self.add_synced(watcher);
+            self.subs.add_synced(watcher);
         } else {
-            self.add_unsynced(watcher, start);
+            self.subs.add_unsynced(watcher, start);
         }
-        self.push(stream.0, Item::Created { id, revision: current });
+        self.subs.push(stream.0, Item::Created { id, revision: current });
     }
 
     /// Refuses a request to create a watcher for a reason outside the hub, such as a missing permission.
     pub fn refuse(&mut self, stream: StreamId, reason: &str, current_revision: i64) {
         let revision = current_revision.max(self.revision);
-        self.push(stream.0, Item::Refused { revision, reason: reason.into() });
+        self.subs.push(stream.0, Item::Refused { revision, reason: reason.into() });
     }
 
     /// Cancels a watcher, drops its queued events, and queues a response with `canceled`. As in etcd, there
     /// is no response for an unknown id.
     pub fn cancel(&mut self, stream: StreamId, watch_id: i64, current_revision: i64) {
-        let Some(open) = self.streams.get_mut(stream.0) else { return };
+        let Some(open) = self.subs.streams.get_mut(stream.0) else { return };
         let Some(watcher) = open.watchers.remove(&watch_id) else { return };
         open.drop_fragments(watch_id);
         if let Some(watcher) = watcher {
-            self.remove_watcher(watcher);
+            self.subs.remove_watcher(watcher);
         }
         let revision = current_revision.max(self.revision);
-        self.push(stream.0, Item::Canceled { id: watch_id, revision, reason: None });
+        self.subs.push(stream.0, Item::Canceled { id: watch_id, revision, reason: None });
         self.answer_progress(stream.0);
     }
 
@@ -220,21 +201,21 @@ impl Hub {
         reason: &Arc<str>,
         current_revision: i64,
     ) -> Option<i64> {
-        let mut watchers = self.streams.get(stream.0)?.watchers.range(from..);
+        let mut watchers = self.subs.streams.get(stream.0)?.watchers.range(from..);
         let part: Vec<(i64, Option<Key>)> =
             watchers.by_ref().take(*budget).map(|(&id, &key)| (id, key)).collect();
         let next = watchers.next().map(|(&id, _)| id);
         *budget -= part.len();
         let revision = current_revision.max(self.revision);
         for (id, watcher) in part.into_iter().filter_map(|(id, watcher)| Some((id, watcher?))) {
-            if readable(&self.watchers[watcher].request.range) {
+            if readable(&self.subs.watchers[watcher].request.range) {
                 continue;
             }
-            self.remove_watcher(watcher);
-            let open = &mut self.streams[stream.0];
+            self.subs.remove_watcher(watcher);
+            let open = &mut self.subs.streams[stream.0];
             open.watchers.remove(&id);
             open.fragments.retain(|fragment| fragment.watch_id() != id);
-            self.push(stream.0, Item::Canceled { id, revision, reason: Some(Arc::clone(reason)) });
+            self.subs.push(stream.0, Item::Canceled { id, revision, reason: Some(Arc::clone(reason)) });
         }
         self.answer_progress(stream.0);
         next
@@ -242,13 +223,13 @@ impl Hub {
 
     /// The [memory](WatchRequest::memory) of a stream's watchers.
     pub fn watcher_bytes(&self, stream: StreamId) -> usize {
-        self.streams.get(stream.0).map_or(0, |open| open.watcher_bytes)
+        self.subs.streams.get(stream.0).map_or(0, |open| open.watcher_bytes)
     }
 
     /// Whether so many control responses are queued that the caller should read no more requests from the
     /// client until some are sent. This limits a client that sends requests and reads no responses.
     pub fn is_backed_up(&self, stream: StreamId) -> bool {
-        self.streams.get(stream.0).is_some_and(|open| open.controls >= self.options.control_backlog)
+        self.subs.streams.get(stream.0).is_some_and(|open| open.controls >= self.subs.options.control_backlog)
     }
 
     /// Moves the streams that have new responses to send into `out`.
@@ -256,102 +237,15 @@ impl Hub {
     /// Call it after every call that can queue responses. A stream is returned once, and again only after
     /// [`Hub::next`] has emptied it.
     pub fn take_woken(&mut self, out: &mut Vec<StreamId>) {
-        out.append(&mut self.woken);
-    }
-
-    /// Queues a response without events.
-    pub(crate) fn push(&mut self, stream: Key, item: Item) {
-        let Some(open) = self.streams.get_mut(stream) else { return };
-        open.push_response(item);
-        self.wake(stream);
-    }
-
-    /// Marks a stream as having something to send, for [`Hub::take_woken`].
-    pub(crate) fn wake(&mut self, stream: Key) {
-        let open = &mut self.streams[stream];
-        if !open.is_woken {
-            open.is_woken = true;
-            self.woken.push(StreamId(stream));
-        }
-    }
-
-    /// Registers an unregistered watcher as synced.
-    pub(crate) fn add_synced(&mut self, key: Key) {
-        let watcher = &mut self.watchers[key];
-        let slot = self.synced.add(&watcher.request.range, watcher.request.filters, key);
-        watcher.sync = SyncState::Synced(slot);
-    }
-
-    /// Registers an unregistered watcher as unsynced. It reads history from `position` on.
-    pub(crate) fn add_unsynced(&mut self, key: Key, position: i64) {
-        let watcher = &mut self.watchers[key];
-        watcher.min_revision = watcher.min_revision.max(position);
-        let (stream, position) = (watcher.stream, watcher.min_revision);
-        let group = self.streams[stream].unsynced.at(position);
-        self.add_to_group(stream, group, key);
-        self.wake(stream);
-    }
-
-    /// Adds an unregistered watcher to a group.
-    pub(crate) fn add_to_group(&mut self, stream: Key, group: Key, key: Key) {
-        let watcher = &mut self.watchers[key];
-        let members = &mut self.streams[stream].unsynced.groups[group].members;
-        let slot = members.add(&watcher.request.range, watcher.request.filters, key);
-        watcher.sync = SyncState::Unsynced { group, slot };
-    }
-
-    /// Unregisters a watcher.
-    pub(crate) fn unregister(&mut self, key: Key) {
-        let watcher = &mut self.watchers[key];
-        let stream = watcher.stream;
-        match std::mem::replace(&mut watcher.sync, SyncState::Unregistered) {
-            SyncState::Synced(slot) => {
-                if let Some(moved) = self.synced.remove(slot) {
-                    self.watchers[moved].sync = SyncState::Synced(slot);
-                }
-            }
-            SyncState::Unsynced { group, slot } => self.leave_group(stream, group, slot),
-            SyncState::Unregistered => {}
-        }
-    }
-
-    fn leave_group(&mut self, stream: Key, group: Key, slot: Slot) {
-        let unsynced = &mut self.streams[stream].unsynced;
-        let members = &mut unsynced.groups[group].members;
-        if let Some(moved) = members.remove(slot) {
-            self.watchers[moved].sync = SyncState::Unsynced { group, slot };
-        } else if members.is_empty() {
-            unsynced.remove(group);
-        }
-    }
-
-    /// Removes a watcher and its queue. The caller handles its id.
-    pub(crate) fn remove_watcher(&mut self, key: Key) {
-        self.unregister(key);
-        let Some(watcher) = self.watchers.remove(key) else { return };
-        self.interest.remove(&watcher.request.range);
-        let stream = &mut self.streams[watcher.stream];
-        stream.active -= 1;
-        stream.watcher_bytes -= watcher.request.memory();
-        for queued in watcher.queue {
-            self.counts.pending_events -= queued.delivery.events.len();
-            self.counts.pending_bytes -= stream.memory.release(queued);
-        }
-        stream.progress_requests.remove_floor(watcher.floor);
-        if watcher.request.progress_notify {
-            stream.notified -= 1;
-            if stream.notified == 0 {
-                self.deadlines.remove(&(stream.deadline, watcher.stream));
-            }
-        }
+        out.append(&mut self.subs.woken);
     }
 
     /// The progress interval of a stream: the configured one plus up to a tenth, which differs between
     /// streams.
     pub(crate) fn interval(&self, stream: Key) -> Duration {
-        let interval = self.options.progress_interval;
+        let interval = self.subs.options.progress_interval;
         let tenth = u64::try_from(interval.as_nanos() / 10).unwrap_or(u64::MAX).max(1);
-        interval + Duration::from_nanos(mix(self.options.seed ^ mix(stream.number())) % tenth)
+        interval + Duration::from_nanos(mix(self.subs.options.seed ^ mix(stream.number())) % tenth)
     }
 }
 

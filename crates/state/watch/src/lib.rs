@@ -87,6 +87,7 @@ mod respond;
 mod send;
 mod store;
 mod stream;
+mod subscriptions;
 mod unsynced;
 mod watcher;
 

@@ -56,14 +56,14 @@ impl LongRevision {
 impl Hub {
     /// From now on, the events that a step of this stream reads occupy at most `bytes`.
     pub fn limit_steps(&mut self, stream: StreamId, bytes: usize) {
-        if let Some(open) = self.streams.get_mut(stream.0) {
+        if let Some(open) = self.subs.streams.get_mut(stream.0) {
             open.step_limit = Some(bytes);
         }
     }
 
     /// The revision that exceeded the limit in the last step. Create no watcher on the stream until [`Hub::supply`].
     pub fn take_long_revision(&mut self, stream: StreamId) -> Option<LongRevision> {
-        let open = self.streams.get_mut(stream.0)?;
+        let open = self.subs.streams.get_mut(stream.0)?;
         let group = open.stopped.take()?;
         let waiting = open.unsynced.groups.get(group)?;
         Some(LongRevision {
@@ -76,7 +76,8 @@ impl Hub {
     /// Queues the events that [`LongRevision::read`] has returned.
     pub fn supply(&mut self, stream: StreamId, long: &LongRevision, chunk: &Chunk) {
         // Its watchers may have lost their permission meanwhile.
-        let Some(group) = self.streams.get(stream.0).and_then(|open| open.unsynced.groups.get(long.group))
+        let Some(group) =
+            self.subs.streams.get(stream.0).and_then(|open| open.unsynced.groups.get(long.group))
         else {
             return;
         };
@@ -87,7 +88,7 @@ impl Hub {
             long.revision,
             chunk.next
         );
-        self.finish_step(stream.0, long.group, chunk);
+        self.subs.finish_step(stream.0, long.group, chunk, self.revision);
         self.answer_progress(stream.0);
     }
 }

@@ -16,7 +16,7 @@ impl Hub {
     ///
     /// `current_revision` is that of the store. The answer waits until the hub has reached it.
     pub fn request_progress(&mut self, stream: StreamId, current_revision: i64) {
-        let Some(open) = self.streams.get_mut(stream.0) else { return };
+        let Some(open) = self.subs.streams.get_mut(stream.0) else { return };
         let revision = current_revision.max(self.revision);
         open.progress_requests.add(revision);
         self.begin_burst(stream.0, revision);
@@ -29,10 +29,10 @@ impl Hub {
     /// `now` is the time since a fixed origin.
     pub fn tick(&mut self, now: Duration) {
         self.now = self.now.max(now);
-        while let Some(&(deadline, stream)) = self.deadlines.first()
+        while let Some(&(deadline, stream)) = self.subs.deadlines.first()
             && deadline <= self.now
         {
-            self.deadlines.remove(&(deadline, stream));
+            self.subs.deadlines.remove(&(deadline, stream));
             self.notify(stream);
             self.schedule_notification(stream);
         }
@@ -41,20 +41,20 @@ impl Hub {
     /// Schedules the next progress notification of a stream.
     pub(crate) fn schedule_notification(&mut self, key: Key) {
         let interval = self.interval(key).max(Duration::from_nanos(1));
-        let stream = &mut self.streams[key];
+        let stream = &mut self.subs.streams[key];
         if stream.deadline <= self.now {
             let missed = (self.now - stream.deadline).as_nanos() / interval.as_nanos() + 1;
             stream.deadline += interval * u32::try_from(missed).unwrap_or(u32::MAX);
         }
-        self.deadlines.insert((stream.deadline, key));
+        self.subs.deadlines.insert((stream.deadline, key));
     }
 
     fn notify(&mut self, key: Key) {
-        let stream = &mut self.streams[key];
+        let stream = &mut self.subs.streams[key];
         let takes_notifications = stream.takes_notifications(self.revision);
         let mut idle = Vec::new();
         for &watcher in stream.watchers.values().flatten() {
-            let state = &mut self.watchers[watcher];
+            let state = &mut self.subs.watchers[watcher];
             if !state.request.progress_notify {
                 continue;
             }
@@ -65,13 +65,13 @@ impl Hub {
             state.idle = true;
         }
         for watcher in idle {
-            self.push(key, Item::Notify { watcher, revision: self.revision });
+            self.subs.push(key, Item::Notify { watcher, revision: self.revision });
         }
     }
 
     /// Answers the waiting progress requests of a stream that can be answered now.
     pub(crate) fn answer_progress(&mut self, key: Key) {
-        let Some(stream) = self.streams.get_mut(key) else { return };
+        let Some(stream) = self.subs.streams.get_mut(key) else { return };
         if stream.active == 0 {
             stream.progress_requests.clear();
         }
@@ -89,7 +89,7 @@ impl Hub {
         }
         self.update_interest();
         if times > 0 {
-            self.push(key, Item::Progress { revision: self.revision, times });
+            self.subs.push(key, Item::Progress { revision: self.revision, times });
         }
     }
 

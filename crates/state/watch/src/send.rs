@@ -8,6 +8,7 @@ use crate::history::{History, HistoryError};
 use crate::hub::{Hub, NO_WATCHER, StreamId};
 use crate::respond::Responder;
 use crate::stream::Item;
+use crate::subscriptions::Subscriptions;
 
 /// An empty queue with a larger capacity is freed.
 const MAX_IDLE_CAPACITY: usize = 16;
@@ -22,7 +23,7 @@ impl Hub {
     /// When history cannot be read. No event is lost then, but the member should stop.
     pub fn next(&mut self, stream: StreamId, history: &dyn History) -> Result<Option<Frame>, HistoryError> {
         if self.is_catch_up_due(stream) {
-            self.streams[stream.0].since_step = 0;
+            self.subs.streams[stream.0].since_step = 0;
             self.catch_up(stream.0, history)?;
         }
         self.next_without_catch_up(stream, history)
@@ -30,12 +31,12 @@ impl Hub {
 
     /// Whether [`Hub::next`] would begin with a step of reading history.
     pub fn is_catch_up_due(&self, stream: StreamId) -> bool {
-        let Some(open) = self.streams.get(stream.0) else { return false };
+        let Some(open) = self.subs.streams.get(stream.0) else { return false };
         if open.unsynced.is_empty() || !open.fragments.is_empty() {
             return false;
         }
-        let has_waited = open.since_step >= self.options.frames_per_step;
-        open.queue.is_empty() || has_waited && open.memory.bytes < self.options.stream_bytes
+        let has_waited = open.since_step >= self.subs.options.frames_per_step;
+        open.queue.is_empty() || has_waited && open.memory.bytes < self.subs.options.stream_bytes
     }
 
     /// As [`Hub::next`], but leaves a step that is due for later.
@@ -48,12 +49,12 @@ impl Hub {
         history: &dyn History,
     ) -> Result<Option<Frame>, HistoryError> {
         let key = stream.0;
-        let Some(open) = self.streams.get_mut(key) else { return Ok(None) };
+        let Some(open) = self.subs.streams.get_mut(key) else { return Ok(None) };
         let frame = match open.fragments.pop_front() {
             Some(fragment) => Some(fragment),
-            None => self.pop(key, history)?,
+            None => self.subs.pop(key, history)?,
         };
-        let open = &mut self.streams[key];
+        let open = &mut self.subs.streams[key];
         open.is_within_response = frame.as_ref().is_some_and(Frame::is_fragment);
         open.since_step += usize::from(frame.is_some());
         open.is_woken = open.has_more();
@@ -62,9 +63,11 @@ impl Hub {
 
     /// Whether [`Hub::next`] has more to do for the stream.
     pub fn has_more(&self, stream: StreamId) -> bool {
-        self.streams.get(stream.0).is_some_and(|open| open.has_more())
+        self.subs.streams.get(stream.0).is_some_and(|open| open.has_more())
     }
+}
 
+impl Subscriptions {
     /// Takes items from the stream's queue until one gives a frame.
     fn pop(&mut self, stream: Key, history: &dyn History) -> Result<Option<Frame>, HistoryError> {
         loop {
