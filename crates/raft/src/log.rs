@@ -53,6 +53,43 @@ struct Write {
     must_sync: bool,
 }
 
+/// What is on the disk, and what is being written.
+#[derive(Debug)]
+pub(crate) struct Writes {
+    /// Durable up to here.
+    stable: Index,
+    /// Written, or being written, up to here.
+    issued: Index,
+    pending: VecDeque<Write>,
+    next: PersistId,
+    durable: HardState,
+}
+
+impl Writes {
+    /// The hard state that a restart would find.
+    pub(crate) fn durable(&self) -> HardState {
+        self.durable
+    }
+
+    /// The last write under way that must be synced.
+    pub(crate) fn last_synced(&self) -> Option<PersistId> {
+        self.pending.iter().rfind(|write| write.must_sync).map(|write| write.id)
+    }
+
+    /// Entries after `upto` no longer count as durable, nor will they when a write under way is.
+    fn limit(&mut self, upto: Index) {
+        self.stable = self.stable.min(upto);
+        self.issued = self.issued.min(upto);
+        // Planted: stale-append-ack.
+        if planted::is("stale-append-ack") {
+            return;
+        }
+        for write in &mut self.pending {
+            write.upto = write.upto.min(upto);
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Log {
     /// The last entry before those in memory.
@@ -64,14 +101,7 @@ pub(crate) struct Log {
     commit: Index,
     handed: Index,
     applied: Index,
-    /// Durable up to here.
-    stable: Index,
-    /// Written, or being written, up to here.
-    issued: Index,
-    writes: VecDeque<Write>,
-    next_write: PersistId,
-    /// The hard state that is durable.
-    durable: HardState,
+    pub(crate) writes: Writes,
     /// Configuration changes after `applied`.
     conf_changes: VecDeque<Index>,
     install: Install,
@@ -101,11 +131,13 @@ impl Log {
             commit,
             handed: applied,
             applied,
-            stable: last,
-            issued: last,
-            writes: VecDeque::new(),
-            next_write: PersistId(1),
-            durable,
+            writes: Writes {
+                stable: last,
+                issued: last,
+                pending: VecDeque::new(),
+                next: PersistId(1),
+                durable,
+            },
             conf_changes: conf_changes.map(|e| e.index).collect(),
             install: Install::Idle,
             handed_bytes: VecDeque::new(),
@@ -142,8 +174,8 @@ impl Log {
 
     /// Makes the first write contain the whole log and the hard state: nothing is durable yet.
     pub(crate) fn write_first_entries(&mut self) {
-        (self.stable, self.issued) = (self.begin.0, self.begin.0);
-        self.durable = HardState::default();
+        (self.writes.stable, self.writes.issued) = (self.begin.0, self.begin.0);
+        self.writes.durable = HardState::default();
     }
 
     /// Hands out a snapshot with which this log begins, for a state machine that starts empty.
@@ -178,16 +210,11 @@ impl Log {
     }
 
     pub(crate) fn stable(&self) -> Index {
-        self.stable
+        self.writes.stable
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
-    }
-
-    /// The hard state that a restart would find.
-    pub(crate) fn durable(&self) -> HardState {
-        self.durable
     }
 
     /// The position of `index` in `entries`.
@@ -307,20 +334,7 @@ impl Log {
         while self.conf_changes.back().is_some_and(|index| *index >= from) {
             self.conf_changes.pop_back();
         }
-        self.limit_writes(from.prev());
-    }
-
-    /// Entries after `upto` no longer count as durable, nor will they when a write under way is.
-    fn limit_writes(&mut self, upto: Index) {
-        self.stable = self.stable.min(upto);
-        self.issued = self.issued.min(upto);
-        // Planted: stale-append-ack.
-        if planted::is("stale-append-ack") {
-            return;
-        }
-        for write in &mut self.writes {
-            write.upto = write.upto.min(upto);
-        }
+        self.writes.limit(from.prev());
     }
 
     /// Commits all configuration changes but the last. A leader appends one only after it has applied the one before,
@@ -367,7 +381,7 @@ impl Log {
     pub(crate) fn restore(&mut self, snapshot: Snapshot) {
         let SnapshotMeta { index, term, .. } = snapshot.meta;
         assert!(index > self.commit, "snapshot at {index} is not news, {} is committed here", self.commit);
-        self.limit_writes(self.commit.min(self.stable));
+        self.writes.limit(self.commit.min(self.stable()));
         self.begin = (index, term);
         if let Some(history) = &mut self.history {
             history.restore(index, term);
@@ -375,7 +389,7 @@ impl Log {
         self.entries.clear();
         self.bytes = 0;
         self.conf_changes.clear();
-        self.issued = index;
+        self.writes.issued = index;
         self.commit = index;
         self.install = Install::Writing(snapshot);
     }
@@ -396,14 +410,14 @@ impl Log {
 
     /// The next write: what is new since the last one. `must`: write the commit index even if nothing else is new.
     pub(crate) fn write(&mut self, hard_state: HardState, must: bool) -> Option<Persist> {
-        let issued = self.writes.back().map_or(self.durable, |write| write.hard_state);
+        let issued = self.writes.pending.back().map_or(self.writes.durable, |write| write.hard_state);
         let promise = (issued.term, issued.vote) != (hard_state.term, hard_state.vote);
-        let entries = match self.issued < self.last() {
-            true => self.bounded(self.issued.next(), self.last(), usize::MAX),
+        let entries = match self.writes.issued < self.last() {
+            true => self.bounded(self.writes.issued.next(), self.last(), usize::MAX),
             false => Vec::new(),
         };
         let snapshot = match &self.install {
-            Install::Writing(s) if !self.writes.iter().any(|w| w.snapshot == Some(s.meta.index)) => {
+            Install::Writing(s) if !self.writes.pending.iter().any(|w| w.snapshot == Some(s.meta.index)) => {
                 Some(s.clone())
             }
             _ => None,
@@ -415,29 +429,30 @@ impl Log {
         if !wanted {
             return None;
         }
-        let id = self.next_write;
-        self.next_write = PersistId(id.0 + 1);
-        self.issued = self.last();
+        let id = self.writes.next;
+        self.writes.next = PersistId(id.0 + 1);
+        self.writes.issued = self.last();
         let index = snapshot.as_ref().map(|s| s.meta.index);
-        self.writes.push_back(Write { id, upto: self.issued, hard_state, snapshot: index, must_sync });
+        self.writes.pending.push_back(Write {
+            id,
+            upto: self.writes.issued,
+            hard_state,
+            snapshot: index,
+            must_sync,
+        });
         let hard_state = (hard_state != issued).then_some(hard_state);
         Some(Persist { id, hard_state, entries, snapshot, must_sync })
     }
 
-    /// The last write under way that must be synced.
-    pub(crate) fn last_synced_write(&self) -> Option<PersistId> {
-        self.writes.iter().rfind(|write| write.must_sync).map(|write| write.id)
-    }
-
     /// Notes that all writes up to and including `id` are durable; true if that is new.
     pub(crate) fn written(&mut self, id: PersistId) -> bool {
-        assert!(id < self.next_write, "write {} was never issued, {} is next", id.0, self.next_write.0);
+        assert!(id < self.writes.next, "write {} was never issued, {} is next", id.0, self.writes.next.0);
         let mut news = false;
-        while self.writes.front().is_some_and(|write| write.id <= id) {
-            let Some(write) = self.writes.pop_front() else { break };
+        while self.writes.pending.front().is_some_and(|write| write.id <= id) {
+            let Some(write) = self.writes.pending.pop_front() else { break };
             news = true;
-            self.durable = write.hard_state;
-            self.stable = self.stable.max(write.upto);
+            self.writes.durable = write.hard_state;
+            self.writes.stable = self.writes.stable.max(write.upto);
             if let Install::Writing(snapshot) = &self.install
                 && write.snapshot == Some(snapshot.meta.index)
             {
@@ -463,7 +478,7 @@ impl Log {
     /// applied.
     pub(crate) fn take_committed(&mut self, max_batch: usize, max_held: usize) -> Vec<Entry> {
         // Planted: apply-before-durable.
-        let durable = if planted::is("apply-before-durable") { self.last() } else { self.stable };
+        let durable = if planted::is("apply-before-durable") { self.last() } else { self.writes.stable };
         let upto = self.commit.min(durable);
         if upto <= self.handed || self.handed < self.begin.0 || self.handed_total >= max_held {
             return Vec::new();
@@ -478,7 +493,7 @@ impl Log {
 
     /// Whether [`Log::take_committed`] would return something.
     pub(crate) fn has_committed(&self, max_held: usize) -> bool {
-        self.handed < self.commit.min(self.stable)
+        self.handed < self.commit.min(self.writes.stable)
             && self.handed >= self.begin.0
             && self.handed_total < max_held
     }
@@ -516,7 +531,7 @@ impl Log {
 
     /// Drops entries that are applied and durable from memory, except for those kept for followers.
     fn trim(&mut self) {
-        let limit = self.applied.min(self.stable);
+        let limit = self.applied.min(self.writes.stable);
         while let Some(front) = self.entries.front()
             && front.index <= limit
             && (limit.0 - front.index.0 >= self.catch_up.entries || self.bytes > self.catch_up.bytes)
@@ -529,7 +544,7 @@ impl Log {
 
     /// Checks the invariants at the top of this file.
     pub(crate) fn check(&self) {
-        let Log { begin, commit, handed, applied, stable, issued, .. } = self;
+        let Log { begin, commit, handed, applied, writes: Writes { stable, issued, .. }, .. } = self;
         let last = self.last();
         assert!(*commit <= last, "commit {commit} is beyond the log's end {last}");
         assert!(applied <= handed, "applied {applied} is beyond handed {handed}");

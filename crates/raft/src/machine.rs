@@ -5,6 +5,7 @@ use crate::config::Config;
 use crate::error::Error;
 use crate::membership::{Change, ChangeKind, ConfChangeV2, MembershipError};
 use crate::raft::Raft;
+use crate::role::Role;
 use crate::stored::Stored;
 use crate::types::{ConfState, Entry, Index, NodeId, Snapshot, SnapshotMeta};
 use std::sync::Arc;
@@ -32,13 +33,13 @@ impl Raft {
         let snapshot = stored.snapshot.clone();
         let meta = snapshot.as_ref().map(|snapshot| snapshot.meta.clone()).unwrap_or_default();
         let mut raft = Raft::new(config, stored.restore_at(meta.index, meta.conf_state))?;
-        raft.started = true;
+        raft.state.started = true;
         if is_founder {
             // The first write has the first entries, so that no program can forget them.
-            raft.log.write_first_entries();
+            raft.state.log.write_first_entries();
         }
         if let Some(snapshot) = snapshot {
-            raft.log.install_again(snapshot);
+            raft.state.log.install_again(snapshot);
         }
         Ok(raft)
     }
@@ -66,10 +67,10 @@ impl Raft {
     /// # Panics
     /// While a snapshot of [`Ready::install`](crate::Ready::install) is not reported as applied.
     pub fn snapshot(&self, data: impl AsRef<[u8]>) -> Snapshot {
-        let index = self.log.applied();
-        let term = self.log.term(index).filter(|_| !self.log.is_installing());
+        let index = self.state.log.applied();
+        let term = self.state.log.term(index).filter(|_| !self.state.log.is_installing());
         let term = term.expect("`applied` is called for a snapshot before another one is made");
-        let meta = SnapshotMeta { conf_state: self.membership.clone(), index, term };
+        let meta = SnapshotMeta { conf_state: self.state.membership.clone(), index, term };
         Snapshot { meta, data: data.as_ref().into() }
     }
 
@@ -80,26 +81,30 @@ impl Raft {
     /// If [`Ready`](crate::Ready) has not had this entry yet, or if configuration changes were not given to
     /// [`Raft::apply_conf_change`].
     pub fn applied(&mut self, index: Index) {
-        let changes = self.log.conf_changes_to(index);
-        let forgotten = match self.started {
-            true => changes > self.changes_given,
+        let changes = self.state.log.conf_changes_to(index);
+        let forgotten = match self.state.started {
+            true => changes > self.state.changes_given,
             // A state machine may refuse a change, but not those that name the first members.
-            false => changes > 0 && self.membership.voters.is_empty() && !self.config.static_bootstrap,
+            false => {
+                changes > 0 && self.state.membership.voters.is_empty() && !self.state.config.static_bootstrap
+            }
         };
         assert!(
             !forgotten,
             "entries up to {index} are said to be applied, but a configuration change among them was not given to \
              `apply_conf_change`; `Raft::apply` does both"
         );
-        self.changes_given = self.changes_given.saturating_sub(changes);
-        self.log.applied_to(index);
-        self.dirty = true;
-        self.leave_joint();
-        if let Some(deferred) = self.deferred
-            && !self.log.has_unapplied_conf_change()
+        self.state.changes_given = self.state.changes_given.saturating_sub(changes);
+        self.state.log.applied_to(index);
+        self.state.dirty = true;
+        if let Role::Leader(leader) = &mut self.role {
+            leader.leave_joint(&mut self.state);
+        }
+        if let Some(deferred) = self.state.deferred
+            && !self.state.log.has_unapplied_conf_change()
         {
-            self.deferred = None;
-            self.try_campaign(deferred.round, deferred.ticks);
+            self.state.deferred = None;
+            self.role.try_campaign(&mut self.state, deferred.round, deferred.ticks);
         }
     }
 
@@ -108,15 +113,15 @@ impl Raft {
     /// # Errors
     /// If it does not fit the present configuration. Then nothing changes, on any member.
     pub fn apply_conf_change(&mut self, change: &ConfChangeV2) -> Result<ConfState, MembershipError> {
-        self.changes_given += 1;
+        self.state.changes_given += 1;
         // The state machine is still applying entries from before a snapshot that has replaced them. The configuration
         // in force is the snapshot's, which contains this change.
-        if self.log.is_installing() {
-            return Ok(self.membership.clone());
+        if self.state.log.is_installing() {
+            return Ok(self.state.membership.clone());
         }
-        let next = self.membership.changed(change)?;
-        self.dirty = true;
-        self.switch_to(next.clone());
+        let next = self.state.membership.changed(change)?;
+        self.state.dirty = true;
+        self.role.switch_to(&mut self.state, next.clone());
         Ok(next)
     }
 }

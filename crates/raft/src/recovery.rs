@@ -23,7 +23,8 @@ use crate::message::{Body, Context, Message};
 use crate::planted;
 use crate::raft::Raft;
 use crate::refusal::{Refusal, TERM_LEAP};
-use crate::role::Role;
+use crate::role::{Leader, Role};
+use crate::state::State;
 use crate::types::{Entry, Index, NodeId, Term};
 
 /// The prefix of the context. A number follows, so it is longer than the context of any read.
@@ -92,22 +93,23 @@ impl Raft {
             true => Recovery::Unsupported,
             false => Recovery::InProgress,
         };
-        self.recovering.as_ref().map(state)
+        self.state.recovering.as_ref().map(state)
     }
 
     /// Declares that this member may have lost entries: an earlier process did not finish its [`Raft::recovery`], or the
     /// disk was restored from an image. It needs a quorum of the other members to recover.
     pub fn begin_recovery(&mut self) {
         // Planted: vote-after-loss.
-        if matches!(self.recovering, Some(Recovering { step: Step::Confirm(_) | Step::Diverged, .. }))
+        if matches!(self.state.recovering, Some(Recovering { step: Step::Confirm(_) | Step::Diverged, .. }))
             || planted::is("vote-after-loss")
         {
             return;
         }
-        self.dirty = true;
-        self.become_follower(self.term, None);
-        let attempts = self.recovering.as_ref().map_or(0, |recovering| recovering.attempts);
-        self.recovering = Some(Recovering { step: Step::Confirm(self.new_recovery_context()), attempts });
+        self.state.dirty = true;
+        self.role.step_down(&mut self.state);
+        let attempts = self.state.recovering.as_ref().map_or(0, |recovering| recovering.attempts);
+        self.state.recovering =
+            Some(Recovering { step: Step::Confirm(self.state.new_recovery_context()), attempts });
     }
 
     /// Makes this member compare its log with each leader's by more than indexes and terms, which detects that a term had
@@ -116,9 +118,118 @@ impl Raft {
     /// Call it before the first message, on all members. `history` has the entries on disk, also applied ones: a term is
     /// compared only if the entry before it is known. Commands must be unique, for example by a request ID.
     pub fn compare_logs(&mut self, history: History) {
-        self.log.keep_history(history);
+        self.state.log.keep_history(history);
     }
 
+    /// A member that has lately claimed to lead, and whose log conflicts with entries that are committed here. This member
+    /// neither follows it nor votes for it. If a quorum follows it, the result is [`Recovery::Diverged`].
+    pub fn disputed_leader(&self) -> Option<NodeId> {
+        self.state.disputes.iter().find(|(_, dispute)| dispute.ticks_left > 0).map(|(id, _)| *id)
+    }
+}
+
+impl Role {
+    /// Stops following `leader` in `term`, and asks it to prove that a quorum does.
+    pub(crate) fn dispute(&mut self, state: &mut State, leader: NodeId, term: Term) {
+        if self.leader(state) == Some(leader) {
+            self.forget_leader(state);
+        }
+        let request = state.new_recovery_context();
+        state.send_recovery_request(leader, Context::clone(&request));
+        state.out.refused.push((leader, Refusal::SecondLeader));
+        let ticks_left = DISPUTE_TIMEOUTS * state.config.election_ticks;
+        state.disputes.insert(leader, Dispute { term, request, ticks_left, still_leads: false });
+    }
+
+    /// Handles a message of a disputed leader, and any message after this member has diverged. Returns false if it is to be processed as usual.
+    pub(crate) fn step_disputed(&mut self, state: &mut State, message: &Message) -> bool {
+        if matches!(state.recovering, Some(Recovering { step: Step::Diverged, .. })) {
+            return true;
+        }
+        let Some(dispute) = state.disputes.get_mut(&message.from) else { return false };
+        match &message.body {
+            Body::Vote(_) | Body::PreVote(_) => dispute.ticks_left > 0,
+            // The response to an earlier term makes the sender step down.
+            _ if message.term > dispute.term || message.term < state.term => false,
+            Body::ReadIndexResponse { context, .. } if *context == dispute.request => {
+                self.step_down(state);
+                state.recovering = Some(Recovering { step: Step::Diverged, attempts: 0 });
+                true
+            }
+            Body::Heartbeat { .. } => {
+                dispute.ticks_left = DISPUTE_TIMEOUTS * state.config.election_ticks;
+                dispute.still_leads = true;
+                true
+            }
+            body => body.is_from_leader() || *body == Body::TimeoutNow,
+        }
+    }
+
+    /// Handles a message during a recovery. Returns false if it is to be processed as usual.
+    pub(crate) fn step_recovering(&mut self, state: &mut State, message: &Message) -> bool {
+        let Some(Recovering { step, attempts }) = &mut state.recovering else { return false };
+        let Step::Confirm(request) = step else {
+            return matches!(message.body, Body::Vote(_) | Body::PreVote(_));
+        };
+        match &message.body {
+            _ if message.term < state.term => {}
+            Body::Heartbeat { .. } => {
+                let context = Context::clone(request);
+                state.send_recovery_request(message.from, context);
+            }
+            Body::ReadIndexResponse { index, context } if context == request => {
+                *step = Step::CatchUp(*index);
+                *attempts = attempts.saturating_add(1);
+                self.become_follower(state, message.term.min(Term(state.term.0 + TERM_LEAP)), None);
+            }
+            _ => {}
+        }
+        true
+    }
+
+    /// Ages the disputes, and ends the recovery if this member has caught up.
+    pub(crate) fn tick_recovery(&mut self, state: &mut State) {
+        let mut requests = Vec::new();
+        for (leader, dispute) in &mut state.disputes {
+            dispute.ticks_left = dispute.ticks_left.saturating_sub(1);
+            if std::mem::take(&mut dispute.still_leads) {
+                requests.push((*leader, Context::clone(&dispute.request)));
+            }
+        }
+        for (leader, request) in requests {
+            state.dirty = true;
+            state.send_recovery_request(leader, request);
+        }
+        let complete = state.log.commit().min(state.log.stable());
+        let has_leader = self.leader(state).is_some();
+        state.recovering.take_if(|recovering| {
+            matches!(recovering.step, Step::CatchUp(index) if index <= complete) && has_leader
+        });
+    }
+}
+
+impl Leader {
+    /// Forgets what `from` has acknowledged to this leader. Returns true if the request needs no read round.
+    pub(crate) fn step_recovery_request(
+        &mut self,
+        state: &mut State,
+        from: NodeId,
+        context: &Context,
+    ) -> bool {
+        let Some(progress) = self.progress.get_mut(&from) else { return true };
+        progress.forget_matched();
+        // Of two voters, one is no quorum. But no other leader can have been elected without this member's vote.
+        let voters = &state.membership.voters;
+        let is_pair = voters.len() == 2 && voters.contains(&state.config.id) && !state.membership.is_joint();
+        if is_pair {
+            let (index, context) = (state.log.last(), Context::clone(context));
+            state.send(from, Body::ReadIndexResponse { index, context });
+        }
+        is_pair
+    }
+}
+
+impl State {
     /// True if the sender claims to lead this term or a later one, and its log lacks an entry that is committed here, or
     /// has other entries in a term of this log.
     pub(crate) fn conflicts_with_committed(&self, message: &Message) -> bool {
@@ -149,90 +260,6 @@ impl Raft {
         }
     }
 
-    /// A member that has lately claimed to lead, and whose log conflicts with entries that are committed here. This member
-    /// neither follows it nor votes for it. If a quorum follows it, the result is [`Recovery::Diverged`].
-    pub fn disputed_leader(&self) -> Option<NodeId> {
-        self.disputes.iter().find(|(_, dispute)| dispute.ticks_left > 0).map(|(id, _)| *id)
-    }
-
-    /// Stops following `leader` in `term`, and asks it to prove that a quorum does.
-    pub(crate) fn dispute(&mut self, leader: NodeId, term: Term) {
-        if self.leader() == Some(leader) {
-            self.forget_leader();
-        }
-        let request = self.new_recovery_context();
-        self.send_recovery_request(leader, Context::clone(&request));
-        self.out.refused.push((leader, Refusal::SecondLeader));
-        let ticks_left = DISPUTE_TIMEOUTS * self.config.election_ticks;
-        self.disputes.insert(leader, Dispute { term, request, ticks_left, still_leads: false });
-    }
-
-    /// Handles a message of a disputed leader, and any message after this member has diverged. Returns false if it is to be processed as usual.
-    pub(crate) fn step_disputed(&mut self, message: &Message) -> bool {
-        if self.recovery() == Some(Recovery::Diverged) {
-            return true;
-        }
-        let Some(dispute) = self.disputes.get_mut(&message.from) else { return false };
-        match &message.body {
-            Body::Vote(_) | Body::PreVote(_) => dispute.ticks_left > 0,
-            // The response to an earlier term makes the sender step down.
-            _ if message.term > dispute.term || message.term < self.term => false,
-            Body::ReadIndexResponse { context, .. } if *context == dispute.request => {
-                self.become_follower(self.term, None);
-                self.recovering = Some(Recovering { step: Step::Diverged, attempts: 0 });
-                true
-            }
-            Body::Heartbeat { .. } => {
-                dispute.ticks_left = DISPUTE_TIMEOUTS * self.config.election_ticks;
-                dispute.still_leads = true;
-                true
-            }
-            body => body.is_from_leader() || *body == Body::TimeoutNow,
-        }
-    }
-
-    /// Handles a message during a recovery. Returns false if it is to be processed as usual.
-    pub(crate) fn step_recovering(&mut self, message: &Message) -> bool {
-        let Some(Recovering { step, attempts }) = &mut self.recovering else { return false };
-        let Step::Confirm(request) = step else {
-            return matches!(message.body, Body::Vote(_) | Body::PreVote(_));
-        };
-        match &message.body {
-            _ if message.term < self.term => {}
-            Body::Heartbeat { .. } => {
-                let context = Context::clone(request);
-                self.send_recovery_request(message.from, context);
-            }
-            Body::ReadIndexResponse { index, context } if context == request => {
-                *step = Step::CatchUp(*index);
-                *attempts = attempts.saturating_add(1);
-                self.become_follower(message.term.min(Term(self.term.0 + TERM_LEAP)), None);
-            }
-            _ => {}
-        }
-        true
-    }
-
-    /// Ages the disputes, and ends the recovery if this member has caught up.
-    pub(crate) fn tick_recovery(&mut self) {
-        let mut requests = Vec::new();
-        for (leader, dispute) in &mut self.disputes {
-            dispute.ticks_left = dispute.ticks_left.saturating_sub(1);
-            if std::mem::take(&mut dispute.still_leads) {
-                requests.push((*leader, Context::clone(&dispute.request)));
-            }
-        }
-        for (leader, request) in requests {
-            self.dirty = true;
-            self.send_recovery_request(leader, request);
-        }
-        let complete = self.log.commit().min(self.log.stable());
-        let has_leader = self.leader().is_some();
-        self.recovering.take_if(|recovering| {
-            matches!(recovering.step, Step::CatchUp(index) if index <= complete) && has_leader
-        });
-    }
-
     /// Asks the leader to compare the logs again, without waiting for a response.
     pub(crate) fn request_probe(&mut self, leader: NodeId) {
         let context = self.new_recovery_context();
@@ -247,20 +274,5 @@ impl Raft {
     fn send_recovery_request(&mut self, to: NodeId, context: Context) {
         let body = Body::ReadIndex { context };
         self.out.messages.push(Message { to, from: self.config.id, term: Term(0), body });
-    }
-
-    /// Forgets what `from` has acknowledged to this leader. Returns true if the request needs no read round.
-    pub(crate) fn step_recovery_request(&mut self, from: NodeId, context: &Context) -> bool {
-        let Role::Leader(leader) = &mut self.role else { return true };
-        let Some(progress) = leader.progress.get_mut(&from) else { return true };
-        progress.forget_matched();
-        // Of two voters, one is no quorum. But no other leader can have been elected without this member's vote.
-        let voters = &self.membership.voters;
-        let is_pair = voters.len() == 2 && voters.contains(&self.config.id) && !self.membership.is_joint();
-        if is_pair {
-            let (index, context) = (self.log.last(), Context::clone(context));
-            self.send(from, Body::ReadIndexResponse { index, context });
-        }
-        is_pair
     }
 }

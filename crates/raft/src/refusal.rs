@@ -6,8 +6,8 @@
 
 use crate::history::read_echo;
 use crate::message::{Body, Message};
-use crate::raft::Raft;
 use crate::role::{Follower, Role};
+use crate::state::State;
 use crate::types::{Entry, Index, NUMBER_LIMIT, NodeId, Snapshot, Term};
 use std::fmt;
 
@@ -35,7 +35,7 @@ pub enum Refusal {
     /// It acknowledges what this leader has not sent. As [`Refusal::SecondLeader`].
     NeverSent,
     /// A leader commits entries that this member has acknowledged and does not have: the disk of this member was lost or
-    /// rolled back. Or a copy of this member has acknowledged them. It stops voting and begins a [`Raft::recovery`].
+    /// rolled back. Or a copy of this member has acknowledged them. It stops voting and begins a [`crate::Raft::recovery`].
     LostEntries,
 }
 
@@ -56,14 +56,14 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl Raft {
+impl Role {
     /// The reason to drop this message, if there is one.
-    pub(crate) fn refusal(&self, message: &Message) -> Option<Refusal> {
+    pub(crate) fn refusal(&self, state: &State, message: &Message) -> Option<Refusal> {
         let Message { from, term, body, .. } = message;
         if numbers(body).chain([term.0]).any(|number| number >= NUMBER_LIMIT) {
             return Some(Refusal::Number);
         }
-        if body.is_answer() && !self.membership.contains(*from) {
+        if body.is_answer() && !state.membership.contains(*from) {
             return Some(Refusal::UnknownSender);
         }
         if let Body::Append { prev_index, prev_term, entries, .. } = body
@@ -71,30 +71,30 @@ impl Raft {
         {
             return Some(Refusal::Entries);
         }
-        if *term < self.term {
+        if *term < state.term {
             return None;
         }
         let speaks_for_leader = body.is_from_leader() || *body == Body::TimeoutNow;
-        if speaks_for_leader && *term == self.term && self.follows_another(*from) {
+        if speaks_for_leader && *term == state.term && self.follows_another(*from) {
             return Some(Refusal::SecondLeader);
         }
         // The receiver may not know a member that was added lately. Such a leader is followed as soon as the leader
         // before it has been silent for an election timeout.
         if speaks_for_leader
-            && *term > self.term
-            && self.hears_a_member_lead()
-            && !self.membership.contains(*from)
+            && *term > state.term
+            && self.hears_a_member_lead(state)
+            && !state.membership.contains(*from)
         {
             return Some(Refusal::UnknownSender);
         }
         match body {
-            Body::Heartbeat { commit, .. } if *commit > self.log.last() => Some(Refusal::LostEntries),
-            Body::AppendResponse { index, reject: None } if *term == self.term => {
-                let is_ahead = matches!(self.role, Role::Leader(_)) && *index > self.log.last();
+            Body::Heartbeat { commit, .. } if *commit > state.log.last() => Some(Refusal::LostEntries),
+            Body::AppendResponse { index, reject: None } if *term == state.term => {
+                let is_ahead = matches!(self, Role::Leader(_)) && *index > state.log.last();
                 is_ahead.then_some(Refusal::NeverSent)
             }
-            Body::HeartbeatResponse { context } if *term == self.term => {
-                let Role::Leader(leader) = &self.role else { return None };
+            Body::HeartbeatResponse { context } if *term == state.term => {
+                let Role::Leader(leader) = self else { return None };
                 let round = read_echo(context).map_or(0, |(round, _)| round);
                 (round > leader.reads.newest()).then_some(Refusal::NeverSent)
             }
@@ -104,7 +104,7 @@ impl Raft {
 
     /// True if a member other than `id` is known to lead the present term.
     fn follows_another(&self, id: NodeId) -> bool {
-        match &self.role {
+        match self {
             Role::Leader(_) => true,
             Role::Follower(Follower { leader, .. }) => leader.is_some_and(|leader| leader != id),
             Role::Candidate(_) => false,

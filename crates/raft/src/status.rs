@@ -85,17 +85,17 @@ impl Raft {
             Role::Candidate(_) => (Vec::new(), None, 0),
         };
         Status {
-            id: self.config.id,
+            id: self.state.config.id,
             role: self.role.kind(),
             leader: self.leader(),
             hard_state: self.hard_state(),
-            begin: self.log.begin(),
-            last: self.log.last(),
-            last_term: self.log.last_term(),
-            stable: self.log.stable(),
-            applied: self.log.applied(),
-            log_bytes: self.log.bytes(),
-            conf_state: self.membership.clone(),
+            begin: self.state.log.begin(),
+            last: self.state.log.last(),
+            last_term: self.state.log.last_term(),
+            stable: self.state.log.stable(),
+            applied: self.state.log.applied(),
+            log_bytes: self.state.log.bytes(),
+            conf_state: self.state.membership.clone(),
             reads_waiting: reads,
             transferee,
             peers,
@@ -130,7 +130,7 @@ impl Raft {
             window,
             window_bytes,
             active: progress.active,
-            learner: self.membership.is_learner(id),
+            learner: self.state.membership.is_learner(id),
         }
     }
 }

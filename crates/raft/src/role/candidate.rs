@@ -7,7 +7,7 @@
 use super::Role;
 use crate::message::{Body, Message, VoteRequest};
 use crate::quorum::{Verdict, verdict_jointly};
-use crate::raft::{Deferred, Raft};
+use crate::state::{Deferred, State};
 use crate::types::{NodeId, Term};
 use std::collections::BTreeMap;
 
@@ -37,100 +37,172 @@ impl Round {
     }
 }
 
-impl Raft {
+impl Role {
     /// Counts the election timeout of a follower or candidate.
-    pub(crate) fn tick_election(&mut self) {
-        self.age_forwarded_reads();
-        let is_writing = self.is_writing_vote() && self.leader().is_none();
-        self.vote_delay.tick(is_writing);
+    pub(crate) fn tick_election(&mut self, state: &mut State) {
+        if let Role::Follower(follower) = self {
+            follower.age_forwarded_reads(state);
+        }
+        let is_writing = state.is_writing_vote() && self.leader(state).is_none();
+        state.vote_delay.tick(is_writing);
         if is_writing {
             return;
         }
-        self.election_elapsed += 1;
-        if self.election_elapsed < self.extended_election_timeout() {
+        state.election_elapsed += 1;
+        if state.election_elapsed < self.extended_election_timeout(state) {
             return;
         }
-        if self.may_campaign() && !self.log.has_unapplied_conf_change() {
-            let round = if self.config.pre_vote { Round::Pre } else { Round::real() };
-            self.start_campaign(round);
-        } else if self.leader().is_some() {
+        if state.may_campaign() && !state.log.has_unapplied_conf_change() {
+            let round = state.first_round();
+            self.start_campaign(state, round);
+        } else if self.leader(state).is_some() {
             // Another member has to campaign, but there is no leader any more.
-            self.forget_leader();
+            self.forget_leader(state);
         }
     }
 
-    fn extended_election_timeout(&self) -> u64 {
-        let election_ticks = self.config.election_ticks;
-        let timeout = match &self.role {
+    fn extended_election_timeout(&self, state: &State) -> u64 {
+        let election_ticks = state.config.election_ticks;
+        let timeout = match self {
             // Pre-votes wait for no disk.
-            Role::Candidate(Candidate { round: Round::Pre, .. }) => self.election_timeout,
-            _ => self.vote_delay.extend(self.election_timeout, election_ticks),
+            Role::Candidate(Candidate { round: Round::Pre, .. }) => state.election_timeout,
+            _ => state.vote_delay.extend(state.election_timeout, election_ticks),
         };
-        timeout + if self.declines { 2 * election_ticks } else { 0 }
+        timeout + if state.declines { 2 * election_ticks } else { 0 }
     }
 
     /// Schedules this member's campaign to replace `gone`. Preferred leaders come first, then voters with lower ids.
     /// Two ticks are enough for each to be heard.
-    pub(crate) fn schedule_campaign(&mut self, gone: NodeId) {
-        let me = self.config.id;
-        let order = |id: NodeId| (self.preference(id), id);
-        let before = |id: &NodeId| order(*id) < order(me) && *id != gone && self.membership.is_voter(*id);
-        let members = self.membership.members();
+    pub(crate) fn schedule_campaign(&mut self, state: &mut State, gone: NodeId) {
+        let me = state.config.id;
+        let order = |id: NodeId| (state.preference(id), id);
+        let before = |id: &NodeId| order(*id) < order(me) && *id != gone && state.membership.is_voter(*id);
+        let members = state.membership.members();
         let rank = members.iter().filter(|id| before(id)).count() as u64;
-        (self.election_elapsed, self.election_timeout) = (0, CAMPAIGN_GAP_TICKS * rank);
+        (state.election_elapsed, state.election_timeout) = (0, CAMPAIGN_GAP_TICKS * rank);
         // Set also where this member knows no members yet: the timeout is drawn anew once a leader is heard.
-        self.prevote_retry = CAMPAIGN_GAP_TICKS * members.len().max(1) as u64;
-        if rank == 0 && self.may_campaign() && !self.declines {
-            let round = if self.config.pre_vote { Round::Pre } else { Round::real() };
-            self.try_campaign(round, self.config.election_ticks);
+        state.prevote_retry = CAMPAIGN_GAP_TICKS * members.len().max(1) as u64;
+        if rank == 0 && state.may_campaign() && !state.declines {
+            let round = state.first_round();
+            self.try_campaign(state, round, state.config.election_ticks);
         }
+    }
+
+    /// Campaigns if this member may, or as soon as the committed configuration changes are applied: a quorum of an
+    /// older configuration might be none in the present one.
+    pub(crate) fn try_campaign(&mut self, state: &mut State, round: Round, ticks: u64) {
+        if matches!(self, Role::Leader(_)) {
+            return;
+        }
+        if state.log.has_unapplied_conf_change() {
+            state.deferred = Some(Deferred { round, ticks });
+        } else if state.may_campaign() {
+            self.start_campaign(state, round);
+        }
+    }
+
+    fn start_campaign(&mut self, state: &mut State, round: Round) {
+        state.dirty = true;
+        let earlier_votes = match (&mut *self, round) {
+            (Role::Candidate(Candidate { round: Round::Pre, earlier_votes: votes, .. }), Round::Pre)
+            | (Role::Candidate(Candidate { votes, .. }), Round::Pre) => std::mem::take(votes),
+            _ => BTreeMap::new(),
+        };
+        self.drop_reads(state);
+        state.deferred = None;
+        state.election_elapsed = 0;
+        state.draw_election_timeout();
+        if round == Round::Pre && state.prevote_retry > 0 {
+            // Members that still follow the old leader do not answer now, but may do so soon.
+            state.election_timeout = state.prevote_retry;
+        } else {
+            state.prevote_retry = 0;
+        }
+        *self = Role::Candidate(Candidate { round, votes: BTreeMap::new(), earlier_votes });
+        if round != Round::Pre {
+            state.term = state.term.next();
+            state.vote = Some(state.config.id);
+        }
+        state.ask_for_votes(round);
+        if round == Round::Pre {
+            self.count_vote(state, state.config.id, true);
+        }
+        // In the second round this member's own vote counts once it is durable: see `count_own_vote`.
+    }
+
+    /// Counts this member's own vote once it is durable.
+    pub(crate) fn count_own_vote(&mut self, state: &mut State) {
+        let durable = state.log.writes.durable();
+        if durable.term == state.term && durable.vote == Some(state.config.id) {
+            self.count_vote(state, state.config.id, true);
+        }
+    }
+
+    pub(crate) fn step_candidate(&mut self, state: &mut State, from: NodeId, term: Term, body: Body) {
+        match body {
+            Body::VoteResponse(answer) => {
+                self.step_vote_response(state, from, term, answer.reject, false);
+            }
+            // Another candidate has won this term.
+            body if body.is_from_leader() => {
+                self.become_follower(state, state.term, Some(from));
+                self.step_follower(state, from, body);
+            }
+            _ => {}
+        }
+    }
+
+    pub(crate) fn step_vote_response(
+        &mut self,
+        state: &mut State,
+        from: NodeId,
+        term: Term,
+        reject: bool,
+        pre: bool,
+    ) {
+        let Role::Candidate(candidate) = self else { return };
+        // `earlier_votes` has this member's own vote only if that is durable.
+        if !pre && term == state.term && candidate.earlier_votes.contains_key(&state.config.id) {
+            return self.count_late_vote(state, from, !reject);
+        }
+        // Other responses to the other round, or of an earlier term, do not count.
+        let round_fits = pre == (candidate.round == Round::Pre);
+        let term_fits = term == if pre && !reject { state.term.next() } else { state.term };
+        if round_fits && term_fits {
+            self.count_vote(state, from, !reject);
+        }
+    }
+
+    fn count_late_vote(&mut self, state: &mut State, from: NodeId, grant: bool) {
+        let Role::Candidate(Candidate { earlier_votes, .. }) = self else { return };
+        earlier_votes.entry(from).or_insert(grant);
+        if verdict_jointly(state.membership.sides(), |id| earlier_votes.get(&id).copied()) == Verdict::Won {
+            self.become_leader(state);
+        }
+    }
+
+    fn count_vote(&mut self, state: &mut State, from: NodeId, grant: bool) {
+        let Role::Candidate(Candidate { round, votes, .. }) = self else { return };
+        votes.entry(from).or_insert(grant);
+        let round = *round;
+        match verdict_jointly(state.membership.sides(), |id| votes.get(&id).copied()) {
+            Verdict::Won if round == Round::Pre => self.start_campaign(state, Round::real()),
+            Verdict::Won => self.become_leader(state),
+            Verdict::Lost => self.step_down(state),
+            Verdict::Pending => {}
+        }
+    }
+}
+
+impl State {
+    /// The round with which a campaign begins.
+    pub(crate) fn first_round(&self) -> Round {
+        if self.config.pre_vote { Round::Pre } else { Round::real() }
     }
 
     /// True if this member is a voter, as far as it knows, and is neither installing a snapshot nor recovering.
     fn may_campaign(&self) -> bool {
         self.membership.is_voter(self.config.id) && !self.log.is_installing() && self.recovering.is_none()
-    }
-
-    /// Campaigns if this member may, or as soon as the committed configuration changes are applied: a quorum of an
-    /// older configuration might be none in the present one.
-    pub(crate) fn try_campaign(&mut self, round: Round, ticks: u64) {
-        if matches!(self.role, Role::Leader(_)) {
-            return;
-        }
-        if self.log.has_unapplied_conf_change() {
-            self.deferred = Some(Deferred { round, ticks });
-        } else if self.may_campaign() {
-            self.start_campaign(round);
-        }
-    }
-
-    fn start_campaign(&mut self, round: Round) {
-        self.dirty = true;
-        let earlier_votes = match (&mut self.role, round) {
-            (Role::Candidate(Candidate { round: Round::Pre, earlier_votes: votes, .. }), Round::Pre)
-            | (Role::Candidate(Candidate { votes, .. }), Round::Pre) => std::mem::take(votes),
-            _ => BTreeMap::new(),
-        };
-        self.drop_reads();
-        self.deferred = None;
-        self.election_elapsed = 0;
-        self.draw_election_timeout();
-        if round == Round::Pre && self.prevote_retry > 0 {
-            // Members that still follow the old leader do not answer now, but may do so soon.
-            self.election_timeout = self.prevote_retry;
-        } else {
-            self.prevote_retry = 0;
-        }
-        self.role = Role::Candidate(Candidate { round, votes: BTreeMap::new(), earlier_votes });
-        if round != Round::Pre {
-            self.term = self.term.next();
-            self.vote = Some(self.config.id);
-        }
-        self.ask_for_votes(round);
-        if round == Round::Pre {
-            self.count_vote(self.config.id, true);
-        }
-        // In the second round this member's own vote counts once it is durable: see `count_own_vote`.
     }
 
     fn ask_for_votes(&mut self, round: Round) {
@@ -154,62 +226,6 @@ impl Raft {
                 // got.
                 self.promise(to, Body::Vote(request));
             }
-        }
-    }
-
-    /// Counts this member's own vote once it is durable.
-    pub(crate) fn count_own_vote(&mut self) {
-        let durable = self.log.durable();
-        if durable.term == self.term && durable.vote == Some(self.config.id) {
-            self.count_vote(self.config.id, true);
-        }
-    }
-
-    pub(crate) fn step_candidate(&mut self, from: NodeId, term: Term, body: Body) {
-        match body {
-            Body::VoteResponse(answer) => {
-                self.step_vote_response(from, term, answer.reject, false);
-            }
-            // Another candidate has won this term.
-            body if body.is_from_leader() => {
-                self.become_follower(self.term, Some(from));
-                self.step_follower(from, body);
-            }
-            _ => {}
-        }
-    }
-
-    pub(crate) fn step_vote_response(&mut self, from: NodeId, term: Term, reject: bool, pre: bool) {
-        let Role::Candidate(candidate) = &self.role else { return };
-        // `earlier_votes` has this member's own vote only if that is durable.
-        if !pre && term == self.term && candidate.earlier_votes.contains_key(&self.config.id) {
-            return self.count_late_vote(from, !reject);
-        }
-        // Other responses to the other round, or of an earlier term, do not count.
-        let round_fits = pre == (candidate.round == Round::Pre);
-        let term_fits = term == if pre && !reject { self.term.next() } else { self.term };
-        if round_fits && term_fits {
-            self.count_vote(from, !reject);
-        }
-    }
-
-    fn count_late_vote(&mut self, from: NodeId, grant: bool) {
-        let Role::Candidate(Candidate { earlier_votes, .. }) = &mut self.role else { return };
-        earlier_votes.entry(from).or_insert(grant);
-        if verdict_jointly(self.membership.sides(), |id| earlier_votes.get(&id).copied()) == Verdict::Won {
-            self.become_leader();
-        }
-    }
-
-    fn count_vote(&mut self, from: NodeId, grant: bool) {
-        let Role::Candidate(Candidate { round, votes, .. }) = &mut self.role else { return };
-        votes.entry(from).or_insert(grant);
-        let round = *round;
-        match verdict_jointly(self.membership.sides(), |id| votes.get(&id).copied()) {
-            Verdict::Won if round == Round::Pre => self.start_campaign(Round::real()),
-            Verdict::Won => self.become_leader(),
-            Verdict::Lost => self.become_follower(self.term, None),
-            Verdict::Pending => {}
         }
     }
 }

@@ -1,4 +1,6 @@
 //! The three roles. The state of a role exists only while a member has it.
+//!
+//! The methods of [`Role`] may change the role. Those of [`Leader`] and [`Follower`] cannot, and return what should follow.
 
 mod candidate;
 mod follower;
@@ -10,7 +12,12 @@ pub(crate) use candidate::{Candidate, Round};
 pub(crate) use follower::Follower;
 pub(crate) use leader::Leader;
 
+use crate::message::{Body, Message, VoteReply, VoteRequest};
+use crate::planted;
 use crate::ready::RoleKind;
+use crate::refusal::{Refusal, TERM_LEAP};
+use crate::state::State;
+use crate::types::{Index, NodeId, Term};
 
 #[derive(Debug)]
 pub(crate) enum Role {
@@ -27,5 +34,117 @@ impl Role {
             Role::Candidate(_) => RoleKind::Candidate,
             Role::Leader(_) => RoleKind::Leader,
         }
+    }
+
+    /// The leader of this term, if known.
+    pub(crate) fn leader(&self, state: &State) -> Option<NodeId> {
+        match self {
+            Role::Leader(_) => Some(state.config.id),
+            Role::Follower(follower) => follower.leader,
+            Role::Candidate(_) => None,
+        }
+    }
+
+    /// Takes in the later term of a message. False if the message is to be ignored.
+    pub(crate) fn enter_term(&mut self, state: &mut State, message: &Message) -> bool {
+        match &message.body {
+            // It was removed and does not know it. Leaders ask only members to take over.
+            Body::Vote(_) | Body::PreVote(_)
+                if self.hears_a_member_lead(state) && !state.membership.contains(message.from) =>
+            {
+                state.out.refused.push((message.from, Refusal::UnknownSender));
+                false
+            }
+            // A member that hears a leader does not vote against it, unless the leader itself asked for the election.
+            Body::Vote(VoteRequest { transfer: false, .. }) | Body::PreVote(_) if self.in_lease(state) => {
+                false
+            }
+            // A pre-vote does not change the term, and the grant of one names the term of the election in question.
+            Body::PreVote(_) | Body::PreVoteResponse(VoteReply { reject: false, .. }) => true,
+            // Each further message raises the term again, so that correct members meet in the end.
+            _ if message.term.0 - state.term.0 > TERM_LEAP => {
+                state.out.refused.push((message.from, Refusal::DistantTerm));
+                self.become_follower(state, Term(state.term.0 + TERM_LEAP), None);
+                false
+            }
+            body => {
+                let leader = body.is_from_leader().then_some(message.from);
+                self.become_follower(state, message.term, leader);
+                true
+            }
+        }
+    }
+
+    /// True if a leader was heard within the minimum election timeout.
+    fn in_lease(&self, state: &State) -> bool {
+        let heard = match self {
+            Role::Leader(_) => true,
+            Role::Follower(follower) => {
+                follower.leader.is_some() && state.election_elapsed < state.config.election_ticks
+            }
+            Role::Candidate(_) => false,
+        };
+        state.config.check_quorum && heard
+    }
+
+    /// The same, for a leader that is known to be a member. A member that joins the cluster follows leaders which it
+    /// does not know yet.
+    pub(crate) fn hears_a_member_lead(&self, state: &State) -> bool {
+        self.in_lease(state) && self.leader(state).is_some_and(|leader| state.membership.contains(leader))
+    }
+
+    /// Answers a message of an earlier term. Most of them are only late. But a leader or a candidate that is still in
+    /// that term must learn of the present one: with CheckQuorum, a member of a higher term could otherwise neither
+    /// follow that leader nor replace it.
+    pub(crate) fn answer_older_term(&mut self, state: &mut State, message: &Message) {
+        let leases = state.config.check_quorum || state.config.pre_vote;
+        match &message.body {
+            // Planted: silent-to-the-past.
+            Body::Append { .. } | Body::Heartbeat { .. } if leases && !planted::is("silent-to-the-past") => {
+                state.promise(message.from, Body::AppendResponse { index: Index(0), reject: None });
+            }
+            Body::PreVote(_) => state.send(message.from, Body::PreVoteResponse(state.vote_reply(false))),
+            Body::VoteResponse(_) if self.leader(state).is_none() => {
+                state.vote_delay.back_off(message.term, state.config.election_ticks);
+            }
+            _ => {}
+        }
+    }
+
+    /// Answers a (pre-)vote request. Learners vote too: they may have been promoted and not know it yet (§5.2, §5.4.1).
+    pub(crate) fn step_vote(
+        &mut self,
+        state: &mut State,
+        from: NodeId,
+        term: Term,
+        request: VoteRequest,
+        pre: bool,
+    ) {
+        let free = state.vote == Some(from)
+            || state.vote.is_none() && self.leader(state).is_none()
+            || pre && term > state.term;
+        // Planted: learner-refuses-vote.
+        let mute = planted::is("learner-refuses-vote") && !state.membership.is_voter(state.config.id);
+        // §5.4.1, planted: vote-for-shorter-log.
+        let complete = planted::is("vote-for-shorter-log")
+            || state.log.is_up_to_date(request.last_index, request.last_term);
+        let grant = free && complete && !mute;
+        // A grant has the term of the request, which the sender of a pre-vote has not entered yet. A refusal has this
+        // member's own term, so that the sender catches up.
+        let term = if grant { term } else { state.term };
+        if pre {
+            // The vote that is being written may still decide the current election, which a new one would abort.
+            if grant && state.is_writing_vote() {
+                return;
+            }
+            let body = Body::PreVoteResponse(state.vote_reply(grant));
+            state.out.messages.push(Message { to: from, from: state.config.id, term, body });
+            return;
+        }
+        if grant {
+            state.vote = Some(from);
+            state.election_elapsed = 0;
+        }
+        state.promise(from, Body::VoteResponse(state.vote_reply(grant)));
     }
 }

@@ -1,31 +1,30 @@
 //! Replication: what the leader sends to each follower, and what their responses mean.
 //!
-//! Messages are made once per [`Raft::ready`], for everything that is new by then: a hundred proposals are one append,
+//! Messages are made once per [`crate::Raft::ready`], for everything that is new by then: a hundred proposals are one append,
 //! which also has the commit index.
 
-use super::Role;
+use super::Leader;
 use crate::history::read_echo;
 use crate::message::{Body, Rejection};
 use crate::planted;
-use crate::progress::{Flow, Progress, WindowLimit};
-use crate::raft::Raft;
+use crate::progress::{Flow, WindowLimit};
 use crate::ready::LogRead;
+use crate::state::State;
 use crate::types::{Entry, Index, NodeId, Snapshot, Term};
 
-impl Raft {
+impl Leader {
     /// Sends appends to all followers whose window has room.
-    pub(crate) fn replicate(&mut self) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let (me, term, log) = (self.config.id, self.term, &self.log);
-        let limits = &self.config.limits;
+    pub(crate) fn replicate(&mut self, state: &mut State) {
+        let (me, term, log) = (state.config.id, state.term, &state.log);
+        let limits = &state.config.limits;
         let window = WindowLimit { messages: limits.window_messages, bytes: limits.window_bytes };
-        for (id, progress) in &mut leader.progress {
+        for (id, progress) in &mut self.progress {
             while progress.has_room(window) || progress.wants_empty(log.commit()) {
                 let prev_index = progress.next.prev();
-                if prev_index == Index(0) && self.config.snapshot_for_joiners {
+                if prev_index == Index(0) && state.config.snapshot_for_joiners {
                     if progress.active && progress.has_room(window) {
                         progress.flow = Flow::Snapshot { sent: None, ticks: 0 };
-                        self.out.snapshots_wanted.push(*id);
+                        state.out.snapshots_wanted.push(*id);
                     }
                     break;
                 }
@@ -36,13 +35,13 @@ impl Raft {
                     }
                     // The follower needs entries that only the disk may have. They are read only for a follower that
                     // was heard lately.
-                    if self.started && progress.active && progress.has_room(window) {
+                    if state.started && progress.active && progress.has_room(window) {
                         progress.flow = Flow::Snapshot { sent: None, ticks: 0 };
-                        self.out.snapshots_wanted.push(*id);
+                        state.out.snapshots_wanted.push(*id);
                     } else if progress.active && progress.has_room(window) && progress.reading.is_none() {
                         progress.reading = Some(prev_index);
                         let (upto, bytes) = (log.begin(), limits.append_bytes);
-                        self.out.log_reads.push(LogRead { to: *id, after: prev_index, upto, bytes });
+                        state.out.log_reads.push(LogRead { to: *id, after: prev_index, upto, bytes });
                     }
                     break;
                 };
@@ -56,51 +55,49 @@ impl Raft {
                 let bytes = entries.iter().map(crate::Entry::size).sum();
                 progress.sent(entries.len(), bytes, log.commit());
                 let body = Body::Append { prev_index, prev_term, entries, commit: log.commit() };
-                self.out.messages.push(crate::Message { to: *id, from: me, term, body });
+                state.out.messages.push(crate::Message { to: *id, from: me, term, body });
             }
         }
     }
 
     /// Sends heartbeats to all, with the number of the present read round. The commit index in them covers only entries
     /// that the receiver is known to have: its others may differ from the leader's.
-    pub(crate) fn broadcast_heartbeat(&mut self) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let (me, term) = (self.config.id, self.term);
-        let context = match leader.reads.context() {
+    pub(crate) fn broadcast_heartbeat(&mut self, state: &mut State) {
+        let (me, term) = (state.config.id, state.term);
+        let context = match self.reads.context() {
             Some(round) => round.to_be_bytes().as_slice().into(),
             None => [].into(),
         };
         // Each says all that earlier ones say. Several ticks, or rounds of reads, may have passed since the last message left.
         let is_said_again = |message: &crate::Message| {
-            matches!(message.body, Body::Heartbeat { .. }) && leader.progress.contains_key(&message.to)
+            matches!(message.body, Body::Heartbeat { .. }) && self.progress.contains_key(&message.to)
         };
-        self.out.messages.retain(|message| !is_said_again(message));
-        for (id, progress) in &mut leader.progress {
+        state.out.messages.retain(|message| !is_said_again(message));
+        for (id, progress) in &mut self.progress {
             // Planted: commit-beyond-match.
-            let known = if planted::is("commit-beyond-match") { self.log.last() } else { progress.matched };
-            let commit = self.log.commit().min(known);
+            let known = if planted::is("commit-beyond-match") { state.log.last() } else { progress.matched };
+            let commit = state.log.commit().min(known);
             progress.commit_sent = progress.commit_sent.max(commit);
-            let round = leader.reads.context().unwrap_or(0);
-            let history = self.log.history().and_then(|history| history.context(round, progress.compared));
+            let round = self.reads.context().unwrap_or(0);
+            let history = state.log.history().and_then(|history| history.context(round, progress.compared));
             let context = history.map_or_else(|| std::sync::Arc::clone(&context), Into::into);
             let body = Body::Heartbeat { commit, context };
-            self.out.messages.push(crate::Message { to: *id, from: me, term, body });
+            state.out.messages.push(crate::Message { to: *id, from: me, term, body });
         }
     }
 
-    pub(crate) fn step_leader(&mut self, from: NodeId, body: Body) {
-        let Role::Leader(leader) = &mut self.role else { return };
+    pub(crate) fn step(&mut self, state: &mut State, from: NodeId, body: Body) {
         // The sender is no member, or not any more.
-        let Some(progress) = leader.progress.get_mut(&from) else { return };
+        let Some(progress) = self.progress.get_mut(&from) else { return };
         if body.is_answer() {
             progress.silent = 0;
         }
         match body {
             Body::AppendResponse { index, reject: None } => {
                 progress.active = true;
-                if progress.acknowledge(index, self.log.begin()) {
-                    self.advance_commit();
-                    self.advance_transfer();
+                if progress.acknowledge(index, state.log.begin()) {
+                    self.advance_commit(state);
+                    self.advance_transfer(state);
                 }
             }
             Body::AppendResponse { index, reject: Some(Rejection { hint, hint_term }) } => {
@@ -109,19 +106,19 @@ impl Raft {
                 // one.
                 let hint = match hint_term.0 {
                     0 => hint,
-                    _ => self.log.last_not_above(hint, hint_term).0,
+                    _ => state.log.last_not_above(hint, hint_term).0,
                 };
                 progress.reject(index, hint);
             }
             Body::HeartbeatResponse { context } => {
-                progress.heartbeat_echoed(self.log.last());
+                progress.heartbeat_echoed(state.log.last());
                 if let Some((round, version)) = read_echo(&context) {
                     progress.compared = version.unwrap_or(progress.compared);
                     // Planted: late-echo-confirms.
-                    let round = if planted::is("late-echo-confirms") { leader.reads.newest() } else { round };
+                    let round = if planted::is("late-echo-confirms") { self.reads.newest() } else { round };
                     progress.round = progress.round.max(round);
                 }
-                self.advance_transfer();
+                self.advance_transfer(state);
             }
             _ => {}
         }
@@ -129,7 +126,7 @@ impl Raft {
 
     pub(crate) fn peer_unreachable(&mut self, id: NodeId) {
         // Appends that were sent without waiting for responses are probably lost.
-        if let Some(progress) = self.progress(id)
+        if let Some(progress) = self.progress.get_mut(&id)
             && matches!(progress.flow, Flow::Replicate { .. })
         {
             progress.probe();
@@ -138,13 +135,18 @@ impl Raft {
 
     /// Sends entries that were read from the disk, if the follower still needs them. If the disk has none, it gets a
     /// snapshot.
-    pub(crate) fn send_log(&mut self, to: NodeId, prev: (Index, Term), entries: Vec<Entry>) {
-        let (me, term, commit) = (self.config.id, self.term, self.log.commit());
-        let known = self.log.term(prev.0).is_some();
-        let limits = &self.config.limits;
+    pub(crate) fn send_log(
+        &mut self,
+        state: &mut State,
+        to: NodeId,
+        prev: (Index, Term),
+        entries: Vec<Entry>,
+    ) {
+        let (me, term, commit) = (state.config.id, state.term, state.log.commit());
+        let known = state.log.term(prev.0).is_some();
+        let limits = &state.config.limits;
         let window = WindowLimit { messages: limits.window_messages, bytes: limits.window_bytes };
-        let Role::Leader(leader) = &mut self.role else { return };
-        let Some(progress) = leader.progress.get_mut(&to) else { return };
+        let Some(progress) = self.progress.get_mut(&to) else { return };
         if progress.reading.take_if(|after| *after == prev.0).is_none() {
             return;
         }
@@ -154,22 +156,19 @@ impl Raft {
         }
         if entries.is_empty() {
             progress.flow = Flow::Snapshot { sent: None, ticks: 0 };
-            return self.out.snapshots_wanted.push(to);
+            return state.out.snapshots_wanted.push(to);
         }
         let follows = (prev.0.0 + 1..).zip(&entries).all(|(index, entry)| entry.index.0 == index);
         assert!(follows, "what was read after entry {} for member {to} does not follow it", prev.0);
         progress.sent(entries.len(), entries.iter().map(Entry::size).sum(), commit);
         let body = Body::Append { prev_index: prev.0, prev_term: prev.1, entries, commit };
-        self.out.messages.push(crate::Message { to, from: me, term, body });
+        state.out.messages.push(crate::Message { to, from: me, term, body });
     }
 
-    pub(crate) fn send_snapshot(&mut self, to: NodeId, snapshot: Snapshot) {
-        let commit = self.log.commit();
+    pub(crate) fn send_snapshot(&mut self, state: &mut State, to: NodeId, snapshot: Snapshot) {
         let (index, term) = (snapshot.meta.index, snapshot.meta.term);
-        // The state machine may be ahead of the applied index that it has reported, but not of the commit index.
-        assert!(index <= commit, "a snapshot at {index}, but only {commit} is committed");
-        let known = self.log.term(index);
-        let Some(progress) = self.progress(to) else { return };
+        let known = state.log.term(index);
+        let Some(progress) = self.progress.get_mut(&to) else { return };
         let Flow::Snapshot { sent, ticks } = &mut progress.flow else { return };
         if sent.is_some() {
             return;
@@ -183,11 +182,11 @@ impl Raft {
         (*sent, *ticks) = (Some(index), 0);
         // The follower may have acknowledged more than the snapshot by now.
         progress.next = progress.matched.max(index).next();
-        self.send(to, Body::Snapshot(snapshot));
+        state.send(to, Body::Snapshot(snapshot));
     }
 
     pub(crate) fn peer_snapshot(&mut self, id: NodeId, arrived: bool) {
-        if let Some(progress) = self.progress(id)
+        if let Some(progress) = self.progress.get_mut(&id)
             && let Flow::Snapshot { sent, .. } = progress.flow
         {
             match sent {
@@ -198,10 +197,9 @@ impl Raft {
     }
 
     /// Gives up snapshots of which nothing was heard for too long.
-    pub(crate) fn tick_snapshots(&mut self) {
-        let limit = self.config.limits.snapshot_ticks;
-        let Role::Leader(leader) = &mut self.role else { return };
-        for progress in leader.progress.values_mut() {
+    pub(crate) fn tick_snapshots(&mut self, state: &State) {
+        let limit = state.config.limits.snapshot_ticks;
+        for progress in self.progress.values_mut() {
             if let Flow::Snapshot { ticks, .. } = &mut progress.flow {
                 *ticks += 1;
                 // Planted: wait-for-snapshot-forever.
@@ -210,10 +208,5 @@ impl Raft {
                 }
             }
         }
-    }
-
-    fn progress(&mut self, id: NodeId) -> Option<&mut Progress> {
-        let Role::Leader(leader) = &mut self.role else { return None };
-        leader.progress.get_mut(&id)
     }
 }

@@ -1,9 +1,10 @@
 //! Transfers of leadership: on request, to a preferred member, and away from a leader that cannot do its work.
 
-use super::Role;
+use super::{Leader, Role};
 use crate::message::Body;
 use crate::progress::Progress;
 use crate::raft::Raft;
+use crate::state::State;
 use crate::timing::MAX_DISK_DELAY;
 use crate::types::{Index, NodeId};
 use std::cmp::Reverse;
@@ -26,17 +27,19 @@ impl Raft {
     /// and made them durable in at most a third of the time. Returns true if there is one. For a leader whose disk does
     /// not respond: if all disks are slow, nothing is gained, and it goes on leading.
     pub fn hand_over(&mut self) -> bool {
-        let Role::Leader(leader) = &self.role else { return false };
+        let Role::Leader(leader) = &mut self.role else { return false };
         let is_faster = |_, progress: &Progress| {
-            progress.matched > self.log.stable()
-                && progress.silent < self.config.election_ticks
+            progress.matched > self.state.log.stable()
+                && progress.silent < self.state.config.election_ticks
                 && FASTER * progress.latency.ticks() <= leader.latency.ticks()
         };
         // A successor that has declined is tried again only if there is no other one.
-        let untried = self.best_successor(|id, progress| is_faster(id, progress) && self.offers.allows(id));
-        let successor = untried.or_else(|| self.best_successor(is_faster));
+        let untried = leader.best_successor(&self.state, |id, progress| {
+            is_faster(id, progress) && self.state.offers.allows(id)
+        });
+        let successor = untried.or_else(|| leader.best_successor(&self.state, is_faster));
         let Some(successor) = successor.filter(|_| leader.transfer.is_none()) else { return false };
-        self.offer(successor);
+        leader.offer(&mut self.state, successor);
         true
     }
 
@@ -45,89 +48,94 @@ impl Raft {
     /// Repeated attempts back off to one in 64 election timeouts, so that a member that cannot lead does little harm.
     /// Give all members the same list.
     pub fn prefer_leaders(&mut self, ids: &[NodeId]) {
-        self.preferred = ids.to_vec();
+        self.state.preferred = ids.to_vec();
     }
 
     /// Sets whether this member avoids the leadership, for example because its state machine is blocked. If so, it
     /// ignores transfers, campaigns two election timeouts later than the others, and as leader offers its place to each
     /// up-to-date voter in turn. It still votes, and it leads if no other member does.
     pub fn decline_leadership(&mut self, declines: bool) {
-        self.declines = declines;
+        self.state.declines = declines;
     }
+}
 
-    /// The position of a member among the preferred leaders; lower is better.
-    pub(crate) fn preference(&self, id: NodeId) -> usize {
-        self.preferred.iter().position(|preferred| *preferred == id).unwrap_or(usize::MAX)
-    }
-
+impl Leader {
     /// The best of the eligible voters: recently heard, preferred, and with the most entries, in this order.
-    pub(crate) fn best_successor(&self, is_eligible: impl Fn(NodeId, &Progress) -> bool) -> Option<NodeId> {
-        let Role::Leader(leader) = &self.role else { return None };
-        let voters = leader.progress.iter().filter(|(id, _)| self.membership.voters.contains(id));
+    pub(crate) fn best_successor(
+        &self,
+        state: &State,
+        is_eligible: impl Fn(NodeId, &Progress) -> bool,
+    ) -> Option<NodeId> {
+        let voters = self.progress.iter().filter(|(id, _)| state.membership.voters.contains(id));
         let merit = |id: NodeId, progress: &Progress| {
-            let is_heard = progress.silent < self.config.election_ticks;
-            let is_current = progress.matched >= self.log.commit();
-            (is_heard, is_current, Reverse(self.preference(id)), progress.matched, Reverse(id))
+            let is_heard = progress.silent < state.config.election_ticks;
+            let is_current = progress.matched >= state.log.commit();
+            (is_heard, is_current, Reverse(state.preference(id)), progress.matched, Reverse(id))
         };
         let eligible = voters.filter(|(id, progress)| is_eligible(**id, progress));
         eligible.max_by_key(|(id, progress)| merit(**id, progress)).map(|(id, _)| *id)
     }
 
     /// Starts a transfer if this member declines the leadership, or if a preferred member can take over.
-    pub(crate) fn offer_leadership(&mut self) {
-        if !matches!(&self.role, Role::Leader(leader) if leader.transfer.is_none()) {
+    pub(crate) fn offer_leadership(&mut self, state: &mut State) {
+        if self.transfer.is_some() {
             return;
         }
-        let election_ticks = self.config.election_ticks;
-        let successor = self.best_successor(|id, progress| {
-            let is_current = progress.matched >= self.log.commit().max(Index(1));
-            let is_better = self.preference(id) < self.preference(self.config.id)
+        let election_ticks = state.config.election_ticks;
+        let successor = self.best_successor(state, |id, progress| {
+            let is_current = progress.matched >= state.log.commit().max(Index(1));
+            let is_better = state.preference(id) < state.preference(state.config.id)
                 && 2 * progress.latency.ticks() <= election_ticks;
             is_current
                 && progress.silent < election_ticks
-                && self.offers.allows(id)
-                && (self.declines || is_better)
+                && state.offers.allows(id)
+                && (state.declines || is_better)
         });
         if let Some(successor) = successor {
-            self.offer(successor);
+            self.offer(state, successor);
         }
     }
 
-    fn offer(&mut self, to: NodeId) {
-        self.offers.record(to, self.config.election_ticks);
-        self.dirty = true;
-        self.start_transfer(to);
+    fn offer(&mut self, state: &mut State, to: NodeId) {
+        state.offers.record(to, state.config.election_ticks);
+        state.dirty = true;
+        self.start_transfer(state, to);
     }
 
     /// Begins a transfer to `to`. Ignored unless that is a voter.
-    pub(crate) fn start_transfer(&mut self, to: NodeId) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let Some(progress) = leader.progress.get(&to).filter(|_| self.membership.voters.contains(&to)) else {
+    pub(crate) fn start_transfer(&mut self, state: &mut State, to: NodeId) {
+        let Some(progress) = self.progress.get(&to).filter(|_| state.membership.voters.contains(&to)) else {
             return;
         };
-        if leader.transfer.as_ref().is_some_and(|transfer| transfer.to == to) {
+        if self.transfer.as_ref().is_some_and(|transfer| transfer.to == to) {
             return;
         }
         // The successor syncs up to three times: its current write, the rest of the log, and its vote. If this leader
         // resumed appending before that, the successor would depose it and then lose the election.
-        let election_ticks = self.config.election_ticks;
-        let sync = progress.latency.ticks().min(leader.latency.ticks()).saturating_sub(1);
+        let election_ticks = state.config.election_ticks;
+        let sync = progress.latency.ticks().min(self.latency.ticks()).saturating_sub(1);
         let ticks_left = election_ticks + (3 * sync).min(MAX_DISK_DELAY * election_ticks);
-        leader.transfer = Some(Transfer { to, ticks_left, sent_timeout_now: false });
-        self.advance_transfer();
+        self.transfer = Some(Transfer { to, ticks_left, sent_timeout_now: false });
+        self.advance_transfer(state);
     }
 
     /// Sends `TimeoutNow` to the successor as soon as it has the whole log.
-    pub(crate) fn advance_transfer(&mut self) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let last = self.log.last();
-        if let Some(transfer) = &mut leader.transfer
+    pub(crate) fn advance_transfer(&mut self, state: &mut State) {
+        let last = state.log.last();
+        if let Some(transfer) = &mut self.transfer
             && !transfer.sent_timeout_now
-            && leader.progress.get(&transfer.to).is_some_and(|progress| progress.matched == last)
+            && self.progress.get(&transfer.to).is_some_and(|progress| progress.matched == last)
         {
             transfer.sent_timeout_now = true;
             let to = transfer.to;
-            self.send(to, Body::TimeoutNow);
+            state.send(to, Body::TimeoutNow);
         }
+    }
+}
+
+impl State {
+    /// The position of a member among the preferred leaders; lower is better.
+    pub(crate) fn preference(&self, id: NodeId) -> usize {
+        self.preferred.iter().position(|preferred| *preferred == id).unwrap_or(usize::MAX)
     }
 }

@@ -449,14 +449,14 @@ impl<M: Member> World<M> {
 impl Raft {
     /// Makes this member's chances follow from a seed, and its limits small, so that they are reached.
     fn simulate(&mut self, seed: u64, catch_up_entries: u64, witness: Witness) {
-        self.rng = Rng::new(seed);
-        self.incarnation = self.rng.next();
-        self.draw_election_timeout();
-        self.log.keep_entries(catch_up_entries);
-        self.witness = Some(Box::new(witness));
+        self.state.rng = Rng::new(seed);
+        self.state.incarnation = self.state.rng.next();
+        self.state.draw_election_timeout();
+        self.state.log.keep_entries(catch_up_entries);
+        self.state.witness = Some(Box::new(witness));
     }
 
     fn pictures(&mut self) -> Vec<Picture> {
-        self.witness.as_mut().map(|witness| witness.take()).unwrap_or_default()
+        self.state.witness.as_mut().map(|witness| witness.take()).unwrap_or_default()
     }
 }

@@ -51,10 +51,10 @@ impl Witness {
         let stable = log.stable();
         let promise = Promise {
             write,
-            hard_state: log.durable(),
+            hard_state: log.writes.durable(),
             last: (stable, log.term(stable).unwrap_or_default()),
             entries: log.slice(log.begin().next(), usize::MAX),
-            whole: log.last_synced_write().is_none(),
+            whole: log.writes.last_synced().is_none(),
         };
         let files = Files::read(&self.directory).unwrap_or_default();
         self.pictures.push(Picture { files, sent: self.sent, promise });
@@ -71,7 +71,7 @@ impl Promise {
     pub(crate) fn broken(&self, restarted: &Raft) -> Option<String> {
         let found = restarted.hard_state();
         let (index, term) = self.last;
-        let log = &restarted.log;
+        let log = &restarted.state.log;
         let keeps_vote = found.term > self.hard_state.term
             || found.term == self.hard_state.term
                 && (self.hard_state.vote.is_none() || found.vote == self.hard_state.vote);

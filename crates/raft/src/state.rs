@@ -1,0 +1,135 @@
+//! The state that a member has in every role, and the messages that it queues.
+
+use crate::config::Config;
+use crate::log::Log;
+use crate::message::{Body, Message, VoteReply};
+use crate::planted;
+use crate::ready::{DropReason, Proposal, Ready, SoftState};
+use crate::recovery::{Dispute, Recovering};
+use crate::rng::Rng;
+use crate::role::Round;
+use crate::testing::Witness;
+use crate::timing::{Offers, VoteDelay};
+use crate::types::{ConfState, NodeId, PersistId, Term};
+use std::collections::{BTreeMap, VecDeque};
+
+/// The methods of a [`crate::role::Role`] get this as an argument.
+#[derive(Debug)]
+pub(crate) struct State {
+    pub(crate) config: Config,
+    pub(crate) rng: Rng,
+    pub(crate) term: Term,
+    pub(crate) vote: Option<NodeId>,
+    pub(crate) log: Log,
+    pub(crate) membership: ConfState,
+    /// Ticks since a leader was heard, a vote was granted, or a campaign began.
+    pub(crate) election_elapsed: u64,
+    /// Ticks after which a campaign begins; drawn anew for each.
+    pub(crate) election_timeout: u64,
+    /// Extends the election timeout on slow disks.
+    pub(crate) vote_delay: VoteDelay,
+    /// Ticks between two pre-votes after the leader's process has ended, until all members may know that; else zero.
+    pub(crate) prevote_retry: u64,
+    /// Set while this member lacks entries that it has acknowledged.
+    pub(crate) recovering: Option<Recovering>,
+    /// Leaders whose logs conflict with entries that are committed here.
+    pub(crate) disputes: BTreeMap<NodeId, Dispute>,
+    /// A campaign that waits until a configuration change is applied.
+    pub(crate) deferred: Option<Deferred>,
+    /// Tells the reads that this process has forwarded from those of an earlier one.
+    pub(crate) incarnation: u64,
+    /// True if [`crate::Raft::start`] made it, which is stricter than [`crate::Raft::new`].
+    pub(crate) started: bool,
+    /// Configuration changes that were given to [`crate::Raft::apply_conf_change`] and whose entries are not applied yet.
+    pub(crate) changes_given: usize,
+    /// Members that should lead, best first.
+    pub(crate) preferred: Vec<NodeId>,
+    /// True while this member avoids the leadership: see [`crate::Raft::decline_leadership`].
+    pub(crate) declines: bool,
+    pub(crate) offers: Offers,
+    /// False if a follower drops proposals instead of forwarding them.
+    pub(crate) forwards: bool,
+    /// The last numbers given to a forwarded read and to a read round.
+    pub(crate) last_forwarded: u64,
+    pub(crate) last_round: u64,
+    /// The part of the next `ready` that is known so far.
+    pub(crate) out: Ready,
+    /// Votes and acknowledgements that are true once all writes so far are durable.
+    pub(crate) promises: Vec<Message>,
+    /// Those that wait for the disk, oldest first, each with the write that it depends on.
+    pub(crate) held: VecDeque<(PersistId, Message)>,
+    /// Set while [`crate::testing`] runs this member.
+    pub(crate) witness: Option<Box<Witness>>,
+    pub(crate) soft_state: SoftState,
+    /// True if `ready` may have something to return.
+    pub(crate) dirty: bool,
+    /// True if the next `ready` writes the commit index even if nothing else is to be written.
+    pub(crate) write_commit: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Deferred {
+    pub(crate) round: Round,
+    /// Ticks until it is given up.
+    pub(crate) ticks: u64,
+}
+
+impl State {
+    pub(crate) fn vote_reply(&self, grant: bool) -> VoteReply {
+        if grant {
+            return VoteReply::default();
+        }
+        let commit = self.log.commit();
+        let commit_term = self.log.term(commit).unwrap_or_default();
+        VoteReply { reject: true, commit, commit_term }
+    }
+
+    /// True while this member's term or vote is not durable.
+    pub(crate) fn is_writing_vote(&self) -> bool {
+        let durable = self.log.writes.durable();
+        // Planted: hasty-elections.
+        (durable.term, durable.vote) != (self.term, self.vote) && !planted::is("hasty-elections")
+    }
+
+    pub(crate) fn drop_proposals(&mut self, proposals: Vec<Proposal>, reason: DropReason) {
+        self.out.dropped.extend(proposals.into_iter().map(|proposal| (proposal.id, reason)));
+    }
+
+    pub(crate) fn message(&self, to: NodeId, body: Body) -> Message {
+        debug_assert_ne!(to, self.config.id, "{}", body.name());
+        Message { to, from: self.config.id, term: self.term, body }
+    }
+
+    /// Sends a message that may leave at once.
+    pub(crate) fn send(&mut self, to: NodeId, body: Body) {
+        let message = self.message(to, body);
+        self.out.messages.push(message);
+    }
+
+    /// Sends a message that leaves once all writes so far are durable.
+    pub(crate) fn promise(&mut self, to: NodeId, body: Body) {
+        let message = self.message(to, body);
+        self.promises.push(message);
+    }
+
+    /// Keeps new promises until the writes under way are durable. No message waits for a write that needs no sync, since
+    /// that may not be durable for long.
+    pub(crate) fn hold_promises(&mut self) {
+        let promises = std::mem::take(&mut self.promises);
+        // Planted: ack-before-durable, vote-request-before-durable.
+        let leaves_early = |message: &Message| {
+            planted::is("ack-before-durable")
+                || planted::is("vote-request-before-durable") && matches!(message.body, Body::Vote(_))
+        };
+        for message in promises {
+            match self.log.writes.last_synced().filter(|_| !leaves_early(&message)) {
+                Some(write) => self.held.push_back((write, message)),
+                None => self.out.messages.push(message),
+            }
+        }
+    }
+
+    pub(crate) fn draw_election_timeout(&mut self) {
+        self.election_timeout = self.config.election_ticks + self.rng.below(self.config.election_ticks);
+    }
+}
