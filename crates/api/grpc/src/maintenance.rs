@@ -67,7 +67,7 @@ impl Maintenance for MaintenanceService {
             raft_term: raft.term(),
             raft_applied_index: raft.applied(),
             errors,
-            db_size_in_use: member.backend().file_in_use() as i64,
+            db_size_in_use: member.backend().file().bytes_in_use() as i64,
             is_learner: member.is_learner(),
             storage_version: cluster.storage_version().to_owned(),
             db_size_quota: member.config().quota_bytes,
@@ -124,7 +124,7 @@ impl Maintenance for MaintenanceService {
         let started = Instant::now();
         let revision = self.member.store().current_revision();
         let hash = off_thread(move || {
-            backend.read_ahead()?;
+            backend.file().read_ahead()?;
             backend.hash_tables()
         });
         let hash = hash.await?;
@@ -140,7 +140,7 @@ impl Maintenance for MaintenanceService {
         let current = store.current_revision();
         let hash = off_thread(move || {
             // An error here is reported by the read that follows.
-            let _ = backend.read_ahead();
+            let _ = backend.file().read_ahead();
             store.hash_kv(revision)
         });
         let hash = hash.await?.map_err(status::store)?;

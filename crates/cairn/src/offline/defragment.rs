@@ -18,6 +18,9 @@ pub fn defragment(data_dir: &Path, mut progress: impl FnMut(u64, u64)) -> Result
     let backend = Backend::open(Storage::File(path), options).map_err(Error::Backend)?;
     let before = backend.size();
     let done = |rows: u64, of: u64| (before as f64 * rows as f64 / of.max(1) as f64) as u64;
-    backend.defragment_visibly(|rows, of| progress(done(rows, of), before)).map_err(Error::Backend)?;
+    backend
+        .file()
+        .defragment_with_progress(|rows, of| progress(done(rows, of), before))
+        .map_err(Error::Backend)?;
     Ok((before, backend.size()))
 }

@@ -133,7 +133,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     );
     report("after removing", &store);
     let at = Instant::now();
-    let done = store.reclaim(0)?;
+    let done = store.file().reclaim(0)?;
     println!("reclaim: {done} in {:?}", at.elapsed());
     report("after reclaiming", &store);
     std::fs::copy(&path, &crashed)?;

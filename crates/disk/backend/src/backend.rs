@@ -22,7 +22,7 @@ use crate::throttle::Throttle;
 use crate::tombstones::Tombstones;
 use crate::view::{Durable, Snapshot, View};
 use crate::written::{Cause, Written};
-use crate::{Flushed, Options, Storage};
+use crate::{Flushed, Options, Storage, StoreFile};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 use redb::{Database, ReadableTable};
@@ -199,7 +199,7 @@ impl Backend {
             self.shared.buffered.fetch_add(memory, Ordering::Relaxed);
             // With small generations most of a flush's memory can be freed when it ends.
             if queue.young_weight() >= self.shared.options.flush_rows / 2 {
-                self.rotate(&mut queue);
+                self.shared.rotate(&mut queue);
             }
         }
         self.request_flush_if_due();
@@ -258,7 +258,7 @@ impl Backend {
     /// Returns whether there is anything to flush.
     pub fn wait_for_work(&self, timeout: Duration) -> bool {
         let mut asked = self.shared.flush_signal.asked.lock();
-        if !*asked && !self.is_due() {
+        if !*asked && !self.shared.is_due() {
             self.shared.flush_signal.work.wait_for(&mut asked, timeout);
         }
         *asked = false;
@@ -323,7 +323,7 @@ impl Backend {
         let (work, mut generations) = {
             let mut queue = shared.queue.lock();
             if !queue.is_empty() {
-                self.rotate(&mut queue);
+                self.shared.rotate(&mut queue);
             }
             let work = queue.take(shared.options.flush_rows);
             (work, shared.snapshot.read().generations.clone())
@@ -361,7 +361,7 @@ impl Backend {
             touched.add(&generations, &work);
         }
         let durable = shared.health.guard(|| Durable::of(&writer.database, &writer.length))?;
-        self.publish(writer, durable, work.through);
+        self.shared.publish(writer, durable, work.through);
         shared.overlay.lock().forget(&work.ops, work.stamp);
         let flushed = {
             let mut consistent = shared.consistent.lock();
@@ -384,56 +384,26 @@ impl Backend {
         Ok(flushed)
     }
 
-    /// Publishes a new redb transaction, without the generations that it contains.
-    pub(crate) fn publish(&self, writer: &mut Writer, durable: Durable, through: u64) {
-        let mut snapshot = self.shared.snapshot.write();
-        let (covered, generations) =
-            snapshot.generations.iter().cloned().partition(|generation| generation.is_covered(through));
-        let old =
-            std::mem::replace(&mut *snapshot, Arc::new(Snapshot { generations, durable: Arc::new(durable) }));
-        drop(snapshot);
-        writer.retired.extend::<Vec<_>>(covered);
-        drop(old);
-        writer.release();
-    }
-
-    fn rotate(&self, queue: &mut Queue) {
-        if let Some(_frozen) = queue.rotate() {
-            let mut snapshot = self.shared.snapshot.write();
-            let mut generations = vec![queue.young.clone()];
-            generations.extend(snapshot.generations.iter().cloned());
-            *snapshot = Arc::new(Snapshot { generations, durable: snapshot.durable.clone() });
-        }
-    }
-
-    fn is_due(&self) -> bool {
-        self.buffered_bytes() >= self.shared.options.flush_bytes
-    }
-
     fn request_flush_if_due(&self) {
-        if self.is_due() {
+        if self.shared.is_due() {
             self.ask_for_flush();
         }
     }
 
     // For readers.
 
-    fn snapshot(&self) -> Arc<Snapshot> {
-        self.shared.snapshot.read().clone()
-    }
-
     /// The record at a revision, which may be a tombstone.
     ///
     /// # Errors
     /// If the disk fails.
     pub fn get(&self, key: &RowKey) -> Result<Option<Bytes>, Error> {
-        let snapshot = self.snapshot();
+        let snapshot = self.shared.snapshot();
         self.shared.health.guard(|| snapshot.get(key))
     }
 
     /// The number of redb read transactions, including the newest one, which is always open.
     pub fn open_reads(&self) -> usize {
-        self.snapshot().durable.open()
+        self.shared.snapshot().durable.open()
     }
 
     /// Turns read-ahead off while the rows of a store that was just opened are read without their long
@@ -449,7 +419,7 @@ impl Backend {
     pub fn view(&self) -> Result<View, Error> {
         self.shared.throttle.note_use();
         self.shared.health.check()?;
-        Ok(View::new(self.snapshot(), self.shared.health.clone()))
+        Ok(View::new(self.shared.snapshot(), self.shared.health.clone()))
     }
 
     /// Calls `visit` with the key and value of every entry of a table in key order, including sealed changes.
@@ -460,7 +430,7 @@ impl Backend {
         // Both are read while `overlay` is locked, so no change is in neither of them.
         let (changes, snapshot) = {
             let overlay = self.shared.overlay.lock();
-            (overlay.of(table), self.snapshot())
+            (overlay.of(table), self.shared.snapshot())
         };
         self.shared.health.guard(|| {
             let mut changes = changes.iter().peekable();
@@ -493,7 +463,7 @@ impl Backend {
     pub fn table_get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let (changed, snapshot) = {
             let overlay = self.shared.overlay.lock();
-            (overlay.get(table, key), self.snapshot())
+            (overlay.get(table, key), self.shared.snapshot())
         };
         if let Some(value) = changed {
             self.shared.health.check()?;
@@ -545,6 +515,11 @@ impl Backend {
         self.shared.disk.by_cause()
     }
 
+    /// The maintenance of the store's file.
+    pub fn file(&self) -> StoreFile<'_> {
+        StoreFile(self)
+    }
+
     /// Pauses background work for this long, if a request has used the store since its last pause.
     pub fn pause(&self, time: Duration) {
         self.shared.throttle.pause(time);
@@ -554,6 +529,38 @@ impl Backend {
     /// [`size_in_use`](Backend::size_in_use).
     pub fn row_cost(record: usize) -> u64 {
         row_bytes(record)
+    }
+}
+
+impl Shared {
+    /// Publishes a new redb transaction, without the generations that it contains.
+    pub(crate) fn publish(&self, writer: &mut Writer, durable: Durable, through: u64) {
+        let mut snapshot = self.snapshot.write();
+        let (covered, generations) =
+            snapshot.generations.iter().cloned().partition(|generation| generation.is_covered(through));
+        let old =
+            std::mem::replace(&mut *snapshot, Arc::new(Snapshot { generations, durable: Arc::new(durable) }));
+        drop(snapshot);
+        writer.retired.extend::<Vec<_>>(covered);
+        drop(old);
+        writer.release();
+    }
+
+    fn rotate(&self, queue: &mut Queue) {
+        if let Some(_frozen) = queue.rotate() {
+            let mut snapshot = self.snapshot.write();
+            let mut generations = vec![queue.young.clone()];
+            generations.extend(snapshot.generations.iter().cloned());
+            *snapshot = Arc::new(Snapshot { generations, durable: snapshot.durable.clone() });
+        }
+    }
+
+    fn is_due(&self) -> bool {
+        self.buffered.load(Ordering::Relaxed) >= self.options.flush_bytes
+    }
+
+    fn snapshot(&self) -> Arc<Snapshot> {
+        self.snapshot.read().clone()
     }
 }
 

@@ -50,7 +50,11 @@ type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 /// File size of an empty store.
 const EMPTY_FILE_BYTES: u64 = 28 << 10;
 
-impl Backend {
+/// The maintenance of a store's file: its free space, its format and the scrub.
+#[derive(Clone, Copy)]
+pub struct StoreFile<'a>(pub(crate) &'a Backend);
+
+impl StoreFile<'_> {
     /// Rewrites the store without free space. Reads and writes continue; flushes wait for a moment at the
     /// end. Does nothing if the store is on a custom disk.
     ///
@@ -62,43 +66,35 @@ impl Backend {
         self.rewrite(None)
     }
 
-    /// The same, for somebody who waits: `progress` receives the number of copied rows and of all rows.
-    ///
-    /// # Errors
-    /// As [`defragment`](Backend::defragment).
-    pub fn defragment_visibly(&self, mut progress: impl FnMut(u64, u64)) -> Result<(), Error> {
-        self.rewrite(Some(&mut progress))
-    }
-
     /// Whether the store has the previous format, in which long values are in their rows.
     ///
     /// # Errors
     /// If the disk fails.
     pub fn is_of_earlier_format(&self) -> Result<bool, Error> {
-        let durable = self.shared.snapshot.read().durable.clone();
-        Ok(self.shared.path.is_some()
-            && self.shared.health.guard(|| open::is_taken_over(durable.transaction()))?)
+        let durable = self.0.shared.snapshot.read().durable.clone();
+        Ok(self.0.shared.path.is_some()
+            && self.0.shared.health.guard(|| open::is_taken_over(durable.transaction()))?)
     }
 
-    /// Converts a store of the previous format as [`defragment`](Backend::defragment) does, and compares the
+    /// As [`defragment`](StoreFile::defragment). Both convert a store of the previous format, and then compare the
     /// hashes of copy and original before the rename. `progress` receives the number of copied rows and of
     /// all rows. After a crash the original still exists, and the next call starts again.
     ///
     /// # Errors
-    /// As [`defragment`](Backend::defragment), and [`Error::Corrupt`] if the hashes differ; the original then
+    /// As [`defragment`](StoreFile::defragment), and [`Error::Corrupt`] if the hashes differ; the original then
     /// stays in use.
-    pub fn migrate(&self, mut progress: impl FnMut(u64, u64)) -> Result<(), Error> {
+    pub fn defragment_with_progress(&self, mut progress: impl FnMut(u64, u64)) -> Result<(), Error> {
         self.rewrite(Some(&mut progress))
     }
 
     fn rewrite(&self, progress: Option<Progress<'_>>) -> Result<(), Error> {
-        let Some(path) = self.shared.path.clone() else { return Ok(()) };
-        let _one = self.shared.copying.try_lock().ok_or(Error::Busy)?;
-        self.shared.health.check()?;
+        let Some(path) = self.0.shared.path.clone() else { return Ok(()) };
+        let _one = self.0.shared.copying.try_lock().ok_or(Error::Busy)?;
+        self.0.shared.health.check()?;
         let temporary = open::sibling(&path, COPYING);
         let done = self.copy_and_switch(&path, &temporary, progress);
-        self.shared.writer.lock().touched = None;
-        if done.is_err() && self.shared.health.check().is_ok() {
+        self.0.shared.writer.lock().touched = None;
+        if done.is_err() && self.0.shared.health.check().is_ok() {
             // If this fails, the next attempt or the next start removes it.
             let _ = open::remove_stale(&temporary);
         }
@@ -109,22 +105,22 @@ impl Backend {
     /// are expected to be written soon, and is subtracted from the free space.
     pub fn is_sparse(&self, soon: u64) -> bool {
         // The density was measured by the last copy.
-        let needed = (self.size_in_use() as f64 * self.shared.density()) as u64;
-        let free = self.size().saturating_sub(needed);
-        self.shared.path.is_some() && free > needed / 5 + MIN_FREE_BYTES + soon
+        let needed = (self.0.size_in_use() as f64 * self.0.shared.density()) as u64;
+        let free = self.0.size().saturating_sub(needed);
+        self.0.shared.path.is_some() && free > needed / 5 + MIN_FREE_BYTES + soon
     }
 
     /// Whether a copy would be noticeably smaller than the store's file.
     pub fn has_free_space(&self) -> bool {
-        let size = self.size();
-        size.saturating_sub(self.file_in_use()) > size / 50 + MIN_GAIN
+        let size = self.0.size();
+        size.saturating_sub(self.bytes_in_use()) > size / 50 + MIN_GAIN
     }
 
-    /// Defragments if the store [is sparse](Backend::is_sparse), and returns whether it did. A background
+    /// Defragments if the store [is sparse](StoreFile::is_sparse), and returns whether it did. A background
     /// thread should call it regularly.
     ///
     /// # Errors
-    /// As [`defragment`](Backend::defragment), except [`Error::Busy`].
+    /// As [`defragment`](StoreFile::defragment), except [`Error::Busy`].
     pub fn reclaim(&self, soon: u64) -> Result<bool, Error> {
         if !self.is_sparse(soon) {
             return Ok(false);
@@ -137,14 +133,14 @@ impl Backend {
 
     /// How long flushes had to wait for the last defragmentation.
     pub fn defragment_blocked(&self) -> Duration {
-        Duration::from_nanos(self.shared.defragment_blocked.load(Ordering::Relaxed))
+        Duration::from_nanos(self.0.shared.defragment_blocked.load(Ordering::Relaxed))
     }
 
     /// Bytes of the file that are in use: the live data at its density, and the size of an empty file. The
     /// rest is free for new data, or for the file system after a defragmentation.
-    pub fn file_in_use(&self) -> u64 {
-        let live = self.size_in_use() as f64 * self.shared.density();
-        (live as u64).saturating_add(EMPTY_FILE_BYTES).min(self.size())
+    pub fn bytes_in_use(&self) -> u64 {
+        let live = self.0.size_in_use() as f64 * self.0.shared.density();
+        (live as u64).saturating_add(EMPTY_FILE_BYTES).min(self.0.size())
     }
 
     /// Reads the store's file into the page cache, sequentially and throttled, before it is read in key
@@ -154,8 +150,8 @@ impl Backend {
     /// # Errors
     /// If the disk fails.
     pub fn read_ahead(&self) -> Result<(), Error> {
-        let Some(path) = &self.shared.path else { return Ok(()) };
-        let read = File::open(path).and_then(|file| read_ahead(file, &self.shared.throttle));
+        let Some(path) = &self.0.shared.path else { return Ok(()) };
+        let read = File::open(path).and_then(|file| read_ahead(file, &self.0.shared.throttle));
         read.map_err(|error| io_failed("cannot read", path, &error))
     }
 
@@ -171,10 +167,10 @@ impl Backend {
         failpoints::hit("defragBeforeCopy");
         let source = self.start_noting()?;
         self.read_ahead()?;
-        let mut copy = Copy::create(temporary, self)?;
-        let _counted = self.shared.disk.count(Cause::Defragment, copy.written.clone());
-        if self.shared.options.throttled {
-            copy.throttling.start(&self.shared.throttle);
+        let mut copy = Copy::create(temporary, self.0)?;
+        let _counted = self.0.shared.disk.count(Cause::Defragment, copy.written.clone());
+        if self.0.shared.options.throttled {
+            copy.throttling.start(&self.0.shared.throttle);
         }
         copy.copy_all(&source, &mut progress)?;
         copy.compact()?;
@@ -193,17 +189,17 @@ impl Backend {
             }
         }
         copy.throttling.stop();
-        let mut writer = self.shared.writer.lock();
+        let mut writer = self.0.shared.writer.lock();
         let (old, took) = timed(|| self.catch_up_and_switch(&mut writer, copy, path, temporary));
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.shared.defragment_blocked.store(nanos, Ordering::Relaxed);
+        self.0.shared.defragment_blocked.store(nanos, Ordering::Relaxed);
         let old = old?;
         let is_closed = writer.closed.is_empty();
         drop(writer);
         // If a reader still uses the old file, its space is freed at once when a later flush closes it.
         if let Some(old) = old.ok().filter(|_| is_closed) {
             // If this fails, the space is freed when the file is closed.
-            let _ = free_in_steps(&old, |time| self.shared.throttle.pause(time));
+            let _ = free_in_steps(&old, |time| self.0.shared.throttle.pause(time));
         }
         Ok(())
     }
@@ -217,7 +213,7 @@ impl Backend {
         path: &Path,
         temporary: &Path,
     ) -> Result<std::io::Result<File>, Error> {
-        self.shared.health.check()?;
+        self.0.shared.health.check()?;
         let touched = writer.touched.take().unwrap_or_default();
         let source = Durable::of(&writer.database, &writer.length)?;
         copy.copy_again(&touched, &source)?;
@@ -229,13 +225,13 @@ impl Backend {
     }
 
     fn start_noting(&self) -> Result<Durable, Error> {
-        let mut writer = self.shared.writer.lock();
+        let mut writer = self.0.shared.writer.lock();
         writer.touched = Some(Touched::default());
         Durable::of(&writer.database, &writer.length)
     }
 
     fn take_touched(&self) -> Result<(Touched, Durable), Error> {
-        let mut writer = self.shared.writer.lock();
+        let mut writer = self.0.shared.writer.lock();
         let touched = writer.touched.replace(Touched::default()).unwrap_or_default();
         Ok((touched, Durable::of(&writer.database, &writer.length)?))
     }
@@ -255,15 +251,15 @@ impl Backend {
         std::fs::rename(temporary, path).map_err(|error| io_failed("cannot rename", temporary, &error))?;
         // After a crash the path may lead to either file, so the directory must be synced before anything is
         // written to the new one.
-        self.shared.health.guard(|| open::sync_parent(path))?;
-        self.shared.density.store(density.to_bits(), Ordering::Relaxed);
+        self.0.shared.health.guard(|| open::sync_parent(path))?;
+        self.0.shared.density.store(density.to_bits(), Ordering::Relaxed);
         writer.inode = crate::scrub::inode(path);
         writer.length = length;
         writer.counted = written.load(Ordering::Relaxed);
         writer.written = written;
         let old = std::mem::replace(&mut writer.database, database);
         writer.closed.push(old);
-        self.publish(writer, durable, 0);
+        self.0.shared.publish(writer, durable, 0);
         Ok(())
     }
 }
@@ -477,7 +473,7 @@ mod tests {
         drop(store);
         std::fs::write(directory.path().join("store.defragmenting"), "half a copy").unwrap();
         let store = open("store");
-        assert!(store.is_of_earlier_format().unwrap());
+        assert!(store.file().is_of_earlier_format().unwrap());
         let install = || {
             let at = export.consistent().clone();
             let incoming = store.receive(Cursor::new(&body), at, Target::Beside).unwrap();
@@ -485,7 +481,7 @@ mod tests {
         };
         std::thread::scope(|scope| {
             let mut installing = None;
-            let migrated = store.migrate(|_, _| {
+            let migrated = store.file().defragment_with_progress(|_, _| {
                 installing.get_or_insert_with(|| scope.spawn(install));
                 while store.shared.installs.load(Ordering::Relaxed) == 0 {
                     std::thread::yield_now();
@@ -494,7 +490,7 @@ mod tests {
             assert_eq!(migrated, Err(Error::Busy));
         });
         let check = |store: Backend| {
-            assert!(!store.is_of_earlier_format().unwrap());
+            assert!(!store.file().is_of_earlier_format().unwrap());
             assert_eq!(store.hash_tables(), leader.hash_tables());
         };
         check(store);

@@ -47,15 +47,15 @@
 //! crash takes milliseconds.
 //!
 //! redb doubles a growing file and truncates only free space at its end. So free space is reclaimed by
-//! copying the live data to a new file while reads and writes continue: by [`Backend::reclaim`], which a
-//! background thread calls regularly, or [`Backend::defragment`] on request. The same copy converts a store
-//! of the previous format ([`Backend::migrate`]).
+//! copying the live data to a new file while reads and writes continue: by [`StoreFile::reclaim`], which a
+//! background thread calls regularly, or [`StoreFile::defragment`] on request. The same copy converts a store
+//! of the previous format.
 //!
 //! # Damage
 //!
 //! Every commit of redb stores a hash tree over all tables (`page.rs`), and every page is checked against it when
 //! it is read from the disk (`checksums.rs`). So a read returns what was committed, all of it, or
-//! [`Error::Corrupt`] with the file's name. A sector that cannot be read is damage too. [`Backend::scrub`] checks
+//! [`Error::Corrupt`] with the file's name. A sector that cannot be read is damage too. [`StoreFile::scrub`] checks
 //! the pages that no request reads. Stores of all earlier releases have this tree.
 //!
 //! # Snapshots for other members
@@ -92,6 +92,7 @@ mod written;
 
 pub use advice::RandomReads;
 pub use backend::Backend;
+pub use copy::StoreFile;
 pub use error::Error;
 pub use export::Export;
 pub use health::Closing;

@@ -3,7 +3,7 @@
 //! A scrub takes hours, and a snapshot that old would make the file grow. So each step checks a part of the
 //! newest commit, and the next step continues behind the last key that was checked.
 
-use crate::Backend;
+use crate::StoreFile;
 use crate::error::{Error, io_failed, read_failed};
 use crate::page::{Damage, Header, Link, PAGE, Page};
 use crate::tables::{FORMAT, OWN};
@@ -27,15 +27,15 @@ pub(crate) fn inode(path: &Path) -> Option<(u64, u64)> {
     path.metadata().ok().map(|file| (file.dev(), file.ino()))
 }
 
-impl Backend {
+impl StoreFile<'_> {
     /// Checks that a restart would find the file that is in use. It does not read the file.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if the file was deleted, replaced or truncated. The handle stays valid.
-    pub fn check_file(&self) -> Result<(), Error> {
-        let Some(path) = &self.shared.path else { return Ok(()) };
-        let writer = self.shared.writer.lock();
-        self.shared.health.check()?;
+    pub fn check_name(&self) -> Result<(), Error> {
+        let Some(path) = &self.0.shared.path else { return Ok(()) };
+        let writer = self.0.shared.writer.lock();
+        self.0.shared.health.check()?;
         let what = match path.metadata() {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => "deleted",
             Err(error) => return Err(io_failed("cannot examine", path, &error)),
@@ -53,23 +53,30 @@ impl Backend {
     /// [`Error::Corrupt`] for a damaged or unreadable page. The handle stays valid: only a call that needs
     /// that page fails.
     pub fn scrub(&self, from: &ScrubCursor, bytes: usize) -> Result<Option<ScrubCursor>, Error> {
-        let Some(path) = &self.shared.path else { return Ok(None) };
-        self.shared.health.check()?;
-        self.scrub_file(path, from, bytes).map_err(|error| error.in_file(path))
+        let Some(path) = &self.0.shared.path else { return Ok(None) };
+        let open = || {
+            let file = open_uncached(path).map_err(|error| io_failed("cannot open", path, &error))?;
+            Ok(move |bytes: &mut [u8], offset| file.read_exact_at(bytes, offset))
+        };
+        self.scrub_with(open, from, bytes).map_err(|error| error.in_file(path))
     }
 
-    fn scrub_file(
+    /// As [`StoreFile::scrub`], also on a custom disk. `open` returns a function that reads the current medium at an offset.
+    ///
+    /// # Errors
+    /// As [`StoreFile::scrub`].
+    pub fn scrub_with<R: Fn(&mut [u8], u64) -> std::io::Result<()>>(
         &self,
-        path: &Path,
+        open: impl FnOnce() -> Result<R, Error>,
         from: &ScrubCursor,
         bytes: usize,
     ) -> Result<Option<ScrubCursor>, Error> {
+        self.0.shared.health.check()?;
         // Under this lock the path, the header and the published snapshot belong to the same commit. The snapshot
         // keeps the pages of Cairn's tables from being reused, but not those of redb's own.
-        let writer = self.shared.writer.lock();
-        let _pinned = self.shared.snapshot.read().durable.clone();
-        let file = open_uncached(path).map_err(|error| io_failed("cannot open", path, &error))?;
-        let mut reader = Reader { file: &file, budget: usize::MAX };
+        let writer = self.0.shared.writer.lock();
+        let _pinned = self.0.shared.snapshot.read().durable.clone();
+        let mut reader = Reader { read_at: &open()?, budget: usize::MAX };
         let header = reader.header()?;
         if *from == ScrubCursor::default() {
             for (_, root) in reader.tables(header.system)? {
@@ -99,14 +106,20 @@ fn open_uncached(path: &Path) -> std::io::Result<File> {
     let direct = platform::open_direct(path);
     match direct {
         // Some file systems accept the flag and refuse the reads.
-        Ok(file) if (Reader { file: &file, budget: 0 }).read(0, PAGE, &mut Vec::new()).is_ok() => Ok(file),
+        Ok(file)
+            if (Reader { read_at: &|bytes, at| file.read_exact_at(bytes, at), budget: 0 })
+                .read(0, PAGE, &mut Vec::new())
+                .is_ok() =>
+        {
+            Ok(file)
+        }
         _ => File::open(path),
     }
 }
 
 /// The format that a store of Cairn names; `None` for a redb file of another program. Does not change the file.
 pub(crate) fn read_format(file: &File) -> Result<Option<Vec<u8>>, Error> {
-    let mut reader = Reader { file, budget: usize::MAX };
+    let mut reader = Reader { read_at: &|bytes, at| file.read_exact_at(bytes, at), budget: usize::MAX };
     let catalog = reader.header()?.tables.ok_or(Damage::Header("its last commit has no tables"))?;
     let own = reader.tables(Some(catalog))?.into_iter().find(|(name, _)| name == OWN.name().as_bytes());
     let mut format = None;
@@ -122,7 +135,7 @@ pub(crate) fn read_format(file: &File) -> Result<Option<Vec<u8>>, Error> {
 
 /// Reads and checks the trees of a file.
 struct Reader<'a> {
-    file: &'a File,
+    read_at: &'a dyn Fn(&mut [u8], u64) -> std::io::Result<()>,
     /// The bytes after which a walk stops.
     budget: usize,
 }
@@ -175,7 +188,7 @@ impl Reader<'_> {
         buffer.resize(length + PAGE, 0);
         let padding = buffer.as_ptr().addr().wrapping_neg() % PAGE;
         let bytes = &mut buffer[padding..][..length];
-        self.file.read_exact_at(bytes, offset).map_err(|error| read_failed(offset, &error))?;
+        (self.read_at)(bytes, offset).map_err(|error| read_failed(offset, &error))?;
         Ok(bytes)
     }
 }

@@ -75,7 +75,7 @@ fn assert_names(result: Result<impl std::fmt::Debug, Error>, path: &Path) {
 /// Returns the number of steps.
 fn scrub(store: &Backend, bytes: usize) -> Result<usize, Error> {
     let (mut cursor, mut steps) = (ScrubCursor::default(), 1);
-    while let Some(next) = store.scrub(&cursor, bytes)? {
+    while let Some(next) = store.file().scrub(&cursor, bytes)? {
         assert_ne!(next, cursor);
         (cursor, steps) = (next, steps + 1);
     }
@@ -90,7 +90,10 @@ fn damage_in_any_table_of_an_open_store_fails_the_read_or_the_copy_that_meets_it
             let path = directory.path().join("db");
             let store = filled(&path, is_reopened);
             damage(&path, mark);
-            assert_names(if is_copied { store.defragment() } else { store.hash_tables().map(drop) }, &path);
+            assert_names(
+                if is_copied { store.file().defragment() } else { store.hash_tables().map(drop) },
+                &path,
+            );
             assert!(store.damage().is_some_and(|damage| damage.contains("fails its checksum")));
             assert!(matches!(store.get(&row_key(1, 0)), Err(Error::Poisoned(_))));
         }
@@ -228,7 +231,7 @@ fn a_scrub_beside_flushes_and_copies_finds_nothing_in_a_healthy_store() {
                 store.seal(Seal { index: 1 + round as u64, term: 1, ..Seal::default() });
                 store.flush_all().unwrap();
                 if round % 10 == 0 {
-                    store.defragment().unwrap();
+                    store.file().defragment().unwrap();
                 }
             }
         });

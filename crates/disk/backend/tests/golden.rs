@@ -98,7 +98,7 @@ impl Session {
                 drop(store);
                 self.store = None;
             }
-            ("defragment", []) => store.defragment().unwrap(),
+            ("defragment", []) => store.file().defragment().unwrap(),
             ("flush", []) => {
                 let flushed = store.flush().unwrap();
                 let more = if flushed.more { ", more to do" } else { "" };

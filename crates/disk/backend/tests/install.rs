@@ -256,14 +256,14 @@ fn the_old_state_lives_on_until_the_new_one_is_installed() {
     let receiver = Receiver::new();
     let store = &receiver.store;
     let incoming = store.receive(Cursor::new(&receiver.body), receiver.at.clone(), Target::Beside).unwrap();
-    store.defragment().unwrap();
+    store.file().defragment().unwrap();
     // Batches that are flushed meanwhile are durable until the new state replaces them.
     let index = receiver.contents.index;
     store.insert_row(row_key(1 << 40, 0), Row { tombstone: false, record: Bytes::new() });
     store.seal(Seal { index: index + 1, ..Seal::default() });
     assert_eq!(store.flush_all().unwrap().index, index + 1);
     let placed = store.install(incoming).unwrap();
-    assert_eq!(store.defragment(), Err(Error::Busy));
+    assert_eq!(store.file().defragment(), Err(Error::Busy));
     assert!(store.get(&row_key(1 << 40, 0)).unwrap().is_some(), "nobody sees the new state yet");
     std::thread::scope(|scope| {
         // The flush waits for the install and then has nothing to write.
@@ -272,7 +272,7 @@ fn the_old_state_lives_on_until_the_new_one_is_installed() {
         assert_eq!(flushing.join().unwrap().unwrap().index, receiver.at.index);
     });
     assert!(store.get(&row_key(1 << 40, 0)).unwrap().is_none());
-    store.defragment().unwrap();
+    store.file().defragment().unwrap();
     store
         .view()
         .unwrap()
@@ -382,7 +382,7 @@ fn after_a_crash_a_new_file_needs_no_repair() {
         opening.set_repair_callback(|repair| repair.abort());
         opening.create_with_backend(disk).unwrap();
     };
-    store.defragment().unwrap();
+    store.file().defragment().unwrap();
     check(MemoryDisk::with(std::fs::read(&path).unwrap()));
     let (old, new) = (MemoryDisk::default(), MemoryDisk::default());
     let other = Backend::open(Storage::Custom(old.boxed()), Options::default()).unwrap();

@@ -111,7 +111,7 @@ fn run(seed: u64, steps: usize, location: Location) {
                 model.reopened(&store);
                 assert_eq!(before, live_bytes(&store), "the count of live bytes drifted");
             }
-            37 => store.defragment().unwrap(),
+            37 => store.file().defragment().unwrap(),
             _ => check_reads(&store, &model, rng),
         }
     }

@@ -94,7 +94,7 @@ fn a_store_is_opened_once_at_a_time() {
     fill(&store, 1..10, 10);
     assert!(matches!(open(&path), Err(Error::InUse(_))));
     // This also holds after a defragmentation has replaced the file.
-    store.defragment().unwrap();
+    store.file().defragment().unwrap();
     assert!(matches!(open(&path), Err(Error::InUse(_))));
     drop(store);
     open(&path).unwrap();
@@ -114,7 +114,7 @@ fn incomplete_files_of_a_crash_are_removed() {
     assert_eq!(names(directory.path()), ["db", "lost+found"]);
     // An incomplete copy of the same process does not affect the next attempt.
     std::fs::write(directory.path().join("db.defragmenting"), "half a copy").unwrap();
-    store.defragment().unwrap();
+    store.file().defragment().unwrap();
     assert_eq!(names(directory.path()), ["db", "lost+found"]);
     assert_eq!(store.get(&row_key(5, 0)).unwrap().unwrap(), record(1, 10, false));
 }
@@ -128,12 +128,12 @@ fn a_failed_defragmentation_leaves_the_old_file_in_use() {
     // A non-empty directory with the copy's name, which can be neither replaced nor removed.
     std::fs::create_dir_all(directory.path().join("db.defragmenting/x")).unwrap();
     for _ in 0..2 {
-        assert!(matches!(store.defragment(), Err(Error::Storage(_))));
+        assert!(matches!(store.file().defragment(), Err(Error::Storage(_))));
         assert_eq!(store.get(&row_key(50, 0)).unwrap().unwrap(), record(1, 100, false));
     }
     fill(&store, 100..200, 100);
     std::fs::remove_dir_all(directory.path().join("db.defragmenting")).unwrap();
-    store.defragment().unwrap();
+    store.file().defragment().unwrap();
     fill(&store, 200..300, 100);
     drop(store);
     let store = open(&path).unwrap();
@@ -158,20 +158,23 @@ fn values_of_any_size_are_packed() {
             let (file, live) = (allocated(&path), store.size_in_use());
             assert!(file * 4 <= live * 5, "{when}: {file} bytes hold {live}, in values of {size}");
         };
-        store.reclaim(0).unwrap();
+        store.file().reclaim(0).unwrap();
         packed("full");
         // Removes two of three rows, as a compaction does.
         store.delete_rows((1..=count).filter(|main| main % 3 > 0).map(|main| row_key(main, 0)).collect());
         store.flush_all().unwrap();
-        assert!(!store.reclaim(1 << 30).unwrap(), "a gibibyte that is about to be written needs the room");
-        assert!(store.reclaim(0).unwrap());
+        assert!(
+            !store.file().reclaim(1 << 30).unwrap(),
+            "a gibibyte that is about to be written needs the room"
+        );
+        assert!(store.file().reclaim(0).unwrap());
         packed("after a compaction");
         for main in 1..=count {
             let found = store.get(&row_key(main, 0)).unwrap();
             assert_eq!(found.is_some(), main % 3 == 0);
             assert!(found.is_none_or(|found| found == record(1, size, false)));
         }
-        assert!(!store.reclaim(0).unwrap(), "once is enough");
+        assert!(!store.file().reclaim(0).unwrap(), "once is enough");
     }
 }
 
@@ -185,18 +188,18 @@ fn freed_space_comes_back_when_there_is_enough_of_it() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let store = open(&path).unwrap();
-    assert!(!store.reclaim(0).unwrap());
+    assert!(!store.file().reclaim(0).unwrap());
     fill(&store, 1..12_000, 9_000);
-    assert!(!store.reclaim(0).unwrap(), "nothing was freed");
+    assert!(!store.file().reclaim(0).unwrap(), "nothing was freed");
     let full = store.size();
     store.delete_rows((1..11_990).map(|main| row_key(main, 0)).collect());
     store.flush_all().unwrap();
     let freed = store.size_in_use();
-    assert!(store.reclaim(0).unwrap());
+    assert!(store.file().reclaim(0).unwrap());
     assert!(store.size() < full / 20, "{} of {full} bytes are left", store.size());
     assert_eq!(allocated(&path), store.size());
     assert_eq!(store.size_in_use(), freed);
-    assert!(!store.reclaim(0).unwrap(), "once is enough");
+    assert!(!store.file().reclaim(0).unwrap(), "once is enough");
     fill(&store, 12_000..13_000, 9_000);
     assert_eq!(allocated(&path), store.size(), "the size of another file");
 }

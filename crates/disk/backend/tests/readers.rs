@@ -108,7 +108,7 @@ fn concurrent_reads_return_every_row_once() {
         scope.spawn(|| read(&store, &clock, 2));
         scope.spawn(|| {
             while !clock.over.load(Ordering::Acquire) {
-                store.defragment().unwrap();
+                store.file().defragment().unwrap();
             }
         });
     });
@@ -162,7 +162,7 @@ fn one_defragmentation_at_a_time() {
     let directory = tempfile::tempdir().unwrap();
     let store = Backend::open(Storage::File(directory.path().join("db")), Options::default()).unwrap();
     let outcomes: Vec<Result<(), Error>> = thread::scope(|scope| {
-        let threads: Vec<_> = (0..6).map(|_| scope.spawn(|| store.defragment())).collect();
+        let threads: Vec<_> = (0..6).map(|_| scope.spawn(|| store.file().defragment())).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
     assert!(outcomes.iter().any(Result::is_ok));

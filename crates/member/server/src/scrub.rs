@@ -99,7 +99,7 @@ pub(crate) fn run(member: &Member, log: &LogReader, stop: &Receiver<Infallible>)
 }
 
 fn check_files(member: &Member, log: &LogReader) -> Result<(), Failure> {
-    member.backend().check_file()?;
+    member.backend().file().check_name()?;
     Ok(log.check_files()?)
 }
 
@@ -107,7 +107,7 @@ fn check_files(member: &Member, log: &LogReader) -> Result<(), Failure> {
 fn step(member: &Member, log: &LogReader, next: Next) -> Result<Option<Next>, Failure> {
     Ok(match next {
         Next::Store(cursor) => {
-            let more = member.backend().scrub(&cursor, STORE_STEP)?;
+            let more = member.backend().file().scrub(&cursor, STORE_STEP)?;
             Some(more.map_or_else(|| Next::Log(log.scrub().into()), Next::Store))
         }
         Next::Log(mut scrub) => scrub.step(LOG_STEP)?.then_some(Next::Log(scrub)),

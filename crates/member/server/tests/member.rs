@@ -407,7 +407,7 @@ fn the_data_of_an_earlier_version_is_read_and_rewritten() {
         run(settings.clone(), move |member, shard| async move {
             let hash = member.store().hash_kv(0).unwrap();
             assert_eq!((hash.hash, hash.compact_revision, hash.revision), (455_056_164, 20, 50));
-            while shard == 0 && member.backend().is_of_earlier_format().unwrap() {
+            while shard == 0 && member.backend().file().is_of_earlier_format().unwrap() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });

@@ -84,7 +84,7 @@ impl Store {
             return Ok(None);
         }
         let revision = snapshot.compact;
-        self.shared.backend.read_ahead()?;
+        self.shared.backend.file().read_ahead()?;
         let ends = snapshot.has_tombstone_at(revision)?;
         let hash = snapshot.hash(revision, finished, ends)?;
         let mut kept = self.shared.compacted_hashes.lock();

@@ -33,7 +33,7 @@ fn a_store_of_format_1_is_read_and_rewritten() {
     // Several starts only read the store, and one is killed while it writes the copy.
     for _ in 0..3 {
         let (backend, store) = open(&path);
-        assert!(backend.is_of_earlier_format().unwrap());
+        assert!(backend.file().is_of_earlier_format().unwrap());
         assert_eq!(store.hash_kv(0), Ok(HASH));
         std::fs::write(directory.path().join("db.defragmenting"), "half a copy").unwrap();
     }
@@ -45,12 +45,12 @@ fn a_store_of_format_1_is_read_and_rewritten() {
     };
     let before = everything(&backend, &store);
     let mut output = Vec::new();
-    backend.migrate(|rows, of| output.push((rows, of))).unwrap();
+    backend.file().defragment_with_progress(|rows, of| output.push((rows, of))).unwrap();
     assert!(output.last().is_some_and(|(rows, of)| rows == of && *rows > 30), "{output:?}");
-    assert!(!backend.is_of_earlier_format().unwrap());
+    assert!(!backend.file().is_of_earlier_format().unwrap());
     assert!(before == everything(&backend, &store));
     drop((backend, store));
     let (backend, store) = open(&path);
-    assert!(!backend.is_of_earlier_format().unwrap());
+    assert!(!backend.file().is_of_earlier_format().unwrap());
     assert!(before == everything(&backend, &store));
 }

@@ -25,7 +25,7 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
         committed_index: raft.committed(),
         applied_index: raft.applied(),
         db_size: signed(backend.size()),
-        db_size_in_use: signed(backend.file_in_use()),
+        db_size_in_use: signed(backend.file().bytes_in_use()),
         quota: signed(member.quota()),
         disk_free: signed(server::disk_free(member).unwrap_or(0)),
         keys: signed(store.live_keys()),

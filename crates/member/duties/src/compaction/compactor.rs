@@ -104,7 +104,7 @@ impl Compactor {
 /// Counts and logs a complete compaction.
 fn report(host: &impl CompactionHost, revision: i64, took: Duration, removed: usize) {
     host.measure(Measurement::CompactionFinished(took));
-    let (size, in_use) = (host.engine().backend().size(), host.engine().backend().file_in_use());
+    let (size, in_use) = (host.engine().backend().size(), host.engine().backend().file().bytes_in_use());
     tracing::info!(
         "compact-revision" = revision,
         ?took,

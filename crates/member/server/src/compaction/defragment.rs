@@ -24,16 +24,16 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
     let _running = Defragmentation::new(&member.defragmentations.0);
     let started = Instant::now();
     finish_compaction(member)?;
-    while member.backend().has_free_space() {
+    while member.backend().file().has_free_space() {
         check_room_on_request(member)?;
-        match member.backend().defragment() {
+        match member.backend().file().defragment() {
             Err(backend::Error::Busy) => std::thread::sleep(BUSY_POLL),
             Err(error) => return Err(error),
             Ok(()) => break,
         }
     }
     member.metrics().backend_defrag.observe(started.elapsed().as_secs_f64());
-    member.metrics().defrag_blocking.observe(member.backend().defragment_blocked().as_secs_f64());
+    member.metrics().defrag_blocking.observe(member.backend().file().defragment_blocked().as_secs_f64());
     Ok(())
 }
 

@@ -58,14 +58,14 @@ async fn rewrite(
 
 fn migrate(member: &Member) -> Result<(), Error> {
     let backend = member.backend();
-    if !backend.is_of_earlier_format()? {
+    if !backend.file().is_of_earlier_format()? {
         return Ok(());
     }
     let (began, before) = (Instant::now(), backend.size());
     check_room(member)?;
     tracing::info!(size = before, "the database has an old format; converting it");
     let mut told = began;
-    backend.migrate(|rows, of| {
+    backend.file().defragment_with_progress(|rows, of| {
         if told.elapsed() >= Duration::from_secs(5) {
             told = Instant::now();
             tracing::info!(rows, of, "converting the database");
@@ -84,11 +84,11 @@ fn give_back(member: &Member, soon: u64) -> Result<(), Error> {
     }
     // Removed rows count as live until they are flushed. The next check sees that.
     let before = backend.size();
-    if !backend.is_sparse(soon) {
+    if !backend.file().is_sparse(soon) {
         return Ok(());
     }
     check_room(member)?;
-    if backend.reclaim(soon)? {
+    if backend.file().reclaim(soon)? {
         tracing::info!(before, after = backend.size(), "defragmented the database automatically");
     }
     Ok(())

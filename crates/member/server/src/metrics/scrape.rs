@@ -154,7 +154,7 @@ fn read_elsewhere(member: &Member) -> Registry {
     to.gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
         "Bytes of the database file that are in use.",
-        member.backend().file_in_use() as f64,
+        member.backend().file().bytes_in_use() as f64,
     );
     to.gauge(
         "etcd_mvcc_db_open_read_transactions",

@@ -110,7 +110,7 @@ fn make(member: &Member, channel: &Channel, begun: impl FnOnce(Begun)) -> Result
     let began = Instant::now();
     let backend = member.backend();
     // This opens the file by its name, and fails if it was deleted. The reads that follow use the open file.
-    let _ = backend.read_ahead();
+    let _ = backend.file().read_ahead();
     let taken = snapshot::take(backend).map_err(|error| words(&error))?;
     let version = taken.storage_version().map_err(|error| words(&error))?.unwrap_or_default();
     let layout = taken.measure().map_err(|error| words(&error))?;

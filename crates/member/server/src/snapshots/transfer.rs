@@ -53,7 +53,7 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
         // What this thread has read by then is read faster below.
         spawn("read-ahead", move || {
             give_way();
-            let _ = backend.read_ahead();
+            let _ = backend.file().read_ahead();
         });
         taker.snapshots.take(&*taker, to, || {
             std::thread::sleep(APPLIED_POLL);
