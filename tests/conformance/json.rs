@@ -54,14 +54,14 @@ enum Mode {
 }
 
 #[derive(Debug, PartialEq)]
-struct Answer {
+struct JsonResponse {
     status: u16,
     content_type: String,
     /// The value of each line if the body is JSON, otherwise the text.
     body: Result<Vec<Value>, String>,
 }
 
-impl Answer {
+impl JsonResponse {
     /// Removes and returns the token in the answer, which differs between the servers.
     fn token(&mut self) -> Option<String> {
         let fields = self.body.as_mut().ok()?.first_mut()?.as_object_mut()?;
@@ -112,16 +112,16 @@ fn mode(line: &str) -> Result<(Mode, &str)> {
     Ok((mode, request))
 }
 
-fn agree(mode: Mode, etcd: &Answer, cairn: &Answer) -> bool {
+fn agree(mode: Mode, etcd: &JsonResponse, cairn: &JsonResponse) -> bool {
     match mode {
         Mode::Equal | Mode::Lines(_) => etcd == cairn,
         Mode::Words => {
-            let code = |answer: &Answer| Some(answer.body.as_ref().ok()?.first()?.get("code")?.clone());
+            let code = |answer: &JsonResponse| Some(answer.body.as_ref().ok()?.first()?.get("code")?.clone());
             let is_error = code(etcd).is_some_and(|code| code.is_u64());
             is_error && (etcd.status, code(etcd)) == (cairn.status, code(cairn))
         }
         Mode::Next => {
-            let parts = |answer: &Answer| {
+            let parts = |answer: &JsonResponse| {
                 let mut fields = answer.body.as_ref().ok()?.first()?.clone();
                 let revision = fields.get_mut("header")?.get_mut("revision")?.take();
                 Some((answer.status, fields, revision.as_str()?.parse::<i64>().ok()?))
@@ -134,7 +134,7 @@ fn agree(mode: Mode, etcd: &Answer, cairn: &Answer) -> bool {
     }
 }
 
-fn ask(endpoint: &str, request: &str, mode: Mode, token: Option<&str>) -> Result<Answer> {
+fn ask(endpoint: &str, request: &str, mode: Mode, token: Option<&str>) -> Result<JsonResponse> {
     let mut words = request.splitn(3, ' ');
     let (method, path) = (words.next().context("a method")?, words.next().context("a path")?);
     let body = words.next().unwrap_or_default();
@@ -200,7 +200,7 @@ fn ask(endpoint: &str, request: &str, mode: Mode, token: Option<&str>) -> Result
     });
     // etcd 3.7 does not name the type of an empty answer.
     let content_type = if text_is_empty { String::new() } else { content_type };
-    Ok(Answer { status, content_type, body })
+    Ok(JsonResponse { status, content_type, body })
 }
 
 fn chunk(stream: &mut BufReader<TcpStream>) -> Result<String> {

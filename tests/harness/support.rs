@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 
 /// An answer over HTTP/1.1.
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code.
     pub status: u16,
     headers: Vec<(String, String)>,
@@ -18,7 +18,7 @@ pub struct Answer {
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     /// The value of a header, by its name in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
@@ -29,7 +29,7 @@ impl Answer {
 ///
 /// # Errors
 /// If nothing answers, or not in HTTP.
-pub fn request(port: u16, method: &str, path: &str) -> Result<Answer> {
+pub fn request(port: u16, method: &str, path: &str) -> Result<HttpResponse> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(30)))?;
     write!(
@@ -45,7 +45,7 @@ pub fn request(port: u16, method: &str, path: &str) -> Result<Answer> {
         .filter_map(|line| line.split_once(": "))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))
         .collect();
-    let mut answer = Answer { status, headers, body: body.to_owned() };
+    let mut answer = HttpResponse { status, headers, body: body.to_owned() };
     if answer.header("transfer-encoding") == Some("chunked") {
         answer.body = joined(body)?;
     }
@@ -76,7 +76,7 @@ fn chunks_are_joined() {
 ///
 /// # Errors
 /// As [`request`].
-pub fn get(port: u16, path: &str) -> Result<Answer> {
+pub fn get(port: u16, path: &str) -> Result<HttpResponse> {
     request(port, "GET", path)
 }
 

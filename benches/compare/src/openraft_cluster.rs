@@ -27,14 +27,14 @@ impl RaftNetworkFactory<Types> for Router {
     }
 }
 
-type Answer<T, E = RaftError<u64>> = Result<T, RPCError<u64, (), E>>;
+type RpcResult<T, E = RaftError<u64>> = Result<T, RPCError<u64, (), E>>;
 
 impl RaftNetwork<Types> for Link {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Answer<AppendEntriesResponse<u64>> {
+    ) -> RpcResult<AppendEntriesResponse<u64>> {
         self.1.append_entries(request).await.map_err(|error| RemoteError::new(self.0, error).into())
     }
 
@@ -42,11 +42,11 @@ impl RaftNetwork<Types> for Link {
         &mut self,
         request: InstallSnapshotRequest<Types>,
         _: RPCOption,
-    ) -> Answer<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>> {
+    ) -> RpcResult<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>> {
         self.1.install_snapshot(request).await.map_err(|error| RemoteError::new(self.0, error).into())
     }
 
-    async fn vote(&mut self, request: VoteRequest<u64>, _: RPCOption) -> Answer<VoteResponse<u64>> {
+    async fn vote(&mut self, request: VoteRequest<u64>, _: RPCOption) -> RpcResult<VoteResponse<u64>> {
         self.1.vote(request).await.map_err(|error| RemoteError::new(self.0, error).into())
     }
 }

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use discovery::{Advertised, Found, Resolver};
+use discovery::{Advertised, Resolver, SrvMembers};
 use server::{ClusterState, InitialCluster, JoinConfig};
 use tls::Listener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -105,7 +105,7 @@ fn from_srv(config: &Config, resolver: &Resolver) -> Result<Bootstrap, String> {
     let (domain, suffix) = (&config.discovery.srv, &config.discovery.srv_name);
     let advertised: Vec<Advertised> = config.advertise_peer_urls.iter().map(advertised).collect();
     let lookup = discovery::by_srv(resolver, domain, suffix, &config.member.name, &advertised);
-    let Found { members, errors } = wait(lookup)?;
+    let SrvMembers { members, errors } = wait(lookup)?;
     let errors = errors.join("\n");
     if !errors.is_empty() {
         logging::note(

@@ -27,7 +27,7 @@ const FIELDLESS: [&str; 12] = [
 
 /// What the descriptors hold, in the columns of the lists.
 #[derive(Default)]
-struct Found {
+struct Descriptors {
     /// package, message, number, label, type, field; the type as a full name when it is one of ours.
     fields: BTreeSet<[String; 6]>,
     /// package, service, rpc, request, response.
@@ -35,7 +35,7 @@ struct Found {
     fieldless: BTreeSet<String>,
 }
 
-fn found() -> Found {
+fn found() -> Descriptors {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../proto");
     let mut files = Vec::new();
     for package in std::fs::read_dir(&root).unwrap().map(Result::unwrap) {
@@ -49,7 +49,7 @@ fn found() -> Found {
     assert!(files.iter().all(|file| file.extension().is_some_and(|ending| ending == "proto")), "{files:?}");
     let set = protox::compile(&files, [&root]).unwrap();
 
-    let mut found = Found::default();
+    let mut found = Descriptors::default();
     for file in &set.file {
         let package = file.package();
         let proto2 = file.syntax() != "proto3";

@@ -12,7 +12,7 @@ use duties::membership;
 use server::Member;
 use tonic::{Request, Response};
 
-use crate::{Answer, access, status};
+use crate::{RpcResult, access, status};
 
 /// Lists and changes the members.
 pub(crate) struct ClusterService {
@@ -32,7 +32,7 @@ fn messages<'a>(members: impl IntoIterator<Item = &'a apply::Member>) -> Vec<Mem
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
-    async fn member_add(&self, request: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
+    async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
         let (_, extensions, MemberAddRequest { peer_ur_ls, is_learner }) = request.into_parts();
         access::call(&extensions).record(|details| {
             details.request = format!("member_add:<peerURLs:{peer_ur_ls:?} isLearner:{is_learner}>");
@@ -46,14 +46,14 @@ impl Cluster for ClusterService {
         }))
     }
 
-    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> Answer<MemberRemoveResponse> {
+    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> RpcResult<MemberRemoveResponse> {
         let (_, extensions, MemberRemoveRequest { id }) = request.into_parts();
         access::call(&extensions).record(|details| details.request = format!("member_remove:<ID:{id:x}>"));
         let members = membership::remove(&*self.member, id).await.map_err(status::change)?;
         Ok(Response::new(MemberRemoveResponse { header: self.header(), members: messages(&members) }))
     }
 
-    async fn member_update(&self, request: Request<MemberUpdateRequest>) -> Answer<MemberUpdateResponse> {
+    async fn member_update(&self, request: Request<MemberUpdateRequest>) -> RpcResult<MemberUpdateResponse> {
         let (_, extensions, MemberUpdateRequest { id, peer_ur_ls }) = request.into_parts();
         access::call(&extensions).record(|details| {
             details.request = format!("member_update:<ID:{id:x} peerURLs:{peer_ur_ls:?}>");
@@ -62,13 +62,16 @@ impl Cluster for ClusterService {
         Ok(Response::new(MemberUpdateResponse { header: self.header(), members: messages(&members) }))
     }
 
-    async fn member_list(&self, request: Request<MemberListRequest>) -> Answer<MemberListResponse> {
+    async fn member_list(&self, request: Request<MemberListRequest>) -> RpcResult<MemberListResponse> {
         let (_, extensions, request) = request.into_parts();
         let response = service::cluster::member_list(&*self.member, access::call(&extensions), request).await;
         response.map(Response::new).map_err(status::of)
     }
 
-    async fn member_promote(&self, request: Request<MemberPromoteRequest>) -> Answer<MemberPromoteResponse> {
+    async fn member_promote(
+        &self,
+        request: Request<MemberPromoteRequest>,
+    ) -> RpcResult<MemberPromoteResponse> {
         let (_, extensions, request) = request.into_parts();
         access::call(&extensions)
             .record(|details| details.request = format!("member_promote:<ID:{:x}>", request.id));

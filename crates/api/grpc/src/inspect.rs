@@ -39,7 +39,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use crate::record::Observers;
-use crate::{Answer, access, status};
+use crate::{RpcResult, access, status};
 
 pub(crate) use cluster::report_to_peers;
 
@@ -69,11 +69,11 @@ fn limit(asked: u32) -> usize {
 
 #[tonic::async_trait]
 impl Inspect for InspectService {
-    async fn overview(&self, _: Request<OverviewRequest>) -> Answer<OverviewResponse> {
+    async fn overview(&self, _: Request<OverviewRequest>) -> RpcResult<OverviewResponse> {
         Ok(Response::new(overview::of(&self.member)))
     }
 
-    async fn back_up(&self, _: Request<BackUpRequest>) -> Answer<BackUpResponse> {
+    async fn back_up(&self, _: Request<BackUpRequest>) -> RpcResult<BackUpResponse> {
         let full = server::back_up_now(&self.member).await.map_err(Status::failed_precondition)?;
         let size = i64::try_from(full.size).unwrap_or(i64::MAX);
         let backup = Backup { time: full.time, revision: full.revision, size, error: String::new() };
@@ -84,7 +84,7 @@ impl Inspect for InspectService {
         }))
     }
 
-    async fn usage(&self, request: Request<UsageRequest>) -> Answer<UsageResponse> {
+    async fn usage(&self, request: Request<UsageRequest>) -> RpcResult<UsageResponse> {
         let UsageRequest { prefix, depth, separator, limit, from, folders_only, guess_folders } =
             request.into_inner();
         let separator = if separator.is_empty() { Bytes::from_static(b"/") } else { separator };
@@ -102,7 +102,7 @@ impl Inspect for InspectService {
         Ok(Response::new(listing(&self.member, prefix, found)))
     }
 
-    async fn largest(&self, request: Request<LargestRequest>) -> Answer<UsageResponse> {
+    async fn largest(&self, request: Request<LargestRequest>) -> RpcResult<UsageResponse> {
         let LargestRequest { prefix, limit, from, children } = request.into_inner();
         let query = SearchQuery { prefix: prefix.clone(), from, limit: self::limit(limit) };
         let store = self.member.store().clone();
@@ -111,7 +111,7 @@ impl Inspect for InspectService {
         Ok(Response::new(listing(&self.member, prefix, found.await?)))
     }
 
-    async fn search(&self, request: Request<SearchRequest>) -> Answer<UsageResponse> {
+    async fn search(&self, request: Request<SearchRequest>) -> RpcResult<UsageResponse> {
         let SearchRequest { prefix, text, limit, from } = request.into_inner();
         let query = SearchQuery { prefix: prefix.clone(), from, limit: self::limit(limit) };
         let store = self.member.store().clone();
@@ -119,15 +119,15 @@ impl Inspect for InspectService {
         Ok(Response::new(listing(&self.member, prefix, found)))
     }
 
-    async fn members(&self, request: Request<MembersRequest>) -> Answer<MembersResponse> {
+    async fn members(&self, request: Request<MembersRequest>) -> RpcResult<MembersResponse> {
         Ok(Response::new(cluster::members(&self.member, request.extensions()).await))
     }
 
-    async fn render(&self, request: Request<RenderRequest>) -> Answer<RenderResponse> {
+    async fn render(&self, request: Request<RenderRequest>) -> RpcResult<RenderResponse> {
         render::render(&self.member, request).await.map(Response::new)
     }
 
-    async fn history(&self, request: Request<HistoryRequest>) -> Answer<HistoryResponse> {
+    async fn history(&self, request: Request<HistoryRequest>) -> RpcResult<HistoryResponse> {
         let HistoryRequest { key, with_values, limit, before } = request.into_inner();
         if key.is_empty() {
             return Err(status::etcd(Etcd::EmptyKey));
@@ -158,7 +158,7 @@ impl Inspect for InspectService {
         }))
     }
 
-    async fn moment(&self, request: Request<MomentRequest>) -> Answer<MomentResponse> {
+    async fn moment(&self, request: Request<MomentRequest>) -> RpcResult<MomentResponse> {
         let member = &self.member;
         let header = Some(member.header(0));
         match request.into_inner() {
@@ -183,7 +183,7 @@ impl Inspect for InspectService {
 
     type DiffStream = Pin<Box<dyn Stream<Item = Result<DiffResponse, Status>> + Send>>;
 
-    async fn diff(&self, request: Request<DiffRequest>) -> Answer<Self::DiffStream> {
+    async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {
         let member = Arc::clone(&self.member);
         let caller =
             LongCall::of(&*member, access::call(request.extensions()), Right::Root).map_err(status::of)?;
@@ -208,11 +208,11 @@ impl Inspect for InspectService {
         }))))
     }
 
-    async fn log(&self, request: Request<api::cairnpb::LogRequest>) -> Answer<api::cairnpb::LogResponse> {
+    async fn log(&self, request: Request<api::cairnpb::LogRequest>) -> RpcResult<api::cairnpb::LogResponse> {
         log::log(&self.member, request.into_inner()).await.map(Response::new)
     }
 
-    async fn locks(&self, request: Request<LocksRequest>) -> Answer<LocksResponse> {
+    async fn locks(&self, request: Request<LocksRequest>) -> RpcResult<LocksResponse> {
         let LocksRequest { prefix, limit } = request.into_inner();
         let member = Arc::clone(&self.member);
         let found = apart(move || locks::of(&member, &prefix, self::limit(limit))).await?;
@@ -221,7 +221,7 @@ impl Inspect for InspectService {
         Ok(Response::new(found))
     }
 
-    async fn top(&self, request: Request<TopRequest>) -> Answer<TopResponse> {
+    async fn top(&self, request: Request<TopRequest>) -> RpcResult<TopResponse> {
         let (_, extensions, request) = request.into_parts();
         let found = match request.whole_cluster {
             true => cluster::top(&self.member, &self.observers.load, request, &extensions).await,
@@ -230,7 +230,7 @@ impl Inspect for InspectService {
         found.map(Response::new)
     }
 
-    async fn curves(&self, _: Request<CurvesRequest>) -> Answer<CurvesResponse> {
+    async fn curves(&self, _: Request<CurvesRequest>) -> RpcResult<CurvesResponse> {
         Ok(Response::new(top::curves(&self.member, &self.observers.load)))
     }
 }

@@ -52,4 +52,4 @@ pub use service::flow::RequestMemory;
 pub use services::Services;
 
 /// What a method of a generated service returns.
-pub(crate) type Answer<T> = Result<tonic::Response<T>, tonic::Status>;
+pub(crate) type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;

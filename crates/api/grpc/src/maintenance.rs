@@ -20,7 +20,7 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use crate::{Answer, access, status};
+use crate::{RpcResult, access, status};
 
 /// The size in bytes below which a store is rewritten in a few seconds.
 const SMALL_STORE: u64 = 512 << 20;
@@ -38,13 +38,13 @@ async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
 
 #[tonic::async_trait]
 impl Maintenance for MaintenanceService {
-    async fn alarm(&self, request: Request<AlarmRequest>) -> Answer<AlarmResponse> {
+    async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
         let (_, extensions, request) = request.into_parts();
         let response = service::cluster::alarm(&*self.member, access::call(&extensions), request).await;
         response.map(Response::new).map_err(status::of)
     }
 
-    async fn status(&self, _: Request<StatusRequest>) -> Answer<StatusResponse> {
+    async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {
         let member = &self.member;
         let raft = member.raft();
         let mut errors = Vec::new();
@@ -82,7 +82,7 @@ impl Maintenance for MaintenanceService {
         Ok(response)
     }
 
-    async fn defragment(&self, request: Request<DefragmentRequest>) -> Answer<DefragmentResponse> {
+    async fn defragment(&self, request: Request<DefragmentRequest>) -> RpcResult<DefragmentResponse> {
         let member = Arc::clone(&self.member);
         let patience =
             access::call(request.extensions()).deadline.map(|deadline| deadline.saturating_sub(member.now()));
@@ -119,7 +119,7 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 
-    async fn hash(&self, _: Request<HashRequest>) -> Answer<HashResponse> {
+    async fn hash(&self, _: Request<HashRequest>) -> RpcResult<HashResponse> {
         let backend = self.member.backend().clone();
         let started = Instant::now();
         let revision = self.member.store().current_revision();
@@ -133,7 +133,7 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(HashResponse { header: Some(self.member.header(revision)), hash }))
     }
 
-    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Answer<HashKvResponse> {
+    async fn hash_kv(&self, request: Request<HashKvRequest>) -> RpcResult<HashKvResponse> {
         let revision = request.into_inner().revision;
         let (store, backend) = (self.member.store().clone(), self.member.backend().clone());
         let started = Instant::now();
@@ -155,7 +155,7 @@ impl Maintenance for MaintenanceService {
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
-    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Answer<Self::SnapshotStream> {
+    async fn snapshot(&self, request: Request<SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
         let member = Arc::clone(&self.member);
         let call = access::call(request.extensions()).clone();
         let mut caller = LongCall::of(&*member, &call, Right::Root).map_err(status::of)?;
@@ -174,7 +174,7 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(Box::pin(responses)))
     }
 
-    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<MoveLeaderResponse> {
+    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> RpcResult<MoveLeaderResponse> {
         let (_, extensions, MoveLeaderRequest { target_id }) = request.into_parts();
         access::call(&extensions)
             .record(|details| details.request = format!("move_leader:<targetID:{target_id:x}>"));
@@ -182,7 +182,7 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
-    async fn downgrade(&self, request: Request<DowngradeRequest>) -> Answer<DowngradeResponse> {
+    async fn downgrade(&self, request: Request<DowngradeRequest>) -> RpcResult<DowngradeResponse> {
         let (_, extensions, DowngradeRequest { action, version }) = request.into_parts();
         access::call(&extensions).record(|details| {
             details.only_read = action == DowngradeAction::Validate as i32;

@@ -25,7 +25,7 @@ pub(crate) struct Cache(Mutex<Kept>);
 
 #[derive(Debug, Default)]
 struct Kept {
-    answers: HashMap<Bytes, Answer>,
+    answers: HashMap<Bytes, CachedResponse>,
     /// The requests by the age of their answers, the oldest first.
     order: VecDeque<(Instant, Bytes)>,
     bytes: usize,
@@ -34,7 +34,7 @@ struct Kept {
 }
 
 #[derive(Debug)]
-struct Answer {
+struct CachedResponse {
     encoded: Bytes,
     /// The revision in its header.
     revision: i64,
@@ -80,7 +80,7 @@ impl Cache {
             kept.forget(&question);
             kept.bytes += size;
             kept.order.push_back((now, question.clone()));
-            kept.answers.insert(question, Answer { encoded, revision, came: now });
+            kept.answers.insert(question, CachedResponse { encoded, revision, came: now });
         }
         while let Some((came, question)) = kept.order.front().cloned()
             && (kept.order.len() > MAX_ANSWERS || kept.bytes > MAX_BYTES || came + MAX_AGE <= now)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use client::{Client, FailedAttempt, Settings};
 use discovery::Resolver;
 use go::flags::Flags;
-use ports::{Answer, Connections, Http2, Port, Protocols, bind, queues};
+use ports::{Connections, Http2, Port, Protocols, RequestHandler, bind, queues};
 use tls::{Acceptor, Ciphers, ConnectionLimit, Listener, Server, Version, Versions};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -282,7 +282,11 @@ async fn listen(at: &str, acceptor: Acceptor, limit: &ConnectionLimit) -> Result
 }
 
 /// Serves a port until `stopping`, and then until its connections have ended.
-async fn serve<A: Answer>(port: Port<A>, connections: Connections, stopping: impl Future<Output = ()>) {
+async fn serve<A: RequestHandler>(
+    port: Port<A>,
+    connections: Connections,
+    stopping: impl Future<Output = ()>,
+) {
     let (dealer, mut queues) = queues(1);
     let queue = queues.remove(0);
     tokio::join!(dealer.accept(port, stopping), connections.serve(queue));

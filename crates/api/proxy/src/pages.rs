@@ -15,7 +15,7 @@ use http::uri::PathAndQuery;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use ports::{Answer, Http2, profile};
+use ports::{Http2, RequestHandler, profile};
 use prost::Message as _;
 use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
@@ -153,7 +153,7 @@ impl MetricsPort {
     };
 }
 
-impl Answer for MetricsPort {
+impl RequestHandler for MetricsPort {
     fn call(
         &self,
         _: &ports::Client,

@@ -25,7 +25,7 @@ use http::uri::PathAndQuery;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use ports::calls::{Call, Messages, RpcMetrics, deadline, refused, unknown};
-use ports::{Answer, Client};
+use ports::{Client, RequestHandler};
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataMap;
@@ -72,7 +72,7 @@ pub(crate) struct Inner {
     pub(crate) payloads: Option<Arc<Payloads>>,
 }
 
-impl Answer for Services {
+impl RequestHandler for Services {
     fn call(
         &self,
         client: &Client,

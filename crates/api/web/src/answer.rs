@@ -9,7 +9,7 @@ use grpc::{ClientAddress, ClientCertificate, Services};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use ports::{Answer, Client, OpenRequest};
+use ports::{Client, OpenRequest, RequestHandler};
 use server::{Member, REQUEST_OVERHEAD};
 use tonic::body::Body;
 
@@ -161,7 +161,7 @@ impl MemberAnswer {
     }
 }
 
-impl Answer for MemberAnswer {
+impl RequestHandler for MemberAnswer {
     fn call(&self, client: &Client, mut request: Request<Incoming>) -> BoxFuture<'static, Response<Body>> {
         note_client(&mut request, client);
         let (answer, remote) = (Arc::clone(&self.0), client.remote);

@@ -16,7 +16,7 @@ use server::Member;
 use tonic::body::Body;
 
 use crate::health;
-use crate::probes::{self, Found, ProbeMetrics};
+use crate::probes::{self, ProbeMetrics, ProbeResult};
 use crate::vars::Vars;
 
 /// Answers a request to the client port.
@@ -129,7 +129,7 @@ async fn health_answer(member: &Arc<Member>, query: &str) -> Response<Bytes> {
 
 /// The answer of `/livez`, `/readyz` and the checks below them: `ok`, with a line for each check if one failed or the query
 /// has `verbose`.
-fn probe_answer(path: &str, found: Found, query: &str) -> Response<Bytes> {
+fn probe_answer(path: &str, found: ProbeResult, query: &str) -> Response<Bytes> {
     if !found.is_good {
         tracing::error!(path, reason = found.lines, "Health check error");
         return error(StatusCode::SERVICE_UNAVAILABLE, &found.lines);

@@ -102,7 +102,7 @@ impl ProbeMetrics {
 }
 
 /// The result of a probe.
-pub(crate) struct Found {
+pub(crate) struct ProbeResult {
     /// Whether every check passed.
     pub(crate) is_good: bool,
     /// A line for each check.
@@ -115,8 +115,8 @@ pub(crate) async fn run(
     metrics: &ProbeMetrics,
     asked: Asked,
     excluded: &[String],
-) -> Found {
-    let mut found = Found { is_good: true, lines: String::new() };
+) -> ProbeResult {
+    let mut found = ProbeResult { is_good: true, lines: String::new() };
     for check in asked.checks.iter().filter(|check| !excluded.iter().any(|name| name == check.name())) {
         let name = check.name();
         let result = check.run(member).await;

@@ -12,8 +12,8 @@ use std::path::Path;
 use api::human_size;
 use api::limits::TXN_STACK_BYTES;
 use backup::{
-    Archive, Catalog, Found, Id, Keys, Moment, Objects, Parent, Removed, Retention, Route, Surplus, Until,
-    Wanted, time_text, unix_time,
+    Archive, Catalog, Id, Keys, Moment, Objects, Parent, Removed, RestorePoint, Retention, Route, Surplus,
+    Until, Wanted, time_text, unix_time,
 };
 use go::flags::{Flag, Kind, flag, switch, text};
 use tempfile::TempDir;
@@ -182,7 +182,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
 }
 
 /// How much a restore raises revisions.
-fn bump(call: &Call, found: &Found) -> u64 {
+fn bump(call: &Call, found: &RestorePoint) -> u64 {
     let (revision, highest) = (found.moment.revision, found.highest_revision);
     if !call.flags.is_given("bump-revision") {
         return backup::default_bump(revision, highest);
@@ -214,7 +214,7 @@ async fn save_to(
     wanted: Wanted,
     scratch: &Path,
     file: &Path,
-) -> Result<Found, Failure> {
+) -> Result<RestorePoint, Failure> {
     let mut line = Line::new();
     let found =
         backup::save(archive, wanted, scratch, file, &mut |what, done, total| line.draw(what, done, total))
@@ -386,7 +386,7 @@ impl Store {
     }
 
     /// Prints what the operator may not expect about a result. Returns it with the highest revision of all clusters.
-    async fn note(&self, archive: &Archive, found: Found, wanted: Wanted) -> Found {
+    async fn note(&self, archive: &Archive, found: RestorePoint, wanted: Wanted) -> RestorePoint {
         for damage in &found.avoided {
             eprintln!("{damage}; other objects lead to the same state");
         }
@@ -420,7 +420,7 @@ impl Store {
         if is_plain && archive.has_keys() {
             eprintln!("{} is not encrypted, so the key does not vouch for it", found.route.full.name);
         }
-        Found { highest_revision: found.highest_revision.max(relatives.highest_revision), ..found }
+        RestorePoint { highest_revision: found.highest_revision.max(relatives.highest_revision), ..found }
     }
 
     /// The one cluster that the command is about.

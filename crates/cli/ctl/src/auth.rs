@@ -8,7 +8,7 @@ use api::etcdserverpb::{
 use crate::client::Error;
 use crate::command::Call;
 use crate::failure::Failure;
-use crate::output::{Answer, line};
+use crate::output::{Printable, line};
 
 pub(crate) async fn status(mut call: Call) -> Result<(), Failure> {
     if !call.args.is_empty() {
@@ -16,7 +16,7 @@ pub(crate) async fn status(mut call: Call) -> Result<(), Failure> {
     }
     let connected = call.connect().await?;
     let answer = connected.ask(AuthStatusRequest {}).await?;
-    connected.show(&Answer::AuthStatus(&answer))
+    connected.show(&Printable::AuthStatus(&answer))
 }
 
 /// Creates what root lacks: the role, as etcdctl does, and the user too if the command line logs in as root with a password. So one

@@ -14,7 +14,7 @@ use crate::command::Call;
 use crate::connected::{Connected, connect};
 use crate::endpoint::endpoints;
 use crate::failure::{ERROR, Failure};
-use crate::output::{Answer, line};
+use crate::output::{Printable, line};
 
 async fn alarms(connected: &Connected) -> Result<AlarmResponse, Failure> {
     let question = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
@@ -26,7 +26,7 @@ pub(crate) async fn alarm_list(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("alarm list command accepts no arguments"));
     }
     let connected = call.connect().await?;
-    connected.show(&Answer::Alarm(&alarms(&connected).await?))
+    connected.show(&Printable::Alarm(&alarms(&connected).await?))
 }
 
 pub(crate) async fn alarm_disarm(mut call: Call) -> Result<(), Failure> {
@@ -41,7 +41,7 @@ pub(crate) async fn alarm_disarm(mut call: Call) -> Result<(), Failure> {
         let question = AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
         all.alarms.extend(connected.ask(question).await?.alarms);
     }
-    connected.show(&Answer::Alarm(&all))
+    connected.show(&Printable::Alarm(&all))
 }
 
 pub(crate) async fn defrag(mut call: Call) -> Result<(), Failure> {
@@ -76,7 +76,7 @@ pub(crate) async fn move_leader(mut call: Call) -> Result<(), Failure> {
         let status = client.ask(StatusRequest {}, until).await?;
         if status.header.is_some_and(|header| header.member_id == status.leader) {
             let answer = client.ask(MoveLeaderRequest { target_id }, until).await?;
-            return output.show(&Answer::MoveLeader(status.leader, target_id, &answer));
+            return output.show(&Printable::MoveLeader(status.leader, target_id, &answer));
         }
     }
     Err(Failure::args(format!("no leader endpoint given at [{}]", settings.endpoints.join(" "))))
@@ -99,7 +99,7 @@ async fn downgrade(
 ) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let answer = connected.ask(DowngradeRequest { action: action.into(), version }).await?;
-    connected.show(&Answer::Downgrade(what, &answer))
+    connected.show(&Printable::Downgrade(what, &answer))
 }
 
 pub(crate) async fn downgrade_validate(call: Call) -> Result<(), Failure> {

@@ -19,7 +19,7 @@ use crate::client::{Client, Error};
 use crate::command::Call;
 use crate::connected::Connected;
 use crate::failure::{ERROR, Failure};
-use crate::output::Answer;
+use crate::output::Printable;
 use crate::signals::Signals;
 
 /// The TTL of a candidate's lease, in seconds.
@@ -179,7 +179,7 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
             Err(error) => Err(Failure::new(ERROR, spawn_error(program, &error))),
         };
     }
-    connected.show(&Answer::Get(&response))?;
+    connected.show(&Printable::Get(&response))?;
     tokio::select! {
         () = signals.come() => Ok(candidate.withdraw(client).await?),
         () = session.ended() => Err(Failure::new(ERROR, "session expired")),
@@ -204,7 +204,7 @@ async fn campaign(connected: &Connected, name: &str, proposal: &str) -> Result<(
     let mut signals = Signals::catch()?;
     let candidate = Candidate::enter_or_give_up(client, name, proposal, &session, &mut signals).await?;
     let won = candidate.wait_or_withdraw(client, &mut signals).await?;
-    connected.show(&Answer::Get(&won))?;
+    connected.show(&Printable::Get(&won))?;
     tokio::select! {
         () = signals.come() => Ok(candidate.withdraw(client).await?),
         () = session.ended() => Err(Failure::new(ERROR, "elect: session expired")),
@@ -253,7 +253,7 @@ async fn follow_leaders(connected: &Connected, name: &str) -> Result<(), Failure
         if is_led {
             leader.count = 0;
             leader.more = false;
-            connected.show(&Answer::Get(&leader))?;
+            connected.show(&Printable::Get(&leader))?;
         }
         let mut watch = Watch::new(client, watch, false);
         'led: loop {
@@ -265,7 +265,7 @@ async fn follow_leaders(connected: &Connected, name: &str) -> Result<(), Failure
                 let header = Some(notice.header);
                 let changed =
                     RangeResponse { header, kvs: event.kv.into_iter().collect(), ..Default::default() };
-                connected.show(&Answer::Get(&changed))?;
+                connected.show(&Printable::Get(&changed))?;
             }
         }
     }

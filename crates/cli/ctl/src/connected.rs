@@ -8,7 +8,7 @@ use crate::client::calls::Question;
 use crate::client::{Client, Error, Settings, settings};
 use crate::command::Call;
 use crate::failure::{BAD_CONNECTION, Failure};
-use crate::output::{Answer, Output};
+use crate::output::{Output, Printable};
 
 /// A connected client, with the output format.
 pub(crate) struct Connected {
@@ -59,7 +59,7 @@ impl Connected {
     ///
     /// # Errors
     /// Those of [`Client::ask`].
-    pub(crate) async fn ask<Q: Question>(&self, question: Q) -> Result<Q::Answer, Error> {
+    pub(crate) async fn ask<Q: Question>(&self, question: Q) -> Result<Q::Response, Error> {
         self.client.ask(question, self.until).await
     }
 
@@ -67,7 +67,7 @@ impl Connected {
     ///
     /// # Errors
     /// Those of [`Client::ask`].
-    pub(crate) async fn ask_without_timeout<Q: Question>(&self, question: Q) -> Result<Q::Answer, Error> {
+    pub(crate) async fn ask_without_timeout<Q: Question>(&self, question: Q) -> Result<Q::Response, Error> {
         self.client.ask(question, None).await
     }
 
@@ -75,7 +75,7 @@ impl Connected {
     ///
     /// # Errors
     /// Those of [`Output::show`].
-    pub(crate) fn show(&self, answer: &Answer<'_>) -> Result<(), Failure> {
+    pub(crate) fn show(&self, answer: &Printable<'_>) -> Result<(), Failure> {
         self.output.show(answer)
     }
 }

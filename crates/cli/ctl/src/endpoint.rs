@@ -14,7 +14,7 @@ use crate::client::{Client, Settings};
 use crate::command::Call;
 use crate::connected::connect;
 use crate::failure::{ERROR, Failure};
-use crate::output::{Answer, Health};
+use crate::output::{Health, Printable};
 
 /// The endpoints of the flags or, with `--cluster`, those of all members.
 ///
@@ -57,7 +57,7 @@ pub(crate) async fn health(mut call: Call) -> Result<(), Failure> {
     let mut all = join_all(asked).await;
     // Healthy endpoints come first.
     all.sort_by_key(|health| !health.healthy);
-    output.show(&Answer::Health(&all))?;
+    output.show(&Printable::Health(&all))?;
     match all.iter().all(|health| health.healthy) {
         true => Ok(()),
         false => Err(Failure::new(ERROR, "unhealthy cluster")),
@@ -105,7 +105,7 @@ pub(crate) async fn status(mut call: Call) -> Result<(), Failure> {
             }
         }
     }
-    output.show(&Answer::Status(&all))?;
+    output.show(&Printable::Status(&all))?;
     if failed { Err(Failure::reported(ERROR)) } else { Ok(()) }
 }
 
@@ -123,6 +123,6 @@ pub(crate) async fn hashkv(mut call: Call) -> Result<(), Failure> {
             }
         }
     }
-    output.show(&Answer::HashKv(&all))?;
+    output.show(&Printable::HashKv(&all))?;
     last.map_or(Ok(()), |error| Err(error.into()))
 }

@@ -14,7 +14,7 @@ use crate::command::Call;
 use crate::connected::Connected;
 use crate::failure::{BAD_FEATURE, ERROR, Failure};
 use crate::global_flags::{flag, int as number, switch, text as words};
-use crate::output::{Answer, Format, line};
+use crate::output::{Format, Printable, line};
 use go::flags::{Flag, Flags, Kind};
 use go::text;
 
@@ -162,9 +162,9 @@ pub(crate) fn show_get(call: &Call, connected: &Connected, answer: &RangeRespons
         if connected.output.format != Format::Simple {
             return Err(Failure::args("print-value-only is only for `--write-out=simple`"));
         }
-        return connected.output.values_only().show(&Answer::Get(answer));
+        return connected.output.values_only().show(&Printable::Get(answer));
     }
-    connected.show(&Answer::Get(answer))
+    connected.show(&Printable::Get(answer))
 }
 
 /// Reads with the RangeStream RPC, and joins the parts.
@@ -231,7 +231,7 @@ pub(crate) async fn put(mut call: Call) -> Result<(), Failure> {
     let request = put_request(&call.args, &call.flags)?;
     let connected = call.connect().await?;
     let answer = connected.ask(request).await?;
-    connected.show(&Answer::Put(&answer))
+    connected.show(&Printable::Put(&answer))
 }
 
 /// The request of `del`. As in etcdctl, a range without `--range` prints a warning and waits two seconds.
@@ -273,7 +273,7 @@ pub(crate) async fn del(mut call: Call) -> Result<(), Failure> {
     let request = del_request(&call.args, &call.flags).await?;
     let connected = call.connect().await?;
     let answer = connected.ask(request).await?;
-    connected.show(&Answer::Del(&answer))
+    connected.show(&Printable::Del(&answer))
 }
 
 pub(crate) async fn compaction(mut call: Call) -> Result<(), Failure> {

@@ -6,7 +6,7 @@ use go::int;
 use crate::client::lease::KeepAlive;
 use crate::command::Call;
 use crate::failure::{BAD_CONNECTION, ERROR, Failure};
-use crate::output::{Answer, Format, line};
+use crate::output::{Format, Printable, line};
 
 /// The lease id, which is the only argument.
 fn id(call: &Call, few: &str) -> Result<i64, Failure> {
@@ -22,7 +22,7 @@ pub(crate) async fn grant(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let answer = connected.ask(LeaseGrantRequest { ttl, id: 0 }).await;
     let failed = |error| Failure::new(ERROR, format!("failed to grant lease ({error})"));
-    connected.show(&Answer::Grant(&answer.map_err(failed)?))
+    connected.show(&Printable::Grant(&answer.map_err(failed)?))
 }
 
 pub(crate) async fn revoke(mut call: Call) -> Result<(), Failure> {
@@ -30,7 +30,7 @@ pub(crate) async fn revoke(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let answer = connected.ask(LeaseRevokeRequest { id }).await;
     let failed = |error| Failure::new(ERROR, format!("failed to revoke lease ({error})"));
-    connected.show(&Answer::Revoke(id, &answer.map_err(failed)?))
+    connected.show(&Printable::Revoke(id, &answer.map_err(failed)?))
 }
 
 pub(crate) async fn time_to_live(mut call: Call) -> Result<(), Failure> {
@@ -41,13 +41,13 @@ pub(crate) async fn time_to_live(mut call: Call) -> Result<(), Failure> {
     let keys = call.flags.is_set("keys");
     let answer = connected.ask_without_timeout(LeaseTimeToLiveRequest { id, keys }).await;
     let answer = answer.map_err(|error| Failure::new(BAD_CONNECTION, error))?;
-    connected.show(&Answer::TimeToLive(&answer, keys))
+    connected.show(&Printable::TimeToLive(&answer, keys))
 }
 
 pub(crate) async fn list(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let answer = connected.ask_without_timeout(LeaseLeasesRequest {}).await;
-    connected.show(&Answer::Leases(&answer.map_err(|error| Failure::new(BAD_CONNECTION, error))?))
+    connected.show(&Printable::Leases(&answer.map_err(|error| Failure::new(BAD_CONNECTION, error))?))
 }
 
 pub(crate) async fn keep_alive(mut call: Call) -> Result<(), Failure> {
@@ -56,11 +56,11 @@ pub(crate) async fn keep_alive(mut call: Call) -> Result<(), Failure> {
     if call.flags.is_set("once") {
         let answer = connected.client.keep_alive_once(id).await;
         let answer = answer.map_err(|error| Failure::new(BAD_CONNECTION, error))?;
-        return connected.show(&Answer::KeepAlive(&answer));
+        return connected.show(&Printable::KeepAlive(&answer));
     }
     let mut renewing = KeepAlive::new(&connected.client, id);
     while let Some(answer) = renewing.next().await {
-        connected.show(&Answer::KeepAlive(&answer))?;
+        connected.show(&Printable::KeepAlive(&answer))?;
     }
     match connected.output.format {
         Format::Simple => line(&format!("lease {id:016x} expired or revoked.")),

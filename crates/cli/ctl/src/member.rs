@@ -8,7 +8,7 @@ use go::{quote, uint};
 use crate::command::Call;
 use crate::failure::Failure;
 use crate::kv::is_serializable;
-use crate::output::{Answer, Format, line, text};
+use crate::output::{Format, Printable, line, text};
 
 /// The member id, which is the only argument.
 fn id(call: &Call) -> Result<u64, Failure> {
@@ -38,7 +38,7 @@ pub(crate) async fn add(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let is_learner = call.flags.is_set("learner");
     let answer = connected.ask(MemberAddRequest { peer_ur_ls: urls, is_learner }).await?;
-    connected.show(&Answer::MemberAdd(&answer))?;
+    connected.show(&Printable::MemberAdd(&answer))?;
     if connected.output.format != Format::Simple {
         return Ok(());
     }
@@ -84,7 +84,7 @@ pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
         Err(error) if may_be_gone && error.is(api::Error::MemberNotFound) => {
             line(&format!("Member {id:x} is not there"))
         }
-        answer => connected.show(&Answer::MemberRemove(id, &answer?)),
+        answer => connected.show(&Printable::MemberRemove(id, &answer?)),
     }
 }
 
@@ -92,19 +92,19 @@ pub(crate) async fn update(mut call: Call) -> Result<(), Failure> {
     let (id, peer_ur_ls) = (id(&call)?, peer_urls(&call)?);
     let connected = call.connect().await?;
     let answer = connected.ask(MemberUpdateRequest { id, peer_ur_ls }).await?;
-    connected.show(&Answer::MemberUpdate(id, &answer))
+    connected.show(&Printable::MemberUpdate(id, &answer))
 }
 
 pub(crate) async fn promote(mut call: Call) -> Result<(), Failure> {
     let id = id(&call)?;
     let connected = call.connect().await?;
     let answer = connected.ask(MemberPromoteRequest { id }).await?;
-    connected.show(&Answer::MemberPromote(id, &answer))
+    connected.show(&Printable::MemberPromote(id, &answer))
 }
 
 pub(crate) async fn list(mut call: Call) -> Result<(), Failure> {
     let linearizable = !is_serializable(&call.flags)?;
     let connected = call.connect().await?;
     let answer = connected.ask(MemberListRequest { linearizable }).await?;
-    connected.show(&Answer::MemberList(&answer))
+    connected.show(&Printable::MemberList(&answer))
 }

@@ -14,7 +14,7 @@ use prost::Message as _;
 use crate::failure::{BAD_FEATURE, Failure, NO_READER};
 use go::flags::Flags;
 
-pub(crate) use answer::{Answer, Health};
+pub(crate) use answer::{Health, Printable};
 pub(crate) use json::message;
 pub use table::table;
 
@@ -62,7 +62,7 @@ impl Output {
     ///
     /// # Errors
     /// The format does not support this result, or standard output is closed.
-    pub(crate) fn show(&self, answer: &Answer<'_>) -> Result<(), Failure> {
+    pub(crate) fn show(&self, answer: &Printable<'_>) -> Result<(), Failure> {
         let text = match self.format {
             Format::Simple => Some(simple::show(answer, self.hex, self.value_only)),
             Format::Fields => fields::show(answer, self.hex),
@@ -77,14 +77,14 @@ impl Output {
 }
 
 /// The encoded message. For leases, as in etcdctl, it is the header alone.
-fn protobuf(answer: &Answer<'_>) -> Result<Option<Vec<u8>>, Failure> {
+fn protobuf(answer: &Printable<'_>) -> Result<Option<Vec<u8>>, Failure> {
     let header = |header: &Option<ResponseHeader>| header.unwrap_or_default().encode_to_vec();
     Ok(Some(match answer {
-        Answer::Get(answer) => answer.encode_to_vec(),
-        Answer::Put(answer) => answer.encode_to_vec(),
-        Answer::Del(answer) => answer.encode_to_vec(),
-        Answer::Txn(answer) => answer.encode_to_vec(),
-        Answer::Watch(notice) => WatchResponse {
+        Printable::Get(answer) => answer.encode_to_vec(),
+        Printable::Put(answer) => answer.encode_to_vec(),
+        Printable::Del(answer) => answer.encode_to_vec(),
+        Printable::Txn(answer) => answer.encode_to_vec(),
+        Printable::Watch(notice) => WatchResponse {
             header: Some(notice.header),
             events: notice.events.clone(),
             compact_revision: notice.compact_revision,
@@ -92,37 +92,37 @@ fn protobuf(answer: &Answer<'_>) -> Result<Option<Vec<u8>>, Failure> {
             ..WatchResponse::default()
         }
         .encode_to_vec(),
-        Answer::Grant(answer) => header(&answer.header),
-        Answer::KeepAlive(answer) => header(&answer.header),
-        Answer::TimeToLive(answer, _) => header(&answer.header),
-        Answer::Leases(answer) => header(&answer.header),
-        Answer::Revoke(..) => {
+        Printable::Grant(answer) => header(&answer.header),
+        Printable::KeepAlive(answer) => header(&answer.header),
+        Printable::TimeToLive(answer, _) => header(&answer.header),
+        Printable::Leases(answer) => header(&answer.header),
+        Printable::Revoke(..) => {
             let message = "marshal unsupported for type *clientv3.LeaseRevokeResponse";
             return Err(Failure::new(BAD_FEATURE, message));
         }
-        Answer::MemberAdd(answer) => answer.encode_to_vec(),
-        Answer::MemberRemove(_, answer) => answer.encode_to_vec(),
-        Answer::MemberUpdate(_, answer) => answer.encode_to_vec(),
-        Answer::MemberPromote(_, answer) => answer.encode_to_vec(),
-        Answer::MemberList(answer) => answer.encode_to_vec(),
-        Answer::Alarm(answer) => answer.encode_to_vec(),
-        Answer::RoleAdd(_, answer) => answer.encode_to_vec(),
-        Answer::RoleGet(_, answer) => answer.encode_to_vec(),
-        Answer::RoleDelete(_, answer) => answer.encode_to_vec(),
-        Answer::RoleList(answer) => answer.encode_to_vec(),
-        Answer::RoleGrant(_, answer) => answer.encode_to_vec(),
-        Answer::RoleRevoke(_, _, _, answer) => answer.encode_to_vec(),
-        Answer::UserAdd(_, answer) => answer.encode_to_vec(),
-        Answer::UserGet(_, answer) => answer.encode_to_vec(),
-        Answer::UserList(answer) => answer.encode_to_vec(),
-        Answer::UserPassword(answer) => answer.encode_to_vec(),
-        Answer::UserGrant(_, _, answer) => answer.encode_to_vec(),
-        Answer::UserRevoke(_, _, answer) => answer.encode_to_vec(),
-        Answer::UserDelete(_, answer) => answer.encode_to_vec(),
-        Answer::AuthStatus(answer) => answer.encode_to_vec(),
-        Answer::Health(_) | Answer::Status(_) | Answer::HashKv(_) => return Ok(None),
-        Answer::MoveLeader(_, _, answer) => answer.encode_to_vec(),
-        Answer::Downgrade(_, answer) => answer.encode_to_vec(),
+        Printable::MemberAdd(answer) => answer.encode_to_vec(),
+        Printable::MemberRemove(_, answer) => answer.encode_to_vec(),
+        Printable::MemberUpdate(_, answer) => answer.encode_to_vec(),
+        Printable::MemberPromote(_, answer) => answer.encode_to_vec(),
+        Printable::MemberList(answer) => answer.encode_to_vec(),
+        Printable::Alarm(answer) => answer.encode_to_vec(),
+        Printable::RoleAdd(_, answer) => answer.encode_to_vec(),
+        Printable::RoleGet(_, answer) => answer.encode_to_vec(),
+        Printable::RoleDelete(_, answer) => answer.encode_to_vec(),
+        Printable::RoleList(answer) => answer.encode_to_vec(),
+        Printable::RoleGrant(_, answer) => answer.encode_to_vec(),
+        Printable::RoleRevoke(_, _, _, answer) => answer.encode_to_vec(),
+        Printable::UserAdd(_, answer) => answer.encode_to_vec(),
+        Printable::UserGet(_, answer) => answer.encode_to_vec(),
+        Printable::UserList(answer) => answer.encode_to_vec(),
+        Printable::UserPassword(answer) => answer.encode_to_vec(),
+        Printable::UserGrant(_, _, answer) => answer.encode_to_vec(),
+        Printable::UserRevoke(_, _, answer) => answer.encode_to_vec(),
+        Printable::UserDelete(_, answer) => answer.encode_to_vec(),
+        Printable::AuthStatus(answer) => answer.encode_to_vec(),
+        Printable::Health(_) | Printable::Status(_) | Printable::HashKv(_) => return Ok(None),
+        Printable::MoveLeader(_, _, answer) => answer.encode_to_vec(),
+        Printable::Downgrade(_, answer) => answer.encode_to_vec(),
     }))
 }
 

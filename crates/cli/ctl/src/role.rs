@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::command::Call;
 use crate::failure::Failure;
-use crate::output::Answer;
+use crate::output::Printable;
 use go::flags::Flags;
 use go::text;
 
@@ -27,21 +27,21 @@ pub(crate) async fn add(mut call: Call) -> Result<(), Failure> {
     let name = name(&call, "add")?;
     let connected = call.connect().await?;
     let answer = connected.ask_without_timeout(AuthRoleAddRequest { name: name.clone() }).await?;
-    connected.show(&Answer::RoleAdd(&name, &answer))
+    connected.show(&Printable::RoleAdd(&name, &answer))
 }
 
 pub(crate) async fn delete(mut call: Call) -> Result<(), Failure> {
     let role = name(&call, "delete")?;
     let connected = call.connect().await?;
     let answer = connected.ask_without_timeout(AuthRoleDeleteRequest { role: role.clone() }).await?;
-    connected.show(&Answer::RoleDelete(&role, &answer))
+    connected.show(&Printable::RoleDelete(&role, &answer))
 }
 
 pub(crate) async fn get(mut call: Call) -> Result<(), Failure> {
     let role = name(&call, "get")?;
     let connected = call.connect().await?;
     let answer = connected.ask_without_timeout(AuthRoleGetRequest { role: role.clone() }).await?;
-    connected.show(&Answer::RoleGet(&role, &answer))
+    connected.show(&Printable::RoleGet(&role, &answer))
 }
 
 pub(crate) async fn list(mut call: Call) -> Result<(), Failure> {
@@ -50,7 +50,7 @@ pub(crate) async fn list(mut call: Call) -> Result<(), Failure> {
     }
     let connected = call.connect().await?;
     let answer = connected.ask_without_timeout(AuthRoleListRequest {}).await?;
-    connected.show(&Answer::RoleList(&answer))
+    connected.show(&Printable::RoleList(&answer))
 }
 
 pub(crate) async fn grant_permission(mut call: Call) -> Result<(), Failure> {
@@ -70,7 +70,7 @@ pub(crate) async fn grant_permission(mut call: Call) -> Result<(), Failure> {
     let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
     let question = AuthRoleGrantPermissionRequest { name: name.clone(), perm };
     let answer = connected.ask_without_timeout(question).await?;
-    connected.show(&Answer::RoleGrant(&name, &answer))
+    connected.show(&Printable::RoleGrant(&name, &answer))
 }
 
 fn few_to_grant() -> Failure {
@@ -91,7 +91,7 @@ pub(crate) async fn revoke_permission(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let question = AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end: range_end.clone() };
     let answer = connected.ask_without_timeout(question).await?;
-    connected.show(&Answer::RoleRevoke(&role, &text::bytes(&given_key), &range_end, &answer))
+    connected.show(&Printable::RoleRevoke(&role, &text::bytes(&given_key), &range_end, &answer))
 }
 
 /// The range of a permission, from arguments and flags.

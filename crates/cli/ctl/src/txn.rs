@@ -10,7 +10,7 @@ use go::{int, quote, text, unquote};
 use crate::command::{Call, Command};
 use crate::failure::{Failure, INVALID_INPUT};
 use crate::kv;
-use crate::output::Answer;
+use crate::output::Printable;
 use crate::split_words::split_words;
 use go::flags::Flags;
 
@@ -38,7 +38,7 @@ pub(crate) async fn txn(mut call: Call) -> Result<(), Failure> {
     }
     drop(lines);
     let answer = connected.ask_without_timeout(request).await?;
-    connected.show(&Answer::Txn(&answer))
+    connected.show(&Printable::Txn(&answer))
 }
 
 struct Lines<R>(R);

@@ -8,7 +8,7 @@ use api::etcdserverpb::{
 
 use crate::command::Call;
 use crate::failure::Failure;
-use crate::output::{Answer, text};
+use crate::output::{Printable, text};
 use crate::password;
 
 /// The name of the user, which is the only argument.
@@ -43,14 +43,14 @@ pub(crate) async fn add(mut call: Call) -> Result<(), Failure> {
         ..AuthUserAddRequest::default()
     };
     let answer = connected.ask_without_timeout(question).await?;
-    connected.show(&Answer::UserAdd(&name, &answer))
+    connected.show(&Printable::UserAdd(&name, &answer))
 }
 
 pub(crate) async fn delete(mut call: Call) -> Result<(), Failure> {
     let name = name(&call, "user delete command requires user name as its argument")?;
     let connected = call.connect().await?;
     let answer = connected.ask_without_timeout(AuthUserDeleteRequest { name: name.clone() }).await?;
-    connected.show(&Answer::UserDelete(&name, &answer))
+    connected.show(&Printable::UserDelete(&name, &answer))
 }
 
 pub(crate) async fn get(mut call: Call) -> Result<(), Failure> {
@@ -58,13 +58,13 @@ pub(crate) async fn get(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let answer = connected.ask_without_timeout(AuthUserGetRequest { name: name.clone() }).await?;
     if !call.flags.is_set("detail") {
-        return connected.show(&Answer::UserGet(&name, &answer));
+        return connected.show(&Printable::UserGet(&name, &answer));
     }
     text(&format!("User: {name}\n"))?;
     for role in &answer.roles {
         text("\n")?;
         let answer = connected.ask_without_timeout(AuthRoleGetRequest { role: role.clone() }).await?;
-        connected.show(&Answer::RoleGet(role, &answer))?;
+        connected.show(&Printable::RoleGet(role, &answer))?;
     }
     Ok(())
 }
@@ -75,7 +75,7 @@ pub(crate) async fn list(mut call: Call) -> Result<(), Failure> {
     }
     let connected = call.connect().await?;
     let answer = connected.ask_without_timeout(AuthUserListRequest {}).await?;
-    connected.show(&Answer::UserList(&answer))
+    connected.show(&Printable::UserList(&answer))
 }
 
 pub(crate) async fn passwd(mut call: Call) -> Result<(), Failure> {
@@ -84,7 +84,7 @@ pub(crate) async fn passwd(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let question = AuthUserChangePasswordRequest { name, password, ..Default::default() };
     let answer = connected.ask_without_timeout(question).await?;
-    connected.show(&Answer::UserPassword(&answer))
+    connected.show(&Printable::UserPassword(&answer))
 }
 
 pub(crate) async fn grant_role(mut call: Call) -> Result<(), Failure> {
@@ -95,7 +95,7 @@ pub(crate) async fn grant_role(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let question = AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
     let answer = connected.ask_without_timeout(question).await?;
-    connected.show(&Answer::UserGrant(&user, &role, &answer))
+    connected.show(&Printable::UserGrant(&user, &role, &answer))
 }
 
 pub(crate) async fn revoke_role(mut call: Call) -> Result<(), Failure> {
@@ -106,5 +106,5 @@ pub(crate) async fn revoke_role(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let question = AuthUserRevokeRoleRequest { name: user.clone(), role: role.clone() };
     let answer = connected.ask_without_timeout(question).await?;
-    connected.show(&Answer::UserRevoke(&user, &role, &answer))
+    connected.show(&Printable::UserRevoke(&user, &role, &answer))
 }

@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::client::watch::{Notice, Watch};
 use crate::command::{Call, Command};
 use crate::failure::{BAD_ARGS, ERROR, Failure, INTERRUPTED, INVALID_INPUT};
-use crate::output::{Answer, Output, line};
+use crate::output::{Output, Printable, line};
 use crate::split_words::split_words;
 use go::flags::Flags;
 
@@ -115,7 +115,7 @@ async fn follow(
         if notice.is_progress() {
             line(&format!("progress notify: {}", notice.header.revision))?;
         }
-        output.show(&Answer::Watch(&notice))?;
+        output.show(&Printable::Watch(&notice))?;
         execute(run, &notice).await?;
     }
 }

@@ -140,8 +140,8 @@ impl Snapshot {
     ) -> Result<(), Error> {
         let mut room = Vec::new();
         self.walk(range, |key, found| match found {
-            Found::Buffered(row) => Ok(visit(key, row.tombstone, &row.record)),
-            Found::Stored(stored) => {
+            RowLocation::Buffered(row) => Ok(visit(key, row.tombstone, &row.record)),
+            RowLocation::Stored(stored) => {
                 let (tombstone, record) = self.durable.record(key, stored, &mut room)?;
                 Ok(visit(key, tombstone, record))
             }
@@ -155,8 +155,8 @@ impl Snapshot {
         mut visit: impl FnMut(&RowKey, bool, &[u8], usize) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         self.walk(range, |key, found| match found {
-            Found::Buffered(row) => Ok(visit(key, row.tombstone, &row.record, row.record.len())),
-            Found::Stored(stored) => {
+            RowLocation::Buffered(row) => Ok(visit(key, row.tombstone, &row.record, row.record.len())),
+            RowLocation::Stored(stored) => {
                 let stored = decode_row(key, stored)?;
                 Ok(match stored {
                     Stored::Whole { tombstone, record } => visit(key, tombstone, record, record.len()),
@@ -169,7 +169,7 @@ impl Snapshot {
     fn walk(
         &self,
         range: (Bound<RowKey>, Bound<RowKey>),
-        mut visit: impl FnMut(&RowKey, Found<'_>) -> Result<ControlFlow<()>, Error>,
+        mut visit: impl FnMut(&RowKey, RowLocation<'_>) -> Result<ControlFlow<()>, Error>,
     ) -> Result<(), Error> {
         if is_empty(&range) {
             return Ok(());
@@ -183,16 +183,16 @@ impl Snapshot {
             let mut written_over = false;
             while let Some((at, row)) = buffered.next_up_to(key) {
                 written_over = at == *key;
-                if visit(&at, Found::Buffered(&row))?.is_break() {
+                if visit(&at, RowLocation::Buffered(&row))?.is_break() {
                     return Ok(());
                 }
             }
-            if !written_over && visit(key, Found::Stored(value.value()))?.is_break() {
+            if !written_over && visit(key, RowLocation::Stored(value.value()))?.is_break() {
                 return Ok(());
             }
         }
         while let Some((at, row)) = buffered.next() {
-            if visit(&at, Found::Buffered(&row))?.is_break() {
+            if visit(&at, RowLocation::Buffered(&row))?.is_break() {
                 break;
             }
         }
@@ -209,7 +209,7 @@ impl Snapshot {
 }
 
 /// A row where it was found.
-enum Found<'a> {
+enum RowLocation<'a> {
     Buffered(&'a Row),
     /// Encoded, from redb.
     Stored(&'a [u8]),

@@ -28,7 +28,7 @@ use crate::life::Route;
 use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::replay::Replay;
-use crate::search::{Found, Search, Wanted};
+use crate::search::{RestorePoint, Search, Wanted};
 
 /// The bucket of the database that has the rows of keys.
 const KEYS: &[u8] = b"key";
@@ -41,13 +41,16 @@ pub async fn get(
     archive: &Archive,
     wanted: Wanted,
     range: &KeyRange,
-) -> Result<(Found, Vec<KeyValue>), Error> {
+) -> Result<(RestorePoint, Vec<KeyValue>), Error> {
     let mut search = Search::new(archive, wanted);
     loop {
         let found = search.next().await?;
         match read(archive, &found.route, range).await {
             Ok((state, pairs)) => {
-                return Ok((Found { moment: Moment { time: found.moment.time, ..state }, ..found }, pairs));
+                return Ok((
+                    RestorePoint { moment: Moment { time: found.moment.time, ..state }, ..found },
+                    pairs,
+                ));
             }
             Err(error) => search.reject(error)?,
         }

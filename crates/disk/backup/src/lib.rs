@@ -90,7 +90,7 @@ pub use replay::{Progress, rehearse, save};
 pub use retention::Retention;
 pub use schedule::{Schedule, seconds};
 pub use seal::Keys;
-pub use search::{Found, Until, Wanted, find, settle};
+pub use search::{RestorePoint, Until, Wanted, find, settle};
 pub use source::{Beginning, Source};
 pub use verify::{Verified, verify};
 pub use writer::{Plan, run};

@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::life::{Route, Target};
 use crate::manifest::{Full, Part};
 use crate::moment::Moment;
-use crate::search::{Found, Search, Wanted};
+use crate::search::{RestorePoint, Search, Wanted};
 
 /// How much is applied before it is written to the scratch store.
 const UNWRITTEN: usize = 64 << 20;
@@ -36,7 +36,7 @@ pub async fn save(
     scratch: &Path,
     file: &Path,
     progress: Progress<'_>,
-) -> Result<Found, Error> {
+) -> Result<RestorePoint, Error> {
     let mut search = Search::new(archive, wanted);
     loop {
         let found = search.next().await?;
@@ -46,7 +46,7 @@ pub async fn save(
             Ok((index, revision)) => {
                 made.as_file().sync_all().map_err(cannot_write(file))?;
                 made.persist(file).map_err(cannot_write(file))?;
-                return Ok(Found { moment: Moment { index, revision, ..found.moment }, ..found });
+                return Ok(RestorePoint { moment: Moment { index, revision, ..found.moment }, ..found });
             }
             Err(error) => search.reject(error)?,
         }

@@ -52,7 +52,7 @@ impl From<Until> for Wanted {
 
 /// The state that a request selects.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct RestorePoint {
     /// Its life.
     pub life: Id,
     /// False if the cluster was restored or founded again since.
@@ -75,7 +75,7 @@ pub struct Found {
 ///
 /// # Errors
 /// There is no such state, or several. The message lists what can be restored.
-pub async fn find(archive: &Archive, wanted: Wanted) -> Result<Found, Error> {
+pub async fn find(archive: &Archive, wanted: Wanted) -> Result<RestorePoint, Error> {
     Search::new(archive, wanted).next().await
 }
 
@@ -147,7 +147,7 @@ impl<'a> Search<'a> {
     }
 
     /// Lists the folder, and finds a route.
-    pub(crate) async fn next(&mut self) -> Result<Found, Error> {
+    pub(crate) async fn next(&mut self) -> Result<RestorePoint, Error> {
         let mut missing_before = Defects::new();
         let (mut awaited, mut listings) = (None, 0);
         loop {
@@ -199,7 +199,7 @@ impl<'a> Search<'a> {
         lives: &[Life],
         life: &Life,
         defects: &Defects,
-    ) -> Result<Found, Error> {
+    ) -> Result<RestorePoint, Error> {
         let until = self.wanted.until;
         let refuse = |why: Option<String>| not_covered(catalog, lives, (life, defects), until, why);
         let known = match until {
@@ -237,7 +237,7 @@ impl<'a> Search<'a> {
         };
         let rivals =
             lives.iter().filter(|other| other.is_retired && catalog.are_concurrent(&life.end, &other.end));
-        Ok(Found {
+        Ok(RestorePoint {
             retired_rivals: rivals.map(|other| (other.id, other.last())).collect(),
             life: life.id,
             is_latest_life: life.is_latest,

@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::page::{BUCKET, FREE_LIST, HEADER, Header, IS_BUCKET, META, META_PAGE, Meta};
 use crate::page::{NO_FREE_LIST, u64_at};
 use crate::source::Source;
-use crate::walk::{Found, Start, Walk};
+use crate::walk::{LeafElement, Start, Walk};
 
 /// Valid page sizes. bbolt uses the page size of its machine.
 const PAGE_SIZES: [u32; 7] = [1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 << 14, 1 << 15, 1 << 16];
@@ -111,7 +111,7 @@ impl<F: Read + Seek> Pairs<'_, F> {
     /// [`Error::Damaged`], [`Error::NestedBucket`] or [`Error::Io`].
     #[allow(clippy::should_implement_trait, reason = "a lending iterator")]
     pub fn next(&mut self) -> Result<Option<Pair<'_>>, Error> {
-        let Some(Found { flags, value_at, value_length, .. }) = self.walk.next(self.source)? else {
+        let Some(LeafElement { flags, value_at, value_length, .. }) = self.walk.next(self.source)? else {
             return Ok(None);
         };
         if flags & IS_BUCKET != 0 {
@@ -190,7 +190,7 @@ fn check_free_list<F: Read + Seek>(source: &mut Source<F>, meta: &Meta) -> Resul
 fn list_buckets<F: Read + Seek>(source: &mut Source<F>, meta: &Meta) -> Result<Vec<(Vec<u8>, Start)>, Error> {
     let mut buckets = Vec::new();
     let mut walk = Walk::new(Start::Page(meta.root), meta);
-    while let Some(Found { page, flags, value_at, value_length }) = walk.next(source)? {
+    while let Some(LeafElement { page, flags, value_at, value_length }) = walk.next(source)? {
         let damaged = |what| Err(Error::Damaged { page, what });
         if flags & IS_BUCKET == 0 {
             return damaged("a pair outside any bucket");

@@ -23,7 +23,7 @@ pub(crate) enum Start {
 
 /// An element of a leaf. Its key is in [`Walk::key`], its value was not read.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct LeafElement {
     /// The page that holds it.
     pub(crate) page: u64,
     pub(crate) flags: u32,
@@ -97,7 +97,10 @@ impl Walk {
     }
 
     /// The next element of a leaf. After an error there are no more elements.
-    pub(crate) fn next<F: Read + Seek>(&mut self, source: &mut Source<F>) -> Result<Option<Found>, Error> {
+    pub(crate) fn next<F: Read + Seek>(
+        &mut self,
+        source: &mut Source<F>,
+    ) -> Result<Option<LeafElement>, Error> {
         let found = self.advance(source);
         if found.is_err() {
             (self.leaf, self.start) = (None, None);
@@ -106,7 +109,7 @@ impl Walk {
         found
     }
 
-    fn advance<F: Read + Seek>(&mut self, source: &mut Source<F>) -> Result<Option<Found>, Error> {
+    fn advance<F: Read + Seek>(&mut self, source: &mut Source<F>) -> Result<Option<LeafElement>, Error> {
         match self.start.take() {
             Some(Start::Page(root)) => self.enter(source, root)?,
             Some(Start::Inline { page, at, length }) => self.enter_inline(source, page, at, length)?,
@@ -257,7 +260,11 @@ impl Leaf {
     }
 
     /// The next element, which must exist. Writes its key to `key`.
-    fn take<F: Read + Seek>(&mut self, source: &mut Source<F>, key: &mut Vec<u8>) -> Result<Found, Error> {
+    fn take<F: Read + Seek>(
+        &mut self,
+        source: &mut Source<F>,
+        key: &mut Vec<u8>,
+    ) -> Result<LeafElement, Error> {
         let page = self.page;
         let damaged = |what| Err(Error::Damaged { page, what });
         let offset = self.next * ELEMENT;
@@ -280,6 +287,6 @@ impl Leaf {
         source.read_to(begin, key_length as usize, key)?;
         self.used = end;
         self.next += 1;
-        Ok(Found { page, flags, value_at, value_length: value_length as usize })
+        Ok(LeafElement { page, flags, value_at, value_length: value_length as usize })
     }
 }

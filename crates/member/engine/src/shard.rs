@@ -243,7 +243,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         local.swept = now;
         local.waiters.retain(|_, waiter| !waiter.answer.is_cancelled());
         let late = local.waiters.extract_if(|_, waiter| {
-            let limit = if waiter.answer.is_patient() { longest_wait } else { limit };
+            let limit = if waiter.answer.ignores_request_timeout() { longest_wait } else { limit };
             now.saturating_sub(waiter.since) > limit
         });
         for (_, waiter) in late {

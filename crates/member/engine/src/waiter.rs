@@ -9,7 +9,7 @@ pub trait Waiter<T> {
     fn is_cancelled(&self) -> bool;
 
     /// True if the result matters however late it is: somebody must undo the request if nobody waits for it any more.
-    fn is_patient(&self) -> bool {
+    fn ignores_request_timeout(&self) -> bool {
         false
     }
 }

@@ -35,4 +35,4 @@ pub use repair::{
     ALARM_AFTER, Condition, Grant, MIN_VOTERS, RepairError, RepairLeader, RepairRequest, continue_repairs,
     grant_repair, too_few_voters, undamaged_voter,
 };
-pub use search::{Found, Network, find_cluster, request_repair};
+pub use search::{ClusterToJoin, Network, find_cluster, request_repair};

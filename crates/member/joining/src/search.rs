@@ -32,7 +32,7 @@ pub trait Network {
 
 /// The cluster of a machine that had no data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ClusterToJoin {
     /// None yet: the machine bootstraps it together with the others. The names of all founders, in the order of their
     /// addresses.
     Bootstrap(Vec<String>),
@@ -52,18 +52,18 @@ pub async fn find_cluster(
     cluster_id: u64,
     peer_urls: &[String],
     network: &impl Network,
-) -> Found {
+) -> ClusterToJoin {
     let mut logged = String::new();
     loop {
         let probes = join_all(applicant.addresses.iter().map(|url| network.probe(url))).await;
         let reason = match decide(applicant, cluster_id, &probes) {
-            Decision::Bootstrap(names) => return Found::Bootstrap(names),
+            Decision::Bootstrap(names) => return ClusterToJoin::Bootstrap(names),
             Decision::Join => {
                 let own = probes.iter().position(|probe| probe.is_from(applicant.process));
                 let peer_urls =
                     own.map_or_else(|| peer_urls.to_vec(), |at| vec![applicant.addresses[at].clone()]);
                 match join(applicant, &peer_urls, &probes, network).await {
-                    Ok(members) => return Found::Joined { peer_urls, members },
+                    Ok(members) => return ClusterToJoin::Joined { peer_urls, members },
                     Err(reason) => reason,
                 }
             }

@@ -78,7 +78,7 @@ impl HttpBody for Reply {
     }
 }
 
-type Answer = Response<Reply>;
+type PeerResponse = Response<Reply>;
 
 /// Accepts for as long as the thread runs.
 pub(crate) async fn accept(hub: Arc<Hub>, listener: Listener, other: mpsc::Sender<Other>) {
@@ -116,7 +116,7 @@ async fn connection(hub: Arc<Hub>, stream: Stream, from: String, other: mpsc::Se
     let service = service_fn(move |request: Request<Incoming>| {
         let (hub, guest, other) = (Arc::clone(&hub), Arc::clone(&guest), other.clone());
         async move {
-            Ok::<Answer, Infallible>(match admit(&hub, &guest, request) {
+            Ok::<PeerResponse, Infallible>(match admit(&hub, &guest, request) {
                 Ok(request) => {
                     let signed = request.extensions().get::<Signed>().cloned();
                     let mut answer = answer(&hub, &guest, request, other).await;
@@ -143,7 +143,7 @@ async fn connection(hub: Arc<Hub>, stream: Stream, from: String, other: mpsc::Se
 }
 
 /// Signs the response to a signed request.
-async fn sign(request: &Signed, answer: &mut Answer) {
+async fn sign(request: &Signed, answer: &mut PeerResponse) {
     let body = match answer.body() {
         Reply::Stream(_) => None,
         Reply::Full(full) => Some(full.clone()),
@@ -187,7 +187,7 @@ async fn answer(
     guest: &Guest,
     request: Request<Incoming>,
     other: mpsc::Sender<Other>,
-) -> Answer {
+) -> PeerResponse {
     let path = request.uri().path();
     if let Some(of_stream) = path.strip_prefix(paths::STREAM) {
         let of_stream = of_stream.to_owned();
@@ -210,7 +210,7 @@ async fn answer(
 // ---------------------------------------------------------------- raft's paths
 
 /// Opens a stream to a peer.
-fn stream(hub: &Arc<Hub>, request: &Request<Incoming>, path: &str) -> Answer {
+fn stream(hub: &Arc<Hub>, request: &Request<Incoming>, path: &str) -> PeerResponse {
     if request.method() != Method::GET {
         return not_allowed(&Method::GET);
     }
@@ -235,7 +235,7 @@ fn check_identity(hub: &Hub, headers: &HeaderMap) -> Result<(), &'static str> {
     is_known.then_some(()).ok_or(identity::OTHER_DIRECTORY)
 }
 
-fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> Answer {
+fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
     let who = identity::text(headers, &FROM);
     if let Err(why) = check_identity(hub, headers) {
         log_rejection(headers, why);
@@ -308,7 +308,7 @@ fn log_rejection(headers: &HeaderMap, why: &str) {
 }
 
 /// Takes a single message.
-async fn pipeline(hub: &Arc<Hub>, request: Request<Incoming>) -> Answer {
+async fn pipeline(hub: &Arc<Hub>, request: Request<Incoming>) -> PeerResponse {
     if request.method() != Method::POST {
         return not_allowed(&Method::POST);
     }
@@ -369,7 +369,7 @@ fn check_posted(hub: &Hub, message: &Message) -> Result<(), String> {
 }
 
 /// A database.
-async fn snapshot(hub: &Arc<Hub>, request: Request<Incoming>) -> Answer {
+async fn snapshot(hub: &Arc<Hub>, request: Request<Incoming>) -> PeerResponse {
     if request.method() != Method::POST {
         return not_allowed(&Method::POST);
     }
@@ -385,7 +385,7 @@ async fn snapshot(hub: &Arc<Hub>, request: Request<Incoming>) -> Answer {
     answer
 }
 
-fn probing(hub: &Hub, guest: &Guest, headers: &HeaderMap) -> Answer {
+fn probing(hub: &Hub, guest: &Guest, headers: &HeaderMap) -> PeerResponse {
     let mut answer = Response::new(Reply::Full(probe::answer().into()));
     let has_earlier_peer =
         || hub.links().iter().any(|link| link.greets_without_proof.load(Ordering::Relaxed));
@@ -429,7 +429,7 @@ fn refuse_copy(hub: &Hub, from: u64, headers: &HeaderMap) -> Result<(), (StatusC
 
 // ---------------------------------------------------------------- other paths
 
-async fn forward_request(hub: &Hub, request: Request<Incoming>, other: mpsc::Sender<Other>) -> Answer {
+async fn forward_request(hub: &Hub, request: Request<Incoming>, other: mpsc::Sender<Other>) -> PeerResponse {
     let request = match read(hub, request, LONGEST_OTHER).await {
         Ok(request) => request,
         Err(error) => return refuse(StatusCode::BAD_REQUEST, &error),
@@ -479,18 +479,18 @@ async fn collect(body: Incoming, longest: usize, budget: &Budget, limit: Duratio
 
 // ---------------------------------------------------------------- answers
 
-fn status(code: StatusCode) -> Answer {
+fn status(code: StatusCode) -> PeerResponse {
     let mut answer = Response::new(Reply::Full(Full::default()));
     *answer.status_mut() = code;
     answer
 }
 
 /// An error as Go's servers send it.
-fn refuse(code: StatusCode, why: &str) -> Answer {
+fn refuse(code: StatusCode, why: &str) -> PeerResponse {
     page::error(code, why).map(whole)
 }
 
-fn not_allowed(allowed: &Method) -> Answer {
+fn not_allowed(allowed: &Method) -> PeerResponse {
     page::not_allowed(allowed).map(whole)
 }
 

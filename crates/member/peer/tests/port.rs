@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::Shutdown;
 
-use crate::common::raw::{Answer, ask, connect, head, headers, listen_to};
+use crate::common::raw::{RawResponse, ask, connect, head, headers, listen_to};
 use crate::common::{Member, pair, wait_until};
 use bytes::Bytes;
 use http::{HeaderValue, Response};
@@ -15,7 +15,7 @@ fn with(name: &str, value: &str) -> Vec<(&'static str, String)> {
     headers
 }
 
-fn get(member: &Member, path: &str, headers: &[(&str, String)]) -> Answer {
+fn get(member: &Member, path: &str, headers: &[(&str, String)]) -> RawResponse {
     ask(member, "GET", path, headers, b"")
 }
 

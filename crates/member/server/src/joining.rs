@@ -8,7 +8,7 @@ use std::net::{SocketAddr, UdpSocket};
 use apply::Member as Other;
 use duties::calls::PeerNetwork;
 use duties::membership::ids::cluster_id;
-use joining::{Applicant, Found, Probe};
+use joining::{Applicant, ClusterToJoin, Probe};
 use tls::Listener;
 
 use crate::bootstrap::first_start::founders;
@@ -68,11 +68,11 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
         match joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &PeerNetwork(&peers))
             .await
         {
-            Found::Bootstrap(names) => InitialCluster {
+            ClusterToJoin::Bootstrap(names) => InitialCluster {
                 state: ClusterState::New,
                 members: names.into_iter().zip(bootstrapping.iter().map(|url| vec![url.clone()])).collect(),
             },
-            Found::Joined { peer_urls, members } => InitialCluster {
+            ClusterToJoin::Joined { peer_urls, members } => InitialCluster {
                 state: ClusterState::Existing,
                 members: by_name(&config.name, &peer_urls, &members),
             },

@@ -30,7 +30,7 @@ type Confirmed = Result<(), Error>;
 /// A task of this thread that waits for a result.
 struct Task<T> {
     result: oneshot::Sender<T>,
-    is_patient: bool,
+    ignores_request_timeout: bool,
 }
 
 impl<T> Waiter<T> for Task<T> {
@@ -43,8 +43,8 @@ impl<T> Waiter<T> for Task<T> {
         self.result.is_closed()
     }
 
-    fn is_patient(&self) -> bool {
-        self.is_patient
+    fn ignores_request_timeout(&self) -> bool {
+        self.ignores_request_timeout
     }
 }
 
@@ -104,22 +104,22 @@ impl Shard {
         .await;
     }
 
-    /// Proposes an encoded request. The answer arrives once it is applied. If `is_patient`, the time limit of requests does
+    /// Proposes an encoded request. The answer arrives once it is applied. If `ignores_request_timeout`, the time limit of requests does
     /// not end the wait.
     pub(crate) fn propose(
         &self,
-        is_patient: bool,
+        ignores_request_timeout: bool,
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
     ) -> Result<oneshot::Receiver<Answer>, Error> {
         let (result, receiver) = oneshot::channel();
-        self.pipeline.propose(&*self.member, Task { result, is_patient }, encode)?;
+        self.pipeline.propose(&*self.member, Task { result, ignores_request_timeout }, encode)?;
         Ok(receiver)
     }
 
     /// Joins the next read round of this thread.
     pub(crate) fn read(&self) -> Result<oneshot::Receiver<Confirmed>, Error> {
         let (result, receiver) = oneshot::channel();
-        self.pipeline.read(&*self.member, Task { result, is_patient: false })?;
+        self.pipeline.read(&*self.member, Task { result, ignores_request_timeout: false })?;
         Ok(receiver)
     }
 

@@ -16,7 +16,7 @@ pub enum Policy {
 /// The request of a unary method.
 pub trait Question: Message {
     /// The answer's type.
-    type Answer: Message + Default;
+    type Response: Message + Default;
     /// The path of the method.
     const PATH: &'static str;
     /// Whether it may be repeated.
@@ -34,7 +34,7 @@ macro_rules! calls {
         }
 
         $($(impl Question for $question {
-            type Answer = $answer;
+            type Response = $answer;
             const PATH: &'static str = concat!("/", $service, "/", $method);
             const POLICY: Policy = Policy::$policy;
         })+)+

@@ -184,7 +184,7 @@ impl Client {
     ///
     /// # Errors
     /// The deadline has passed, or the cluster refuses the request.
-    pub async fn ask<Q: Question>(&self, question: Q, until: Option<Instant>) -> Result<Q::Answer, Error> {
+    pub async fn ask<Q: Question>(&self, question: Q, until: Option<Instant>) -> Result<Q::Response, Error> {
         Ok(self.ask_whole(question, until).await?.into_inner())
     }
 
@@ -196,7 +196,7 @@ impl Client {
         &self,
         question: Q,
         until: Option<Instant>,
-    ) -> Result<Response<Q::Answer>, Error> {
+    ) -> Result<Response<Q::Response>, Error> {
         let question = Bytes::from(question.encode_to_vec());
         let (metadata, answer, extensions) =
             self.ask_any(Q::PATH, Q::POLICY, question, until).await?.into_parts();

@@ -93,7 +93,7 @@ impl Client {
     }
 
     /// Sends a request to one endpoint after the other.
-    async fn ask<Q: Question + Clone>(&mut self, question: Q) -> Result<Q::Answer, Failure> {
+    async fn ask<Q: Question + Clone>(&mut self, question: Q) -> Result<Q::Response, Failure> {
         let mut last = Failure::Passing("no endpoint".to_owned());
         for _ in 0..self.settings.endpoints.len() {
             let client = self.connected().await?;

@@ -23,4 +23,4 @@ pub use dns::{Resolver, Service};
 pub use endpoints::{ClientEndpoint, client_endpoints};
 pub use service::{Error, join};
 pub use settings::Settings;
-pub use srv::{Advertised, Found, by_srv};
+pub use srv::{Advertised, SrvMembers, by_srv};

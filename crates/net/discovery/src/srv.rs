@@ -20,7 +20,7 @@ pub struct Advertised {
 
 /// The members from a domain's records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct SrvMembers {
     /// `name=url` for each record. This member has its own name. The others have numbers until they publish their names.
     pub members: Vec<String>,
     /// The error of each service without usable records, in etcd's words. Most domains have records for only one of the two
@@ -37,10 +37,10 @@ pub async fn by_srv(
     suffix: &str,
     name: &str,
     advertised: &[Advertised],
-) -> Found {
+) -> SrvMembers {
     let suffix = if suffix.is_empty() { String::new() } else { format!("-{suffix}") };
     let urls: Vec<String> = advertised.iter().map(|one| one.url.clone()).collect();
-    let mut found = Found::default();
+    let mut found = SrvMembers::default();
     for (scheme, base) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let service = format!("{base}{suffix}");
         let (members, error) = match cluster(resolver, scheme, &service, domain, name, advertised).await {

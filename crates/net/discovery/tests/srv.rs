@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use discovery::{Advertised, Found, Resolver, by_srv};
+use discovery::{Advertised, Resolver, SrvMembers, by_srv};
 use simple_dns::rdata::{RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, RCODE, ResourceRecord};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -75,7 +75,7 @@ fn advertised(scheme: &'static str, host: &str, port: u16) -> Vec<Advertised> {
 }
 
 /// The result for `example.com` in `zone`, for the member `m` at port 2 of this machine.
-async fn find(zone: Zone, suffix: &str, scheme: &'static str) -> Found {
+async fn find(zone: Zone, suffix: &str, scheme: &'static str) -> SrvMembers {
     by_srv(&serve(zone).await, "example.com", suffix, "m", &advertised(scheme, "127.0.0.1", 2)).await
 }
 
@@ -110,7 +110,7 @@ async fn records_with_and_without_tls_are_combined() {
     let found = find(zone, "", "https").await;
     let members =
         ["m=https://127.0.0.1:2", "0=https://127.0.0.1:4", "0=http://127.0.0.1:5", "1=http://127.0.0.1:6"];
-    assert_eq!(found, Found { members: members.map(str::to_owned).to_vec(), errors: Vec::new() });
+    assert_eq!(found, SrvMembers { members: members.map(str::to_owned).to_vec(), errors: Vec::new() });
 }
 
 #[tokio::test]
@@ -152,7 +152,7 @@ async fn a_record_that_names_no_host_is_refused() {
 async fn the_next_name_server_is_asked_after_a_failure() {
     // A server that does not answer, then one that refuses.
     let free: SocketAddr = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let Found { errors, .. } =
+    let SrvMembers { errors, .. } =
         by_srv(&Resolver::at(vec![free]), "example.com", "", "m", &advertised("http", "127.0.0.1", 2)).await;
     assert!(errors.iter().all(|words| words.contains("refused")), "{errors:?}");
     let resolver = serve(Zone::new()).await;

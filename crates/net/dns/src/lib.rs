@@ -295,10 +295,10 @@ async fn query<R: Record>(
         loop {
             let length = socket.recv(&mut buffer).await.map_err(unreached)?;
             match read(&buffer[..length], id, name) {
-                Answer::Whole(records) => return records,
-                Answer::Cut => break,
+                DnsReply::Whole(records) => return records,
+                DnsReply::Cut => break,
                 // A forged or malformed answer. The right one may follow.
-                Answer::None => {}
+                DnsReply::None => {}
             }
         }
     }
@@ -309,8 +309,8 @@ async fn query<R: Record>(
     let mut answer = vec![0; length.into()];
     stream.read_exact(&mut answer).await.map_err(unreached)?;
     match read(&answer, id, name) {
-        Answer::Whole(records) => records,
-        Answer::Cut | Answer::None => Err(Reason::Unreadable),
+        DnsReply::Whole(records) => records,
+        DnsReply::Cut | DnsReply::None => Err(Reason::Unreadable),
     }
 }
 
@@ -325,7 +325,7 @@ fn question(id: u16, name: &str, kind: TYPE, room: Option<u16>) -> Option<Vec<u8
 }
 
 /// A received packet.
-enum Answer<R> {
+enum DnsReply<R> {
     /// It is no answer to the query.
     None,
     /// It is truncated.
@@ -334,25 +334,25 @@ enum Answer<R> {
     Whole(Result<Vec<R>, Reason>),
 }
 
-fn read<R: Record>(bytes: &[u8], id: u16, name: &str) -> Answer<R> {
+fn read<R: Record>(bytes: &[u8], id: u16, name: &str) -> DnsReply<R> {
     let Ok(packet) = Packet::parse(bytes) else {
         // A truncated packet may end within a record.
         let has = |flags| header_buffer::has_flags(bytes, flags).unwrap_or_default();
         let is_ours = header_buffer::id(bytes).is_ok_and(|other| other == id) && has(PacketFlag::RESPONSE);
-        return if is_ours && has(PacketFlag::TRUNCATION) { Answer::Cut } else { Answer::None };
+        return if is_ours && has(PacketFlag::TRUNCATION) { DnsReply::Cut } else { DnsReply::None };
     };
     let queried = packet.questions.first().map(|question| question.qname.to_string());
     let is_ours = packet.id() == id
         && packet.has_flags(PacketFlag::RESPONSE)
         && queried.is_some_and(|queried| queried.eq_ignore_ascii_case(name));
     if !is_ours {
-        return Answer::None;
+        return DnsReply::None;
     }
     if packet.has_flags(PacketFlag::TRUNCATION) {
-        return Answer::Cut;
+        return DnsReply::Cut;
     }
     let records = packet.answers.iter().filter_map(|answer| R::read(&answer.rdata));
-    Answer::Whole(match packet.rcode() {
+    DnsReply::Whole(match packet.rcode() {
         RCODE::NameError => Err(Reason::Nothing),
         RCODE::NoError => match records.collect::<Vec<R>>() {
             none if none.is_empty() => Err(Reason::Nothing),
@@ -399,7 +399,7 @@ mod tests {
     fn malformed_packets_are_ignored() {
         let good = question(7, "_x._tcp.example", TYPE::SRV, Some(ROOM)).unwrap_or_default();
         for cut in 0..good.len() {
-            assert!(matches!(read::<Service>(&good[..cut], 7, "_x._tcp.example"), Answer::None));
+            assert!(matches!(read::<Service>(&good[..cut], 7, "_x._tcp.example"), DnsReply::None));
             for bit in 0..8 {
                 let mut bytes = good.clone();
                 bytes[cut] ^= 1 << bit;
@@ -407,7 +407,7 @@ mod tests {
             }
         }
         // The query itself is no answer.
-        assert!(matches!(read::<Service>(&good, 7, "_x._tcp.example"), Answer::None));
+        assert!(matches!(read::<Service>(&good, 7, "_x._tcp.example"), DnsReply::None));
     }
 
     /// A name server that knows EDNS, and one that does not. Neither speaks TCP.

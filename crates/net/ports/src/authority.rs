@@ -187,18 +187,18 @@ fn correct(flags: u8, payload: &mut [u8]) {
     let Some(end) = payload.len().checked_sub(padding) else { return };
     let Some(fields) = payload.get_mut(start..end) else { return };
     match (Fields { block: fields, at: 0 }).authority() {
-        Some(Found::Text { value, is_huffman }) => {
+        Some(AuthorityField::Text { value, is_huffman }) => {
             if let Some(other) = replacement(&fields[value.clone()], is_huffman) {
                 fields[value].copy_from_slice(&other);
             }
         }
         // Java's clients send an empty one, as one byte that changes no table. It is replaced by another such field, which must
         // come after those whose names begin with a colon.
-        Some(Found::Empty { at }) if flags & END_HEADERS != 0 => {
+        Some(AuthorityField::Empty { at }) if flags & END_HEADERS != 0 => {
             fields[at..].rotate_left(1);
             fields[at..].last_mut().into_iter().for_each(|last| *last = EMPTY_VIA);
         }
-        Some(Found::Empty { .. }) | None => {}
+        Some(AuthorityField::Empty { .. }) | None => {}
     }
 }
 
@@ -225,7 +225,7 @@ fn replacement(value: &[u8], is_huffman: bool) -> Option<Vec<u8>> {
 }
 
 /// The authority in the fields of a request.
-enum Found {
+enum AuthorityField {
     /// A text, perhaps in the Huffman code.
     Text { value: Range<usize>, is_huffman: bool },
     /// The empty one of HPACK's table.
@@ -240,7 +240,7 @@ struct Fields<'a> {
 
 impl Fields<'_> {
     /// Finds the authority, unless it is a reference to one that was sent before.
-    fn authority(&mut self) -> Option<Found> {
+    fn authority(&mut self) -> Option<AuthorityField> {
         loop {
             let at = self.at;
             let (bits, is_written_out) = match *self.block.get(self.at)? {
@@ -252,7 +252,7 @@ impl Fields<'_> {
             let index = self.number(bits)?;
             if !is_written_out {
                 if bits == 7 && index == INDEX {
-                    return Some(Found::Empty { at });
+                    return Some(AuthorityField::Empty { at });
                 }
                 continue;
             }
@@ -265,7 +265,7 @@ impl Fields<'_> {
             };
             let (value, is_huffman) = self.text()?;
             if is_authority {
-                return Some(Found::Text { value, is_huffman });
+                return Some(AuthorityField::Text { value, is_huffman });
             }
         }
     }

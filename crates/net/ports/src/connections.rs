@@ -30,7 +30,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 const REJECTED: &str = "rejected connection on client endpoint";
 
 /// Answers the requests of a port.
-pub trait Answer: Clone + Send + Sync + 'static {
+pub trait RequestHandler: Clone + Send + Sync + 'static {
     /// Answers a gRPC call. Boxed, since hyper and tokio would move the large future several times.
     fn call(&self, client: &Client, request: Request<Incoming>) -> BoxFuture<'static, Response<Body>>;
 
@@ -101,7 +101,7 @@ pub fn queues<A>(threads: usize) -> (Dealer<A>, Vec<Queue<A>>) {
     (Dealer(senders.into()), queues)
 }
 
-impl<A: Answer> Dealer<A> {
+impl<A: RequestHandler> Dealer<A> {
     /// Accepts the connections of a port until `stopping`.
     pub async fn accept(self, port: Port<A>, stopping: impl Future<Output = ()>) {
         let Port { listener, protocols, answer } = port;
@@ -143,7 +143,7 @@ impl Connections {
     }
 
     /// Serves the connections of a queue until it ends, and then until they have ended.
-    pub async fn serve<A: Answer>(self, mut queue: Queue<A>) {
+    pub async fn serve<A: RequestHandler>(self, mut queue: Queue<A>) {
         let (sender, mut secured) = unbounded_channel();
         loop {
             tokio::select! {
@@ -174,7 +174,7 @@ impl Connections {
     }
 
     /// Serves a connection in a task of its own.
-    fn connect<A: Answer>(&self, stream: Stream, protocols: Protocols, answer: A) {
+    fn connect<A: RequestHandler>(&self, stream: Stream, protocols: Protocols, answer: A) {
         let client = Arc::new(Client {
             remote: stream.remote(),
             is_secure: stream.is_secure(),
@@ -261,7 +261,7 @@ fn serve_to_the_end<E: std::fmt::Display>(
 }
 
 /// Answers a request. All requests of all ports pass here.
-fn respond<A: Answer>(
+fn respond<A: RequestHandler>(
     answer: &A,
     client: &Arc<Client>,
     protocols: Protocols,

@@ -69,19 +69,19 @@ pub(crate) fn hold(
     request: Option<Arc<OpenRequest>>,
 ) -> http::Response<Body> {
     match request {
-        Some(request) => response.map(|body| Body::new(Answer { body, request })),
+        Some(request) => response.map(|body| Body::new(ResponseBody { body, request })),
         None => response,
     }
 }
 
 /// The body of an answer, with its request.
-struct Answer<B> {
+struct ResponseBody<B> {
     body: B,
     #[expect(dead_code, reason = "it counts until it is dropped")]
     request: Arc<OpenRequest>,
 }
 
-impl<B: hyper::body::Body + Unpin> hyper::body::Body for Answer<B> {
+impl<B: hyper::body::Body + Unpin> hyper::body::Body for ResponseBody<B> {
     type Data = B::Data;
     type Error = B::Error;
 

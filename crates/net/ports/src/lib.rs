@@ -4,11 +4,11 @@
 //! for ever, and some limits end a connection with all its watches. etcd's clients and proxies meet these limits.
 //!
 //! **Idea.** Layers between the socket and hyper correct and limit what passes, and all limits are in one table
-//! ([`http_limits`]). A member and a proxy differ only in their [`Answer`].
+//! ([`http_limits`]). A member and a proxy differ only in their [`RequestHandler`].
 //!
 //! ```text
 //! Port -> Dealer: accepts, deals to threads in turn -> Queue -> Connections, one for each thread:
-//!   handshake -> layers -> hyper -> respond -> Answer::call or Answer::page
+//!   handshake -> layers -> hyper -> respond -> RequestHandler::call or RequestHandler::page
 //! ```
 //!
 //! All requests pass `respond` in `connections`; what concerns each of them, such as a log of accesses, belongs there, and what
@@ -52,7 +52,7 @@ mod streams;
 mod thread_times;
 mod traffic;
 
-pub use connections::{Answer, Client, Connections, Dealer, Port, Protocols, Queue, queues};
+pub use connections::{Client, Connections, Dealer, Port, Protocols, Queue, RequestHandler, queues};
 pub use head_timeout::OpenRequest;
 pub use http_limits::Http2;
 pub use listen::{bind, bind_to};

@@ -35,7 +35,7 @@ pub enum Input {
     /// A snapshot was delivered, or lost.
     SnapshotSent(NodeId, bool),
     /// A client's request.
-    Ask(Request, Answer),
+    Ask(Request, OutcomeSender),
 }
 
 pub enum Request {
@@ -59,7 +59,7 @@ pub enum Request {
     Status,
 }
 
-pub type Answer = oneshot::Sender<Outcome>;
+pub type OutcomeSender = oneshot::Sender<Outcome>;
 
 pub enum Outcome {
     Done,
@@ -77,10 +77,10 @@ pub struct Node {
     applied: (Index, Term),
     conf_state: ConfState,
     /// Clients that wait for a proposal to be applied.
-    proposed: BTreeMap<u64, Answer>,
+    proposed: BTreeMap<u64, OutcomeSender>,
     /// Clients that wait for a read index, and then, in `readable`, until it is applied.
-    asked: BTreeMap<u64, (Request, Answer)>,
-    readable: Vec<(Index, Request, Answer)>,
+    asked: BTreeMap<u64, (Request, OutcomeSender)>,
+    readable: Vec<(Index, Request, OutcomeSender)>,
     /// The last id of a proposal or a read. Ids begin at random, since those of an earlier process may still be under
     /// way.
     names: u64,
@@ -164,7 +164,7 @@ impl Node {
         }
     }
 
-    fn ask(&mut self, request: Request, answer: Answer) {
+    fn ask(&mut self, request: Request, answer: OutcomeSender) {
         self.names = self.names.wrapping_add(1);
         let id = self.names;
         let change = |kind, node, address: &str| {
@@ -306,7 +306,7 @@ impl Node {
         let (now, later) =
             std::mem::take(&mut self.readable).into_iter().partition(|read| read.0 <= self.applied.0);
         self.readable = later;
-        let now: Vec<(Index, Request, Answer)> = now;
+        let now: Vec<(Index, Request, OutcomeSender)> = now;
         for (_, request, answer) in now {
             let value = match request {
                 Request::Read { key } => self.machine.keys.get(&key).cloned(),
@@ -342,6 +342,6 @@ fn first_contents(founders: &BTreeMap<u64, String>) -> Contents {
 }
 
 /// Answers a client, which may have gone.
-fn tell(answer: Answer, outcome: Outcome) {
+fn tell(answer: OutcomeSender, outcome: Outcome) {
     let _ = answer.send(outcome);
 }

@@ -73,7 +73,7 @@ impl Store {
             }
             (state.index.clone(), self.shared.backend.view()?)
         };
-        let (mut found, mut next) = (Found::default(), None);
+        let (mut found, mut next) = (VersionPair::default(), None);
         let mut visited = 0;
         index.walk_changed(&query.range, query.from.min(query.to), |key, history| {
             visited += 1;
@@ -95,7 +95,7 @@ impl Store {
 
 /// The versions before and after, of which records may still have to be read.
 #[derive(Default)]
-struct Found {
+struct VersionPair {
     pairs: Vec<[Option<Side>; 2]>,
     stored: Vec<Stored>,
     chunks: Chunks,
@@ -108,7 +108,7 @@ enum Side {
     Stored,
 }
 
-impl Found {
+impl VersionPair {
     fn add(&mut self, key: &[u8], versions: [Option<&Version>; 2], keys_only: bool) {
         let pair = versions.map(|version| {
             let version = version?;

@@ -75,7 +75,7 @@ pub struct Selected {
 /// write copy the nodes on its path, which takes longer than so short a walk.
 pub(crate) const MAX_KEYS_UNDER_LOCK: usize = 64;
 
-enum Found {
+enum IndexMatches {
     Selection(Selection),
     /// The range was too long to walk under the lock.
     Snapshot(Index),
@@ -135,14 +135,14 @@ impl Shared {
         let state = self.state.read();
         let (current, at) = state.revisions(query.revision, overlay)?;
         let found = match Source::new(&state.index, current, at, overlay).select(query, MAX_KEYS_UNDER_LOCK) {
-            Some(selection) => Found::Selection(selection),
-            None => Found::Snapshot(state.index.clone()),
+            Some(selection) => IndexMatches::Selection(selection),
+            None => IndexMatches::Snapshot(state.index.clone()),
         };
         let rows = Rows { shared: Arc::clone(self), retired: state.retired.clone() };
         drop(state);
         let mut selection = match found {
-            Found::Selection(selection) => selection,
-            Found::Snapshot(index) => {
+            IndexMatches::Selection(selection) => selection,
+            IndexMatches::Snapshot(index) => {
                 let source = Source::new(&index, current, at, overlay);
                 source.select(query, usize::MAX).expect("a selection without a budget has an answer")
             }

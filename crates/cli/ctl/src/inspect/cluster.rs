@@ -129,7 +129,7 @@ impl Link {
     }
 
     /// Sends a request, with the whole `--command-timeout`.
-    pub(super) async fn ask<Q: Question>(&self, request: Q) -> Result<Q::Answer, Error> {
+    pub(super) async fn ask<Q: Question>(&self, request: Q) -> Result<Q::Response, Error> {
         self.client.ask(request, Some(Instant::now() + self.timeout)).await
     }
 
@@ -231,7 +231,7 @@ pub(super) struct Cluster {
     pub(super) settings: Settings,
     pub(super) timeout: Duration,
     /// Whether the user chose the timeout, so that slow members get all of it.
-    is_patient: bool,
+    has_explicit_timeout: bool,
     needs: Needs,
     link: RefCell<Link>,
     /// What every new connection must have.
@@ -289,7 +289,7 @@ impl Cluster {
             output,
             settings,
             timeout,
-            is_patient: call.flags.is_given("command-timeout"),
+            has_explicit_timeout: call.flags.is_given("command-timeout"),
             needs,
             link: RefCell::new(link),
             landmarks: RefCell::default(),
@@ -304,7 +304,7 @@ impl Cluster {
     }
 
     /// Sends a request that is safe to repeat. If the member fails, it is sent once more over a new connection.
-    pub(super) async fn ask<Q: Question + Clone>(&self, request: Q) -> Result<Q::Answer, Error> {
+    pub(super) async fn ask<Q: Question + Clone>(&self, request: Q) -> Result<Q::Response, Error> {
         let error = match self.link().ask(request.clone()).await {
             Ok(response) => return Ok(response),
             Err(error) => error,
@@ -530,7 +530,7 @@ impl Cluster {
         &self,
         requests: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
     ) -> Vec<Option<Result<T, E>>> {
-        let grace = |took| if self.is_patient { 2 * self.timeout } else { MEMBER_GRACE + 3 * took };
+        let grace = |took| if self.has_explicit_timeout { 2 * self.timeout } else { MEMBER_GRACE + 3 * took };
         gather(requests, Result::is_ok, grace).await
     }
 }

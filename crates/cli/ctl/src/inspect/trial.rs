@@ -187,7 +187,7 @@ impl Trial<'_> {
         &self,
         client: &Client,
         question: Q,
-    ) -> Result<Q::Answer, String> {
+    ) -> Result<Q::Response, String> {
         client.ask(question, Some(tokio::time::Instant::now() + self.call.timeout())).await.map_err(reason)
     }
 

@@ -216,7 +216,7 @@ impl Members {
     ///
     /// # Errors
     /// Those of [`Client::ask`].
-    pub(super) async fn ask<Q: Question>(&self, question: Q) -> Result<Q::Answer, Failure> {
+    pub(super) async fn ask<Q: Question>(&self, question: Q) -> Result<Q::Response, Failure> {
         Ok(connect(&self.settings).await?.ask(question, self.until()).await?)
     }
 
@@ -228,7 +228,7 @@ impl Members {
         &self,
         member: &Listed,
         question: Q,
-    ) -> Result<Q::Answer, Error> {
+    ) -> Result<Q::Response, Error> {
         let endpoint = self
             .endpoint(member)
             .ok_or_else(|| Error::Settings("the member has no client URL".to_owned()))?;
@@ -244,7 +244,7 @@ impl Members {
     ///
     /// # Errors
     /// It refuses for another reason, or for too long.
-    pub(super) async fn change<Q: Question + Clone>(&self, question: Q) -> Result<Q::Answer, Failure> {
+    pub(super) async fn change<Q: Question + Clone>(&self, question: Q) -> Result<Q::Response, Failure> {
         let until = Instant::now() + COMPARED_WITHIN;
         loop {
             let client = connect(&self.settings).await?;

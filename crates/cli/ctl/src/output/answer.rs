@@ -5,7 +5,7 @@ use api::etcdserverpb::*;
 use crate::client::watch::Notice;
 
 /// A response, with the parts of the request that the output needs.
-pub(crate) enum Answer<'a> {
+pub(crate) enum Printable<'a> {
     Get(&'a RangeResponse),
     Put(&'a PutResponse),
     Del(&'a DeleteRangeResponse),

@@ -9,17 +9,17 @@ use api::etcdserverpb::{
 use api::mvccpb::KeyValue;
 use go::quote;
 
-use super::answer::Answer;
+use super::answer::Printable;
 
 /// Formats a response; None if etcdctl does not support it.
-pub(super) fn show(answer: &Answer<'_>, hex: bool) -> Option<Vec<u8>> {
+pub(super) fn show(answer: &Printable<'_>, hex: bool) -> Option<Vec<u8>> {
     let mut page = Page { text: String::new(), hex };
     match answer {
-        Answer::Get(answer) => page.get(answer),
-        Answer::Put(answer) => page.put(answer),
-        Answer::Del(answer) => page.del(answer),
-        Answer::Txn(answer) => page.txn(answer),
-        Answer::Watch(notice) => {
+        Printable::Get(answer) => page.get(answer),
+        Printable::Put(answer) => page.put(answer),
+        Printable::Del(answer) => page.del(answer),
+        Printable::Txn(answer) => page.txn(answer),
+        Printable::Watch(notice) => {
             page.header(&Some(notice.header));
             for event in &notice.events {
                 page.line("Type", event.r#type().as_str_name());
@@ -29,29 +29,29 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool) -> Option<Vec<u8>> {
                 page.key("", &event.kv.clone().unwrap_or_default());
             }
         }
-        Answer::Grant(answer) => {
+        Printable::Grant(answer) => {
             page.header(&answer.header);
             page.lease(answer.id);
             page.line("TTL", answer.ttl);
         }
-        Answer::KeepAlive(answer) => {
+        Printable::KeepAlive(answer) => {
             page.header(&answer.header);
             page.lease(answer.id);
             page.line("TTL", answer.ttl);
         }
-        Answer::Revoke(_, answer) => page.header(&answer.header),
-        Answer::TimeToLive(answer, _) => {
+        Printable::Revoke(_, answer) => page.header(&answer.header),
+        Printable::TimeToLive(answer, _) => {
             page.header(&answer.header);
             page.lease(answer.id);
             page.line("TTL", answer.ttl);
             page.line("GrantedTTL", answer.granted_ttl);
             answer.keys.iter().for_each(|key| page.line("Key", quote(key)));
         }
-        Answer::Leases(answer) => {
+        Printable::Leases(answer) => {
             page.header(&answer.header);
             answer.leases.iter().for_each(|lease| page.lease(lease.id));
         }
-        Answer::MemberList(answer) => {
+        Printable::MemberList(answer) => {
             page.header(&answer.header);
             for member in &answer.members {
                 page.id("ID", member.id);
@@ -62,7 +62,7 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool) -> Option<Vec<u8>> {
                 page.end();
             }
         }
-        Answer::Health(all) => {
+        Printable::Health(all) => {
             for one in *all {
                 page.quoted("Endpoint", &one.endpoint);
                 page.line("Health", one.healthy);
@@ -71,7 +71,7 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool) -> Option<Vec<u8>> {
                 page.end();
             }
         }
-        Answer::Status(all) => {
+        Printable::Status(all) => {
             for (endpoint, status) in *all {
                 let downgrade = status.downgrade_info.clone().unwrap_or_default();
                 page.header(&status.header);
@@ -91,7 +91,7 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool) -> Option<Vec<u8>> {
                 page.end();
             }
         }
-        Answer::HashKv(all) => {
+        Printable::HashKv(all) => {
             for (endpoint, hash) in *all {
                 page.header(&hash.header);
                 page.quoted("Endpoint", endpoint);
@@ -100,7 +100,7 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool) -> Option<Vec<u8>> {
                 page.end();
             }
         }
-        Answer::Alarm(answer) => {
+        Printable::Alarm(answer) => {
             page.header(&answer.header);
             for alarm in &answer.alarms {
                 page.id("MemberID", alarm.member_id);
@@ -112,7 +112,7 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool) -> Option<Vec<u8>> {
                 page.end();
             }
         }
-        Answer::RoleGet(_, answer) => {
+        Printable::RoleGet(_, answer) => {
             page.header(&answer.header);
             for permission in &answer.perm {
                 // etcdctl prints two blanks here.
@@ -121,30 +121,30 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool) -> Option<Vec<u8>> {
                 page.line("RangeEnd", quote(&permission.range_end));
             }
         }
-        Answer::RoleList(answer) => {
+        Printable::RoleList(answer) => {
             page.header(&answer.header);
             let roles: String =
                 answer.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
             let _ = writeln!(page.text, "\"Roles\" :{roles}");
         }
-        Answer::RoleAdd(_, answer) => page.header(&answer.header),
-        Answer::RoleDelete(_, answer) => page.header(&answer.header),
-        Answer::RoleGrant(_, answer) => page.header(&answer.header),
-        Answer::RoleRevoke(_, _, _, answer) => page.header(&answer.header),
-        Answer::UserAdd(_, answer) => page.header(&answer.header),
-        Answer::UserPassword(answer) => page.header(&answer.header),
-        Answer::UserGrant(_, _, answer) => page.header(&answer.header),
-        Answer::UserRevoke(_, _, answer) => page.header(&answer.header),
-        Answer::UserDelete(_, answer) => page.header(&answer.header),
-        Answer::MemberAdd(_)
-        | Answer::MemberRemove(..)
-        | Answer::MemberUpdate(..)
-        | Answer::MemberPromote(..)
-        | Answer::MoveLeader(..)
-        | Answer::Downgrade(..)
-        | Answer::UserGet(..)
-        | Answer::UserList(_)
-        | Answer::AuthStatus(_) => return None,
+        Printable::RoleAdd(_, answer) => page.header(&answer.header),
+        Printable::RoleDelete(_, answer) => page.header(&answer.header),
+        Printable::RoleGrant(_, answer) => page.header(&answer.header),
+        Printable::RoleRevoke(_, _, _, answer) => page.header(&answer.header),
+        Printable::UserAdd(_, answer) => page.header(&answer.header),
+        Printable::UserPassword(answer) => page.header(&answer.header),
+        Printable::UserGrant(_, _, answer) => page.header(&answer.header),
+        Printable::UserRevoke(_, _, answer) => page.header(&answer.header),
+        Printable::UserDelete(_, answer) => page.header(&answer.header),
+        Printable::MemberAdd(_)
+        | Printable::MemberRemove(..)
+        | Printable::MemberUpdate(..)
+        | Printable::MemberPromote(..)
+        | Printable::MoveLeader(..)
+        | Printable::Downgrade(..)
+        | Printable::UserGet(..)
+        | Printable::UserList(_)
+        | Printable::AuthStatus(_) => return None,
     }
     Some(page.text.into_bytes())
 }

@@ -13,16 +13,16 @@ use go::json_string;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, ReflectMessage as _, Value};
 
-use super::answer::Answer;
+use super::answer::Printable;
 
 /// Formats a response, with a newline.
-pub(super) fn show(answer: &Answer<'_>, hex: bool) -> String {
+pub(super) fn show(answer: &Printable<'_>, hex: bool) -> String {
     let text = match answer {
-        Answer::Get(answer) => message("etcdserverpb.RangeResponse", *answer),
-        Answer::Put(answer) => message("etcdserverpb.PutResponse", *answer),
-        Answer::Del(answer) => message("etcdserverpb.DeleteRangeResponse", *answer),
-        Answer::Txn(answer) => txn(answer),
-        Answer::Watch(notice) => {
+        Printable::Get(answer) => message("etcdserverpb.RangeResponse", *answer),
+        Printable::Put(answer) => message("etcdserverpb.PutResponse", *answer),
+        Printable::Del(answer) => message("etcdserverpb.DeleteRangeResponse", *answer),
+        Printable::Txn(answer) => txn(answer),
+        Printable::Watch(notice) => {
             let events: Vec<String> =
                 notice.events.iter().map(|event| message("mvccpb.Event", event)).collect();
             let events =
@@ -36,15 +36,15 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool) -> String {
                 json_string(&notice.cancel_reason)
             )
         }
-        Answer::Grant(answer) => {
+        Printable::Grant(answer) => {
             let (id, ttl, error) = (answer.id, answer.ttl, json_string(&answer.error));
             with_header(&answer.header, &format!("\"ID\":{id},\"TTL\":{ttl},\"Error\":{error}"))
         }
-        Answer::Revoke(_, answer) => message("etcdserverpb.LeaseRevokeResponse", *answer),
-        Answer::KeepAlive(answer) => {
+        Printable::Revoke(_, answer) => message("etcdserverpb.LeaseRevokeResponse", *answer),
+        Printable::KeepAlive(answer) => {
             with_header(&answer.header, &format!("\"ID\":{},\"TTL\":{}", answer.id, answer.ttl))
         }
-        Answer::TimeToLive(answer, _) => {
+        Printable::TimeToLive(answer, _) => {
             let keys: Vec<String> =
                 answer.keys.iter().map(|key| format!("\"{}\"", STANDARD.encode(key))).collect();
             let keys = if keys.is_empty() { "null".to_owned() } else { format!("[{}]", keys.join(",")) };
@@ -52,17 +52,17 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool) -> String {
             let fields = format!("\"id\":{id},\"ttl\":{ttl},\"granted-ttl\":{granted},\"keys\":{keys}");
             with_header(&answer.header, &fields)
         }
-        Answer::Leases(answer) => {
+        Printable::Leases(answer) => {
             let leases: Vec<String> =
                 answer.leases.iter().map(|lease| format!("{{\"id\":{}}}", lease.id)).collect();
             with_header(&answer.header, &format!("\"leases\":[{}]", leases.join(",")))
         }
-        Answer::MemberAdd(answer) => members("etcdserverpb.MemberAddResponse", *answer, hex),
-        Answer::MemberRemove(_, answer) => members("etcdserverpb.MemberRemoveResponse", *answer, hex),
-        Answer::MemberUpdate(_, answer) => members("etcdserverpb.MemberUpdateResponse", *answer, hex),
-        Answer::MemberPromote(_, answer) => members("etcdserverpb.MemberPromoteResponse", *answer, hex),
-        Answer::MemberList(answer) => members("etcdserverpb.MemberListResponse", *answer, hex),
-        Answer::Health(all) => list(all.iter().map(|one| {
+        Printable::MemberAdd(answer) => members("etcdserverpb.MemberAddResponse", *answer, hex),
+        Printable::MemberRemove(_, answer) => members("etcdserverpb.MemberRemoveResponse", *answer, hex),
+        Printable::MemberUpdate(_, answer) => members("etcdserverpb.MemberUpdateResponse", *answer, hex),
+        Printable::MemberPromote(_, answer) => members("etcdserverpb.MemberPromoteResponse", *answer, hex),
+        Printable::MemberList(answer) => members("etcdserverpb.MemberListResponse", *answer, hex),
+        Printable::Health(all) => list(all.iter().map(|one| {
             let error = match one.error.as_str() {
                 "" => String::new(),
                 error => format!(",\"error\":{}", json_string(error)),
@@ -70,33 +70,33 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool) -> String {
             let (endpoint, took) = (json_string(&one.endpoint), json_string(&one.took));
             format!("{{\"endpoint\":{endpoint},\"health\":{},\"took\":{took}{error}}}", one.healthy)
         })),
-        Answer::Status(all) => list(all.iter().map(|(endpoint, status)| {
+        Printable::Status(all) => list(all.iter().map(|(endpoint, status)| {
             let status = message("etcdserverpb.StatusResponse", status);
             format!("{{\"Endpoint\":{},\"Status\":{status}}}", json_string(endpoint))
         })),
-        Answer::HashKv(all) => list(all.iter().map(|(endpoint, hash)| {
+        Printable::HashKv(all) => list(all.iter().map(|(endpoint, hash)| {
             let hash = message("etcdserverpb.HashKVResponse", hash);
             format!("{{\"Endpoint\":{},\"HashKV\":{hash}}}", json_string(endpoint))
         })),
-        Answer::MoveLeader(_, _, answer) => message("etcdserverpb.MoveLeaderResponse", *answer),
-        Answer::Downgrade(_, answer) => message("etcdserverpb.DowngradeResponse", *answer),
-        Answer::Alarm(answer) => message("etcdserverpb.AlarmResponse", *answer),
-        Answer::RoleAdd(_, answer) => message("etcdserverpb.AuthRoleAddResponse", *answer),
-        Answer::RoleGet(_, answer) => message("etcdserverpb.AuthRoleGetResponse", *answer),
-        Answer::RoleDelete(_, answer) => message("etcdserverpb.AuthRoleDeleteResponse", *answer),
-        Answer::RoleList(answer) => message("etcdserverpb.AuthRoleListResponse", *answer),
-        Answer::RoleGrant(_, answer) => message("etcdserverpb.AuthRoleGrantPermissionResponse", *answer),
-        Answer::RoleRevoke(_, _, _, answer) => {
+        Printable::MoveLeader(_, _, answer) => message("etcdserverpb.MoveLeaderResponse", *answer),
+        Printable::Downgrade(_, answer) => message("etcdserverpb.DowngradeResponse", *answer),
+        Printable::Alarm(answer) => message("etcdserverpb.AlarmResponse", *answer),
+        Printable::RoleAdd(_, answer) => message("etcdserverpb.AuthRoleAddResponse", *answer),
+        Printable::RoleGet(_, answer) => message("etcdserverpb.AuthRoleGetResponse", *answer),
+        Printable::RoleDelete(_, answer) => message("etcdserverpb.AuthRoleDeleteResponse", *answer),
+        Printable::RoleList(answer) => message("etcdserverpb.AuthRoleListResponse", *answer),
+        Printable::RoleGrant(_, answer) => message("etcdserverpb.AuthRoleGrantPermissionResponse", *answer),
+        Printable::RoleRevoke(_, _, _, answer) => {
             message("etcdserverpb.AuthRoleRevokePermissionResponse", *answer)
         }
-        Answer::UserAdd(_, answer) => message("etcdserverpb.AuthUserAddResponse", *answer),
-        Answer::UserGet(_, answer) => message("etcdserverpb.AuthUserGetResponse", *answer),
-        Answer::UserList(answer) => message("etcdserverpb.AuthUserListResponse", *answer),
-        Answer::UserPassword(answer) => message("etcdserverpb.AuthUserChangePasswordResponse", *answer),
-        Answer::UserGrant(_, _, answer) => message("etcdserverpb.AuthUserGrantRoleResponse", *answer),
-        Answer::UserRevoke(_, _, answer) => message("etcdserverpb.AuthUserRevokeRoleResponse", *answer),
-        Answer::UserDelete(_, answer) => message("etcdserverpb.AuthUserDeleteResponse", *answer),
-        Answer::AuthStatus(answer) => message("etcdserverpb.AuthStatusResponse", *answer),
+        Printable::UserAdd(_, answer) => message("etcdserverpb.AuthUserAddResponse", *answer),
+        Printable::UserGet(_, answer) => message("etcdserverpb.AuthUserGetResponse", *answer),
+        Printable::UserList(answer) => message("etcdserverpb.AuthUserListResponse", *answer),
+        Printable::UserPassword(answer) => message("etcdserverpb.AuthUserChangePasswordResponse", *answer),
+        Printable::UserGrant(_, _, answer) => message("etcdserverpb.AuthUserGrantRoleResponse", *answer),
+        Printable::UserRevoke(_, _, answer) => message("etcdserverpb.AuthUserRevokeRoleResponse", *answer),
+        Printable::UserDelete(_, answer) => message("etcdserverpb.AuthUserDeleteResponse", *answer),
+        Printable::AuthStatus(answer) => message("etcdserverpb.AuthStatusResponse", *answer),
     };
     text + "\n"
 }

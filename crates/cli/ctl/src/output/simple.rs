@@ -10,47 +10,47 @@ use api::etcdserverpb::{
 use api::key_range::prefix_end;
 use api::mvccpb::KeyValue;
 
-use super::answer::Answer;
+use super::answer::Printable;
 use super::table;
 
 /// Formats a response. Errors of endpoints go to standard error.
-pub(super) fn show(answer: &Answer<'_>, hex: bool, value_only: bool) -> Vec<u8> {
+pub(super) fn show(answer: &Printable<'_>, hex: bool, value_only: bool) -> Vec<u8> {
     let mut page = Page { bytes: Vec::new(), hex, value_only };
     match answer {
-        Answer::Get(answer) => page.get(answer),
-        Answer::Put(answer) => page.put(answer),
-        Answer::Del(answer) => page.del(answer),
-        Answer::Txn(answer) => page.txn(answer),
-        Answer::Watch(notice) => {
+        Printable::Get(answer) => page.get(answer),
+        Printable::Put(answer) => page.put(answer),
+        Printable::Del(answer) => page.del(answer),
+        Printable::Txn(answer) => page.txn(answer),
+        Printable::Watch(notice) => {
             for event in &notice.events {
                 page.line(event.r#type().as_str_name());
                 event.prev_kv.iter().for_each(|before| page.key(before));
                 page.key(&event.kv.clone().unwrap_or_default());
             }
         }
-        Answer::Grant(answer) => {
+        Printable::Grant(answer) => {
             page.line(&format!("lease {:016x} granted with TTL({}s)", answer.id, answer.ttl));
         }
-        Answer::Revoke(id, _) => page.line(&format!("lease {id:016x} revoked")),
-        Answer::KeepAlive(answer) => {
+        Printable::Revoke(id, _) => page.line(&format!("lease {id:016x} revoked")),
+        Printable::KeepAlive(answer) => {
             page.line(&format!("lease {:016x} keepalived with TTL({})", answer.id, answer.ttl));
         }
-        Answer::TimeToLive(answer, keys) => page.time_to_live(answer, *keys),
-        Answer::Leases(answer) => {
+        Printable::TimeToLive(answer, keys) => page.time_to_live(answer, *keys),
+        Printable::Leases(answer) => {
             page.line(&format!("found {} leases", answer.leases.len()));
             answer.leases.iter().for_each(|lease| page.line(&format!("{:016x}", lease.id)));
         }
-        Answer::MemberAdd(answer) => {
+        Printable::MemberAdd(answer) => {
             let member = answer.member.clone().unwrap_or_default();
             let learner = if member.is_learner { "as learner " } else { "" };
             let cluster = answer.header.as_ref().map_or(0, |header| header.cluster_id);
             page.line(&format!("Member {:16x} added {learner}to cluster {cluster:16x}", member.id));
         }
-        Answer::MemberRemove(id, answer) => page.member(*id, "removed from", &answer.header),
-        Answer::MemberUpdate(id, answer) => page.member(*id, "updated in", &answer.header),
-        Answer::MemberPromote(id, answer) => page.member(*id, "promoted in", &answer.header),
-        Answer::MemberList(answer) => page.rows(&table::members(answer)),
-        Answer::Health(all) => {
+        Printable::MemberRemove(id, answer) => page.member(*id, "removed from", &answer.header),
+        Printable::MemberUpdate(id, answer) => page.member(*id, "updated in", &answer.header),
+        Printable::MemberPromote(id, answer) => page.member(*id, "promoted in", &answer.header),
+        Printable::MemberList(answer) => page.rows(&table::members(answer)),
+        Printable::Health(all) => {
             for one in *all {
                 if one.error.is_empty() {
                     page.line(&format!(
@@ -62,21 +62,21 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool, value_only: bool) -> Vec<u8> 
                 }
             }
         }
-        Answer::Status(all) => page.rows(&table::status(all)),
-        Answer::HashKv(all) => page.rows(&table::hash_kv(all)),
-        Answer::MoveLeader(from, to, _) => {
+        Printable::Status(all) => page.rows(&table::status(all)),
+        Printable::HashKv(all) => page.rows(&table::hash_kv(all)),
+        Printable::MoveLeader(from, to, _) => {
             page.line(&format!("Leadership transferred from {from:x} to {to:x}"));
         }
-        Answer::Downgrade(what, answer) => {
+        Printable::Downgrade(what, answer) => {
             page.line(&format!("Downgrade {what} success, cluster version {}", answer.version));
         }
-        Answer::Alarm(answer) => answer.alarms.iter().for_each(|alarm| page.line(&self::alarm(alarm))),
-        Answer::RoleAdd(role, _) => page.line(&format!("Role {role} created")),
-        Answer::RoleGet(role, answer) => page.role(role, answer),
-        Answer::RoleDelete(role, _) => page.line(&format!("Role {role} deleted")),
-        Answer::RoleList(answer) => answer.roles.iter().for_each(|role| page.line(role)),
-        Answer::RoleGrant(role, _) => page.line(&format!("Role {role} updated")),
-        Answer::RoleRevoke(role, key, end, _) => {
+        Printable::Alarm(answer) => answer.alarms.iter().for_each(|alarm| page.line(&self::alarm(alarm))),
+        Printable::RoleAdd(role, _) => page.line(&format!("Role {role} created")),
+        Printable::RoleGet(role, answer) => page.role(role, answer),
+        Printable::RoleDelete(role, _) => page.line(&format!("Role {role} deleted")),
+        Printable::RoleList(answer) => answer.roles.iter().for_each(|role| page.line(role)),
+        Printable::RoleGrant(role, _) => page.line(&format!("Role {role} updated")),
+        Printable::RoleRevoke(role, key, end, _) => {
             page.text("Permission of ");
             match end {
                 [] => {
@@ -90,17 +90,19 @@ pub(super) fn show(answer: &Answer<'_>, hex: bool, value_only: bool) -> Vec<u8> 
             }
             page.line(&format!(" is revoked from role {role}"));
         }
-        Answer::UserAdd(user, _) => page.line(&format!("User {user} created")),
-        Answer::UserGet(user, answer) => {
+        Printable::UserAdd(user, _) => page.line(&format!("User {user} created")),
+        Printable::UserGet(user, answer) => {
             let roles: String = answer.roles.iter().map(|role| format!(" {role}")).collect();
             page.line(&format!("User: {user}\nRoles:{roles}"));
         }
-        Answer::UserList(answer) => answer.users.iter().for_each(|user| page.line(user)),
-        Answer::UserPassword(_) => page.line("Password updated"),
-        Answer::UserGrant(user, role, _) => page.line(&format!("Role {role} is granted to user {user}")),
-        Answer::UserRevoke(user, role, _) => page.line(&format!("Role {role} is revoked from user {user}")),
-        Answer::UserDelete(user, _) => page.line(&format!("User {user} deleted")),
-        Answer::AuthStatus(answer) => page.line(&format!(
+        Printable::UserList(answer) => answer.users.iter().for_each(|user| page.line(user)),
+        Printable::UserPassword(_) => page.line("Password updated"),
+        Printable::UserGrant(user, role, _) => page.line(&format!("Role {role} is granted to user {user}")),
+        Printable::UserRevoke(user, role, _) => {
+            page.line(&format!("Role {role} is revoked from user {user}"))
+        }
+        Printable::UserDelete(user, _) => page.line(&format!("User {user} deleted")),
+        Printable::AuthStatus(answer) => page.line(&format!(
             "Authentication Status: {}\nAuthRevision: {}",
             answer.enabled, answer.auth_revision
         )),

@@ -4,7 +4,7 @@
 use api::etcdserverpb::{HashKvResponse, MemberListResponse, StatusResponse};
 use api::human_size;
 
-use super::answer::{Answer, Health};
+use super::answer::{Health, Printable};
 use crate::terminal::columns;
 
 /// A table with borders: headings are centred, cells are right-aligned.
@@ -37,14 +37,14 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Formats a response; None if etcdctl does not support it.
-pub(super) fn show(answer: &Answer<'_>) -> Option<String> {
+pub(super) fn show(answer: &Printable<'_>) -> Option<String> {
     Some(match answer {
-        Answer::MemberList(answer) => {
+        Printable::MemberList(answer) => {
             table(&["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"], &members(answer))
         }
-        Answer::Health(all) => table(&["endpoint", "health", "took", "error"], &health(all)),
-        Answer::Status(all) => table(&STATUS, &status(all)),
-        Answer::HashKv(all) => table(&["endpoint", "hash", "hash revision"], &hash_kv(all)),
+        Printable::Health(all) => table(&["endpoint", "health", "took", "error"], &health(all)),
+        Printable::Status(all) => table(&STATUS, &status(all)),
+        Printable::HashKv(all) => table(&["endpoint", "hash", "hash revision"], &hash_kv(all)),
         _ => return None,
     })
 }

@@ -10,7 +10,8 @@ use tokio::time::sleep;
 use super::cluster::{Cluster, EPOCH, Process, State, open_snapshot, scratch};
 use super::{Bucket, CLUSTER, Damage, keys, plan, simulate};
 use crate::{
-    Archive, Catalog, Error, Found, Keys, Life, Manifest, Objects, Plan, Schedule, Surplus, Until, Wanted,
+    Archive, Catalog, Error, Keys, Life, Manifest, Objects, Plan, RestorePoint, Schedule, Surplus, Until,
+    Wanted,
 };
 
 /// A cluster whose member 0 has written backups for a while.
@@ -48,7 +49,7 @@ async fn wait(seconds: u64) {
     sleep(Duration::from_secs(seconds)).await;
 }
 
-async fn restore(archive: &Archive, wanted: Wanted) -> Result<(Found, State), Error> {
+async fn restore(archive: &Archive, wanted: Wanted) -> Result<(RestorePoint, State), Error> {
     let work = scratch();
     let file = work.path().join("saved");
     let found = crate::save(archive, wanted, work.path(), &file, &mut |_, _, _| {}).await?;

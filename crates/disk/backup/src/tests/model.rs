@@ -20,7 +20,9 @@ use super::cluster::{Cluster, Dice, EPOCH, Process, State, open_snapshot, scratc
 use super::{Bucket, Damage, keys, simulate};
 use crate::moment::RESOLUTION;
 use crate::planted::{Fault, PLANTED};
-use crate::{Archive, Catalog, Error, Found, Id, Keys, Plan, Retention, Schedule, Surplus, Until, Wanted};
+use crate::{
+    Archive, Catalog, Error, Id, Keys, Plan, RestorePoint, Retention, Schedule, Surplus, Until, Wanted,
+};
 
 type Checked = Result<(), String>;
 
@@ -261,7 +263,7 @@ impl World {
     }
 
     /// The cluster that had the state which was found.
-    fn whose(&self, found: &Found, matches: impl Fn(&State) -> bool) -> Result<Arc<Cluster>, String> {
+    fn whose(&self, found: &RestorePoint, matches: impl Fn(&State) -> bool) -> Result<Arc<Cluster>, String> {
         let had_it = |cluster: &Arc<Cluster>| {
             cluster
                 .state(found.moment.index)

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex};
 
 use super::{CLUSTER, Member, TIMEOUT};
 
-pub struct Answer {
+pub struct RawResponse {
     pub status: u16,
     pub head: String,
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl RawResponse {
     pub fn text(&self) -> &str {
         std::str::from_utf8(&self.body).unwrap()
     }
@@ -43,7 +43,13 @@ pub fn head(method: &str, path: &str, headers: &[(&str, String)], length: usize)
 }
 
 /// Sends a request, and reads the whole answer.
-pub fn ask(member: &Member, method: &str, path: &str, headers: &[(&str, String)], body: &[u8]) -> Answer {
+pub fn ask(
+    member: &Member,
+    method: &str,
+    path: &str,
+    headers: &[(&str, String)],
+    body: &[u8],
+) -> RawResponse {
     let mut stream = connect(member);
     let mut headers = headers.to_vec();
     headers.push(("Connection", "close".into()));
@@ -54,7 +60,7 @@ pub fn ask(member: &Member, method: &str, path: &str, headers: &[(&str, String)]
     let end = all.windows(4).position(|four| four == b"\r\n\r\n").expect("a head") + 4;
     let head = String::from_utf8(all[..end].to_vec()).unwrap().to_lowercase();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    Answer { status, head, body: all.split_off(end) }
+    RawResponse { status, head, body: all.split_off(end) }
 }
 
 /// Opens a stream from a member, and reads the head of the answer.

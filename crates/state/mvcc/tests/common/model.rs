@@ -22,7 +22,7 @@ pub(crate) enum Refusal {
     Future(i64),
 }
 
-pub(crate) struct Answer {
+pub(crate) struct ExpectedRange {
     pub(crate) kvs: Vec<KeyValue>,
     pub(crate) count: i64,
     pub(crate) more: bool,
@@ -82,7 +82,7 @@ impl Model {
         gone
     }
 
-    pub(crate) fn range(&self, query: &RangeQuery) -> Result<Answer, Refusal> {
+    pub(crate) fn range(&self, query: &RangeQuery) -> Result<ExpectedRange, Refusal> {
         let current = self.revision();
         if query.revision > current {
             return Err(Refusal::Future(current));
@@ -97,7 +97,7 @@ impl Model {
         }
         let count = kvs.len() as i64;
         if query.count_only {
-            return Ok(Answer { kvs: Vec::new(), count, more: false });
+            return Ok(ExpectedRange { kvs: Vec::new(), count, more: false });
         }
         let (target, order) = query.sort.unwrap_or((SortTarget::Key, SortOrder::None));
         kvs.retain(|kv| {
@@ -127,7 +127,7 @@ impl Model {
         if query.keys_only {
             kvs.iter_mut().for_each(|kv| kv.value.clear());
         }
-        Ok(Answer { kvs, count, more })
+        Ok(ExpectedRange { kvs, count, more })
     }
 
     /// The events of a range of revisions: revision, kind, and the message for watchers.

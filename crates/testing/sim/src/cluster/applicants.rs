@@ -10,7 +10,7 @@ use clock::Clock;
 use duties::repair::rejoin::RejoinError;
 use duties::{Signing, Transport};
 use http::{Request, Response};
-use joining::{Found, Grant};
+use joining::{ClusterToJoin, Grant};
 use peer::client::ClientError;
 
 use super::checks::LogMirror;
@@ -72,7 +72,7 @@ impl Transport for SearchHost {
 
 /// The result of a [`Search`].
 pub(crate) enum Outcome {
-    Cluster(Found),
+    Cluster(ClusterToJoin),
     Rejoined(Result<Option<Grant>, RejoinError>),
     /// The process has reported that it cannot be repaired, and exits.
     NotRepaired,

@@ -20,7 +20,7 @@ use apply::Member;
 use bytes::Bytes;
 use duties::calls::PeerNetwork;
 use http::Request;
-use joining::{Applicant, Found};
+use joining::{Applicant, ClusterToJoin};
 use raft::NodeId;
 
 use super::applicants::{CLUSTER, Joining, Outcome, RemovedDisk, Search, SearchHost, Wait};
@@ -175,7 +175,7 @@ impl World {
     }
 
     /// Starts a machine that has found its cluster as a member of it.
-    pub(crate) fn start_member(&mut self, machine: usize, found: Found) -> Checked {
+    pub(crate) fn start_member(&mut self, machine: usize, found: ClusterToJoin) -> Checked {
         let founder = |(at, name): (usize, String)| Member {
             id: at as u64 + 1,
             name,
@@ -183,10 +183,10 @@ impl World {
             ..Member::default()
         };
         let (id, founders) = match found {
-            Found::Bootstrap(names) => {
+            ClusterToJoin::Bootstrap(names) => {
                 (machine as u64 + 1, names.into_iter().enumerate().map(founder).collect())
             }
-            Found::Joined { peer_urls, members } => {
+            ClusterToJoin::Joined { peer_urls, members } => {
                 let own = members.iter().find(|member| member.peer_urls == peer_urls);
                 (own.map_or(0, |own| own.id), Vec::new())
             }

@@ -17,7 +17,7 @@ use apply::REPAIR_BLOCKED;
 use duties::repair::RepairFiles as _;
 use duties::repair::rejoin::{self, RejoinError};
 use duties::{DutySettings, membership};
-use joining::{Condition, Found, Grant};
+use joining::{ClusterToJoin, Condition, Grant};
 use raft::ConfState;
 
 use super::applicants::{Joining, Outcome, RepairCounts};
@@ -154,7 +154,7 @@ impl World {
                 let record = self.env.records[machine].clone();
                 self.remove_disk(machine);
                 self.env.records[machine] = record;
-                self.start_member(machine, Found::Joined { peer_urls: successor.peer_urls, members })
+                self.start_member(machine, ClusterToJoin::Joined { peer_urls: successor.peer_urls, members })
             }
             // With `--join` another machine may have replaced it. The operator then deletes its data.
             Err(RejoinError::Removed(_)) if self.env.plan.auto_promote => {

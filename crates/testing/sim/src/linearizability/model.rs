@@ -75,11 +75,11 @@ enum ConditionTarget {
 }
 
 #[derive(Clone, Debug)]
-enum Answer {
+enum ModelReply {
     Range(Vec<Seen>),
     Put(Option<Option<Seen>>),
     Delete(i64, Option<Vec<Seen>>),
-    Txn(bool, Vec<Answer>),
+    Txn(bool, Vec<ModelReply>),
 }
 
 /// A request of a part.
@@ -94,7 +94,7 @@ pub(super) struct Call {
     /// Calls without an answer that have the same number have the same effect.
     pub(super) equivalent: usize,
     op: Op,
-    answer: Option<Answer>,
+    answer: Option<ModelReply>,
 }
 
 /// Requests that must be searched together.
@@ -195,12 +195,12 @@ impl Part {
 }
 
 /// Runs one operation. Calls `emit` with every possible state after it, and with true if it wrote something.
-fn run(state: State, op: &Op, answer: Option<&Answer>, at: Revision, emit: &mut dyn FnMut(State, bool)) {
+fn run(state: State, op: &Op, answer: Option<&ModelReply>, at: Revision, emit: &mut dyn FnMut(State, bool)) {
     let (mut state, mut wrote) = (state, false);
     match (op, answer) {
         (Op::Txn { compare, success, failure }, answer) => {
             let (succeeded, answers) = match answer {
-                Some(Answer::Txn(succeeded, answers)) => (Some(*succeeded), Some(answers)),
+                Some(ModelReply::Txn(succeeded, answers)) => (Some(*succeeded), Some(answers)),
                 Some(_) => return,
                 None => (None, None),
             };
@@ -230,7 +230,7 @@ fn run(state: State, op: &Op, answer: Option<&Answer>, at: Revision, emit: &mut 
 fn run_all<'a>(
     state: State,
     ops: &[Op],
-    answer: &dyn Fn(usize) -> Option<&'a Answer>,
+    answer: &dyn Fn(usize) -> Option<&'a ModelReply>,
     from: usize,
     at: Revision,
     wrote: bool,
@@ -245,14 +245,20 @@ fn run_all<'a>(
 }
 
 /// Runs an operation that is no transaction. False if its answer is impossible.
-fn run_simple(state: &mut State, op: &Op, answer: Option<&Answer>, at: Revision, wrote: &mut bool) -> bool {
+fn run_simple(
+    state: &mut State,
+    op: &Op,
+    answer: Option<&ModelReply>,
+    at: Revision,
+    wrote: &mut bool,
+) -> bool {
     match (op, answer) {
         (Op::Range(_), None) => true,
-        (Op::Range(keys), Some(Answer::Range(seen))) => matches(state, keys, seen),
+        (Op::Range(keys), Some(ModelReply::Range(seen))) => matches(state, keys, seen),
         (Op::Put { key, value, lease }, answer) => {
             match answer {
-                None | Some(Answer::Put(None)) => {}
-                Some(Answer::Put(Some(previous))) => {
+                None | Some(ModelReply::Put(None)) => {}
+                Some(ModelReply::Put(Some(previous))) => {
                     if !matches(state, &[*key], previous.as_slice()) {
                         return false;
                     }
@@ -269,7 +275,7 @@ fn run_simple(state: &mut State, op: &Op, answer: Option<&Answer>, at: Revision,
             let there = keys.iter().filter(|&&key| state.cells[key as usize].is_some()).count();
             match answer {
                 None => {}
-                Some(Answer::Delete(deleted, previous)) => {
+                Some(ModelReply::Delete(deleted, previous)) => {
                     if *deleted != there as i64 {
                         return false;
                     }
@@ -424,12 +430,12 @@ pub(super) fn parts(history: &History) -> Vec<Part> {
 }
 
 /// True if the answer shows that the call changed something.
-fn wrote(answer: &Answer) -> bool {
+fn wrote(answer: &ModelReply) -> bool {
     match answer {
-        Answer::Range(_) => false,
-        Answer::Put(_) => true,
-        Answer::Delete(deleted, _) => *deleted > 0,
-        Answer::Txn(_, all) => all.iter().any(wrote),
+        ModelReply::Range(_) => false,
+        ModelReply::Put(_) => true,
+        ModelReply::Delete(deleted, _) => *deleted > 0,
+        ModelReply::Txn(_, all) => all.iter().any(wrote),
     }
 }
 
@@ -503,14 +509,16 @@ fn compared_values(op: &Op, values: &mut BTreeSet<u32>) {
     }
 }
 
-fn seen_values(answer: &Answer, values: &mut BTreeSet<u32>) {
+fn seen_values(answer: &ModelReply, values: &mut BTreeSet<u32>) {
     match answer {
-        Answer::Range(all) | Answer::Delete(_, Some(all)) => values.extend(all.iter().map(|seen| seen.value)),
-        Answer::Put(Some(Some(previous))) => {
+        ModelReply::Range(all) | ModelReply::Delete(_, Some(all)) => {
+            values.extend(all.iter().map(|seen| seen.value))
+        }
+        ModelReply::Put(Some(Some(previous))) => {
             values.insert(previous.value);
         }
-        Answer::Put(_) | Answer::Delete(..) => {}
-        Answer::Txn(_, all) => all.iter().for_each(|answer| seen_values(answer, values)),
+        ModelReply::Put(_) | ModelReply::Delete(..) => {}
+        ModelReply::Txn(_, all) => all.iter().for_each(|answer| seen_values(answer, values)),
     }
 }
 
@@ -538,13 +546,13 @@ fn renumber_op(op: &mut Op, numbers: &HashMap<u32, u32>) {
     }
 }
 
-fn renumber_answer(answer: &mut Answer, numbers: &HashMap<u32, u32>) {
+fn renumber_answer(answer: &mut ModelReply, numbers: &HashMap<u32, u32>) {
     let renumber = |seen: &mut Seen| seen.key = numbers.get(&seen.key).copied().unwrap_or(NO_KEY);
     match answer {
-        Answer::Range(all) | Answer::Delete(_, Some(all)) => all.iter_mut().for_each(renumber),
-        Answer::Put(Some(Some(previous))) => renumber(previous),
-        Answer::Put(_) | Answer::Delete(..) => {}
-        Answer::Txn(_, all) => all.iter_mut().for_each(|answer| renumber_answer(answer, numbers)),
+        ModelReply::Range(all) | ModelReply::Delete(_, Some(all)) => all.iter_mut().for_each(renumber),
+        ModelReply::Put(Some(Some(previous))) => renumber(previous),
+        ModelReply::Put(_) | ModelReply::Delete(..) => {}
+        ModelReply::Txn(_, all) => all.iter_mut().for_each(|answer| renumber_answer(answer, numbers)),
     }
 }
 
@@ -674,18 +682,18 @@ impl Compiler<'_> {
         }
     }
 
-    fn answer(&mut self, body: &Body) -> Answer {
+    fn answer(&mut self, body: &Body) -> ModelReply {
         match body {
-            Body::Range(all) => Answer::Range(all.iter().map(|kv| self.seen(kv)).collect()),
+            Body::Range(all) => ModelReply::Range(all.iter().map(|kv| self.seen(kv)).collect()),
             Body::Put { previous } => {
-                Answer::Put(previous.as_ref().map(|previous| previous.as_ref().map(|kv| self.seen(kv))))
+                ModelReply::Put(previous.as_ref().map(|previous| previous.as_ref().map(|kv| self.seen(kv))))
             }
             Body::Delete { deleted, previous } => {
                 let previous = previous.as_ref();
-                Answer::Delete(*deleted, previous.map(|all| all.iter().map(|kv| self.seen(kv)).collect()))
+                ModelReply::Delete(*deleted, previous.map(|all| all.iter().map(|kv| self.seen(kv)).collect()))
             }
             Body::Txn { succeeded, bodies } => {
-                Answer::Txn(*succeeded, bodies.iter().map(|body| self.answer(body)).collect())
+                ModelReply::Txn(*succeeded, bodies.iter().map(|body| self.answer(body)).collect())
             }
         }
     }

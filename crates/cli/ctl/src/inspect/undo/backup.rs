@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 
-use ::backup::{Archive, Found, Id, Keys, Objects, Until, Wanted};
+use ::backup::{Archive, Id, Keys, Objects, RestorePoint, Until, Wanted};
 use api::KeyRange;
 use api::cairnpb::Difference;
 use api::etcdserverpb::RangeRequest;
@@ -167,7 +167,7 @@ impl Source {
         self,
         wanted: Wanted,
         range: KeyRange,
-    ) -> Result<(Found, Vec<KeyValue>), Failure> {
+    ) -> Result<(RestorePoint, Vec<KeyValue>), Failure> {
         let (sender, result) = oneshot::channel();
         std::thread::Builder::new().stack_size(TXN_STACK_BYTES).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -180,7 +180,11 @@ impl Source {
     }
 
     /// The keys of `range` in the wanted state. What the operator may not expect about that state is printed.
-    async fn read(&self, wanted: Wanted, range: &KeyRange) -> Result<(Found, Vec<KeyValue>), Box<dyn Error>> {
+    async fn read(
+        &self,
+        wanted: Wanted,
+        range: &KeyRange,
+    ) -> Result<(RestorePoint, Vec<KeyValue>), Box<dyn Error>> {
         let (root, keys) = (Objects::open(&self.url, &tls::Client::default())?, Keys::read(&self.key_file)?);
         let archive =
             Archive::all(&root, &keys).await?.into_iter().find(|archive| archive.cluster == self.cluster);

@@ -177,7 +177,7 @@ fn is_too_large(error: &Error) -> bool {
 }
 
 /// Sends a write. None if it is too large for the members, or for the command's own `--max-request-bytes`.
-async fn send<Q: Question + Clone>(cluster: &Cluster, request: Q) -> Result<Option<Q::Answer>, Error> {
+async fn send<Q: Question + Clone>(cluster: &Cluster, request: Q) -> Result<Option<Q::Response>, Error> {
     if request.encoded_len() > cluster.settings.max_request_bytes {
         return Ok(None);
     }
