@@ -35,11 +35,13 @@ pub(crate) struct Frontier {
     tail: Arc<dyn DiskFile>,
     /// Where the durable part of the last segment ends.
     pub(crate) end: u64,
+    /// The bytes of the batches that were synced since the log was opened.
+    pub(crate) written: u64,
 }
 
 impl Frontier {
     pub(crate) fn new(segments: Vec<SegmentName>, tail: Arc<dyn DiskFile>, end: u64) -> Arc<Mutex<Frontier>> {
-        Arc::new(Mutex::new(Frontier { segments, tail, end }))
+        Arc::new(Mutex::new(Frontier { segments, tail, end, written: 0 }))
     }
 
     pub(crate) fn lock(shared: &Mutex<Frontier>) -> MutexGuard<'_, Frontier> {
@@ -110,6 +112,11 @@ pub(crate) struct View {
 impl LogReader {
     pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, frontier: Arc<Mutex<Frontier>>) -> LogReader {
         LogReader { disk, dir, frontier, map: Arc::default() }
+    }
+
+    /// The bytes by which the log has grown since it was opened.
+    pub fn written(&self) -> u64 {
+        Frontier::lock(&self.frontier).written
     }
 
     /// Returns the term of the entry `after` and the entries behind it up to `upto`: as many as fit into

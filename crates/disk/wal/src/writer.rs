@@ -294,7 +294,9 @@ impl Wal {
         self.offset += self.last_batch;
         self.encoder.buf.clear();
         self.encoder.buf.shrink_to(KEEP_BUFFER);
-        Frontier::lock(&self.frontier).end = self.offset;
+        let mut frontier = Frontier::lock(&self.frontier);
+        frontier.end = self.offset;
+        frontier.written += self.last_batch;
         Ok(())
     }
 

@@ -11,13 +11,16 @@
 //! | [`compaction`] | Compacts on schedule, removes compacted rows, and clears the alarm `NOSPACE` | [`CompactionHost`] |
 //! | [`snapshots`] | Sends and receives snapshots for lagging members | [`engine::Host`] |
 //! | [`corruption`] | Compares the data of all members, and raises the alarm `CORRUPT` | [`CorruptionHost`] |
+//! | [`scrub`] | Checks the checksums of this member's files | [`ScrubHost`] |
 //! | [`repair`] | Replaces a damaged member | [`RepairHost`] |
+//! | [`backups`] | Confirms the leadership for the writer of backups, and judges its drills | [`LocalMember`] |
 //! | [`calls`] | Encodes the HTTP requests that the duties of different members exchange | [`Transport`] |
 //!
-//! [`run`] starts them in order. Scheduled backups are in the crate `backup`, and the rules for admissions in `joining`.
+//! [`run`] starts them in order. The writer of backups is in the crate `backup`, and the rules for admissions in `joining`.
 //!
 //! A run of the simulator must be repeatable, so every `select!` here is `biased`.
 
+pub mod backups;
 pub mod calls;
 pub mod compaction;
 pub mod corruption;
@@ -27,6 +30,7 @@ mod local;
 pub mod membership;
 mod phases;
 pub mod repair;
+pub mod scrub;
 mod settings;
 pub mod snapshots;
 pub mod startup;
@@ -39,4 +43,5 @@ pub use local::{LocalMember, Measurement, ProposalError, sleep_until_aligned_tic
 pub use membership::MembershipHost;
 pub use phases::{Latch, Phases};
 pub use repair::RepairHost;
+pub use scrub::ScrubHost;
 pub use settings::{AutoCompaction, DutySettings, request_timeout};

@@ -88,6 +88,8 @@ pub enum Measurement<'a> {
     CompactionFinished(Duration),
     /// The member has cleared its alarm `NOSPACE`.
     NospaceCleared,
+    /// The scrub has checked all data, and found no damage.
+    ScrubFinished,
 }
 
 /// Sleeps until the clock shows a multiple of `interval`, so that periodic tasks wake an idle member together.

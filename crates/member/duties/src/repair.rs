@@ -37,7 +37,7 @@ use std::time::Duration;
 use api::etcdserverpb::AlarmType;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use backend::Backend;
-use joining::{ALARM_AFTER, Condition, Known, RepairError};
+use joining::{ALARM_AFTER, Condition, Known, MIN_VOTERS, RepairError};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -146,6 +146,24 @@ impl Repairs {
 /// True if this member has requested its repair, so that its removal is expected.
 pub fn is_requested(host: &impl RepairHost) -> bool {
     host.settings().auto_repair && host.repairs().record.lock().in_stage(Stage::Leaving).is_some()
+}
+
+/// What an operator can do about the damage of this member, in its present cluster.
+pub fn damage_advice(host: &impl RepairHost) -> &'static str {
+    let cluster = host.cluster();
+    let is_voter = !is_learner(&cluster, host.id());
+    match cluster.voters().len() {
+        1 if is_voter => {
+            "Do not stop it: stop the clients that write, run `etcdctl snapshot save`, and restore that snapshot, or a backup if it fails, on a sound disk."
+        }
+        voters if voters < MIN_VOTERS && is_voter => {
+            "While it still runs, remove it with `etcdctl member remove`; then add it again with an empty data directory."
+        }
+        _ if host.settings().auto_repair => {
+            "It asks for its repair. If that is blocked, its log has the reason; you can then replace it."
+        }
+        _ => "Replace it, or restart all members with --auto-repair, one at a time and this one last.",
+    }
 }
 
 pub(crate) fn condition(host: &impl RepairHost) -> Condition {

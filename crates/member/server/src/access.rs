@@ -2,4 +2,3 @@
 
 pub(crate) mod auth_log;
 pub(crate) mod passwords;
-pub(crate) mod watch_rights;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use api::raft_request::Command;
 use apply::Rejection;
 use auth::Caller;
+use backend::ScrubCursor;
 use bytes::Bytes;
 use clock::Clock;
 use duties::compaction::CompactionProgress;
@@ -14,7 +15,7 @@ use duties::leadership::{self, LeaderState};
 use duties::repair::Repairs;
 use duties::{
     CompactionHost, CorruptionHost, DutySettings, LocalMember, Measurement, MembershipHost, Phases,
-    ProposalError, RepairHost, Signing, Transport,
+    ProposalError, RepairHost, ScrubHost, Signing, Transport,
 };
 use engine::{Engine, Error};
 use http::{HeaderValue, Request, Response};
@@ -125,6 +126,7 @@ impl LocalMember for Member {
                 metrics.compaction_last.set(backup::unix_time());
             }
             Measurement::NospaceCleared => metrics.alarms_lowered.inc(),
+            Measurement::ScrubFinished => metrics.scrub_finished.set(backup::unix_time()),
         }
     }
 }
@@ -215,6 +217,12 @@ impl RepairHost for Member {
 
     fn has_etcd_peer(&self) -> bool {
         self.peers().any_is_etcd()
+    }
+}
+
+impl ScrubHost for Member {
+    fn scrub_store(&self, from: &ScrubCursor, bytes: usize) -> Result<Option<ScrubCursor>, backend::Error> {
+        self.backend().file().scrub(from, bytes)
     }
 }
 

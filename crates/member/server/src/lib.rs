@@ -15,9 +15,8 @@
 //! | connections to peers | `membership` |
 //! | snapshots for other members, and backups | `snapshots` |
 //! | the compactor, defragmentation and free space | `compaction` |
-//! | the background check of this member's files | `scrub` |
 //! | the files of a repair | `repair` |
-//! | password hashing, the log of user changes, watches that lose their permission | `access` |
+//! | password hashing, the log of user changes | `access` |
 //! | who did what to which keys | `access_log`, `authors` |
 //! | metrics | `metrics` |
 //! | when revisions were written, also before the start | `moments` |
@@ -61,7 +60,6 @@ mod moments;
 mod repair;
 mod requests;
 mod run;
-mod scrub;
 mod shard;
 mod slow;
 mod snapshots;
@@ -88,6 +86,7 @@ pub use duties::calls::versions::respond as answer_version;
 pub use duties::membership::ChangeError;
 pub use duties::membership::downgrade::DowngradeError;
 pub use duties::membership::ids::{cluster_id, member_id};
+pub use duties::repair::damage_advice;
 pub use engine::{Error, MAX_SHARDS, RaftStatus};
 pub use member::{Member, REQUEST_OVERHEAD};
 pub use membership::voting::voting_obstacle;
@@ -97,7 +96,7 @@ pub use metrics::scrape::scrape;
 pub use metrics::{ETCD_VERSION, Metrics};
 pub use moments::revision_at;
 pub use peer::Secret;
-pub use repair::{begin_repair, damage_advice, is_repairing, rejoin, repair_advice};
+pub use repair::{begin_repair, is_repairing, rejoin, repair_advice};
 pub use run::{Server, Serving, ThreadFailure};
 pub use service::AuthToken;
 pub use service::operations::{KeyOperation, OperationKind};

@@ -10,7 +10,7 @@ use duties::DutySettings;
 use duties::repair::RepairFiles;
 use duties::repair::record::{self, LastRepair, Obstacle, RepairRecord, Stage};
 use duties::repair::rejoin::{self, RejoinError};
-use joining::{Condition, MIN_VOTERS};
+use joining::Condition;
 use parking_lot::Mutex;
 use tls::Listener;
 
@@ -139,22 +139,6 @@ pub(crate) fn check_forced_start(config: &Config, is_empty: bool) -> Result<(), 
             set_aside::how_to_undo(config, &last.file_time())
         )),
         _ => Ok(()),
-    }
-}
-
-/// What an operator can do about the damage of this member, in its present cluster.
-pub fn damage_advice(member: &Member) -> &'static str {
-    match member.cluster().voters().len() {
-        1 if !member.is_learner() => {
-            "Do not stop it: stop the clients that write, run `etcdctl snapshot save`, and restore that snapshot, or a backup if it fails, on a sound disk."
-        }
-        voters if voters < MIN_VOTERS && !member.is_learner() => {
-            "While it still runs, remove it with `etcdctl member remove`; then add it again with an empty data directory."
-        }
-        _ if member.config().auto_repair => {
-            "It asks for its repair. If that is blocked, its log has the reason; you can then replace it."
-        }
-        _ => "Replace it, or restart all members with --auto-repair, one at a time and this one last.",
     }
 }
 

@@ -1,16 +1,19 @@
 //! Starts the threads of a member, and stops them in an order in which no request is lost.
 
 use std::any::Any;
+use std::convert::Infallible;
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use backend::Closing;
+use duties::scrub::Scrubber;
 use duties::{DutyFailure, Hooks};
 use engine::{Engine, Error, LogWriter, RequestId, Settings};
 use tokio::sync::mpsc;
@@ -28,7 +31,6 @@ use crate::membership::outdated;
 use crate::membership::peer_events;
 use crate::membership::shared_secret;
 use crate::moments;
-use crate::scrub;
 use crate::shard::Shard;
 use crate::snapshots::scheduled;
 
@@ -61,7 +63,7 @@ pub struct Server {
     flusher: Option<JoinHandle<()>>,
     compactor: Option<JoinHandle<()>>,
     /// The thread ends when the sender is dropped.
-    scrub: Option<(std::sync::mpsc::Sender<std::convert::Infallible>, JoinHandle<()>)>,
+    scrub: Option<(std::sync::mpsc::Sender<Infallible>, JoinHandle<()>)>,
     backup: Option<JoinHandle<()>>,
     shards: Vec<JoinHandle<()>>,
     stop_flushing: Arc<AtomicBool>,
@@ -140,7 +142,7 @@ impl Server {
         }
         if !member.config().scrub_interval.is_zero() {
             let (on, reader, (stop, stopped)) = (shared(), wal.reader(), std::sync::mpsc::channel());
-            server.scrub = Some((stop, server.spawn("scrub", move || scrub::run(&on, &reader, &stopped))));
+            server.scrub = Some((stop, server.spawn("scrub", move || scrub(&on, reader, &stopped))));
         }
         let (on, reader) = (shared(), wal.reader());
         server.log_reader = Some(server.spawn("log-reader", move || read_log(&on, &reader)));
@@ -288,6 +290,17 @@ fn read_log(member: &Member, reader: &LogReader) -> Result<(), WalError> {
     Ok(())
 }
 
+/// Scrubs until the sender of `stop` is dropped.
+fn scrub(member: &Member, log: LogReader, stop: &Receiver<Infallible>) -> Result<(), Infallible> {
+    crate::give_way();
+    let mut wait = member.config().scrub_interval;
+    let mut scrubber = Scrubber::new(log, wait);
+    while stop.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
+        wait = scrubber.step(member);
+    }
+    Ok(())
+}
+
 fn join(thread: Option<JoinHandle<()>>) {
     if let Some(thread) = thread {
         // Its failure was reported already.
@@ -321,7 +334,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
         tokio::join!(
             free_space::monitor(member),
             moments::monitor(member),
-            scheduled::confirm_leadership(member),
+            member.scheduled_backups.confirmations.serve(&**member),
             shared_secret::demand_once_shared(member)
         );
     };

@@ -11,10 +11,10 @@ use engine::{Answer, Error, Mail, RequestId, Waiter};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use raft::Proposal;
+use service::watches::WatchRights;
 use tokio::sync::oneshot;
 use watch::{Frame, Hub, StreamId};
 
-use crate::access::watch_rights::WatchRights;
 use crate::member::{Member, REQUEST_OVERHEAD};
 
 thread_local! {
@@ -153,7 +153,7 @@ impl Shard {
     fn end_revoked_watches(&self) {
         let (auth, mut rights) = (self.member.auth(), self.watch_rights.borrow_mut());
         if rights.has_more() {
-            self.hub(|hub| rights.go_on(auth, hub, self.member.store().current_revision()));
+            self.hub(|hub| rights.continue_round(auth, hub, self.member.store().current_revision()));
         }
     }
 

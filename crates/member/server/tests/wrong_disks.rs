@@ -189,7 +189,7 @@ fn a_missing_truncated_or_replaced_file_is_damage_for_the_scrub() {
         accident(&running.setup.data_dir.join(name));
         wait_until(&format!("{name} is found {what}"), || member.damage().is_some());
         assert!(
-            server::damage_advice(member).contains("snapshot save"),
+            server::damage_advice(&**member).contains("snapshot save"),
             "a single member cannot be repaired"
         );
         running.stop_failed();

@@ -1,4 +1,6 @@
-//! The permission to create a watcher.
+//! The permission to create a watcher, and to keep it.
+
+mod rights;
 
 use std::task::{Context, Poll};
 
@@ -6,6 +8,7 @@ use api::etcdserverpb::WatchCreateRequest;
 use auth::{Identity, Readable};
 use watch::{Frame, Hub, StreamId, WatchRequest};
 
+pub use self::rights::WatchRights;
 use crate::Error;
 
 /// A watch stream in the hub of the calling thread.

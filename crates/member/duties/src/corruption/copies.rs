@@ -27,11 +27,21 @@ pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
         return true;
     }
     let is_new = !cluster.members.get(&to).is_some_and(apply::Member::has_started);
-    let is_refused = is_leader_disputed(host) || is_new && is_in_doubt(host).await;
-    if is_refused {
+    let check = async {
+        if !(is_leader_disputed(host) || is_new && is_in_doubt(host).await) {
+            return true;
+        }
         host.sleep(4 * RETRY).await;
-    }
-    !is_refused
+        let error =
+            "members have different data, and the leader's may be the damaged ones; see `cairn status`";
+        tracing::error!("to" = format!("{to:x}"), error, "failed to take a snapshot");
+        false
+    };
+    clock::race(check, async {
+        host.phases().stopping.wait().await;
+        false
+    })
+    .await
 }
 
 /// True if a voter has other data than this member, and no majority agrees with this one. The next check of the sums then

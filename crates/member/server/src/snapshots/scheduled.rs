@@ -14,10 +14,10 @@ use backup::{
     Archive, Beginning, Control, Error, Full, Moment, Moments, Origin, Route, Source, Taken, time_text,
     unix_time,
 };
-use parking_lot::Mutex;
+use duties::backups::{self, Confirmations};
 use raft::{Entry, Index, Term};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use wal::LogReader;
 
@@ -43,9 +43,7 @@ const SPARE: u64 = 256 << 20;
 #[derive(Default)]
 pub struct ScheduledBackups {
     pub(crate) control: Control,
-    /// The writer's request for a linearizable read, which only a thread that serves clients can make.
-    confirmation: Mutex<Option<oneshot::Sender<bool>>>,
-    wants_confirmation: Notify,
+    pub(crate) confirmations: Confirmations,
 }
 
 impl ScheduledBackups {
@@ -123,18 +121,6 @@ pub(crate) fn finish(member: &Member) {
     member.scheduled_backups.control.finish();
 }
 
-/// Makes the linearizable reads by which the writer confirms its leadership.
-pub(crate) async fn confirm_leadership(member: &Member) {
-    let shared = &member.scheduled_backups;
-    loop {
-        shared.wants_confirmation.notified().await;
-        let reply = shared.confirmation.lock().take();
-        if let Some(reply) = reply {
-            let _ = reply.send(member.linearize().await.is_ok());
-        }
-    }
-}
-
 /// What a member knows about the backups of its cluster, with a description.
 #[derive(Debug)]
 pub enum BackupHealth {
@@ -193,16 +179,7 @@ fn drill(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) ->
     std::fs::create_dir_all(&dir).map_err(|error| Error::Local(format!("{}: {error}", dir.display())))?;
     let restored = runtime.block_on(backup::rehearse(archive, route, &dir));
     let _ = std::fs::remove_dir_all(&dir);
-    let restored = restored?;
-    // After a later compaction the hashes cannot be compared.
-    match member.store().hash_kv(restored.revision) {
-        Ok(own) if own.compact_revision == restored.compact_revision && own.hash != restored.hash => {
-            let why =
-                format!("at revision {} it leads to other keys than this member has", restored.revision);
-            Err(Error::Damaged { name: route.full.name.clone(), why })
-        }
-        _ => Ok(()),
-    }
+    backups::check_drill(member.store(), route, &restored?)
 }
 
 struct ThisMember {
@@ -217,8 +194,7 @@ impl Source for ThisMember {
     }
 
     fn peers(&self) -> Vec<u64> {
-        let is_connected = |id: &u64| *id != self.id() && self.member.active_since(*id).is_some();
-        self.member.cluster().members.keys().copied().filter(is_connected).collect()
+        backups::connected_peers(&*self.member)
     }
 
     fn beginning(&self) -> Beginning {
@@ -226,17 +202,11 @@ impl Source for ThisMember {
     }
 
     fn leading_term(&self) -> Option<u64> {
-        // The clocks of leases start when the first entry of its term is applied.
-        let raft = self.member.raft();
-        (raft.is_leader() && self.member.lessor().lock().is_primary()).then(|| raft.term())
+        backups::leading_term(self.member.engine())
     }
 
     async fn confirm(&self, term: u64) -> bool {
-        let (shared, (reply, confirmed)) = (&self.member.scheduled_backups, oneshot::channel());
-        *shared.confirmation.lock() = Some(reply);
-        shared.wants_confirmation.notify_one();
-        matches!(timeout(Duration::from_secs(30), confirmed).await, Ok(Ok(true)))
-            && self.leading_term() == Some(term)
+        self.member.scheduled_backups.confirmations.confirm(self.member.engine(), &*self.member, term).await
     }
 
     fn time(&self) -> i64 {
@@ -260,7 +230,7 @@ impl Source for ThisMember {
     }
 
     fn logged(&self) -> u64 {
-        u64::try_from(self.member.metrics().wal_bytes.get()).unwrap_or(0)
+        self.reader.written()
     }
 
     async fn read_log(

@@ -44,8 +44,7 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
     }
     let taker = Arc::clone(member);
     let take = move || {
-        if let Err(error) = check_source(&taker, to) {
-            tracing::error!("to" = format!("{:x}", to.0), error, "failed to take a snapshot");
+        if wait(may_send_snapshot(&*taker, to.0)) != Some(true) {
             taker.snapshots.fail(&*taker, to);
             return taker.drive();
         }
@@ -63,19 +62,6 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
     if !spawn("snapshot", take) {
         member.snapshots.fail(&**member, to);
     }
-}
-
-/// Fails if this member's data are in dispute.
-fn check_source(member: &Member, to: NodeId) -> Result<(), &'static str> {
-    let checked = wait(async {
-        tokio::select! {
-            may_send = may_send_snapshot(member, to.0) => may_send.then_some(()).ok_or(
-                "members have different data, and the leader's may be the damaged ones; see `cairn status`"
-            ),
-            () = member.stopping() => Err("the member is stopping"),
-        }
-    });
-    checked.ok_or("cannot start a runtime to compare the data")?
 }
 
 /// Sends Raft's message with its database. Does not block.

@@ -144,6 +144,11 @@ impl<H: LockHost> LockWaiter<H> {
             };
             let now = txn::revision(seen.header.as_ref());
             self.wait_for_delete([before.key, self.key.clone()], now).await?;
+            // Planted: lock-after-any-release.
+            if planted::is("lock-after-any-release") {
+                self.leave();
+                return Ok(seen.header);
+            }
         }
     }
 

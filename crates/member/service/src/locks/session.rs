@@ -117,8 +117,10 @@ impl<H: LockHost> Session<H> {
     /// Deletes `key` if it is unchanged since `revision`. The member does so with its own permissions, since the client may have lost
     /// its permissions.
     pub(super) async fn release(&self, key: &Bytes, revision: i64) -> Result<(), engine::Error> {
+        // Planted: canceled-call-unlocks.
+        let unchanged = (!planted::is("canceled-call-unlocks")).then(|| txn::modified_at(key, revision));
         let request = TxnRequest {
-            compare: vec![txn::modified_at(key, revision)],
+            compare: unchanged.into_iter().collect(),
             success: vec![txn::delete(key)],
             failure: Vec::new(),
         };

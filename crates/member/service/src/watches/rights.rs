@@ -1,8 +1,8 @@
 //! Ends open watches whose users may no longer read their keys.
 //!
-//! Each runtime thread knows the users of its watch streams. After a change of users and roles it looks at all streams once,
-//! some at a time, so that other clients are served in between. A stream sends nothing before it was looked at, so that no
-//! event follows the loss of a permission. Watchers are gone through only if their user may read other keys than before.
+//! Each runtime thread knows the users of its watch streams. After a change of users and roles it checks all streams once,
+//! some at a time, so that other clients are served in between. A stream sends nothing before it was checked, so that no
+//! event follows the loss of a permission. Watchers are checked only if their user may read other keys than before.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -15,18 +15,18 @@ use watch::{Hub, StreamId};
 /// The reason in the last response of such a watch, as Go prints a status.
 const REVOKED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// The streams and watchers that are looked at in one step, which takes less than a millisecond.
+/// The streams and watchers that are checked in one step, which takes less than a millisecond.
 const STEP: usize = 1_000;
 
 /// Those of a stream that has something to send. If it has more, it waits for its turn.
 const STEP_BEFORE_SENDING: usize = 100;
 
 /// The users of one thread's watch streams.
-pub(crate) struct WatchRights {
+pub struct WatchRights {
     reason: Arc<str>,
     /// [`Auth::changes`] when the last round through all streams began.
     seen: u64,
-    /// The number of streams that the round has still to look at. They follow `last`, in a circle.
+    /// The number of streams that the round has not checked yet. They follow `last`, in a circle.
     left: usize,
     last: Option<StreamId>,
     users: BTreeMap<Identity, User>,
@@ -59,21 +59,21 @@ impl Default for WatchRights {
 }
 
 impl WatchRights {
-    /// Begins another round if users or roles have changed. It is done by [`WatchRights::go_on`].
-    pub(crate) fn begin_round(&mut self, auth: &Auth) {
+    /// Begins another round if users or roles have changed. It is done by [`WatchRights::continue_round`].
+    pub fn begin_round(&mut self, auth: &Auth) {
         let changes = auth.changes();
         if self.seen != changes {
             (self.seen, self.left) = (changes, self.streams.len());
         }
     }
 
-    /// Whether streams are left to look at.
-    pub(crate) fn has_more(&self) -> bool {
+    /// Whether streams are left to check.
+    pub fn has_more(&self) -> bool {
         self.left > 0
     }
 
-    /// Looks at some more streams, and cancels watchers that are no longer permitted.
-    pub(crate) fn go_on(&mut self, auth: &Auth, hub: &mut Hub, revision: i64) {
+    /// Checks some more streams, and cancels watchers that are no longer permitted.
+    pub fn continue_round(&mut self, auth: &Auth, hub: &mut Hub, revision: i64) {
         let mut budget = STEP;
         while self.left > 0 && budget > 0 {
             let behind_last = (self.last.map_or(Unbounded, Excluded), Unbounded);
@@ -91,7 +91,7 @@ impl WatchRights {
 
     /// Whether a stream may send what it has: all of its watchers are permitted. If that is not known yet, `waker` is woken
     /// once it is.
-    pub(crate) fn may_send(
+    pub fn may_send(
         &mut self,
         auth: &Auth,
         hub: &mut Hub,
@@ -99,7 +99,9 @@ impl WatchRights {
         revision: i64,
         waker: &Waker,
     ) -> bool {
-        let may_send = self.check(auth, hub, stream, &mut { STEP_BEFORE_SENDING }, revision);
+        // Planted: revoked-watch-continues.
+        let may_send = planted::is("revoked-watch-continues")
+            || self.check(auth, hub, stream, &mut { STEP_BEFORE_SENDING }, revision);
         if !may_send && let Some(open) = self.streams.get_mut(&stream) {
             open.waker = Some(waker.clone());
         }
@@ -107,11 +109,11 @@ impl WatchRights {
     }
 
     /// Whether [`WatchRights::may_send`] would be true for all streams.
-    pub(crate) fn is_settled(&self, auth: &Auth) -> bool {
+    pub fn is_settled(&self, auth: &Auth) -> bool {
         self.left == 0 && self.seen == auth.changes()
     }
 
-    /// Goes on with the check of a stream's watchers. True once it is through.
+    /// Continues the check of a stream's watchers. True once it is complete.
     fn check(
         &mut self,
         auth: &Auth,
@@ -140,7 +142,7 @@ impl WatchRights {
     }
 
     /// From now on, a stream has the watchers of this user. Returns what the user may read.
-    pub(crate) fn set_user(&mut self, auth: &Auth, stream: StreamId, identity: Identity) -> Readable {
+    pub fn set_user(&mut self, auth: &Auth, stream: StreamId, identity: Identity) -> Readable {
         if self.streams.get(&stream).is_none_or(|open| open.user != identity) {
             let had_other = self.remove(stream);
             let new = || User::new(auth, &identity);
@@ -152,7 +154,7 @@ impl WatchRights {
             self.streams.insert(stream, open);
             self.left = match had_other {
                 true => self.streams.len(),
-                // It may come before others that the round has still to look at.
+                // It may come before others that the round has not checked yet.
                 false => self.left + usize::from(self.left > 0),
             };
         }
@@ -160,7 +162,7 @@ impl WatchRights {
     }
 
     /// Forgets a stream. False if it is unknown.
-    pub(crate) fn remove(&mut self, stream: StreamId) -> bool {
+    pub fn remove(&mut self, stream: StreamId) -> bool {
         let Some(Open { user: identity, .. }) = self.streams.remove(&stream) else { return false };
         if let Some(user) = self.users.get_mut(&identity) {
             user.streams -= 1;
@@ -244,7 +246,7 @@ mod tests {
     fn look_at_all(rights: &mut WatchRights, auth: &Auth, hub: &mut Hub) {
         rights.begin_round(auth);
         while rights.has_more() {
-            rights.go_on(auth, hub, 1);
+            rights.continue_round(auth, hub, 1);
         }
         assert!(rights.is_settled(auth));
     }
@@ -284,7 +286,7 @@ mod tests {
         while rights.has_more() {
             let may_send = rights.may_send(&auth, &mut hub, stream, 1, waker);
             assert!(!may_send || hub.counts().watchers == WATCHES / 2, "some are not looked at");
-            rights.go_on(&auth, &mut hub, 1);
+            rights.continue_round(&auth, &mut hub, 1);
             let now = hub.counts().watchers;
             assert!(before - now <= (STEP + STEP_BEFORE_SENDING) / 2, "{before} and then {now}");
             (steps, before) = (steps + 1, now);

@@ -1,0 +1,75 @@
+//! The member's side of scheduled backups: when it may write them, and whether a drill has restored its state.
+//!
+//! The writer ([`backup::run`]) has a thread of its own, which cannot make read rounds. It requests them through
+//! [`Confirmations`], which the member serves on a shard.
+
+use std::time::Duration;
+
+use backup::{Error, Route};
+use clock::Clock;
+use engine::Engine;
+use mvcc::{HashKv, Store};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use crate::{LocalMember, MembershipHost};
+
+/// How long the writer waits for a read round.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The term in which this member leads, as far as it knows, once it has applied the entries of earlier terms.
+pub fn leading_term(engine: &Engine) -> Option<u64> {
+    // The clocks of leases start when the first entry of its term is applied.
+    let raft = engine.status();
+    (raft.is_leader() && engine.shared().lessor.lock().is_primary()).then(|| raft.term())
+}
+
+/// The IDs of the other members that are connected.
+pub fn connected_peers(host: &impl MembershipHost) -> Vec<u64> {
+    let is_connected = |id: &u64| *id != host.id() && host.connected_for(*id).is_some();
+    host.cluster().members.keys().copied().filter(is_connected).collect()
+}
+
+/// The writer's request for a read round. It makes one at a time.
+#[derive(Default)]
+pub struct Confirmations {
+    request: Mutex<Option<oneshot::Sender<bool>>>,
+    requested: Notify,
+}
+
+impl Confirmations {
+    /// Whether a quorum confirms that this member leads in `term`. If so, it has applied all that was committed before the call.
+    pub async fn confirm(&self, engine: &Engine, clock: &impl Clock, term: u64) -> bool {
+        let (reply, confirmed) = oneshot::channel();
+        *self.request.lock() = Some(reply);
+        self.requested.notify_one();
+        clock::timeout(clock, CONFIRMATION_TIMEOUT, confirmed).await == Some(Ok(true))
+            && leading_term(engine) == Some(term)
+    }
+
+    /// Makes the read rounds, once the member is ready. Never returns.
+    pub async fn serve(&self, host: &impl LocalMember) {
+        host.phases().published.wait().await;
+        loop {
+            self.requested.notified().await;
+            let reply = self.request.lock().take();
+            if let Some(reply) = reply {
+                // The writer may have timed out.
+                let _ = reply.send(host.linearize().await.is_ok());
+            }
+        }
+    }
+}
+
+/// Compares the hash of a state that a drill has restored from `route` with that of the member's own store.
+pub fn check_drill(store: &Store, route: &Route, restored: &HashKv) -> Result<(), Error> {
+    // After a later compaction the hashes cannot be compared.
+    match store.hash_kv(restored.revision) {
+        Ok(own) if own.compact_revision == restored.compact_revision && own.hash != restored.hash => {
+            let why =
+                format!("at revision {} it leads to other keys than this member has", restored.revision);
+            Err(Error::Damaged { name: route.full.name.clone(), why })
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,145 @@
+//! The scrub reads the store and the WAL slowly and checks their checksums.
+//!
+//! Every read checks what it reads, but data that is not read can stay damaged until the other members' copies are damaged
+//! too. Damage that the scrub finds has caused no wrong response, so it stops neither the member nor the cluster's writes:
+//! it is logged, shown by `cairn status` and a metric, and repaired with `--auto-repair`. Without a repair the leader raises the
+//! alarm `REPAIR_BLOCKED`.
+//!
+//! A file that was deleted, replaced or truncated is damage too: the member goes on with the open one, but would not start again.
+//! That is cheap to find, so it is checked before each step, and once in each `--scrub-interval` between the passes.
+
+use std::time::Duration;
+
+use backend::ScrubCursor;
+use wal::{LogReader, LogScrub, WalError};
+
+use crate::{Measurement, RepairHost};
+
+/// Bytes of the store per step: 64 pages, in any order.
+const STORE_STEP: usize = 256 << 10;
+
+/// Bytes of the WAL per step, which are read in order.
+const LOG_STEP: u64 = 1 << 20;
+
+/// The pause after a step, unless `--scrub-interval` is shorter.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The time between two passes is this many times that of a pass, if `--scrub-interval` is not longer.
+const REST_FACTOR: u32 = 10;
+const MAX_REST: Duration = Duration::from_secs(24 * 3600);
+
+/// What a pass checks next.
+enum Next {
+    Store(ScrubCursor),
+    Log(Box<LogScrub>),
+}
+
+/// Why a pass ended early.
+#[derive(Debug, thiserror::Error)]
+pub enum ScrubError {
+    /// The store is damaged, or cannot be read.
+    #[error("{0}")]
+    Store(#[from] backend::Error),
+    /// The WAL is damaged, or cannot be read.
+    #[error("{0}")]
+    Log(#[from] WalError),
+}
+
+impl ScrubError {
+    /// False for other failures, such as a lack of file descriptors.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            ScrubError::Store(error) => matches!(error, backend::Error::Corrupt(_)),
+            ScrubError::Log(error) => error.is_damage(),
+        }
+    }
+}
+
+/// What the scrub needs. The calls block.
+pub trait ScrubHost: RepairHost {
+    /// Checks about `bytes` of the store's pages, as [`backend::StoreFile::scrub`] does.
+    fn scrub_store(&self, from: &ScrubCursor, bytes: usize) -> Result<Option<ScrubCursor>, backend::Error>;
+}
+
+/// The schedule and the position of the scrub.
+pub struct Scrubber {
+    log: LogReader,
+    interval: Duration,
+    /// The time until the next pass.
+    rest: Duration,
+    /// None between two passes.
+    next: Option<Next>,
+    /// The steps of this pass.
+    steps: u32,
+    /// The damage that was logged last.
+    logged: String,
+}
+
+impl Scrubber {
+    /// A scrub with this `--scrub-interval`, which must not be zero. Its first step is due after that interval.
+    pub fn new(log: LogReader, interval: Duration) -> Scrubber {
+        assert!(!interval.is_zero(), "an interval of zero disables the scrub");
+        Scrubber { log, interval, rest: Duration::ZERO, next: None, steps: 0, logged: String::new() }
+    }
+
+    /// Checks the next part if that is due, and reports damage. Returns the time until the next call.
+    pub fn step(&mut self, host: &impl ScrubHost) -> Duration {
+        let pause = PAUSE.min(self.interval);
+        let mut checked = self.check_names(host);
+        if self.rest.is_zero() {
+            self.steps = self.steps.saturating_add(1);
+            let from = self.next.take();
+            checked = checked.and_then(|()| self.check_part(host, from)).map(|more| self.next = more);
+            if self.next.is_none() {
+                let pass = pause * std::mem::take(&mut self.steps);
+                self.rest = (pass * REST_FACTOR).min(MAX_REST).max(self.interval);
+                if checked.is_ok() {
+                    host.measure(Measurement::ScrubFinished);
+                }
+            }
+        }
+        match checked {
+            Err(error) if !error.is_damage() => {
+                tracing::warn!(%error, "the scrub failed, and will be retried")
+            }
+            Err(error) if error.to_string() != self.logged => {
+                self.logged = error.to_string();
+                let advice = crate::repair::damage_advice(host);
+                tracing::error!(damage = self.logged, advice, "the scrub found damaged data");
+                host.repairs().note_damage(self.logged.clone());
+            }
+            _ => {}
+        }
+        let wait = if self.next.is_some() { pause } else { self.rest.min(self.interval) };
+        self.rest = self.rest.saturating_sub(wait);
+        wait
+    }
+
+    /// Runs a whole pass without pauses, and reports nothing.
+    pub fn check_all(&self, host: &impl ScrubHost) -> Result<(), ScrubError> {
+        self.check_names(host)?;
+        let mut next = self.check_part(host, None)?;
+        while next.is_some() {
+            next = self.check_part(host, next)?;
+        }
+        Ok(())
+    }
+
+    fn check_names(&self, host: &impl ScrubHost) -> Result<(), ScrubError> {
+        host.engine().backend().file().check_name()?;
+        Ok(self.log.check_files()?)
+    }
+
+    /// Checks the first part of a pass, or the one at `from`. Returns `None` at the end of the pass.
+    fn check_part(&self, host: &impl ScrubHost, from: Option<Next>) -> Result<Option<Next>, ScrubError> {
+        Ok(match from.unwrap_or(Next::Store(ScrubCursor::default())) {
+            Next::Store(cursor) => {
+                let more = host.scrub_store(&cursor, STORE_STEP)?;
+                Some(more.map_or_else(|| Next::Log(self.log.scrub().into()), Next::Store))
+            }
+            // Planted: scrub-skips-the-wal.
+            Next::Log(_) if planted::is("scrub-skips-the-wal") => None,
+            Next::Log(mut scrub) => scrub.step(LOG_STEP)?.then_some(Next::Log(scrub)),
+        })
+    }
+}
