@@ -189,7 +189,7 @@ fn member_config(
         name: member_name(config),
         peer_urls: url::strings(&config.advertise_peer_urls),
         client_urls: url::strings(&config.advertise_client_urls),
-        auth_token: server::AuthToken::parse(&config.auth_token)?,
+        auth_token: server::AuthToken::parse(&config.auth_token).map_err(|error| error.to_string())?,
         shards: available_parallelism().map_or(1, usize::from).min(MAX_SHARDS),
         // Members that were added to a cluster at the default peer URL would be on the same machine.
         lone_start_delay: match url::strings(&config.advertise_peer_urls) == ["http://localhost:2380"] {

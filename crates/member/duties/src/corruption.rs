@@ -77,6 +77,15 @@ pub enum InitialCheckError {
     Inconsistent(u64),
 }
 
+/// The reason why this member could not compare its data with the others'.
+#[derive(Debug, thiserror::Error)]
+enum ComparisonError {
+    #[error("{0}")]
+    Unreadable(#[from] ReadError),
+    #[error("{0}")]
+    NoReadRound(#[from] engine::Error),
+}
+
 /// Runs the periodic checks while this member leads. Never returns.
 pub(crate) async fn monitor(host: &impl RepairHost) {
     let monitor = Monitor { host, causes: Mutex::default() };
@@ -259,7 +268,7 @@ async fn compare_current_data(host: &impl CorruptionHost) -> Findings {
     .await
 }
 
-async fn hash_current_data(host: &impl CorruptionHost) -> Result<Findings, Box<dyn std::error::Error>> {
+async fn hash_current_data(host: &impl CorruptionHost) -> Result<Findings, ComparisonError> {
     let (first, _) = hash_at(host, 0).await?;
     let responses = request_hashes(host, first.revision).await;
     // After this the member has applied all that the others had when they responded.

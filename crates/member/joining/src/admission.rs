@@ -75,16 +75,16 @@ pub trait Leader {
     /// Removes a member.
     fn remove(&self, id: u64) -> impl Future<Output = Result<(), AdmissionError>>;
 
-    /// Adds a learner; it, and all members then.
+    /// Adds a learner. Returns it, and the member list.
     fn add_learner(
         &self,
         peer_urls: &[String],
     ) -> impl Future<Output = Result<(Member, Vec<Member>), AdmissionError>>;
 
     /// Gives a learner its vote.
-    fn promote(&self, id: u64) -> impl Future<Output = Result<(), String>>;
+    fn promote(&self, id: u64) -> impl Future<Output = Result<(), AdmissionError>>;
 
-    /// Waits between two looks at the learners.
+    /// Waits between two checks of the learners.
     fn pause(&self) -> impl Future<Output = ()>;
 }
 
@@ -296,11 +296,11 @@ pub async fn promote_learners(leader: &impl Leader) {
                 "promoted-member-id" = format!("{id:x}"),
                 "promoted a learner that has caught up"
             ),
-            Err(error) => tracing::warn!(
-                "learner-member-id" = format!("{id:x}"),
-                %error,
-                "cannot promote a learner yet"
-            ),
+            // The next leader promotes it.
+            Err(AdmissionError::NotLeader) => {}
+            Err(AdmissionError::Refused(error)) => {
+                tracing::warn!("learner-member-id" = format!("{id:x}"), error, "cannot promote a learner yet")
+            }
         }
     }
 }

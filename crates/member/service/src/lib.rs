@@ -67,4 +67,4 @@ pub use error::Error;
 pub use host::{
     BlockingJob, Consensus, ReadSteps, RequestEvent, Service, ServiceHost, ServiceSettings, header,
 };
-pub use tokens::AuthToken;
+pub use tokens::{AuthToken, AuthTokenError};

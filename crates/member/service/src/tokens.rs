@@ -16,20 +16,27 @@ pub enum AuthToken {
     None,
 }
 
+/// The reason why `--auth-token` is refused, with etcd's texts.
+#[derive(Debug, thiserror::Error)]
+pub enum AuthTokenError {
+    /// The type is unknown, or an option is malformed or repeated.
+    #[error("auth: invalid auth options")]
+    InvalidOptions,
+    /// The method or the keys of signed tokens cannot be used.
+    #[error("{0}")]
+    Jwt(String),
+}
+
 impl AuthToken {
     /// Parses the flag: a type, and its options as `name=value`, separated by commas.
-    ///
-    /// # Errors
-    /// The reason, in etcd's words.
-    pub fn parse(flag: &str) -> Result<Self, String> {
-        const INVALID: &str = "auth: invalid auth options";
+    pub fn parse(flag: &str) -> Result<Self, AuthTokenError> {
         let mut parts = flag.split(',');
         let kind = parts.next().unwrap_or_default();
         let mut options: Vec<(&str, &str)> = Vec::new();
         for part in parts {
-            let (name, value) = part.split_once('=').ok_or(INVALID)?;
+            let (name, value) = part.split_once('=').ok_or(AuthTokenError::InvalidOptions)?;
             if value.contains('=') || options.iter().any(|(known, _)| *known == name) {
-                return Err(INVALID.to_owned());
+                return Err(AuthTokenError::InvalidOptions);
             }
             options.push((name, value));
         }
@@ -42,14 +49,14 @@ impl AuthToken {
                 if !unknown.is_empty() {
                     tracing::warn!(keys = ?unknown, "unknown JWT options");
                 }
-                let jwt = Jwt::new(&options, |path| std::fs::read(path))?;
+                let jwt = Jwt::new(&options, |path| std::fs::read(path)).map_err(AuthTokenError::Jwt)?;
                 if let Some(weakness) = jwt.weakness() {
                     tracing::warn!("the key of --auth-token: {weakness}");
                 }
                 Ok(Self::Jwt(jwt))
             }
             "" => Ok(Self::None),
-            _ => Err(INVALID.to_owned()),
+            _ => Err(AuthTokenError::InvalidOptions),
         }
     }
 
@@ -132,11 +139,15 @@ mod tests {
     #[test]
     fn invalid_token_options_are_refused() {
         for flag in ["magic", "simple,x", "simple,a=b=c", "simple,a=1,a=2", "Simple"] {
-            assert_eq!(AuthToken::parse(flag).unwrap_err(), "auth: invalid auth options", "{flag}");
+            assert_eq!(
+                AuthToken::parse(flag).unwrap_err().to_string(),
+                "auth: invalid auth options",
+                "{flag}"
+            );
         }
         assert!(matches!(AuthToken::parse("simple").unwrap(), AuthToken::Simple));
-        assert_eq!(AuthToken::parse("jwt").unwrap_err(), "auth: invalid auth options");
-        let missing = AuthToken::parse("jwt,sign-method=ES256").unwrap_err();
+        assert_eq!(AuthToken::parse("jwt").unwrap_err().to_string(), "auth: invalid auth options");
+        let missing = AuthToken::parse("jwt,sign-method=ES256").unwrap_err().to_string();
         assert_eq!(missing, "auth: missing key data");
         assert!(matches!(AuthToken::parse("").unwrap(), AuthToken::None));
     }

@@ -4,12 +4,14 @@ use std::fmt::Write as _;
 
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{
-    AlarmType, DeleteRangeResponse, PutResponse, RangeResponse, ResponseHeader, TxnResponse,
+    AlarmResponse, AlarmType, AuthRoleGetResponse, DeleteRangeResponse, HashKvResponse, MemberListResponse,
+    PutResponse, RangeResponse, ResponseHeader, StatusResponse, TxnResponse,
 };
 use api::mvccpb::KeyValue;
 use go::quote;
 
-use super::answer::Printable;
+use super::answer::{Health, Printable};
+use crate::client::watch::Notice;
 
 /// Formats a response; None if etcdctl does not support it.
 pub(super) fn show(answer: &Printable<'_>, hex: bool) -> Option<Vec<u8>> {
@@ -19,16 +21,7 @@ pub(super) fn show(answer: &Printable<'_>, hex: bool) -> Option<Vec<u8>> {
         Printable::Put(answer) => page.put(answer),
         Printable::Del(answer) => page.del(answer),
         Printable::Txn(answer) => page.txn(answer),
-        Printable::Watch(notice) => {
-            page.header(&Some(notice.header));
-            for event in &notice.events {
-                page.line("Type", event.r#type().as_str_name());
-                if let Some(before) = &event.prev_kv {
-                    page.key("Prev", before);
-                }
-                page.key("", &event.kv.clone().unwrap_or_default());
-            }
-        }
+        Printable::Watch(notice) => page.watch(notice),
         Printable::Grant(answer) => {
             page.header(&answer.header);
             page.lease(answer.id);
@@ -51,76 +44,12 @@ pub(super) fn show(answer: &Printable<'_>, hex: bool) -> Option<Vec<u8>> {
             page.header(&answer.header);
             answer.leases.iter().for_each(|lease| page.lease(lease.id));
         }
-        Printable::MemberList(answer) => {
-            page.header(&answer.header);
-            for member in &answer.members {
-                page.id("ID", member.id);
-                page.quoted("Name", &member.name);
-                member.peer_ur_ls.iter().for_each(|url| page.quoted("PeerURL", url));
-                member.client_ur_ls.iter().for_each(|url| page.quoted("ClientURL", url));
-                page.line("IsLearner", member.is_learner);
-                page.end();
-            }
-        }
-        Printable::Health(all) => {
-            for one in *all {
-                page.quoted("Endpoint", &one.endpoint);
-                page.line("Health", one.healthy);
-                page.line("Took", &one.took);
-                page.line("Error", &one.error);
-                page.end();
-            }
-        }
-        Printable::Status(all) => {
-            for (endpoint, status) in *all {
-                let downgrade = status.downgrade_info.clone().unwrap_or_default();
-                page.header(&status.header);
-                page.quoted("Version", &status.version);
-                page.quoted("StorageVersion", &status.storage_version);
-                page.line("DBSize", status.db_size);
-                page.line("DBSizeInUse", status.db_size_in_use);
-                page.line("DBSizeQuota", status.db_size_quota);
-                page.line("Leader", status.leader);
-                page.line("IsLearner", status.is_learner);
-                page.line("RaftIndex", status.raft_index);
-                page.line("RaftAppliedIndex", status.raft_applied_index);
-                page.line("Errors", format!("[{}]", status.errors.join(" ")));
-                page.quoted("Endpoint", endpoint);
-                page.quoted("DowngradeTargetVersion", &downgrade.target_version);
-                page.line("DowngradeEnabled", downgrade.enabled);
-                page.end();
-            }
-        }
-        Printable::HashKv(all) => {
-            for (endpoint, hash) in *all {
-                page.header(&hash.header);
-                page.quoted("Endpoint", endpoint);
-                page.line("Hash", hash.hash);
-                page.line("HashRevision", hash.hash_revision);
-                page.end();
-            }
-        }
-        Printable::Alarm(answer) => {
-            page.header(&answer.header);
-            for alarm in &answer.alarms {
-                page.id("MemberID", alarm.member_id);
-                let kind = AlarmType::try_from(alarm.alarm);
-                page.line(
-                    "AlarmType",
-                    kind.map_or(alarm.alarm.to_string(), |kind| kind.as_str_name().into()),
-                );
-                page.end();
-            }
-        }
-        Printable::RoleGet(_, answer) => {
-            page.header(&answer.header);
-            for permission in &answer.perm {
-                // etcdctl prints two blanks here.
-                page.line("PermType", format_args!(" {}", permission.perm_type().as_str_name()));
-                page.line("Key", quote(&permission.key));
-                page.line("RangeEnd", quote(&permission.range_end));
-            }
-        }
+        Printable::MemberList(answer) => page.members(answer),
+        Printable::Health(all) => page.health(all),
+        Printable::Status(all) => page.statuses(all),
+        Printable::HashKv(all) => page.hashes(all),
+        Printable::Alarm(answer) => page.alarms(answer),
+        Printable::RoleGet(_, answer) => page.role(answer),
         Printable::RoleList(answer) => {
             page.header(&answer.header);
             let roles: String =
@@ -227,6 +156,90 @@ impl Page {
                 Some(Response::ResponseTxn(answer)) => self.txn(answer),
                 None => self.line("Unknown", "\"<nil>\""),
             }
+        }
+    }
+
+    fn watch(&mut self, notice: &Notice) {
+        self.header(&Some(notice.header));
+        for event in &notice.events {
+            self.line("Type", event.r#type().as_str_name());
+            if let Some(before) = &event.prev_kv {
+                self.key("Prev", before);
+            }
+            self.key("", &event.kv.clone().unwrap_or_default());
+        }
+    }
+
+    fn members(&mut self, answer: &MemberListResponse) {
+        self.header(&answer.header);
+        for member in &answer.members {
+            self.id("ID", member.id);
+            self.quoted("Name", &member.name);
+            member.peer_ur_ls.iter().for_each(|url| self.quoted("PeerURL", url));
+            member.client_ur_ls.iter().for_each(|url| self.quoted("ClientURL", url));
+            self.line("IsLearner", member.is_learner);
+            self.end();
+        }
+    }
+
+    fn statuses(&mut self, all: &[(String, StatusResponse)]) {
+        for (endpoint, status) in all {
+            let downgrade = status.downgrade_info.clone().unwrap_or_default();
+            self.header(&status.header);
+            self.quoted("Version", &status.version);
+            self.quoted("StorageVersion", &status.storage_version);
+            self.line("DBSize", status.db_size);
+            self.line("DBSizeInUse", status.db_size_in_use);
+            self.line("DBSizeQuota", status.db_size_quota);
+            self.line("Leader", status.leader);
+            self.line("IsLearner", status.is_learner);
+            self.line("RaftIndex", status.raft_index);
+            self.line("RaftAppliedIndex", status.raft_applied_index);
+            self.line("Errors", format!("[{}]", status.errors.join(" ")));
+            self.quoted("Endpoint", endpoint);
+            self.quoted("DowngradeTargetVersion", &downgrade.target_version);
+            self.line("DowngradeEnabled", downgrade.enabled);
+            self.end();
+        }
+    }
+
+    fn hashes(&mut self, all: &[(String, HashKvResponse)]) {
+        for (endpoint, hash) in all {
+            self.header(&hash.header);
+            self.quoted("Endpoint", endpoint);
+            self.line("Hash", hash.hash);
+            self.line("HashRevision", hash.hash_revision);
+            self.end();
+        }
+    }
+
+    fn health(&mut self, all: &[Health]) {
+        for one in all {
+            self.quoted("Endpoint", &one.endpoint);
+            self.line("Health", one.healthy);
+            self.line("Took", &one.took);
+            self.line("Error", &one.error);
+            self.end();
+        }
+    }
+
+    fn alarms(&mut self, answer: &AlarmResponse) {
+        self.header(&answer.header);
+        for alarm in &answer.alarms {
+            self.id("MemberID", alarm.member_id);
+            let kind = AlarmType::try_from(alarm.alarm);
+            self.line("AlarmType", kind.map_or(alarm.alarm.to_string(), |kind| kind.as_str_name().into()));
+            self.end();
+        }
+    }
+
+    fn role(&mut self, answer: &AuthRoleGetResponse) {
+        self.header(&answer.header);
+        for permission in &answer.perm {
+            // etcdctl prints two blanks here.
+            self.line("PermType", format_args!(" {}", permission.perm_type().as_str_name()));
+            self.line("Key", quote(&permission.key));
+            self.line("RangeEnd", quote(&permission.range_end));
         }
     }
 }

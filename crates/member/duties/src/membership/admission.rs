@@ -126,8 +126,8 @@ impl<H: MembershipHost> Leader for AsLeader<'_, H> {
         super::add(self.0, peer_urls, true).await.map_err(admission_error)
     }
 
-    async fn promote(&self, id: u64) -> Result<(), String> {
-        super::promote_as_leader(self.0, id).await.map(drop).map_err(|error| error.to_string())
+    async fn promote(&self, id: u64) -> Result<(), AdmissionError> {
+        super::promote_as_leader(self.0, id).await.map(drop).map_err(admission_error)
     }
 
     async fn pause(&self) {

@@ -17,7 +17,7 @@ use crate::metrics::peers;
 pub fn scrape(member: &Member) -> Vec<u8> {
     let _scrape = member.metrics().scrapes().begin();
     let mut families = member.metrics().registry().gather();
-    families.extend(read_elsewhere(member).gather());
+    families.extend(current_values(member).gather());
     families.extend(memory(member.memory()).gather());
     families.sort_by(|a, b| a.name().cmp(b.name()));
     let mut text = Vec::new();
@@ -26,7 +26,7 @@ pub fn scrape(member: &Member) -> Vec<u8> {
     text
 }
 
-/// Numbers from elsewhere, as they are now.
+/// Metrics that exist for one scrape.
 struct Readings(Registry);
 
 impl Readings {
@@ -96,8 +96,20 @@ fn flag(is: bool) -> f64 {
     if is { 1.0 } else { 0.0 }
 }
 
-fn read_elsewhere(member: &Member) -> Registry {
+/// The metrics that are read from the member's state at each scrape.
+fn current_values(member: &Member) -> Registry {
     let to = Readings(Registry::new());
+    health(member, &to);
+    store(member, &to);
+    versions(member, &to);
+    optional_features(member, &to);
+    process::register(&to.0);
+    peers::read(member, &to.0);
+    to.0
+}
+
+/// Raft's state, damage and the quota.
+fn health(member: &Member, to: &Readings) {
     let raft = member.raft();
     to.gauge("etcd_server_has_leader", "Whether a leader is known.", flag(raft.leader() != 0));
     to.gauge("etcd_server_is_leader", "Whether this member is the leader.", flag(raft.is_leader()));
@@ -127,6 +139,9 @@ fn read_elsewhere(member: &Member) -> Registry {
         "Whether the database has reached 80% of its quota.",
         flag(member.quota() > 0 && used >= quota::WARN),
     );
+}
+
+fn store(member: &Member, to: &Readings) {
     to.gauge(
         "etcd_disk_defrag_inflight",
         "Whether a defragmentation is running.",
@@ -166,6 +181,9 @@ fn read_elsewhere(member: &Member) -> Registry {
     if let Some(alarms) = alarms(member) {
         to.0.register(Box::new(alarms)).expect("a metric name used once");
     }
+}
+
+fn versions(member: &Member, to: &Readings) {
     to.labelled("etcd_server_id", "This member's id.", "server_id", &format!("{:x}", member.id()));
     to.labelled(
         "etcd_server_version",
@@ -186,6 +204,9 @@ fn read_elsewhere(member: &Member) -> Registry {
         let version = version.rsplit_once('.').map_or(version.as_str(), |(feature, _)| feature);
         to.labelled("etcd_cluster_version", "The cluster's version.", "cluster_version", version);
     }
+}
+
+fn optional_features(member: &Member, to: &Readings) {
     let features = &member.config().features;
     if !features.is_empty() {
         let options = Opts::new("etcd_server_feature_enabled", "Feature gates, and whether they are on.");
@@ -198,9 +219,8 @@ fn read_elsewhere(member: &Member) -> Registry {
     if member.config().extensive_metrics {
         to.0.register(Box::new(written(member))).expect("a metric name used once");
     }
-    process::register(&to.0);
-    if member.config().backup.is_some() && raft.is_leader() {
-        backups(member, &to);
+    if member.config().backup.is_some() && member.raft().is_leader() {
+        backups(member, to);
     }
     if member.config().auto_repair {
         let (since, is_over) =
@@ -229,8 +249,6 @@ fn read_elsewhere(member: &Member) -> Registry {
             lines(&log.counts.lost),
         );
     }
-    peers::read(member, &to.0);
-    to.0
 }
 
 fn backups(member: &Member, to: &Readings) {
