@@ -3,23 +3,23 @@
 use std::process::{Command, Stdio};
 
 /// Prints what a hunt has found. False if that is nothing.
-pub fn tell(found: Option<(u64, String)>) -> bool {
+pub fn print(found: Option<(u64, String)>) -> bool {
     if let Some((seeds, what)) = &found {
         println!("found within {seeds} seeds: {}", what.lines().next().unwrap_or_default());
     }
     found.is_some()
 }
 
-/// Searches for planted bugs, each in a process of its own that hunts with these arguments. Prints within how many seeds
+/// Searches for planted bugs, each in a process of its own that hunts with its arguments. Prints within how many seeds
 /// each was found.
-pub fn search(bugs: &[(&str, &str)], only: Option<&str>, arguments: &[&str]) -> bool {
+pub fn search<'a>(bugs: impl Iterator<Item = (&'a str, &'a str, Vec<&'a str>)>, only: Option<&str>) -> bool {
     if !cfg!(feature = "planted") {
         println!("the bugs are not in this build: it needs `--features planted`");
         return false;
     }
     let Ok(program) = std::env::current_exe() else { return false };
     let mut missed = 0;
-    for (name, what) in bugs.iter().filter(|(name, _)| only.is_none_or(|only| only == *name)) {
+    for (name, what, arguments) in bugs.filter(|(name, ..)| only.is_none_or(|only| only == *name)) {
         let output =
             Command::new(&program).args(arguments).env("PLANTED", name).stderr(Stdio::null()).output();
         let text =

@@ -4,8 +4,8 @@
 //! sim SEED                                                        the cluster of this seed
 //! sim run [--seeds N] [--from S] [--jobs J] [--seconds T]         many seeds, and a summary
 //! sim planted [NAME] [--seconds T]                                planted bugs, and within how many seeds each is found
-//! sim hunt [--seeds N] [--jobs J] [--seconds T]                   many seeds, until one fails
-//! sim join SEED [SEEDS]                                           machines that find their cluster by themselves
+//! sim hunt NAME [--seeds N] [--jobs J] [--seconds T]              many seeds of one scenario, until one fails
+//! sim only NAME SEED [SEEDS]                                      one scenario
 //! sim core ...                                                    `raft` and `engine::Node` alone
 //! sim life SEED [COMMANDS]                                        one member, and every crash of its run
 //! ```
@@ -18,8 +18,8 @@ use sim::cluster::seeds::{self, Bounds};
 use sim::{Check, Plan};
 
 const USAGE: &str = "usage: sim SEED | run [--seeds N] [--from S] [--jobs J] [--seconds T] | \
-                     planted [NAME] [--seconds T] | hunt [--seeds N] [--jobs J] [--seconds T] | \
-                     join SEED [SEEDS] | core ... | life SEED [COMMANDS]";
+                     planted [NAME] [--seconds T] | hunt NAME [--seeds N] [--jobs J] [--seconds T] | \
+                     only NAME SEED [SEEDS] | core ... | life SEED [COMMANDS]";
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -28,9 +28,11 @@ fn main() -> ExitCode {
         ["core", ..] => return sim::core::main(&args[1..]),
         ["run", ..] => run(&words[1..]),
         ["planted", ..] => planted(&words[1..]),
-        ["hunt", ..] => hunt(&words[1..]),
-        ["join", seed] => number(seed).map(|seed| join(seed, 1)),
-        ["join", seed, seeds] => number(seed).zip(number(seeds)).map(|(seed, seeds)| join(seed, seeds)),
+        ["hunt", name, ..] if is_scenario(name) => hunt(name, &words[2..]),
+        ["only", name, seed] => number(seed).map(|seed| only(name, seed, 1)),
+        ["only", name, seed, seeds] => {
+            number(seed).zip(number(seeds)).map(|(seed, seeds)| only(name, seed, seeds))
+        }
         ["life", seed] => number(seed).map(|seed| life(seed, 40)),
         ["life", seed, commands] => number(seed).zip(number(commands)).map(|(seed, n)| life(seed, n)),
         [seed] => number(seed).map(once),
@@ -40,7 +42,7 @@ fn main() -> ExitCode {
         Some(true) => ExitCode::SUCCESS,
         Some(false) => ExitCode::FAILURE,
         None => {
-            eprintln!("{USAGE}");
+            eprintln!("{USAGE}\nscenarios: {}", sim::cluster::scenarios().collect::<Vec<_>>().join(", "));
             ExitCode::from(2)
         }
     }
@@ -94,7 +96,11 @@ fn run(words: &[&str]) -> Option<bool> {
     Some(summary.failures.is_empty())
 }
 
-fn hunt(words: &[&str]) -> Option<bool> {
+fn is_scenario(name: &str) -> bool {
+    sim::cluster::scenarios().any(|known| known == name)
+}
+
+fn hunt(name: &str, words: &[&str]) -> Option<bool> {
     let values = options(words, &["--seeds", "--jobs", "--seconds"])?;
     let bounds = Bounds {
         from: 1,
@@ -103,7 +109,7 @@ fn hunt(words: &[&str]) -> Option<bool> {
         time: Some(Duration::from_secs(values[2].unwrap_or(60))),
         failures: 1,
     };
-    Some(sim::hunt::tell(testkit::seeds::hunt(bounds, sim::cluster::run)))
+    Some(sim::hunt::print(testkit::seeds::hunt(bounds, |seed| sim::cluster::run_scenario(name, seed))))
 }
 
 fn planted(words: &[&str]) -> Option<bool> {
@@ -115,11 +121,11 @@ fn planted(words: &[&str]) -> Option<bool> {
     Some(seeds::planted(only, values[0].unwrap_or(60)))
 }
 
-/// Runs with machines that find their cluster by themselves, for so many seeds.
-fn join(from: u64, seeds: u64) -> bool {
+/// Runs one scenario for so many seeds.
+fn only(name: &str, from: u64, seeds: u64) -> bool {
     let mut failed = 0;
     for seed in from..from + seeds {
-        if let Err(what) = sim::cluster::join(seed) {
+        if let Err(what) = sim::cluster::run_scenario(name, seed) {
             println!("seed {seed} failed: {what}");
             failed += 1;
         }

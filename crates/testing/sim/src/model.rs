@@ -123,15 +123,16 @@ impl Model {
     fn put(&mut self, put: &PutRequest, sub: &mut i64) {
         let main = self.revision + 1;
         let before = self.latest(&put.key);
+        let lease = before.filter(|_| put.ignore_lease).map_or(put.lease, |kv| kv.lease);
         let record = KeyValue {
             key: put.key.clone(),
             create_revision: before.map_or(main, |kv| kv.create_revision),
             mod_revision: main,
             version: before.map_or(1, |kv| kv.version + 1),
-            value: put.value.clone(),
-            lease: put.lease,
+            value: before.filter(|_| put.ignore_value).map_or(&put.value, |kv| &kv.value).clone(),
+            lease,
         };
-        self.attach(&put.key, put.lease);
+        self.attach(&put.key, lease);
         self.push(&put.key, sub, Some(record));
     }
 

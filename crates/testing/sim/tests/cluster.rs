@@ -1,6 +1,7 @@
 //! Simulated clusters: no invariant breaks for many seeds, and a seed always gives the same history.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use sim::cluster::seeds;
 use testkit::seeds::{Bounds, of};
@@ -15,20 +16,51 @@ fn no_invariant_breaks_under_faults() {
     assert!(summary.fewest_kinds >= 6, "a run had too few kinds of faults: {summary}");
 }
 
-#[test]
-fn clusters_survive_slow_rolled_back_and_cloned_disks() {
+/// Panics if one of these seeds of a scenario fails.
+fn run_scenario(name: &str, seeds: Range<u64>) {
     let mut wrong = Vec::new();
-    testkit::seeds::run(Bounds::of(of(1..21)), sim::cluster::with_bad_disks, |seed, result, _| {
-        wrong.extend(result.err().map(|error| format!("seed {seed}: {error}")));
+    let run = |seed| sim::cluster::run_scenario(name, seed);
+    testkit::seeds::run(Bounds::of(of(seeds)), run, |seed, result, _| {
+        wrong.extend(result.err().map(|error| format!("cargo sim only {name} {seed}: {error}")));
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
-fn a_short_pause_of_an_idle_leader_causes_no_election() {
-    for seed in of(1..6) {
-        assert_eq!(sim::cluster::with_short_pauses(seed), Ok(()), "seed {seed}");
+fn clusters_survive_slow_rolled_back_and_cloned_disks() {
+    for name in ["slow-disks", "slow-everything", "rolled-back-disk", "cloned-disk"] {
+        run_scenario(name, 1..9);
     }
+}
+
+#[test]
+fn the_alarm_names_the_member_whose_data_differ() {
+    run_scenario("wrong-hashes", 1..9);
+}
+
+#[test]
+fn the_scrub_finds_damage_that_no_request_reads() {
+    run_scenario("cold-damage", 1..9);
+}
+
+#[test]
+fn backups_restore_what_was_committed() {
+    run_scenario("backups", 1..5);
+}
+
+#[test]
+fn locks_and_elections_have_one_holder() {
+    run_scenario("locks", 1..21);
+}
+
+#[test]
+fn a_lease_expires_although_leaders_keep_changing() {
+    run_scenario("lease-expiry", 1..5);
+}
+
+#[test]
+fn a_short_pause_of_an_idle_leader_causes_no_election() {
+    run_scenario("short-pauses", 1..6);
 }
 
 /// Cuts each subset of the six links of three members, for three different times.

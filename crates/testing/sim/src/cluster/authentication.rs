@@ -4,18 +4,21 @@
 //! Each result must be right for some state of the user between the last entry that was applied anywhere when the request began,
 //! and the last one when it ended.
 
+use std::time::Duration;
+
 use api::Method;
 use api::authpb::Permission;
 use api::authpb::permission::Type;
 use api::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest,
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
-    PutRequest, RangeRequest,
+    PutRequest, RangeRequest, WatchCreateRequest,
 };
 use apply::Rejection;
 use auth::{ROOT_ROLE, ROOT_USER};
 use bytes::Bytes;
-use service::{Credentials, Error, kv, range, users};
+use service::watches::{self, HubStream as _};
+use service::{Credentials, Error, access, kv, range, users};
 
 use super::checks::Violation;
 use super::env::Login;
@@ -24,6 +27,7 @@ use super::permissions::{USER, UserState};
 use super::plan::{MILLISECOND, Time};
 use super::request_handler::{admit, admit_root};
 use super::sim_thread::Thread;
+use super::streams::Stream;
 use super::world::World;
 
 /// The only key of the user.
@@ -40,11 +44,9 @@ impl World {
         }
         let pause = self.env.random.below(PAUSE);
         self.env.queue.after(pause, Event::Authentication);
-        let up = self.serving();
-        let Some(&machine) = up.get(self.env.random.below(up.len().max(1) as u64) as usize) else { return };
-        let (choice, password) = (self.env.random.below(16), self.env.random.next_u64().to_string());
+        let (choice, password) = (self.env.random.below(18), self.env.random.next_u64().to_string());
         let (is_enabled, healed) = (self.env.checks.permissions.current().is_auth_enabled, self.healed);
-        self.run_as_admin(machine, async move |thread| {
+        self.run_at_any_member(async move |thread| {
             // The log shows what the administrator's requests have done.
             let _ = match choice {
                 _ if !is_enabled => enable(thread, password).await,
@@ -52,6 +54,7 @@ impl World {
                 1 if !healed => revoke(thread).await,
                 0..4 => grant(thread).await,
                 4..8 => log_in(thread).await,
+                8..10 => watch(thread).await,
                 _ => use_token(thread, choice % 2 == 0, healed).await,
             };
         });
@@ -94,11 +97,15 @@ async fn grant(thread: &Thread<'_>) -> Result<(), Error> {
     users::role_grant_permission(thread, &call, request).await.map(drop)
 }
 
+/// Revokes the permission, and then writes the key, which the user's watchers must not see.
 async fn revoke(thread: &Thread<'_>) -> Result<(), Error> {
     let request =
         AuthRoleRevokePermissionRequest { role: USER.to_owned(), key: KEY, range_end: Bytes::new() };
     let call = admit_root(thread, Method::RoleRevokePermission).await?;
-    users::role_revoke_permission(thread, &call, request).await.map(drop)
+    users::role_revoke_permission(thread, &call, request).await?;
+    kv::put(thread, &admit_root(thread, Method::Put).await?, PutRequest { key: KEY, ..PutRequest::default() })
+        .await
+        .map(drop)
 }
 
 /// Logs in with the current password, or with that of an earlier login.
@@ -153,6 +160,27 @@ async fn use_token(thread: &Thread<'_>, writes: bool, healed: bool) -> Result<()
         }
         Err(_) => {}
     }
+    Ok(())
+}
+
+/// Watches the user's key for some seconds. An event is sent only if the user may read the key then, or later.
+async fn watch(thread: &Thread<'_>) -> Result<(), Error> {
+    let token = thread.env(|env| env.logins.last().map(|login| login.token.clone()));
+    let call = admit(thread, Method::Watch, Credentials { token, common_name: None }).await?;
+    let stream = Stream::open(thread, thread.shard());
+    let request = WatchCreateRequest { key: KEY, ..WatchCreateRequest::default() };
+    watches::create(&stream, access::identify(thread, &call), &request, |_| true);
+    let receive = async {
+        while let Some(frame) = std::future::poll_fn(|context| stream.poll_next(context)).await {
+            for pair in frame.to_message().events.into_iter().filter_map(|event| event.kv) {
+                let written = thread.env(|env| env.checks.index_of(pair.mod_revision));
+                let what = "sends an event to a user without the permission";
+                expect_state(thread, written, what, |state| state.is_permitted || !state.is_auth_enabled);
+            }
+        }
+    };
+    clock::timeout(thread, Duration::from_secs(5), receive).await;
+    stream.close();
     Ok(())
 }
 

@@ -6,6 +6,7 @@
 
 use std::io::Cursor;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -17,9 +18,11 @@ use backup::{
     Schedule, Source, Taken, Until, Wanted,
 };
 use bytes::Bytes;
+use clock::Clock;
+use duties::backups;
 use parking_lot::Mutex;
 use raft::{Entry, Index, Term};
-use wal::LogReader;
+use send_wrapper::SendWrapper;
 
 use super::Plan;
 use super::checks::{Checked, Violation, ensure};
@@ -141,36 +144,45 @@ impl Backups {
             let next = end.min(world.env.queue.now + STEP);
             world.until(next)?;
             self.shelf.lock().now = next;
-            self.turn(world);
+            self.turn(world)?;
         }
         Ok(())
     }
 
     /// Polls the writer of each process that runs. Those of processes that have ended are dropped where they are.
-    fn turn(&mut self, world: &World) {
+    fn turn(&mut self, world: &mut World) -> Checked {
         let now = world.env.queue.now;
         let running: Vec<ProcessId> = world.up().into_iter().map(|at| world.env.process_on(at)).collect();
         self.writers.retain(|writer| running.contains(&writer.process));
         for process in running {
-            let slot = &world.slots[process.0];
-            let Some(member) = slot.member().filter(|_| slot.paused_until <= now) else { continue };
+            let inspected = world
+                .inspect(process.0, |thread| (Rc::clone(&thread.member), backups::connected_peers(thread)));
+            let Some((member, peers)) = inspected else { continue };
+            // A suspended thread may hold the lock that the writer needs.
+            if world.slots[process.0].paused_until > now || member.shared().lessor.is_locked() {
+                continue;
+            }
             let known = self.writers.iter().position(|writer| writer.process == process);
             let at = known.unwrap_or_else(|| {
-                self.writers.push(Writer::new(member, &self.archive, self.shelf.lock().random.next_u64()));
+                self.writers.push(Writer::new(&member, &self.archive, self.shelf.lock().random.next_u64()));
                 self.writers.len() - 1
             });
             let applied = member.applied_index();
             let writer = &mut self.writers[at];
-            writer.view.lock().look(member, now, world.env.checks.last());
+            *writer.view.lock() = View { now, peers, wrong_drill: None };
             writer.moments.applied(applied, world.env.checks.revision_at(applied));
             writer.moments.catch_up(seconds(now));
             let _ = poll(&mut writer.task);
+            if let Some(error) = writer.view.lock().wrong_drill.take() {
+                return Err(unrestorable(error));
+            }
         }
+        Ok(())
     }
 
     /// The ranges of entries that can be restored, with their lives. A leader whose log is too short begins a new life.
     fn ranges(&self) -> Result<Vec<(Id, u64, u64)>, Violation> {
-        let catalog = at_once(Catalog::load(&self.archive))?.map_err(words)?;
+        let catalog = at_once(Catalog::load(&self.archive))?.map_err(unrestorable)?;
         let mut ranges = Vec::new();
         for life in catalog.lives() {
             ranges.extend(
@@ -197,7 +209,7 @@ impl Backups {
             let file = work.path().join("restored");
             let mut progress = |_: &str, _, _| {};
             let made = backup::save(&self.archive, wanted, work.path(), &file, &mut progress);
-            let reached = at_once(made)?.map_err(words)?.moment;
+            let reached = at_once(made)?.map_err(unrestorable)?.moment;
             let shared = open(&file)?;
             let checks = &mut world.env.checks;
             checks.check_revision(0, reached.index, shared.store.current_revision())?;
@@ -225,23 +237,21 @@ impl Shelf {
 }
 
 impl Writer {
-    fn new(member: &Member, archive: &Archive, seed: u64) -> Writer {
+    fn new(member: &Rc<Member>, archive: &Archive, seed: u64) -> Writer {
         let (view, control) = (Arc::new(Mutex::new(View::default())), Arc::new(Control::default()));
         let moments = Arc::new(Moments::default());
         let source = ThisMember {
-            id: member.id,
+            member: SendWrapper::new(Rc::clone(member)),
             view: Arc::clone(&view),
             moments: Arc::clone(&moments),
             random: Mutex::new(Random::new(seed)),
-            reader: member.log_reader.clone(),
-            backend: member.engine.backend().clone(),
         };
         let plan = backup::Plan {
             schedule: Schedule::Every(60),
             increments: Duration::from_secs(5),
             increment_bytes: 2_000,
             retention: Retention { newest: 1_000, all: 0, days: 0, weeks: 0 },
-            drills: None,
+            drills: seed.is_multiple_of(3).then_some(Schedule::Every(60)),
         };
         let (archive, shared) = (archive.clone(), Arc::clone(&control));
         let task = Box::pin(async move { backup::run(&source, &archive, &plan, &shared).await });
@@ -253,38 +263,36 @@ impl Writer {
 #[derive(Default)]
 struct View {
     now: Time,
-    leading_term: Option<u64>,
-    /// The last entry that the cluster has committed.
-    committed: u64,
-}
-
-impl View {
-    fn look(&mut self, member: &Member, now: Time, committed: u64) {
-        (self.now, self.committed) = (now, committed);
-        // A thread that is suspended may hold the lock. Then nothing has changed.
-        if let Some(lessor) = member.shared().lessor.try_lock() {
-            let status = member.engine.status();
-            self.leading_term = (status.is_leader() && lessor.is_primary()).then(|| status.term());
-        }
-    }
+    peers: Vec<u64>,
+    /// A drill has restored other keys than the member has.
+    wrong_drill: Option<backup::Error>,
 }
 
 struct ThisMember {
-    id: u64,
+    member: SendWrapper<Rc<Member>>,
     view: Arc<Mutex<View>>,
     moments: Arc<Moments>,
     random: Mutex<Random>,
-    reader: LogReader,
-    backend: Backend,
+}
+
+impl Clock for ThisMember {
+    fn now(&self) -> Duration {
+        Duration::from_micros(self.view.lock().now)
+    }
+
+    async fn sleep(&self, time: Duration) {
+        let until = self.now() + time;
+        wait_until(|| self.now() >= until).await;
+    }
 }
 
 impl Source for ThisMember {
     fn id(&self) -> u64 {
-        self.id
+        self.member.id
     }
 
     fn peers(&self) -> Vec<u64> {
-        Vec::new()
+        self.view.lock().peers.clone()
     }
 
     fn beginning(&self) -> Beginning {
@@ -292,14 +300,11 @@ impl Source for ThisMember {
     }
 
     fn leading_term(&self) -> Option<u64> {
-        self.view.lock().leading_term
+        backups::leading_term(&self.member.engine)
     }
 
-    /// Has the effect of a linearizable read: a replaced leader cannot apply its successor's entries and still lead.
-    async fn confirm(&self, term: u64) -> bool {
-        let committed = self.view.lock().committed;
-        wait_until(|| self.moments.newest(0).index >= committed || self.leading_term() != Some(term)).await;
-        self.leading_term() == Some(term)
+    fn confirm(&self, term: u64) -> impl Future<Output = bool> + Send {
+        self.member.duties.confirmations.confirm(&self.member.engine, self, term)
     }
 
     fn time(&self) -> i64 {
@@ -307,12 +312,11 @@ impl Source for ThisMember {
     }
 
     fn elapsed(&self) -> Duration {
-        Duration::from_micros(self.view.lock().now)
+        self.now()
     }
 
     async fn sleep(&self, time: Duration) {
-        let until = self.view.lock().now + time.as_micros() as Time;
-        wait_until(|| self.view.lock().now >= until).await;
+        Clock::sleep(self, time).await;
     }
 
     fn random(&self) -> u64 {
@@ -324,7 +328,7 @@ impl Source for ThisMember {
     }
 
     fn logged(&self) -> u64 {
-        self.moments.newest(0).index * 50
+        self.member.log_reader.written()
     }
 
     async fn read_log(
@@ -333,11 +337,11 @@ impl Source for ThisMember {
         upto: Index,
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
-        self.reader.read(after, upto, bytes).map_err(|error| error.to_string())
+        self.member.log_reader.read(after, upto, bytes).map_err(|error| error.to_string())
     }
 
     async fn take(&self) -> Result<Taken, String> {
-        let taken = snapshot::take(&self.backend).map_err(|error| error.to_string())?;
+        let taken = snapshot::take(self.member.engine.backend()).map_err(|error| error.to_string())?;
         let (meta, revision) = (taken.meta().clone(), taken.revision().map_err(|error| error.to_string())?);
         let mut body = taken.write_to(Cursor::new(Vec::new())).map_err(|error| error.to_string())?;
         bolt::digest::append(&mut body).map_err(|error| error.to_string())?;
@@ -349,8 +353,12 @@ impl Source for ThisMember {
         Ok(Taken { moment, meta, size, pieces })
     }
 
-    async fn drill(&self, _: &Archive, _: Route) -> Result<(), backup::Error> {
-        unreachable!("the plan has no drills")
+    async fn drill(&self, archive: &Archive, route: Route) -> Result<(), backup::Error> {
+        let dir = scratch().map_err(|error| backup::Error::Local(error.0))?;
+        let restored = backup::rehearse(archive, &route, dir.path()).await?;
+        self.view.lock().wrong_drill =
+            backups::check_drill(&self.member.shared().store, &route, &restored).err();
+        Ok(())
     }
 }
 
@@ -358,7 +366,7 @@ fn seconds(now: Time) -> i64 {
     EPOCH + (now / SECOND) as i64
 }
 
-/// Waits in simulated time: whoever waits is polled again and again.
+/// Waits in simulated time: the task is polled again and again.
 async fn wait_until(is_over: impl Fn() -> bool) {
     std::future::poll_fn(|_| if is_over() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
@@ -375,7 +383,7 @@ fn at_once<T>(work: impl Future<Output = T>) -> Result<T, Violation> {
     Err(Violation("work on a healthy store does not end".to_owned()))
 }
 
-fn words(error: impl std::fmt::Display) -> Violation {
+fn unrestorable(error: impl std::fmt::Display) -> Violation {
     Violation(format!("a backup cannot be restored: {error}"))
 }
 
@@ -383,15 +391,15 @@ fn words(error: impl std::fmt::Display) -> Violation {
 fn scratch() -> Result<tempfile::TempDir, Violation> {
     let memory = Path::new("/dev/shm");
     let made = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
-    made.map_err(words)
+    made.map_err(unrestorable)
 }
 
 /// The state in an etcd snapshot, restored as a member of a new cluster.
 fn open(file: &Path) -> Result<Shared, Violation> {
-    let body = std::fs::File::open(file).map_err(words)?;
+    let body = std::fs::File::open(file).map_err(unrestorable)?;
     let path = file.with_extension("redb");
-    let backend = Backend::open(Storage::File(path), backend::Options::default()).map_err(words)?;
+    let backend = Backend::open(Storage::File(path), backend::Options::default()).map_err(unrestorable)?;
     let founder = apply::Member { id: 1, ..apply::Member::default() };
-    apply::restore(&backend, body, &[founder], None).map_err(words)?;
-    Machine::open(backend, apply::Options::default()).map(|(_, shared)| shared).map_err(words)
+    apply::restore(&backend, body, &[founder], None).map_err(unrestorable)?;
+    Machine::open(backend, apply::Options::default()).map(|(_, shared)| shared).map_err(unrestorable)
 }

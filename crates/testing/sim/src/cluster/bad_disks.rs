@@ -18,16 +18,7 @@ const SPARE: usize = MACHINES - 1;
 const STEP: Time = 10 * MILLISECOND;
 
 fn plan(seed: u64, members: usize) -> Plan {
-    Plan {
-        members,
-        clients: 3,
-        readers: 1,
-        lease_clients: 0,
-        watchers: 1,
-        think_time: SECOND / 4,
-        faults: Vec::new(),
-        ..Plan::from_seed(seed)
-    }
+    Plan { clients: 3, readers: 1, watchers: 1, think_time: SECOND / 4, ..Plan::quiet(seed, members) }
 }
 
 /// Every sync on every member lasts longer than an election timeout. The cluster must commit writes within a bound after
@@ -46,7 +37,7 @@ pub(crate) fn slow(seed: u64) -> Checked {
     world.expect_write_within(bound, "a cold start")?;
     for _ in 0..2 {
         let elected = world.leadership();
-        world.until(world.env.queue.now + 10 * SECOND)?;
+        world.run_for(10 * SECOND)?;
         world.expect_write_within(bound, "the last write")?;
         ensure!(world.leadership() == elected, "a working leader was replaced{}", world.describe_members());
         let Some((leader, _)) = elected else { continue };
@@ -70,24 +61,24 @@ pub(crate) fn rolled_back(seed: u64) -> Checked {
     let original = followers[0];
     let lagging = &followers[1..=members / 2];
     if random.one_in(4) {
-        world.until(world.env.queue.now + 20 * SECOND)?;
+        world.run_for(20 * SECOND)?;
     }
     lagging.iter().for_each(|machine| world.power_off(*machine, false));
     world.expect_write_within(20 * SECOND, "the stop of a minority")?;
-    world.until(world.env.queue.now + SECOND / 2 + random.below(4 * SECOND))?;
+    world.run_for(SECOND / 2 + random.below(4 * SECOND))?;
 
     world.power_off(original, false);
     world.route_to(SPARE);
     world.start(SPARE)?;
     // The leader's heartbeats continue for at least an election timeout.
-    world.until(world.env.queue.now + SECOND / 2)?;
+    world.run_for(SECOND / 2)?;
     world.power_off(leader, false);
     if random.one_in(2) {
         world.power_off(SPARE, true);
         world.start(SPARE)?;
     }
     lagging.iter().try_for_each(|machine| world.start(*machine))?;
-    world.until(world.env.queue.now + 10 * SECOND)?;
+    world.run_for(10 * SECOND)?;
     world.env.queue.after(1, Event::Start(leader));
     world.expect_write_within(20 * SECOND, "the return of the leader")?;
     world.settle()
@@ -102,7 +93,7 @@ pub(crate) fn cloned(seed: u64) -> Checked {
     let (original, elected) = (followers[0], world.leadership());
     world.start(SPARE)?;
     for machine in [SPARE, original].repeat(1 + random.below(8) as usize) {
-        world.until(world.env.queue.now + random.below(2 * SECOND))?;
+        world.run_for(random.below(2 * SECOND))?;
         world.route_to(machine);
     }
     world.power_off(SPARE, false);
@@ -125,7 +116,7 @@ pub(crate) fn slow_everything(seed: u64) -> Checked {
                 world.env.network.link(machine, other).delay = random.below(200 * MILLISECOND);
             }
         }
-        world.until(world.env.queue.now + 3 * SECOND)?;
+        world.run_for(3 * SECOND)?;
         world.expect_write_within(30 * SECOND, "a slowdown")?;
     }
     world.env.apply_delay.fill(0);
@@ -144,13 +135,13 @@ pub(crate) fn wrong_hashes(seed: u64) -> Checked {
     world.expect_write_within(20 * SECOND, "the start")?;
     // The model does not know that the alarm rejects writes.
     world.clients_stopped = true;
-    world.until(world.env.queue.now + 8 * SECOND)?;
+    world.run_for(8 * SECOND)?;
     let any = random.below(members as u64) as usize;
     let id = world.leader().filter(|_| random.one_in(2)).unwrap_or(any) as u64 + 1;
     world.env.corrupt = Some(id);
     for is_wrong in [true, false] {
         world.env.wrong_hashes = is_wrong.then_some(id);
-        world.until(world.env.queue.now + 15 * SECOND)?;
+        world.run_for(15 * SECOND)?;
         let alarms = world.slots[any].member().map(|member| member.shared().alarms.get());
         let is_raised = alarms.is_some_and(|alarms| alarms.get(AlarmType::Corrupt.into()).next().is_some());
         ensure!(is_raised == is_wrong, "member {id} differs: {is_wrong}; the alarm is raised: {is_raised}");
@@ -179,7 +170,7 @@ impl World {
                 bound / SECOND,
                 self.describe_members()
             );
-            self.until(self.env.queue.now + STEP)?;
+            self.run_for(STEP)?;
         }
         Ok(())
     }
@@ -212,9 +203,9 @@ impl World {
     /// Ends all faults. Every member must then vote and have the whole log, and the clients' history must be linearizable.
     fn settle(&mut self) -> Checked {
         self.env.sync_delay.fill(0);
-        self.until(self.env.queue.now + 10 * SECOND)?;
+        self.run_for(10 * SECOND)?;
         self.clients_stopped = true;
-        self.until(self.env.queue.now + 10 * SECOND)?;
+        self.run_for(10 * SECOND)?;
         let recovering: Vec<usize> = self
             .up()
             .into_iter()

@@ -215,6 +215,11 @@ impl Checks {
         }
     }
 
+    /// The entry that created a revision.
+    pub(crate) fn index_of(&self, revision: i64) -> u64 {
+        self.committed.partition_point(|one| one.revision < revision) as u64 + 1
+    }
+
     pub(crate) fn revision(&self) -> i64 {
         self.revision_at(self.last())
     }

@@ -243,6 +243,22 @@ impl Disk {
         }
     }
 
+    /// Flips a bit in each copy of `bytes` in the WAL, or else in the store. Returns false if there is none.
+    pub(crate) fn corrupt(&self, bytes: &[u8], in_wal: bool) -> bool {
+        let State { names, files, is_damaged, .. } = &mut *self.state.lock();
+        let is_wal = |path: &Path| path.extension().is_some_and(|kind| kind == "wal");
+        for (_, inode) in names.iter().filter(|(path, _)| is_wal(path) == in_wal) {
+            let Some(Contents { data, .. }) = files.get_mut(inode) else { continue };
+            for at in 0..data.len() {
+                if data[at..].starts_with(bytes) {
+                    data[at] ^= 1;
+                    *is_damaged = true;
+                }
+            }
+        }
+        *is_damaged
+    }
+
     /// Whether it was damaged since the last call.
     pub(crate) fn take_damage(&self) -> bool {
         std::mem::take(&mut self.state.lock().is_damaged)

@@ -3,14 +3,17 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
 use api::raft_request::Command;
 use apply::Rejection;
 use auth::Caller;
+use backend::ScrubCursor;
 use bytes::Bytes;
 use clock::Clock;
+use duties::backups::Confirmations;
 use duties::compaction::CompactionProgress;
 use duties::leadership::{self, LeaderState};
 use duties::repair::record::{LastRepair, Obstacle, RepairRecord};
@@ -18,7 +21,7 @@ use duties::repair::{RepairFiles, Repairs};
 use duties::snapshots::Snapshots;
 use duties::{
     AutoCompaction, CompactionHost, CorruptionHost, DutySettings, LocalMember, Measurement, MembershipHost,
-    Phases, ProposalError, RepairHost, Signing, Transport,
+    Phases, ProposalError, RepairHost, ScrubHost, Signing, Transport,
 };
 use engine::{Engine, Error};
 use http::{HeaderValue, Request, Response, StatusCode};
@@ -28,6 +31,7 @@ use peer::client::ClientError;
 use raft::{Change, Term};
 use service::consensus::{self, ProposalMode};
 
+use super::member::STORE;
 use super::network::{machine_at, peer_url};
 use super::plan::{Plan, SECOND, Time};
 use super::sim_thread::Thread;
@@ -43,6 +47,7 @@ pub(crate) struct DutyState {
     pub(crate) compaction: CompactionProgress,
     pub(crate) snapshots: Snapshots,
     pub(crate) repairs: Repairs,
+    pub(crate) confirmations: Confirmations,
     admissions: Admissions,
     record: RecordFile,
     /// By member: since when messages have arrived without a break, and when the last one did.
@@ -58,6 +63,7 @@ impl DutyState {
             compaction: CompactionProgress::default(),
             snapshots: Snapshots::default(),
             repairs: Repairs::new(process),
+            confirmations: Confirmations::default(),
             admissions: Admissions::default(),
             record,
             received: RefCell::default(),
@@ -310,5 +316,13 @@ impl RepairHost for Thread<'_> {
 
     fn has_etcd_peer(&self) -> bool {
         false
+    }
+}
+
+impl ScrubHost for Thread<'_> {
+    fn scrub_store(&self, from: &ScrubCursor, bytes: usize) -> Result<Option<ScrubCursor>, backend::Error> {
+        let file = self.member.disk.storage(Path::new(STORE));
+        let open = || Ok(|bytes: &mut [u8], offset| wal::DiskFile::read_at(&file, bytes, offset));
+        self.member.engine.backend().file().scrub_with(open, from, bytes)
     }
 }

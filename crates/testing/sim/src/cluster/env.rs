@@ -1,6 +1,6 @@
 //! The state that all simulated threads share. The thread that has it runs, and hands it to the next one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -61,6 +61,8 @@ pub(crate) struct Env {
     pub(crate) logins: Vec<Login>,
     /// A request of that user has succeeded since faults ended.
     pub(crate) user_was_served: bool,
+    /// The leases of sessions that have held a lock, and have begun to release it.
+    pub(crate) released: BTreeSet<i64>,
     /// Out of a thousand answers to clients.
     pub(crate) lost_answers: u64,
     /// The first broken invariant since the last check.
@@ -89,6 +91,7 @@ impl Env {
             corrupt: None,
             logins: Vec::new(),
             user_was_served: false,
+            released: BTreeSet::new(),
             lost_answers: 0,
             violation: None,
         }

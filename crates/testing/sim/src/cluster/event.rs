@@ -51,7 +51,9 @@ pub(crate) enum MemberEvent {
     Flush,
     Compact,
     ReadLog,
-    MakeSnapshot(NodeId),
+    Scrub,
+    /// The check before a snapshot has ended, and permits it or not.
+    MakeSnapshot(NodeId, bool),
     Messages(Vec<Message>),
     /// A snapshot with its body, its sender, and the time at which the transfer began.
     SnapshotBody(Box<Message>, Vec<u8>, ProcessId, Time),
@@ -92,8 +94,8 @@ impl MemberEvent {
             MemberEvent::Apply => ThreadName::Apply,
             MemberEvent::Flush => ThreadName::Flush,
             MemberEvent::Compact => ThreadName::Compact,
-            MemberEvent::ReadLog => ThreadName::ReadLog,
-            MemberEvent::MakeSnapshot(_) => ThreadName::MakeSnapshots,
+            MemberEvent::ReadLog | MemberEvent::Scrub => ThreadName::ReadLog,
+            MemberEvent::MakeSnapshot(..) => ThreadName::MakeSnapshots,
             MemberEvent::SnapshotBody(..) => ThreadName::CheckSnapshots,
             MemberEvent::Messages(_)
             | MemberEvent::SnapshotSent(..)

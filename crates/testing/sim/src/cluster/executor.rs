@@ -65,18 +65,33 @@ impl TaskQueue {
 }
 
 /// The running tasks of one thread.
-#[derive(Default)]
-pub(crate) struct Executor<'a>(FuturesUnordered<LocalBoxFuture<'a, Done>>);
+pub(crate) struct Executor<'a> {
+    thread: &'a Thread<'a>,
+    tasks: FuturesUnordered<LocalBoxFuture<'a, Done>>,
+}
+
+impl Drop for Executor<'_> {
+    /// A lock's task spawns another one when it is dropped. That one would keep the member of an ended process in memory.
+    fn drop(&mut self) {
+        self.tasks.clear();
+        self.thread.shard().tasks.spawned.take();
+    }
+}
 
 impl<'a> Executor<'a> {
+    pub(crate) fn new(thread: &'a Thread<'a>) -> Executor<'a> {
+        Executor { thread, tasks: FuturesUnordered::new() }
+    }
+
     /// Starts new tasks, and polls woken ones until all of them wait.
-    pub(crate) fn run(&mut self, thread: &'a Thread<'a>) -> Done {
+    pub(crate) fn run(&mut self) -> Done {
+        let thread = self.thread;
         let ThreadName::Shard(number) = thread.name else { return Ok(()) };
         let queue = &thread.member.shards[number].tasks;
         while queue.woken.take() {
-            self.0.extend(queue.spawned.take().into_iter().map(|task| task.0(thread)));
+            self.tasks.extend(queue.spawned.take().into_iter().map(|task| task.0(thread)));
             let waker = Waker::from(Arc::clone(&queue.woken));
-            while let Poll::Ready(Some(done)) = self.0.poll_next_unpin(&mut Context::from_waker(&waker)) {
+            while let Poll::Ready(Some(done)) = self.tasks.poll_next_unpin(&mut Context::from_waker(&waker)) {
                 done?;
             }
         }
@@ -85,15 +100,22 @@ impl<'a> Executor<'a> {
 }
 
 /// A task that waits in a shard for a proposal or a read round.
-pub(crate) struct TaskWaiter<T>(pub(crate) oneshot::Sender<T>);
+pub(crate) struct TaskWaiter<T> {
+    pub(crate) sender: oneshot::Sender<T>,
+    pub(crate) ignores_timeout: bool,
+}
 
 impl<T> Waiter<T> for TaskWaiter<T> {
     fn complete(self, result: T) {
-        let _ = self.0.send(result);
+        let _ = self.sender.send(result);
     }
 
     fn is_cancelled(&self) -> bool {
-        self.0.is_closed()
+        self.sender.is_closed()
+    }
+
+    fn ignores_request_timeout(&self) -> bool {
+        self.ignores_timeout
     }
 }
 
@@ -137,7 +159,7 @@ impl Thread<'_> {
     /// Waits for the next read round.
     pub(crate) fn linearize(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let (sender, confirmed) = oneshot::channel();
-        let joined = self.shard().shard.read(self, TaskWaiter(sender));
+        let joined = self.shard().shard.read(self, TaskWaiter { sender, ignores_timeout: false });
         async move {
             joined?;
             confirmed.await.unwrap_or(Err(Error::Stopped))

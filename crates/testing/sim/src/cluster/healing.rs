@@ -42,10 +42,10 @@ pub(crate) fn run(seed: u64) -> Result<u64, Violation> {
         world.until(now + SECOND)?;
     }
 
-    world.until(world.env.queue.now + 15 * SECOND)?;
+    world.run_for(15 * SECOND)?;
     world.check_progress()?;
     world.clients_stopped = true;
-    world.until(world.env.queue.now + 15 * SECOND)?;
+    world.run_for(15 * SECOND)?;
     world.check_final_state()?;
     world.check_linearizability()?;
     Ok(world.joining().repairs.granted)
@@ -65,15 +65,11 @@ pub(crate) fn plan(seed: u64, founders: usize) -> Plan {
         Fault::Transfer,
     ];
     Plan {
-        members: founders,
         clients: 2,
-        readers: 0,
-        lease_clients: 0,
-        watchers: 0,
         think_time: SECOND / 2,
         fault_interval: 6 * SECOND,
         faults,
-        ..Plan::from_seed(seed)
+        ..Plan::quiet(seed, founders)
     }
 }
 

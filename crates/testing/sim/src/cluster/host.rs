@@ -14,6 +14,7 @@ use wal::DiskFile;
 use super::checks::{Checked, Violation, ensure};
 use super::env::Env;
 use super::event::{Event, MemberEvent, ThreadName};
+use super::executor::Task;
 use super::member::{Member, body_path, loss_record};
 use super::network::machine_at;
 use super::plan::{Fault, MILLISECOND, SECOND, Time};
@@ -70,13 +71,21 @@ impl Host for Thread<'_> {
     }
 
     fn make_snapshot(&self, to: NodeId) {
-        if self.member.duties.snapshots.request(self, to) {
-            self.after(|env| env.random.below(50 * MILLISECOND), MemberEvent::MakeSnapshot(to));
+        if !self.member.duties.snapshots.request(self, to) {
+            return;
         }
+        let check = Task::new(move |thread| {
+            Box::pin(async move {
+                let is_permitted = duties::corruption::copies::may_send_snapshot(thread, to.0).await;
+                thread.after(|_| 1, MemberEvent::MakeSnapshot(to, is_permitted));
+                Ok(())
+            })
+        });
+        self.after(|env| env.random.below(50 * MILLISECOND), MemberEvent::Spawn(0, check));
     }
 
     fn install(&self, machine: &mut Machine, snapshot: &Snapshot) -> Result<Installed, Failure> {
-        let (member, meta) = (self.member, &snapshot.meta);
+        let (member, meta) = (&self.member, &snapshot.meta);
         let path = body_path(meta.index);
         let installed = member.duties.snapshots.install(machine, meta.index, &member.duties.compaction)?;
         let _ = wal::Disk::remove(&member.disk, &path);
@@ -126,7 +135,7 @@ impl Host for Thread<'_> {
     }
 
     fn log_synced(&self, synced: &Synced) {
-        let member = self.member;
+        let member = &self.member;
         self.env(|env| {
             env.add_to_trace(&[5, member.id, synced.last.map_or(0, |id| id.0)]);
             let mut unsynced = member.unsynced.borrow_mut();
@@ -193,7 +202,7 @@ impl Thread<'_> {
 
     /// Sends a snapshot with its body. The transfer fails if no response arrives within some seconds.
     fn send_snapshot(&self, message: Message) {
-        let (member, to) = (self.member, message.to);
+        let (member, to) = (&self.member, message.to);
         let Some(state) = member.duties.snapshots.begin_transfer(self, &message) else { return };
         let (body, meta) = (state.view.stream(&state.layout, Vec::new()), state.view.meta());
         self.env(|env| {

@@ -30,17 +30,7 @@ enum Change {
 /// Grants a lease that nobody renews, and changes the leader until it has ended.
 pub(crate) fn expire_a_lease(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x5ca1_ab1e);
-    let plan = Plan {
-        members: [1, 3, 3, 5][random.below(4) as usize],
-        clients: 1,
-        readers: 0,
-        lease_clients: 0,
-        watchers: 0,
-        think_time: SECOND,
-        checkpoint: 300 * SECOND,
-        faults: Vec::new(),
-        ..Plan::from_seed(seed)
-    };
+    let plan = Plan { checkpoint: 300 * SECOND, ..Plan::quiet(seed, [1, 3, 3, 5][random.below(4) as usize]) };
     let change = match random.below(3) {
         0 if plan.members > 1 => Change::Transfer,
         1 => Change::Kill,
@@ -96,15 +86,7 @@ pub(crate) fn expire_a_lease(seed: u64) -> Checked {
 /// Pauses the leader of an idle cluster for three quarters of an election timeout, at random moments. It must stay.
 pub(crate) fn pause_an_idle_leader(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x1d1e);
-    let plan = Plan {
-        members: 3,
-        clients: 0,
-        readers: 0,
-        lease_clients: 0,
-        watchers: 0,
-        faults: Vec::new(),
-        ..Plan::from_seed(seed)
-    };
+    let plan = Plan { clients: 0, ..Plan::quiet(seed, 3) };
     let pause = plan.election_timeout() * 3 / 4;
     let mut world = World::with_plan(plan, seed);
     world.begin();
@@ -114,7 +96,7 @@ pub(crate) fn pause_an_idle_leader(seed: u64) -> Checked {
         let leader = world.leader().filter(|_| world.primary_term() == term);
         ensure!(leader.is_some(), "a pause of {pause} us caused an election{}", world.describe_members());
         world.slots[leader.unwrap_or_default()].paused_until = world.env.queue.now + pause;
-        world.until(world.env.queue.now + 3 * SECOND + random.below(SECOND))?;
+        world.run_for(3 * SECOND + random.below(SECOND))?;
     }
     Ok(())
 }
@@ -131,7 +113,7 @@ impl World {
                 Some(to) => _ = duties::membership::move_leader(thread, to as u64 + 1).await,
                 None => duties::leadership::hand_over(thread).await,
             });
-            self.until(self.env.queue.now + SECOND / 5)?;
+            self.run_for(SECOND / 5)?;
         }
         if change != Change::Transfer {
             self.power_off(leader, false);
@@ -144,7 +126,7 @@ impl World {
                 "nobody leads after {change:?}{}",
                 self.describe_members()
             );
-            self.until(self.env.queue.now + STEP)?;
+            self.run_for(STEP)?;
         }
         Ok(())
     }

@@ -11,16 +11,7 @@ use super::world::{Slot, World};
 /// # Errors
 /// A description of what was wrong, for example that there was no leader within ten election timeouts.
 pub fn heal(seed: u64, members: usize, cut: &[(usize, usize)], lasts: Time) -> Result<Time, String> {
-    let plan = Plan {
-        members,
-        clients: 3,
-        readers: 0,
-        lease_clients: 0,
-        watchers: 0,
-        think_time: SECOND / 2,
-        faults: Vec::new(),
-        ..Plan::from_seed(seed)
-    };
+    let plan = Plan { clients: 3, think_time: SECOND / 2, ..Plan::quiet(seed, members) };
     time_to_heal(&mut World::with_plan(plan, seed), cut, lasts).map_err(|violation| violation.0)
 }
 
@@ -31,12 +22,12 @@ fn time_to_heal(world: &mut World, cut: &[(usize, usize)], lasts: Time) -> Resul
     for (from, to) in cut {
         world.env.network.link(*from, *to).cut = true;
     }
-    world.until(world.env.queue.now + lasts)?;
+    world.run_for(lasts)?;
     world.env.network.heal();
     world.healed = true;
     let healed = world.env.queue.now;
     while world.agreed_leader().is_none() {
-        world.until(world.env.queue.now + 10 * MILLISECOND)?;
+        world.run_for(10 * MILLISECOND)?;
         let late = world.env.queue.now - healed > 10 * world.env.plan.election_timeout();
         ensure!(
             !late,

@@ -13,10 +13,12 @@ use backend::{Backend, Storage, Target};
 use duties::compaction::compactor::Compactor;
 use duties::leadership::Ticker;
 use duties::leadership::lost_entries::LossRecord;
+use duties::scrub::Scrubber;
 use duties::startup::{self, DataDirectory, FirstLog, StartupError, StoredMember};
 use engine::{Engine, Flusher, LogWriter, Mail, Parts, RequestId, Settings, Shard};
 use peer::AppendBatcher;
 use raft::{Index, Persist, SnapshotMeta};
+use service::watches::WatchRights;
 use wal::{LogReader, Wal};
 use watch::Hub;
 
@@ -78,12 +80,6 @@ impl From<apply::Failure> for Halt {
     }
 }
 
-impl From<mvcc::ReadError> for Halt {
-    fn from(error: mvcc::ReadError) -> Halt {
-        Halt::Stopped(error.to_string())
-    }
-}
-
 pub(crate) type Done = Result<(), Halt>;
 
 /// A member's clock. It may run fast or slow, and jump ahead.
@@ -131,6 +127,7 @@ pub(crate) struct Identity {
 pub(crate) struct ShardThread {
     pub(crate) shard: Shard<TaskWaiter<engine::Answer>, TaskWaiter<Result<(), engine::Error>>>,
     pub(crate) mail: RefCell<Mail>,
+    pub(crate) watch_rights: RefCell<WatchRights>,
     pub(crate) tasks: TaskQueue,
     pub(crate) woken: Arc<WakeFlag>,
     pub(crate) waker: Waker,
@@ -150,6 +147,7 @@ pub(crate) struct Member {
     pub(crate) flusher: RefCell<Flusher>,
     pub(crate) ticker: RefCell<Ticker>,
     pub(crate) compactor: RefCell<Compactor>,
+    pub(crate) scrubber: RefCell<Scrubber>,
     pub(crate) duties: DutyState,
     /// Time zero of the batchers' clock.
     pub(crate) started: Instant,
@@ -317,6 +315,7 @@ impl Member {
             ShardThread {
                 shard: Shard::new(number, first, hub, now),
                 mail: RefCell::default(),
+                watch_rights: RefCell::default(),
                 tasks: TaskQueue::default(),
                 waker: Waker::from(Arc::clone(&woken)),
                 woken,
@@ -332,6 +331,7 @@ impl Member {
             shards,
             service: super::service_host::new_service(identity.id, plan),
             log_reader: wal.reader(),
+            scrubber: RefCell::new(Scrubber::new(wal.reader(), Duration::from_micros(plan.scrub_interval))),
             log_writer: RefCell::new(LogWriter::new(wal)),
             flusher: RefCell::new(Flusher::new(now)),
             ticker: RefCell::new(Ticker::new(now)),
@@ -360,19 +360,6 @@ impl Member {
         };
         env.add_to_trace(&[1, identity.id, index, last]);
         Ok(member)
-    }
-
-    /// Reads all rows and entries, and so finds damage before somebody needs them.
-    pub(crate) fn read_all(&self) -> Result<(), Halt> {
-        self.shared().store.hash_kv(0)?;
-        let names = wal::Disk::list(&self.disk, Path::new(WAL_DIR));
-        let names = names.map_err(|error| Halt::Stopped(error.to_string()))?;
-        // The name of a segment ends with the index of its first entry.
-        let first =
-            |name: &String| u64::from_str_radix(name.strip_suffix(".wal")?.split_once('-')?.1, 16).ok();
-        let first = Index(names.iter().filter_map(first).min().unwrap_or(0));
-        self.log_reader.read(first, first, 0)?;
-        Ok(())
     }
 
     /// The state that readers share.

@@ -33,6 +33,8 @@
 //! | watches | every response against all of history: ordered, unique, atomic, complete, progress, `prev_kv` |
 //! | leases | none expires early, or much too late, however often leaders change; log and members agree on them |
 //! | authentication | a login or a request with a token succeeds or is denied as the log says |
+//! | locks, elections | the holder has the oldest key, which stays until it is released; canceled calls leave none |
+//! | damage | the scrub finds it, and never reports any on a healthy disk |
 //! | snapshots | index, revision, leases and configuration are those of that entry |
 //! | equal history, equal hash | `HashKV` at equal revisions, all along |
 //! | progress | every client gets answers from a healthy majority; at the end every member has applied the whole log |
@@ -51,7 +53,7 @@
 //! | `sim_thread` | threads that run one at a time |
 //! | `executor` | the `async` tasks of a member's shards: timers, proposals, requests to peers |
 //! | `host` | the clock, network and disk of a member's pipeline |
-//! | `service_host` | consensus and peers for the shipped request path |
+//! | `service_host`, `streams`, `lock_host` | consensus, peers and watch streams for the shipped request path |
 //! | `request_handler`, `tasks` | the steps that each thread of a member calls |
 //! | `workload`, `lease_clients`, `watchers` | clients of the cluster |
 //! | `applicants` | machines without data that look for their cluster |
@@ -60,17 +62,16 @@
 //! | `faults`, `joining` | the handling of faults, and of machines that find their cluster by themselves |
 //! | `healing`, `repairs`, `leader_changes`, `links`, `backups` | runs of their own: lost disks, damaged members, a lease under many leaders, cut links, a store of backups that fails |
 //! | `bad_disks` | runs of their own: slow disks on all members, a rolled-back disk, a cloned disk |
+//! | `locks` | a run of its own: clients of a lock and an election |
 //! | `seeds` | many seeds, and planted bugs |
 //!
 //! # The faults
 //!
 //! A run is a storm of at least six kinds of faults out of 30 (links, disks, clocks, processes, membership), then a quiet phase
 //! in which a majority must make progress. A third of the faults hits the leader, a third the machine that was hit last. In half
-//! of the runs one member misses the end and returns when nobody writes any more. A third of the runs has authentication. A quarter of the runs also starts machines with
-//! `--join` and no data, which lose disks or find them damaged, lose names, and must become and stay one cluster (`joining`).
-//! After another quarter, leaders that die write backups to a store that fails: all that was committed must be in one, and
-//! whatever comes back must be what members had (`backups`). The last quarter has slow disks on all members, with a bound
-//! on the time until a write is committed, or a disk that is rolled back or cloned (`bad_disks`).
+//! of the runs one member misses the end and returns when nobody writes any more. A third of the runs has authentication.
+//!
+//! Each seed then runs one of the other [`scenarios`], in turn. `cargo sim only NAME SEED` runs one alone.
 //!
 //! Known, and as in etcd: of two members of which one is removed and stops before the other has heard that the removal is committed, the
 //! other waits for ever.
@@ -92,6 +93,8 @@ mod joining;
 mod leader_changes;
 mod lease_clients;
 pub mod links;
+mod lock_host;
+mod locks;
 mod member;
 mod network;
 mod pending;
@@ -104,6 +107,7 @@ mod requests;
 pub mod seeds;
 mod service_host;
 mod sim_thread;
+mod streams;
 mod tasks;
 mod watchers;
 mod workload;
@@ -116,33 +120,56 @@ pub use plan::{Fault, FaultCounts, Plan, Time};
 pub use world::Report;
 
 /// Runs the history of a seed.
+type Scenario = fn(u64) -> checks::Checked;
+
+/// The storm of all faults, and the runs with faults or clients of their own.
+const SCENARIOS: [(&str, Scenario); 13] = [
+    ("storm", |seed| world::World::new(seed).run().map(drop)),
+    ("lease-expiry", leader_changes::expire_a_lease),
+    ("short-pauses", leader_changes::pause_an_idle_leader),
+    ("join", |seed| healing::run(seed).map(drop)),
+    ("repair", |seed| repairs::run(seed).map(drop)),
+    ("cold-damage", repairs::cold_damage),
+    ("slow-disks", bad_disks::slow),
+    ("slow-everything", bad_disks::slow_everything),
+    ("rolled-back-disk", bad_disks::rolled_back),
+    ("cloned-disk", bad_disks::cloned),
+    ("wrong-hashes", bad_disks::wrong_hashes),
+    ("backups", backups::run),
+    ("locks", locks::run),
+];
+
+/// The names of the scenarios.
+pub fn scenarios() -> impl Iterator<Item = &'static str> {
+    SCENARIOS.into_iter().map(|(name, _)| name)
+}
+
+/// Runs the storm of a seed, and then one of the other scenarios. Returns the report of the storm.
 ///
 /// # Errors
 /// A description of what was wrong.
 pub fn run(seed: u64) -> Result<Report, String> {
-    describe_failure(|| {
-        let report = world::World::new(seed).run()?;
-        if seed.is_multiple_of(4) {
-            leader_changes::expire_a_lease(seed)?;
-        }
-        if seed % 4 == 2 {
-            healing::run(seed)?;
-        }
-        if seed % 8 == 3 {
-            repairs::run(seed)?;
-        }
-        if seed % 8 == 7 {
-            bad_disks::slow_everything(seed)?;
-            bad_disks::wrong_hashes(seed)?;
-        }
-        if seed % 4 == 1 {
-            backups::run(seed)?;
-        }
-        if seed % 4 == 3 {
-            [bad_disks::slow, bad_disks::rolled_back, bad_disks::cloned][(seed / 4 % 3) as usize](seed)?;
-        }
-        Ok(report)
-    })
+    let report = storm(seed)?;
+    let others = &SCENARIOS[1..];
+    run_scenario(others[(seed % others.len() as u64) as usize].0, seed).map(|()| report)
+}
+
+/// Runs only the storm of a seed.
+///
+/// # Errors
+/// A description of what was wrong.
+pub fn storm(seed: u64) -> Result<Report, String> {
+    describe_failure(|| world::World::new(seed).run())
+}
+
+/// Runs one of the [`scenarios`].
+///
+/// # Errors
+/// A description of what was wrong.
+pub fn run_scenario(name: &str, seed: u64) -> Result<(), String> {
+    let (_, run) =
+        SCENARIOS.into_iter().find(|(known, _)| *known == name).ok_or("there is no such scenario")?;
+    describe_failure(|| run(seed)).map_err(|error| format!("{name}: {error}"))
 }
 
 /// Runs only the part of a history in which machines find their cluster by themselves, and lose disks. Returns how many members
@@ -152,25 +179,6 @@ pub fn run(seed: u64) -> Result<Report, String> {
 /// A description of what was wrong.
 pub fn join(seed: u64) -> Result<u64, String> {
     describe_failure(|| healing::run(seed))
-}
-
-/// Runs only the histories in which all disks are slow, or one is rolled back or cloned.
-///
-/// # Errors
-/// A description of what was wrong.
-pub fn with_bad_disks(seed: u64) -> Result<(), String> {
-    describe_failure(|| bad_disks::slow(seed)).map_err(|error| format!("slow disks: {error}"))?;
-    describe_failure(|| bad_disks::rolled_back(seed))
-        .map_err(|error| format!("rolled-back disk: {error}"))?;
-    describe_failure(|| bad_disks::cloned(seed)).map_err(|error| format!("cloned disk: {error}"))
-}
-
-/// Runs a history in which the leader of an idle cluster is paused for less than an election timeout, again and again.
-///
-/// # Errors
-/// A description of what was wrong.
-pub fn with_short_pauses(seed: u64) -> Result<(), String> {
-    describe_failure(|| leader_changes::pause_an_idle_leader(seed))
 }
 
 /// Runs only the part of a history in which members are damaged, two at a time, and are repaired.

@@ -162,6 +162,8 @@ pub struct Plan {
     pub retention: Option<Duration>,
     /// The interval at which the leader compares the hashes of all members; zero means never.
     pub corrupt_check: Duration,
+    /// `--scrub-interval`.
+    pub scrub_interval: Time,
     /// Authentication is enabled early in the run.
     pub authentication: bool,
     /// The machines of `--preferred-leaders`.
@@ -208,8 +210,23 @@ impl Plan {
             compaction_batch: 5 + random.below(35) as usize,
             retention: None,
             corrupt_check: Duration::from_secs(20 * random.below(2)),
+            scrub_interval: (10 + random.below(50)) * SECOND,
             authentication: false,
             preferred_leaders: Vec::new(),
+        }
+    }
+
+    /// A plan with so many members, one client that writes now and then, and no faults.
+    pub(crate) fn quiet(seed: u64, members: usize) -> Plan {
+        Plan {
+            members,
+            clients: 1,
+            readers: 0,
+            lease_clients: 0,
+            watchers: 0,
+            think_time: SECOND,
+            faults: Vec::new(),
+            ..Plan::from_seed(seed)
         }
     }
 

@@ -13,6 +13,7 @@
 
 use std::collections::BTreeSet;
 
+use api::etcdserverpb::PutRequest;
 use apply::REPAIR_BLOCKED;
 use duties::repair::RepairFiles as _;
 use duties::repair::rejoin::{self, RejoinError};
@@ -25,6 +26,7 @@ use super::checks::{Checked, Violation, ensure};
 use super::env::Damage;
 use super::event::Event;
 use super::plan::{Plan, SECOND, Time};
+use super::requests::ClientRequest;
 use super::world::World;
 use super::{duty_host, healing};
 use crate::Random;
@@ -53,9 +55,9 @@ pub(crate) fn run(seed: u64) -> Result<RepairCounts, Violation> {
     for _ in 0..3 + random.below(3) {
         for _ in 0..2 {
             world.inject_damage();
-            world.until(world.env.queue.now + random.below(SECOND))?;
+            world.run_for(random.below(SECOND))?;
         }
-        world.until(world.env.queue.now + random.below(25 * SECOND))?;
+        world.run_for(random.below(25 * SECOND))?;
     }
 
     world.end_faults();
@@ -67,16 +69,48 @@ pub(crate) fn run(seed: u64) -> Result<RepairCounts, Violation> {
             world.env.damaged,
             world.describe_members()
         );
-        world.until(world.env.queue.now + SECOND)?;
+        world.run_for(SECOND)?;
     }
-    world.until(world.env.queue.now + 10 * SECOND)?;
+    world.run_for(10 * SECOND)?;
     world.check_progress()?;
     world.clients_stopped = true;
-    world.until(world.env.queue.now + 10 * SECOND)?;
+    world.run_for(10 * SECOND)?;
     world.check_final_state()?;
     world.check_linearizability()?;
     let blocked = world.damaged_members().len() as u64;
     Ok(RepairCounts { blocked, ..world.joining().repairs })
+}
+
+/// A bit flips in the store or the WAL of a running member, in data that no request reads. The scrub must find it, and the member
+/// must be repaired.
+pub(crate) fn cold_damage(seed: u64) -> Checked {
+    const VALUE: &[u8] = b"a value that is never read";
+    let mut random = Random::new(seed ^ 0xc01d);
+    let plan = Plan {
+        auto_promote: false,
+        scrub_interval: 2 * SECOND,
+        flush_age: SECOND,
+        log_kept: u64::MAX,
+        ..Plan::quiet(seed, 3)
+    };
+    let mut world =
+        healing::world(plan, seed, Joining { founders: 3, has_learner: true, ..Joining::default() });
+    world.begin();
+    world.until(10 * SECOND)?;
+    let request = PutRequest { key: "cold".into(), value: VALUE.into(), ..PutRequest::default() };
+    world.send_as_admin(0, ClientRequest::Put(request));
+    world.clients_stopped = true;
+    world.run_for(5 * SECOND)?;
+
+    let (machine, in_wal) = (random.below(3) as usize, random.one_in(2));
+    ensure!(world.slots[machine].disk.corrupt(VALUE, in_wal), "the value is not on the disk");
+    world.env.damaged.insert(machine, Damage { member: machine as u64 + 1, is_fatal: false });
+    let deadline = world.env.now() + SETTLES_WITHIN;
+    while !world.repairs_have_settled() {
+        ensure!(world.env.now() < deadline, "cold damage is not repaired{}", world.describe_members());
+        world.run_for(SECOND)?;
+    }
+    world.check_final_state()
 }
 
 impl World {

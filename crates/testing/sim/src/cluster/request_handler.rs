@@ -48,9 +48,14 @@ pub(crate) async fn admit(
     service::access::admit(thread, &call).await.map(|()| call)
 }
 
-/// Admits a call with the client certificate of the user `root`.
+/// Admits a call of the user `root`.
 pub(crate) async fn admit_root(thread: &Thread<'_>, method: Method) -> Result<Call, service::Error> {
-    admit(thread, method, Credentials { token: None, common_name: Some(auth::ROOT_USER.to_owned()) }).await
+    admit(thread, method, root()).await
+}
+
+/// The client certificate of the user `root`.
+pub(crate) fn root() -> Credentials {
+    Credentials { token: None, common_name: Some(auth::ROOT_USER.to_owned()) }
 }
 
 /// Calls the function of a client's request.

@@ -56,9 +56,8 @@ impl Consensus for Thread<'_> {
         ignores_timeout: bool,
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
     ) -> Result<oneshot::Receiver<Answer>, Error> {
-        assert!(!ignores_timeout, "only locks ignore the timeout, and they are not simulated");
         let (sender, answer) = oneshot::channel();
-        self.shard().shard.propose(self, TaskWaiter(sender), |id| {
+        self.shard().shard.propose(self, TaskWaiter { sender, ignores_timeout }, |id| {
             self.member.proposed.borrow_mut().insert(id);
             encode(id)
         })?;

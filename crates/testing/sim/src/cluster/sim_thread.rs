@@ -51,12 +51,12 @@ impl SimThread {
         let member = Rc::clone(member);
         let run = move |yielder: &Yielder<Resumed, Suspended>, (env, task): Resumed| {
             let thread =
-                Thread { member: &member, name, env: RefCell::new(Some(env)), yielder: Some(yielder) };
+                Thread { member, name, env: Rc::new(RefCell::new(Some(env))), yielder: Some(yielder) };
             let mut task = task;
-            let mut executor = Executor::default();
+            let mut executor = Executor::new(&thread);
             loop {
                 if let Some(event) = task
-                    && let Err(halt) = perform(&thread, event).and_then(|()| executor.run(&thread))
+                    && let Err(halt) = perform(&thread, event).and_then(|()| executor.run())
                 {
                     return (thread.take_env(), halt);
                 }
@@ -107,17 +107,27 @@ impl SimThread {
 
 /// A member, and the shared state, for the code that runs on one of its threads.
 pub(crate) struct Thread<'a> {
-    pub(crate) member: &'a Member,
+    pub(crate) member: Rc<Member>,
     pub(crate) name: ThreadName,
-    env: RefCell<Option<Box<Env>>>,
-    /// None for the world itself, which is never suspended.
+    env: Rc<RefCell<Option<Box<Env>>>>,
+    /// None for the world itself and for a detached thread, which are never suspended.
     yielder: Option<&'a Yielder<Resumed, Suspended>>,
 }
 
 impl<'a> Thread<'a> {
     /// For the world, while no thread runs.
-    pub(crate) fn of_world(member: &'a Member, env: Box<Env>) -> Thread<'a> {
-        Thread { member, name: ThreadName::World, env: RefCell::new(Some(env)), yielder: None }
+    pub(crate) fn of_world(member: &Rc<Member>, env: Option<Box<Env>>) -> Thread<'a> {
+        Thread {
+            member: Rc::clone(member),
+            name: ThreadName::World,
+            env: Rc::new(RefCell::new(env)),
+            yielder: None,
+        }
+    }
+
+    /// The same thread without a borrow, for tasks that own their host. They must run on this thread.
+    pub(crate) fn detached(&self) -> Thread<'static> {
+        Thread { member: Rc::clone(&self.member), name: self.name, env: Rc::clone(&self.env), yielder: None }
     }
 
     /// Gives the shared state back.

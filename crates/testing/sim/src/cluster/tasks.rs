@@ -11,7 +11,7 @@ use duties::{DutyFailure, Hooks};
 use engine::{FlushPolicy, Pause};
 use raft::{Body, Message, NodeId, Snapshot};
 
-use super::checks::Violation;
+use super::checks::{Violation, ensure};
 use super::event::{Event, MemberEvent, ProcessId};
 use super::member::{Done, Halt, Member, body_path, target};
 use super::plan::{MILLISECOND, SECOND, Time};
@@ -54,7 +54,9 @@ impl Member {
                 }
                 return Ok(());
             }
-            MemberEvent::MakeSnapshot(to) => self.duties.snapshots.take(thread, to, || {
+            MemberEvent::Scrub => return self.scrub(thread),
+            MemberEvent::MakeSnapshot(to, false) => self.duties.snapshots.fail(thread, to),
+            MemberEvent::MakeSnapshot(to, true) => self.duties.snapshots.take(thread, to, || {
                 thread.sleep(MILLISECOND, Pause::Step);
                 true
             }),
@@ -109,6 +111,12 @@ impl Member {
             }
             MemberEvent::Sweep(shard) => {
                 self.shards[shard].shard.sweep(thread, REQUEST_TIMEOUT);
+                let (auth, mut rights) = (&self.shared().auth, self.shards[shard].watch_rights.borrow_mut());
+                rights.begin_round(auth);
+                if rights.has_more() {
+                    let revision = self.shared().store.current_revision();
+                    self.shards[shard].shard.hub(thread, |hub| rights.continue_round(auth, hub, revision));
+                }
                 thread.after(|_| self.clock.get().real_time(SWEEP_INTERVAL), MemberEvent::Sweep(shard));
                 return Ok(());
             }
@@ -122,6 +130,7 @@ impl Member {
         thread.after(|env| env.random.below(env.plan.tick), MemberEvent::Tick);
         thread.after(|env| env.random.below(BACKGROUND_INTERVAL), MemberEvent::Flush);
         thread.after(|env| env.random.below(BACKGROUND_INTERVAL), MemberEvent::Compact);
+        thread.after(|env| env.plan.scrub_interval, MemberEvent::Scrub);
         for shard in 0..self.shards.len() {
             thread.after(|env| env.random.below(SWEEP_INTERVAL), MemberEvent::Sweep(shard));
         }
@@ -133,7 +142,11 @@ impl Member {
             };
             Box::pin(async move {
                 let hooks = Hooks { may_serve: ready(true), caught_up: ready(()), untrusted: pending() };
-                duties::run(thread, hooks, fail).await;
+                clock::race(
+                    duties::run(thread, hooks, fail),
+                    thread.member.duties.confirmations.serve(thread),
+                )
+                .await;
                 Ok(())
             })
         });
@@ -185,6 +198,22 @@ impl Member {
             NextStep::OnRequest => (2 * SECOND, 1),
         };
         thread.after(|env| delay.0 + env.random.below(delay.1), MemberEvent::Compact);
+        Ok(())
+    }
+
+    /// No fault but damage may look like damage to the scrub.
+    fn scrub(&self, thread: &Thread<'_>) -> Done {
+        let damage = || self.duties.repairs.damage(self.engine.backend());
+        let before = damage();
+        let wait = self.scrubber.borrow_mut().step(thread);
+        let is_damaged = thread.env(|env| env.damaged.contains_key(&self.process_id.0));
+        ensure!(
+            is_damaged || damage() == before,
+            "the scrub of the healthy member {} finds {:?}",
+            self.id,
+            damage()
+        );
+        thread.after(|_| wait.as_micros() as Time, MemberEvent::Scrub);
         Ok(())
     }
 

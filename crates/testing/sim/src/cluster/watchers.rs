@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::task::Waker;
 
-use api::etcdserverpb::WatchResponse;
+use api::etcdserverpb::watch_create_request::FilterType;
+use api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use api::mvccpb;
 use api::mvccpb::event::EventType;
 use bytes::Bytes;
 use mvcc::KeyRange;
-use watch::{Filters, StreamId, WatchRequest};
+use watch::{Filters, StreamId};
 
 use super::checks::{Change, Checked, Checks, ensure};
 use super::event::ProcessId;
@@ -65,14 +66,27 @@ impl Watcher {
     }
 
     /// The request for the next member.
-    pub(crate) fn request(&mut self) -> WatchRequest {
+    pub(crate) fn request(&mut self) -> WatchCreateRequest {
         (self.created, self.start) = (false, self.next);
-        WatchRequest {
+        let range_end = match &self.range {
+            KeyRange::Range { end, .. } => end.clone(),
+            KeyRange::From(_) => Bytes::from_static(b"\0"),
+            KeyRange::Key(_) | KeyRange::Empty => Bytes::new(),
+        };
+        let filters =
+            [(self.filters.no_put, FilterType::Noput), (self.filters.no_delete, FilterType::Nodelete)];
+        WatchCreateRequest {
+            key: Bytes::copy_from_slice(self.range.start()),
+            range_end,
             start_revision: self.next,
-            filters: self.filters,
+            filters: filters
+                .into_iter()
+                .filter(|(is_set, _)| *is_set)
+                .map(|(_, filter)| filter.into())
+                .collect(),
             prev_kv: self.prev_kv,
             progress_notify: self.progress_notify,
-            ..WatchRequest::new(self.range.clone())
+            ..WatchCreateRequest::default()
         }
     }
 
@@ -114,6 +128,11 @@ impl Watcher {
             return Ok(true);
         }
         ensure!(self.created, "{name}: before it was created: {response:?}");
+        if !response.cancel_reason.is_empty() {
+            // It was created without a user, before its member enabled authentication.
+            ensure!(checks.permissions.current().is_auth_enabled, "{name}: {response:?}");
+            return Ok(false);
+        }
         if response.canceled {
             let compacted = response.compact_revision;
             ensure!(

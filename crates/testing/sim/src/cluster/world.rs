@@ -249,6 +249,11 @@ impl World {
             Ok(None) => {}
             Err(Halt::Violation(violation)) => return Err(violation),
             Err(Halt::Removed) => unreachable!("only a start fails in this way"),
+            Err(Halt::Stopped(_)) if self.slots[machine].disk.take_damage() => {
+                self.power_off(machine, false);
+                self.note_damage(machine, self.env.damaged[&machine].member, true);
+                return Ok(());
+            }
             Err(Halt::Stopped(why)) => {
                 let disk_failed = self.slots[machine].disk.has_failed();
                 ensure!(disk_failed, "member on machine {machine} stopped: {why}");
@@ -264,10 +269,10 @@ impl World {
     }
 
     /// Reads a member's state without suspending. The caller must then call [`World::wake_threads`].
-    fn inspect<T>(&mut self, machine: usize, inspect: impl FnOnce(&Thread<'_>) -> T) -> Option<T> {
+    pub(crate) fn inspect<T>(&mut self, machine: usize, inspect: impl FnOnce(&Thread<'_>) -> T) -> Option<T> {
         let member = Rc::clone(&self.slots[machine].process.as_ref()?.member);
         let spare_env = self.spare_env.take().expect("one thread runs at a time");
-        let thread = Thread::of_world(&member, std::mem::replace(&mut self.env, spare_env));
+        let thread = Thread::of_world(&member, Some(std::mem::replace(&mut self.env, spare_env)));
         let result = inspect(&thread);
         self.spare_env = Some(std::mem::replace(&mut self.env, thread.take_env()));
         Some(result)
@@ -351,9 +356,11 @@ impl World {
         let damaged = disk.take_damage();
         let env = &mut *self.env;
         let start = || {
-            let member = Member::start(disk, process_id, &identity, clock, first_unsynced, env)?;
+            let member = Rc::new(Member::start(disk, process_id, &identity, clock, first_unsynced, env)?);
             if damaged {
-                member.read_all()?;
+                // The checks must know at once whether the damage matters. `cold_damage` waits for the scrub instead.
+                let checked = member.scrubber.borrow().check_all(&Thread::of_world(&member, None));
+                checked.map_err(|error| Halt::Stopped(error.to_string()))?;
             }
             Ok(member)
         };
@@ -373,7 +380,6 @@ impl World {
                 if self.env.damaged.contains_key(&machine) {
                     member.duties.repairs.note_damage(DAMAGE.to_owned());
                 }
-                let member = Rc::new(member);
                 let threads = ThreadName::all(self.env.plan.shards)
                     .map(|name| SimThread::new(&member, name, tasks::perform));
                 self.slots[machine].process = Some(Process { threads: threads.collect(), member });

@@ -7,7 +7,7 @@ use std::time::Duration;
 use testkit::seeds::{self, Bounds};
 
 use super::run::{Report, Run};
-use crate::hunt::{search, tell};
+use crate::hunt::{print, search};
 
 /// The results of many runs.
 #[derive(Clone, Debug, Default)]
@@ -119,11 +119,12 @@ pub fn main(args: &[String]) -> ExitCode {
     if planted {
         let (jobs, seconds) = (jobs.to_string(), minute.as_secs().to_string());
         let arguments = ["core", "hunt", "--jobs", &jobs, "--for", &seconds];
-        return ended(search(super::PLANTED, None, &arguments));
+        let bugs = super::PLANTED.iter().map(|&(name, what)| (name, what, arguments.to_vec()));
+        return ended(search(bugs, None));
     }
     if hunt {
         let bounds = Bounds { from, seeds: u64::MAX, jobs, time: Some(minute), failures: 1 };
-        return ended(tell(seeds::hunt(bounds, execute(&template))));
+        return ended(print(seeds::hunt(bounds, execute(&template))));
     }
     let Some(count) = count else {
         eprintln!("{USAGE}");

@@ -36,7 +36,16 @@ impl World {
             })
         });
         let delay = 100 + self.env.random.below(2 * MILLISECOND);
-        self.env.queue.after(delay, Event::Member(self.env.process_on(machine), MemberEvent::Spawn(0, task)));
+        let event = MemberEvent::Spawn(self.env.random.below(self.env.plan.shards as u64) as usize, task);
+        self.env.queue.after(delay, Event::Member(self.env.process_on(machine), event));
+    }
+
+    /// Runs a client's task on a random member, if one runs.
+    pub(crate) fn run_at_any_member(&mut self, work: impl AsyncFnOnce(&Thread<'_>) + 'static) {
+        let up = self.serving();
+        if let Some(&machine) = up.get(self.env.random.below(up.len().max(1) as u64) as usize) {
+            self.run_as_admin(machine, work);
+        }
     }
 
     /// Machines that clients use. Once faults have ended, those of members only.

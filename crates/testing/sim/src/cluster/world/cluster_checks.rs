@@ -27,7 +27,7 @@ impl World {
             }
             // Raft and the state machine have the same configuration once raft knows the applied index.
             let checked = self.inspect(machine, |thread| {
-                let (raft, member) = (engine::status(thread), thread.member);
+                let (raft, member) = (engine::status(thread), &thread.member);
                 let is_current = raft.applied.0 == member.applied_index();
                 match is_current && member.log.borrow().base() <= raft.applied.0 {
                     true => checks::check_same_conf(
@@ -139,7 +139,7 @@ impl World {
         // A duty may have proposed an entry just now.
         for _ in 0..10 {
             let last = self.env.checks.last();
-            self.until(self.env.queue.now + SECOND)?;
+            self.run_for(SECOND)?;
             if self.env.checks.last() == last {
                 break;
             }

@@ -62,7 +62,7 @@ impl World {
         while self.env.fault_counts.kinds() < FEWEST_KINDS
             && self.env.queue.now < 10 * self.env.plan.fault_time
         {
-            self.until(self.env.queue.now + 10 * SECOND)?;
+            self.run_for(10 * SECOND)?;
         }
         self.end_faults();
         let healed = self.env.queue.now;
@@ -70,16 +70,16 @@ impl World {
         self.check_progress()?;
         let late_return = self.env.plan.allows(Fault::LateReturn) && self.isolate_one_member();
         if late_return {
-            self.until(self.env.queue.now + LATE_RETURN)?;
+            self.run_for(LATE_RETURN)?;
         }
         self.clients_stopped = true;
         if late_return {
-            self.until(self.env.queue.now + 2 * SECOND)?;
+            self.run_for(2 * SECOND)?;
             self.env.network.heal();
-            self.until(self.env.queue.now + 3 * SECOND)?;
+            self.run_for(3 * SECOND)?;
             self.check_watchers()?;
         }
-        self.until(self.env.queue.now + self.env.plan.recovery_time / 2)?;
+        self.run_for(self.env.plan.recovery_time / 2)?;
         self.check_final_state()?;
         let figures = self.check_linearizability()?;
         Ok(Report {
@@ -125,6 +125,11 @@ impl World {
         }
         self.env.queue.now = end;
         Ok(())
+    }
+
+    /// Handles all events for so long.
+    pub(crate) fn run_for(&mut self, time: Time) -> Checked {
+        self.until(self.env.now() + time)
     }
 
     fn handle(&mut self, event: Event) -> Checked {

@@ -2,10 +2,17 @@
 
 use std::task::{Context, Poll};
 
+use api::Method;
+use service::watches::{self, HubStream as _};
+use service::{Call, access};
+use watch::Hub;
+
 use super::World;
 use crate::cluster::checks::{Checked, Violation};
 use crate::cluster::event::{Event, ThreadName};
 use crate::cluster::plan::{Fault, MILLISECOND, SECOND};
+use crate::cluster::request_handler;
+use crate::cluster::streams::Stream;
 
 /// What a watcher found on its stream.
 enum StreamState {
@@ -44,20 +51,19 @@ impl World {
         let watcher = &mut watchers[number];
         let waker = watcher.waker.clone();
         let state = self.inspect(machine, |thread| {
-            let shard_thread = &thread.member.shards[shard];
-            let revision = thread.member.shared().store.current_revision();
+            let stream = Stream { thread, shard: &thread.member.shards[shard], id: stream };
             if thread.env(|env| env.random.one_in(12)) {
-                shard_thread.shard.hub(thread, |hub| hub.request_progress(stream, revision));
+                stream.with(Hub::request_progress);
             }
             // The connection has room for so many responses, perhaps for none; others wait.
             for _ in 0..thread.env(|env| env.random.below(9)) {
-                match shard_thread.shard.poll_stream(thread, stream, &mut Context::from_waker(&waker)) {
+                match stream.poll_next(&mut Context::from_waker(&waker)) {
                     Poll::Pending => return Ok(StreamState::Empty),
                     Poll::Ready(None) => return Err(Violation("history cannot be read".to_owned())),
                     Poll::Ready(Some(frame)) => {
                         let message = frame.to_message();
                         if !lost && !thread.env(|env| watcher.receive(&message, &env.checks))? {
-                            shard_thread.shard.close_stream(thread, stream);
+                            stream.close();
                             return Ok(StreamState::Canceled);
                         }
                     }
@@ -65,7 +71,7 @@ impl World {
             }
             if lost {
                 // The connection breaks, and responses under way are lost.
-                shard_thread.shard.close_stream(thread, stream);
+                stream.close();
             }
             Ok(StreamState::HasMore)
         });
@@ -118,12 +124,10 @@ impl World {
         }
         let request = self.watchers[number].request();
         let opened = self.inspect(machine, |thread| {
-            let revision = thread.member.shared().store.current_revision();
-            thread.member.shards[shard].shard.hub(thread, |hub| {
-                let stream = hub.open_stream();
-                hub.create(stream, request, revision);
-                stream
-            })
+            let stream = Stream::open(thread, &thread.member.shards[shard]);
+            let identity = access::identify(thread, &Call::new(Method::Watch, request_handler::root()));
+            watches::create(&stream, identity, &request, |_| true);
+            stream.id
         });
         self.wake_threads(machine);
         self.watchers[number].stream = opened.map(|stream| (process_id, shard, stream));

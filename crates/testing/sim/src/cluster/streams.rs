@@ -1,0 +1,46 @@
+//! A watch stream of a simulated member, as the request path sees it.
+
+use std::task::{Context, Poll};
+
+use auth::{Identity, Readable};
+use service::watches::HubStream;
+use watch::{Frame, Hub, StreamId};
+
+use super::member::ShardThread;
+use super::sim_thread::Thread;
+
+/// A stream in the hub of a shard. It stays open when this is dropped.
+pub(crate) struct Stream<'a> {
+    pub(crate) thread: &'a Thread<'a>,
+    pub(crate) shard: &'a ShardThread,
+    pub(crate) id: StreamId,
+}
+
+impl<'a> Stream<'a> {
+    pub(crate) fn open(thread: &'a Thread<'a>, shard: &'a ShardThread) -> Stream<'a> {
+        Stream { thread, shard, id: shard.shard.hub(thread, Hub::open_stream) }
+    }
+
+    pub(crate) fn close(&self) {
+        self.shard.watch_rights.borrow_mut().remove(self.id);
+        self.shard.shard.close_stream(self.thread, self.id);
+    }
+}
+
+impl HubStream for Stream<'_> {
+    fn set_user(&self, identity: Identity) -> Readable {
+        self.shard.watch_rights.borrow_mut().set_user(&self.thread.member.shared().auth, self.id, identity)
+    }
+
+    fn with<T>(&self, f: impl FnOnce(&mut Hub, StreamId, i64) -> T) -> T {
+        let revision = self.thread.member.shared().store.current_revision();
+        self.shard.shard.hub(self.thread, |hub| f(hub, self.id, revision))
+    }
+
+    fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Frame>> {
+        let (auth, mut rights) = (&self.thread.member.shared().auth, self.shard.watch_rights.borrow_mut());
+        let may_send = rights.is_settled(auth)
+            || self.with(|hub, id, revision| rights.may_send(auth, hub, id, revision, context.waker()));
+        if may_send { self.shard.shard.poll_stream(self.thread, self.id, context) } else { Poll::Pending }
+    }
+}
