@@ -77,7 +77,7 @@ pub(crate) fn run(seed: u64) -> Checked {
     world.env.queue.at(5 * SECOND, Event::Fault);
     backups.run_for(&mut world, 100 * SECOND + random.below(60 * SECOND))?;
 
-    world.end_faults();
+    world.faults().end();
     backups.shelf.lock().is_healthy = true;
     backups.run_for(&mut world, 20 * SECOND)?;
     world.clients_stopped = true;

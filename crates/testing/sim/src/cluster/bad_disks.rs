@@ -212,7 +212,7 @@ impl World {
             .filter(|at| loss_record(&self.slots[*at].disk).exists().unwrap_or(true))
             .collect();
         ensure!(recovering.is_empty(), "machines {recovering:?} do not vote{}", self.describe_members());
-        self.check_final_state()?;
-        self.check_linearizability().map(drop)
+        self.verifier().check_final_state()?;
+        self.verifier().check_linearizability().map(drop)
     }
 }

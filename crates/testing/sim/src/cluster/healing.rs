@@ -25,13 +25,13 @@ pub(crate) fn run(seed: u64) -> Result<u64, Violation> {
     world.env.queue.at(0, Event::Join(JoinEvent::Fault));
     world.until(60 * SECOND + random.below(60 * SECOND))?;
 
-    world.end_faults();
+    world.faults().end();
     world.joining().unresolved.clear();
     for machine in 0..=founders {
         world.env.queue.after(SECOND, Event::Start(machine));
     }
     let healed = world.env.queue.now;
-    while !world.all_names_vote() {
+    while !world.joins().all_names_vote() {
         let now = world.env.queue.now;
         ensure!(
             now < healed + HEALS_WITHIN,
@@ -43,11 +43,11 @@ pub(crate) fn run(seed: u64) -> Result<u64, Violation> {
     }
 
     world.run_for(15 * SECOND)?;
-    world.check_progress()?;
+    world.verifier().check_progress()?;
     world.clients_stopped = true;
     world.run_for(15 * SECOND)?;
-    world.check_final_state()?;
-    world.check_linearizability()?;
+    world.verifier().check_final_state()?;
+    world.verifier().check_linearizability()?;
     Ok(world.joining().repairs.granted)
 }
 

@@ -35,11 +35,22 @@ use super::network::peer_url;
 use super::plan::SECOND;
 use super::world::World;
 
+/// Runs machines without data until they are members, and takes disks away.
+pub(crate) struct JoinDriver<'a> {
+    world: &'a mut World,
+}
+
 impl World {
+    pub(crate) fn joins(&mut self) -> JoinDriver<'_> {
+        JoinDriver { world: self }
+    }
+
     pub(crate) fn joining(&mut self) -> &mut Joining {
         self.joining.as_mut().expect("only such runs have these events")
     }
+}
 
+impl JoinDriver<'_> {
     pub(crate) fn handle_join_event(&mut self, event: JoinEvent) -> Checked {
         match event {
             JoinEvent::Resume(process_id, reply) => {
@@ -55,19 +66,19 @@ impl World {
                 self.run_search(process_id)
             }
             JoinEvent::Wipe((machine, start)) => {
-                let is_due = self.env.starts[machine] == start;
-                if is_due && self.slots[machine].removed && !self.env.plan.auto_promote {
-                    self.return_after_removal(machine);
-                } else if is_due && self.slots[machine].removed {
+                let is_due = self.world.env.starts[machine] == start;
+                if is_due && self.world.slots[machine].removed && !self.world.env.plan.auto_promote {
+                    self.world.repairs().return_after_removal(machine);
+                } else if is_due && self.world.slots[machine].removed {
                     self.remove_disk(machine);
-                    self.env.queue.after(SECOND, Event::Start(machine));
+                    self.world.env.queue.after(SECOND, Event::Start(machine));
                 }
                 Ok(())
             }
             JoinEvent::Fault => {
-                if !self.healed {
-                    let next = 2 * SECOND + self.env.random.below(12 * SECOND);
-                    self.env.queue.after(next, Event::Join(JoinEvent::Fault));
+                if !self.world.healed {
+                    let next = 2 * SECOND + self.world.env.random.below(12 * SECOND);
+                    self.world.env.queue.after(next, Event::Join(JoinEvent::Fault));
                     self.inject_machine_fault();
                 }
                 Ok(())
@@ -79,8 +90,8 @@ impl World {
 
     /// Starts a machine that has no data.
     pub(crate) fn start_search(&mut self, machine: usize) -> Checked {
-        let process = self.env.random.next_u64();
-        let Some(joining) = &mut self.joining else { return Ok(()) };
+        let process = self.world.env.random.next_u64();
+        let Some(joining) = &mut self.world.joining else { return Ok(()) };
         if machine > joining.founders || joining.searches.contains_key(&machine) {
             return Ok(());
         }
@@ -105,31 +116,31 @@ impl World {
         placeholder: Option<Bytes>,
         work: impl AsyncFnOnce(&SearchHost) -> Outcome + 'static,
     ) -> Checked {
-        self.env.starts[machine] += 1;
-        let process_id = self.env.process_on(machine);
-        self.env.placeholders.extend(placeholder.map(|body| (machine, body)));
-        self.joining().searches.insert(machine, Search::new(process_id, work));
+        self.world.env.starts[machine] += 1;
+        let process_id = self.world.env.process_on(machine);
+        self.world.env.placeholders.extend(placeholder.map(|body| (machine, body)));
+        self.world.joining().searches.insert(machine, Search::new(process_id, work));
         self.run_search(process_id)
     }
 
     fn end_search(&mut self, machine: usize) {
-        self.joining().searches.remove(&machine);
-        self.env.placeholders.remove(&machine);
+        self.world.joining().searches.remove(&machine);
+        self.world.env.placeholders.remove(&machine);
     }
 
     /// Runs the search of a machine until it waits, and schedules what it waits for.
     fn run_search(&mut self, process_id: ProcessId) -> Checked {
-        let (machine, now) = (process_id.0, self.env.now());
-        let search = self.joining().searches.get_mut(&machine);
+        let (machine, now) = (process_id.0, self.world.env.now());
+        let search = self.world.joining().searches.get_mut(&machine);
         let Some(search) = search.filter(|search| search.process_id == process_id) else { return Ok(()) };
         let (outcome, waits) = search.run(now);
         if let Some(outcome) = outcome {
             self.end_search(machine);
             return match outcome {
                 Outcome::Cluster(found) => self.start_member(machine, found),
-                Outcome::Rejoined(decision) => self.repair_decided(machine, decision),
+                Outcome::Rejoined(decision) => self.world.repairs().repair_decided(machine, decision),
                 Outcome::NotRepaired => {
-                    self.exit_unrepaired(machine);
+                    self.world.repairs().exit_unrepaired(machine);
                     Ok(())
                 }
             };
@@ -137,14 +148,20 @@ impl World {
         for wait in waits {
             match wait {
                 Wait::Sleep(time, reply) => {
-                    self.env.queue.after(time, Event::Join(JoinEvent::Resume(process_id, reply)))
+                    self.world.env.queue.after(time, Event::Join(JoinEvent::Resume(process_id, reply)))
                 }
                 Wait::Response(to, request, limit, reply) => {
-                    self.env
+                    self.world
+                        .env
                         .queue
                         .after(limit, Event::Join(JoinEvent::Response(process_id, reply.clone(), None)));
-                    if !self.joining().unresolved.contains(&(machine, to)) {
-                        send(&mut self.env, machine, to, JoinEvent::Request(to, request, process_id, reply));
+                    if !self.world.joining().unresolved.contains(&(machine, to)) {
+                        send(
+                            &mut self.world.env,
+                            machine,
+                            to,
+                            JoinEvent::Request(to, request, process_id, reply),
+                        );
                     }
                 }
             }
@@ -159,10 +176,14 @@ impl World {
         from: ProcessId,
         reply: PendingResponse,
     ) {
-        if self.slots[machine].process.is_none() {
-            let response =
-                self.env.placeholders.get(&machine).map(|body| duty_host::unavailable(body.clone()).into());
-            return send(&mut self.env, machine, from.0, JoinEvent::Response(from, reply, response));
+        if self.world.slots[machine].process.is_none() {
+            let response = self
+                .world
+                .env
+                .placeholders
+                .get(&machine)
+                .map(|body| duty_host::unavailable(body.clone()).into());
+            return send(&mut self.world.env, machine, from.0, JoinEvent::Response(from, reply, response));
         }
         let task = Task::new(move |thread| {
             Box::pin(async move {
@@ -171,7 +192,10 @@ impl World {
                 Ok(())
             })
         });
-        self.env.queue.after(1, Event::Member(self.env.process_on(machine), MemberEvent::Spawn(0, task)));
+        self.world
+            .env
+            .queue
+            .after(1, Event::Member(self.world.env.process_on(machine), MemberEvent::Spawn(0, task)));
     }
 
     /// Starts a machine that has found its cluster as a member of it.
@@ -193,133 +217,134 @@ impl World {
         };
         if id == 0 {
             // It was removed meanwhile.
-            self.env.queue.after(SECOND, Event::Start(machine));
+            self.world.env.queue.after(SECOND, Event::Start(machine));
             return Ok(());
         }
         ensure!(
-            self.joining().started_empty.insert(id),
+            self.world.joining().started_empty.insert(id),
             "member {id:x} starts without data for the second time{}",
-            self.describe_members()
+            self.world.describe_members()
         );
-        let name = self.joining().name(machine);
-        self.slots[machine].identity = Some(Identity { id, founders, name: Some(name) });
-        self.env.machines.insert(id, machine);
-        self.start(machine)
+        let name = self.world.joining().name(machine);
+        self.world.slots[machine].identity = Some(Identity { id, founders, name: Some(name) });
+        self.world.env.machines.insert(id, machine);
+        self.world.start(machine)
     }
 
     // ---- faults -----------------------------------------------------------------------------
 
     fn inject_machine_fault(&mut self) {
-        let founders = self.joining().founders;
-        let machine = self.env.random.below(founders as u64) as usize;
-        let away = SECOND + self.env.random.below(8 * SECOND);
-        match self.env.random.below(6) {
+        let founders = self.world.joining().founders;
+        let machine = self.world.env.random.below(founders as u64) as usize;
+        let away = SECOND + self.world.env.random.below(8 * SECOND);
+        match self.world.env.random.below(6) {
             // DNS resolves half of the addresses, or all.
             0 => {
-                let half = self.env.random.one_in(2);
+                let half = self.world.env.random.one_in(2);
                 let mut unresolved = BTreeSet::new();
                 for pair in (0..=founders).flat_map(|from| (0..founders).map(move |to| (from, to))) {
-                    if half && self.env.random.one_in(2) {
+                    if half && self.world.env.random.one_in(2) {
                         unresolved.insert(pair);
                     }
                 }
-                self.joining().unresolved = unresolved;
+                self.world.joining().unresolved = unresolved;
             }
             // A disk turns bytes over.
-            1 if self.env.random.one_in(2) && self.may_lose_disk(machine) => {
+            1 if self.world.env.random.one_in(2) && self.may_lose_disk(machine) => {
                 self.stop_machine(machine);
-                self.slots[machine].disk.damage(&mut self.env.random);
-                self.env.queue.after(away, Event::Start(machine));
+                self.world.slots[machine].disk.damage(&mut self.world.env.random);
+                self.world.env.queue.after(away, Event::Start(machine));
             }
             // It is lost for good, or for a while.
             1 | 2 if self.may_lose_disk(machine) => {
                 self.stop_machine(machine);
                 let removed = self.remove_disk(machine);
-                if let Some(disk) = removed.filter(|_| self.env.random.one_in(2)) {
-                    self.joining().removed_disks.insert(machine, disk);
+                if let Some(disk) = removed.filter(|_| self.world.env.random.one_in(2)) {
+                    self.world.joining().removed_disks.insert(machine, disk);
                 }
-                self.env.queue.after(away, Event::Start(machine));
+                self.world.env.queue.after(away, Event::Start(machine));
             }
             // A machine starts with an old disk.
-            3 if self.joining().removed_disks.contains_key(&machine) && self.may_lose_disk(machine) => {
+            3 if self.world.joining().removed_disks.contains_key(&machine) && self.may_lose_disk(machine) => {
                 self.stop_machine(machine);
                 self.remove_disk(machine);
                 if let Some(RemovedDisk { disk, identity, record, durable, first_unsynced }) =
-                    self.joining().removed_disks.remove(&machine)
+                    self.world.joining().removed_disks.remove(&machine)
                 {
-                    self.slots[machine].first_unsynced = first_unsynced;
-                    self.env.checks.removed_disks.remove(&identity.id);
-                    self.env.checks.durable[machine] = durable;
-                    self.env.records[machine] = record;
-                    (self.slots[machine].disk, self.slots[machine].identity) = (disk, Some(identity));
+                    self.world.slots[machine].first_unsynced = first_unsynced;
+                    self.world.env.checks.removed_disks.remove(&identity.id);
+                    self.world.env.checks.durable[machine] = durable;
+                    self.world.env.records[machine] = record;
+                    (self.world.slots[machine].disk, self.world.slots[machine].identity) =
+                        (disk, Some(identity));
                 }
-                self.env.queue.after(away, Event::Start(machine));
+                self.world.env.queue.after(away, Event::Start(machine));
             }
             // The machine with the name of the first one starts, or stops.
             4 => {
                 self.stop_machine(founders);
-                if self.env.random.one_in(2) {
-                    self.env.queue.after(away, Event::Start(founders));
+                if self.world.env.random.one_in(2) {
+                    self.world.env.queue.after(away, Event::Start(founders));
                 }
             }
             _ => {
                 self.stop_machine(machine);
-                self.env.queue.after(away, Event::Start(machine));
+                self.world.env.queue.after(away, Event::Start(machine));
             }
         }
     }
 
     pub(crate) fn stop_machine(&mut self, machine: usize) {
         self.end_search(machine);
-        let power = self.env.random.one_in(2);
-        self.power_off(machine, power);
+        let power = self.world.env.random.one_in(2);
+        self.world.power_off(machine, power);
     }
 
     /// Gives a machine an empty disk. Returns the old one if it had a member's data, and these are not known to be damaged.
     pub(crate) fn remove_disk(&mut self, machine: usize) -> Option<RemovedDisk> {
-        let is_damaged = self.env.damaged.remove(&machine).is_some();
-        let record = std::mem::take(&mut self.env.records[machine]);
-        let slot = &mut self.slots[machine];
+        let is_damaged = self.world.env.damaged.remove(&machine).is_some();
+        let record = std::mem::take(&mut self.world.env.records[machine]);
+        let slot = &mut self.world.slots[machine];
         slot.removed = false;
         let first_unsynced = slot.first_unsynced.take();
         let disk = std::mem::replace(&mut slot.disk, Disk::new());
         let identity = slot.identity.take()?;
-        let durable = std::mem::take(&mut self.env.checks.durable[machine]);
-        self.env.checks.removed_disks.insert(identity.id, durable.clone());
+        let durable = std::mem::take(&mut self.world.env.checks.durable[machine]);
+        self.world.env.checks.removed_disks.insert(identity.id, durable.clone());
         (!is_damaged).then_some(RemovedDisk { disk, identity, record, durable, first_unsynced })
     }
 
     /// True if a quorum would still have its data. Without one no cluster can heal.
     pub(crate) fn may_lose_disk(&mut self, machine: usize) -> bool {
-        let founders = self.joining().founders;
-        if !self.joining().serves {
+        let founders = self.world.joining().founders;
+        if !self.world.joining().serves {
             let serves = (0..founders).all(|machine| {
-                self.slots[machine].member().is_some_and(|member| {
+                self.world.slots[machine].member().is_some_and(|member| {
                     member.shared().cluster.get().members.values().any(|one| !one.client_urls.is_empty())
                 })
             });
-            self.joining().serves = serves;
+            self.world.joining().serves = serves;
             if !serves {
                 return false;
             }
         }
         // The machine with the name of the first one may be about to replace a member that has its data.
-        if self.env.plan.auto_promote && self.joining().searches.contains_key(&founders) {
+        if self.world.env.plan.auto_promote && self.world.joining().searches.contains_key(&founders) {
             return false;
         }
-        let dismissed = self.joining().dismissed;
-        let conf = self.env.checks.conf_at(self.env.checks.last());
+        let dismissed = self.world.joining().dismissed;
+        let conf = self.world.env.checks.conf_at(self.world.env.checks.last());
         // Those who start without the last change need a quorum of the configuration before it.
-        let mut running = (0..self.slots.len()).filter(|at| self.slots[*at].member().is_some());
-        if !running.all(|at| self.env.checks.knows_last_conf(at)) {
+        let mut running = (0..self.world.slots.len()).filter(|at| self.world.slots[*at].member().is_some());
+        if !running.all(|at| self.world.env.checks.knows_last_conf(at)) {
             return false;
         }
         let runs = |id: &&NodeId| {
             self.has_data(**id) && {
-                let at = self.env.machines[&id.0];
+                let at = self.world.env.machines[&id.0];
                 // A damaged member, or one that the operator removes, may be gone at any moment.
-                let stays = !self.env.damaged.contains_key(&at) && dismissed != Some(at);
-                at != machine && self.slots[at].process.is_some() && stays
+                let stays = !self.world.env.damaged.contains_key(&at) && dismissed != Some(at);
+                at != machine && self.world.slots[at].process.is_some() && stays
             }
         };
         // A learner may be promoted at this moment.
@@ -330,41 +355,43 @@ impl World {
 
     /// True if a member's disk is in its machine, and the member can run with it.
     fn has_data(&self, id: NodeId) -> bool {
-        let at = self.env.machines.get(&id.0);
-        let at = at.filter(|at| self.env.damaged.get(*at).is_none_or(|damage| !damage.is_fatal));
-        at.is_some_and(|at| self.slots[*at].identity.as_ref().is_some_and(|identity| identity.id == id.0))
+        let at = self.world.env.machines.get(&id.0);
+        let at = at.filter(|at| self.world.env.damaged.get(*at).is_none_or(|damage| !damage.is_fatal));
+        at.is_some_and(|at| {
+            self.world.slots[*at].identity.as_ref().is_some_and(|identity| identity.id == id.0)
+        })
     }
 
     // ---- checks -----------------------------------------------------------------------------
 
     /// Checks the configurations that a member has just applied first.
     pub(crate) fn check_conf_changes(&mut self) -> Checked {
-        for (id, machine) in std::mem::take(&mut self.env.added) {
-            if self.joining.is_none() {
-                self.start_added_member(id, machine);
+        for (id, machine) in std::mem::take(&mut self.world.env.added) {
+            if self.world.joining.is_none() {
+                self.world.faults().start_added_member(id, machine);
             }
         }
-        for (index, conf) in std::mem::take(&mut self.env.checks.changed_confs) {
-            let before = self.env.checks.conf_at(index - 1);
+        for (index, conf) in std::mem::take(&mut self.world.env.checks.changed_confs) {
+            let before = self.world.env.checks.conf_at(index - 1);
             for promoted in conf.voters.iter().filter(|id| before.learners.contains(id)) {
-                let has = self.env.checks.log(*promoted, &self.env.machines).map(LogMirror::last);
+                let has = self.world.env.checks.log(*promoted, &self.world.env.machines).map(LogMirror::last);
                 ensure!(
                     has.is_some_and(|has| 2 * has >= index),
                     "member {:x} votes since entry {index}, and has the log up to {has:?}",
                     promoted.0
                 );
             }
-            if self.joining.is_none() {
+            if self.world.joining.is_none() {
                 continue;
             }
             let with_data = conf.voters.iter().filter(|id| self.has_data(**id)).count();
             ensure!(
-                with_data > conf.voters.len() / 2 || index <= self.env.plan.members as u64,
+                with_data > conf.voters.len() / 2 || index <= self.world.env.plan.members as u64,
                 "since entry {index} the voters are {:?}, and only {with_data} of them have their data",
                 conf.voters
             );
-            if !self.env.plan.auto_promote {
-                self.check_roles(index, &conf)?;
+            if !self.world.env.plan.auto_promote {
+                self.world.repairs().check_roles(index, &conf)?;
                 continue;
             }
             ensure!(conf.learners.len() < 2, "since entry {index} two join at once: {:?}", conf.learners);
@@ -374,13 +401,15 @@ impl World {
 
     /// True if every name is that of one voter that runs, and there are no other members.
     pub(crate) fn all_names_vote(&mut self) -> bool {
-        let founders = self.joining().founders;
-        let Some(leader) = self.leader().and_then(|leader| self.slots[leader].member()) else { return false };
+        let founders = self.world.joining().founders;
+        let Some(leader) = self.world.leader().and_then(|leader| self.world.slots[leader].member()) else {
+            return false;
+        };
         let cluster = leader.shared().cluster.get();
         let names: BTreeSet<&str> = cluster.members.values().map(|member| member.name.as_str()).collect();
         let runs = |id: &u64| {
-            let at = self.env.machines.get(id);
-            at.is_some_and(|at| self.slots[*at].member().is_some_and(|member| member.id == *id))
+            let at = self.world.env.machines.get(id);
+            at.is_some_and(|at| self.world.slots[*at].member().is_some_and(|member| member.id == *id))
         };
         cluster.members.len() == founders
             && names.len() == founders

@@ -38,7 +38,7 @@ fn time_to_heal(world: &mut World, cut: &[(usize, usize)], lasts: Time) -> Resul
     let agreed = world.env.queue.now;
     // Requests that were sent while there was no leader must time out first.
     world.until(agreed + 10 * SECOND)?;
-    world.check_progress()?;
+    world.verifier().check_progress()?;
     Ok(agreed - healed)
 }
 

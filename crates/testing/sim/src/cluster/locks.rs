@@ -68,7 +68,7 @@ pub(crate) fn run(seed: u64) -> Checked {
         start(&mut world, Session { lease, is_calm: false });
     }
 
-    world.end_faults();
+    world.faults().end();
     world.run_for(20 * SECOND)?;
     let before = world.env.released.len();
     for lease in lease + 1..lease + 10 {
@@ -78,7 +78,7 @@ pub(crate) fn run(seed: u64) -> Checked {
     world.clients_stopped = true;
     world.run_for(15 * SECOND)?;
     ensure!(world.env.released.len() > before, "no call has got its lock since faults ended");
-    world.check_final_state()
+    world.verifier().check_final_state()
 }
 
 /// A lease, with which one or two calls wait. Even leases ask for the lock, and odd ones campaign.

@@ -54,15 +54,15 @@ pub(crate) fn run(seed: u64) -> Result<RepairCounts, Violation> {
     world.env.queue.after(SECOND, Event::Fault);
     for _ in 0..3 + random.below(3) {
         for _ in 0..2 {
-            world.inject_damage();
+            world.repairs().inject_damage();
             world.run_for(random.below(SECOND))?;
         }
         world.run_for(random.below(25 * SECOND))?;
     }
 
-    world.end_faults();
+    world.faults().end();
     let healed = world.env.queue.now;
-    while !world.repairs_have_settled() {
+    while !world.repairs().repairs_have_settled() {
         ensure!(
             world.env.queue.now < healed + SETTLES_WITHIN,
             "repairs have not settled; damaged are {:?}{}",
@@ -72,12 +72,12 @@ pub(crate) fn run(seed: u64) -> Result<RepairCounts, Violation> {
         world.run_for(SECOND)?;
     }
     world.run_for(10 * SECOND)?;
-    world.check_progress()?;
+    world.verifier().check_progress()?;
     world.clients_stopped = true;
     world.run_for(10 * SECOND)?;
-    world.check_final_state()?;
-    world.check_linearizability()?;
-    let blocked = world.damaged_members().len() as u64;
+    world.verifier().check_final_state()?;
+    world.verifier().check_linearizability()?;
+    let blocked = world.repairs().damaged_members().len() as u64;
     Ok(RepairCounts { blocked, ..world.joining().repairs })
 }
 
@@ -106,40 +106,55 @@ pub(crate) fn cold_damage(seed: u64) -> Checked {
     ensure!(world.slots[machine].disk.corrupt(VALUE, in_wal), "the value is not on the disk");
     world.env.damaged.insert(machine, Damage { member: machine as u64 + 1, is_fatal: false });
     let deadline = world.env.now() + SETTLES_WITHIN;
-    while !world.repairs_have_settled() {
+    while !world.repairs().repairs_have_settled() {
         ensure!(world.env.now() < deadline, "cold damage is not repaired{}", world.describe_members());
         world.run_for(SECOND)?;
     }
-    world.check_final_state()
+    world.verifier().check_final_state()
+}
+
+/// Damages machines, and runs their processes until they are members again.
+pub(crate) struct RepairDriver<'a> {
+    world: &'a mut World,
 }
 
 impl World {
+    pub(crate) fn repairs(&mut self) -> RepairDriver<'_> {
+        RepairDriver { world: self }
+    }
+}
+
+impl RepairDriver<'_> {
     // ---- the damaged machine ----------------------------------------------------------------
 
     /// Damages the data of a machine. A member that runs notices it.
     pub(crate) fn note_damage(&mut self, machine: usize, member: u64, is_fatal: bool) {
-        self.env.damaged.insert(machine, Damage { member, is_fatal });
-        match self.slots[machine].member() {
+        self.world.env.damaged.insert(machine, Damage { member, is_fatal });
+        match self.world.slots[machine].member() {
             Some(running) => running.duties.repairs.note_damage(DAMAGE.to_owned()),
-            None => self.env.queue.after(SECOND / 2, Event::Start(machine)),
+            None => self.world.env.queue.after(SECOND / 2, Event::Start(machine)),
         }
     }
 
     fn repair_settings(&self, machine: usize) -> Option<DutySettings> {
-        Some(duty_host::settings(&self.env.plan, machine, Some(&self.joining.as_ref()?.name(machine))))
+        Some(duty_host::settings(
+            &self.world.env.plan,
+            machine,
+            Some(&self.world.joining.as_ref()?.name(machine)),
+        ))
     }
 
     /// True if the next process on a machine begins with the request for its repair.
     pub(crate) fn is_repairing(&self, machine: usize) -> bool {
         self.repair_settings(machine)
-            .is_some_and(|settings| rejoin::is_repairing(&self.env.records[machine], &settings))
+            .is_some_and(|settings| rejoin::is_repairing(&self.world.env.records[machine], &settings))
     }
 
     /// Starts a process that requests its repair.
     pub(crate) fn start_rejoin(&mut self, machine: usize) -> Checked {
-        let (record, name) = (self.env.records[machine].clone(), self.joining().name(machine));
-        let process = self.env.random.next_u64();
-        self.begin_search(
+        let (record, name) = (self.world.env.records[machine].clone(), self.world.joining().name(machine));
+        let process = self.world.env.random.next_u64();
+        self.world.joins().begin_search(
             machine,
             Some(apply::to_json(&Condition { process, is_damaged: true })),
             async move |host| Outcome::Rejoined(rejoin::rejoin(&record, host, &name, process).await),
@@ -149,13 +164,14 @@ impl World {
     /// A process has failed to start with its damaged data. It restarts for its repair, or reports why not.
     pub(crate) fn fail_to_start(&mut self, machine: usize) -> Checked {
         let settings = self.repair_settings(machine).expect("only such runs have damage");
-        let record = self.env.records[machine].clone();
-        self.env.starts[machine] += 1;
-        let Err(refusal) = rejoin::begin(&record, &settings, self.env.unix_time(machine), DAMAGE) else {
-            self.env.queue.after(SECOND / 10, Event::Start(machine));
+        let record = self.world.env.records[machine].clone();
+        self.world.env.starts[machine] += 1;
+        let Err(refusal) = rejoin::begin(&record, &settings, self.world.env.unix_time(machine), DAMAGE)
+        else {
+            self.world.env.queue.after(SECOND / 10, Event::Start(machine));
             return Ok(());
         };
-        self.begin_search(machine, None, async move |host| {
+        self.world.joins().begin_search(machine, None, async move |host| {
             rejoin::report_refusal(&record, host, refusal).await;
             Outcome::NotRepaired
         })
@@ -163,10 +179,10 @@ impl World {
 
     /// A damaged process exits, and is started again. With `--auto-promote` the operator deletes its data before.
     pub(crate) fn exit_unrepaired(&mut self, machine: usize) {
-        if self.env.plan.auto_promote {
-            self.remove_disk(machine);
+        if self.world.env.plan.auto_promote {
+            self.world.joins().remove_disk(machine);
         }
-        self.env.queue.after(SECOND, Event::Start(machine));
+        self.world.env.queue.after(SECOND, Event::Start(machine));
     }
 
     /// Handles the end of the requests of a process.
@@ -175,51 +191,53 @@ impl World {
         machine: usize,
         decision: Result<Option<Grant>, RejoinError>,
     ) -> Checked {
-        let is_copy = machine > self.joining().founders;
-        let is_removed = self.joining().locked_out.contains(&machine);
+        let is_copy = machine > self.world.joining().founders;
+        let is_removed = self.world.joining().locked_out.contains(&machine);
         match decision {
             Ok(Some(Grant { successor, members, .. })) => {
                 ensure!(!is_copy, "a copy gets the place of member {:x}", successor.id);
                 ensure!(!is_removed, "the removed machine {machine} returns as {:x}", successor.id);
                 let beside_another = u64::from(self.damaged_members().len() > 1);
-                let counts = &mut self.joining().repairs;
+                let counts = &mut self.world.joining().repairs;
                 (counts.granted, counts.beside_another) =
                     (counts.granted + 1, counts.beside_another + beside_another);
-                let record = self.env.records[machine].clone();
-                self.remove_disk(machine);
-                self.env.records[machine] = record;
-                self.start_member(machine, ClusterToJoin::Joined { peer_urls: successor.peer_urls, members })
+                let record = self.world.env.records[machine].clone();
+                self.world.joins().remove_disk(machine);
+                self.world.env.records[machine] = record;
+                self.world
+                    .joins()
+                    .start_member(machine, ClusterToJoin::Joined { peer_urls: successor.peer_urls, members })
             }
             // With `--join` another machine may have replaced it. The operator then deletes its data.
-            Err(RejoinError::Removed(_)) if self.env.plan.auto_promote => {
-                self.stop_machine(machine);
-                self.remove_disk(machine);
-                self.env.queue.after(SECOND, Event::Start(machine));
+            Err(RejoinError::Removed(_)) if self.world.env.plan.auto_promote => {
+                self.world.joins().stop_machine(machine);
+                self.world.joins().remove_disk(machine);
+                self.world.env.queue.after(SECOND, Event::Start(machine));
                 Ok(())
             }
             Err(RejoinError::Removed(reason)) => {
-                let is_expected = is_copy || self.joining().dismissed == Some(machine);
+                let is_expected = is_copy || self.world.joining().dismissed == Some(machine);
                 ensure!(is_expected, "machine {machine} is locked out: {reason}");
-                self.joining().repairs.refused += 1;
-                self.env.damaged.remove(&machine);
-                self.stop_machine(machine);
-                self.slots[machine].removed = true;
-                self.joining().locked_out.insert(machine);
+                self.world.joining().repairs.refused += 1;
+                self.world.env.damaged.remove(&machine);
+                self.world.joins().stop_machine(machine);
+                self.world.slots[machine].removed = true;
+                self.world.joining().locked_out.insert(machine);
                 Ok(())
             }
             Err(error) => Err(Violation(format!("machine {machine} cannot rejoin: {error}"))),
             Ok(None) => {
-                self.joining().repairs.refused += u64::from(is_copy);
-                self.start(machine)
+                self.world.joining().repairs.refused += u64::from(is_copy);
+                self.world.start(machine)
             }
         }
     }
 
     /// The machine of a member that the operator has removed is started once more, and finds its data damaged.
     pub(crate) fn return_after_removal(&mut self, machine: usize) {
-        let id = self.slots[machine].identity.as_ref().map(|identity| identity.id);
-        if let Some(id) = id.filter(|_| self.joining().locked_out.insert(machine)) {
-            self.slots[machine].removed = false;
+        let id = self.world.slots[machine].identity.as_ref().map(|identity| identity.id);
+        if let Some(id) = id.filter(|_| self.world.joining().locked_out.insert(machine)) {
+            self.world.slots[machine].removed = false;
             self.note_damage(machine, id, true);
         }
     }
@@ -227,43 +245,46 @@ impl World {
     // ---- faults -----------------------------------------------------------------------------
 
     fn inject_damage(&mut self) {
-        let founders = self.joining().founders;
-        let machine = match self.env.random.below(4) {
-            0 => self.leader().unwrap_or(0),
-            _ => self.env.random.below(founders as u64 + 1) as usize,
+        let founders = self.world.joining().founders;
+        let machine = match self.world.env.random.below(4) {
+            0 => self.world.leader().unwrap_or(0),
+            _ => self.world.env.random.below(founders as u64 + 1) as usize,
         };
-        let id = self.slots[machine].identity.as_ref().map(|identity| identity.id);
-        let Some(id) =
-            id.filter(|_| !self.env.damaged.contains_key(&machine) && !self.slots[machine].removed)
+        let id = self.world.slots[machine].identity.as_ref().map(|identity| identity.id);
+        let Some(id) = id
+            .filter(|_| !self.world.env.damaged.contains_key(&machine) && !self.world.slots[machine].removed)
         else {
             return;
         };
         // A member that has never known its cluster cannot request a repair.
-        if self.env.records[machine].read_record().member != id {
+        if self.world.env.records[machine].read_record().member != id {
             return;
         }
-        match self.env.random.below(8) {
+        match self.world.env.random.below(8) {
             // A copy of its directory is started, and the original is restarted.
             0 => {
-                self.stop_machine(founders + 1);
-                self.slots[founders + 1].removed = false;
-                self.env.records[founders + 1] = self.env.records[machine].copy();
+                self.world.joins().stop_machine(founders + 1);
+                self.world.slots[founders + 1].removed = false;
+                self.world.env.records[founders + 1] = self.world.env.records[machine].copy();
                 self.note_damage(founders + 1, id, true);
-                self.stop_machine(machine);
-                self.env.queue.after(8 * SECOND, Event::Start(machine));
+                self.world.joins().stop_machine(machine);
+                self.world.env.queue.after(8 * SECOND, Event::Start(machine));
             }
             1 | 2
                 if founders == 5
-                    && self.joining().dismissed.is_none()
+                    && self.world.joining().dismissed.is_none()
                     && self.damaged_members().is_empty() =>
             {
-                if let Some(leader) = self.leader().filter(|_| self.may_lose_disk(machine)) {
-                    self.joining().dismissed = Some(machine);
-                    self.run_as_admin(leader, async move |thread| drop(membership::remove(thread, id).await));
+                if let Some(leader) =
+                    self.world.leader().filter(|_| self.world.joins().may_lose_disk(machine))
+                {
+                    self.world.joining().dismissed = Some(machine);
+                    self.world
+                        .run_as_admin(leader, async move |thread| drop(membership::remove(thread, id).await));
                 }
             }
-            1..=5 if self.may_lose_disk(machine) => {
-                self.stop_machine(machine);
+            1..=5 if self.world.joins().may_lose_disk(machine) => {
+                self.world.joins().stop_machine(machine);
                 self.note_damage(machine, id, true);
             }
             _ => self.note_damage(machine, id, false),
@@ -274,20 +295,21 @@ impl World {
 
     /// The ids of damaged members, without the copy and the machine that was removed.
     fn damaged_members(&mut self) -> BTreeSet<u64> {
-        let (founders, locked_out) = (self.joining().founders, self.joining().locked_out.clone());
-        let members = self.env.damaged.iter().filter(|(at, _)| **at <= founders && !locked_out.contains(*at));
+        let (founders, locked_out) = (self.world.joining().founders, self.world.joining().locked_out.clone());
+        let members =
+            self.world.env.damaged.iter().filter(|(at, _)| **at <= founders && !locked_out.contains(*at));
         members.map(|(_, damage)| damage.member).collect()
     }
 
     /// Checks a configuration of a run without `--auto-promote`.
     pub(crate) fn check_roles(&mut self, index: u64, conf: &ConfState) -> Checked {
-        let Joining { founders, dismissed, .. } = *self.joining();
+        let Joining { founders, dismissed, .. } = *self.world.joining();
         let expected = founders - usize::from(dismissed.is_some());
         ensure!(
             conf.voters.len() + 1 >= expected || index <= founders as u64,
             "since entry {index} more than one voter is missing: {conf:?}"
         );
-        let is_learner = |id: &raft::NodeId| self.env.machines.get(&id.0) == Some(&founders);
+        let is_learner = |id: &raft::NodeId| self.world.env.machines.get(&id.0) == Some(&founders);
         ensure!(!conf.voters.iter().any(is_learner), "since entry {index} the learner votes: {conf:?}");
         Ok(())
     }
@@ -295,12 +317,15 @@ impl World {
     /// True if no repair is in progress or can begin, and the alarm names exactly the members that are still damaged.
     fn repairs_have_settled(&mut self) -> bool {
         let damaged = self.damaged_members();
-        let Joining { founders, dismissed, .. } = *self.joining();
-        let Some(leader) = self.leader().and_then(|leader| self.slots[leader].member()) else { return false };
+        let Joining { founders, dismissed, .. } = *self.world.joining();
+        let Some(leader) = self.world.leader().and_then(|leader| self.world.slots[leader].member()) else {
+            return false;
+        };
         let (cluster, alarms) = (leader.shared().cluster.get(), leader.shared().alarms.get());
         let named: BTreeSet<u64> = alarms.get(REPAIR_BLOCKED).map(|alarm| alarm.member_id).collect();
         let voters = cluster.voters();
-        let votes = |machine: usize| voters.iter().any(|id| self.env.machines.get(id) == Some(&machine));
+        let votes =
+            |machine: usize| voters.iter().any(|id| self.world.env.machines.get(id) == Some(&machine));
         let undamaged = voters.iter().filter(|id| !damaged.contains(*id)).count();
         cluster.unfinished_repair().is_none()
             && (0..founders).all(|machine| votes(machine) || dismissed == Some(machine))

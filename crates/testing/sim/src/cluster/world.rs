@@ -200,7 +200,7 @@ impl World {
     /// Gives an event to the thread of a member that handles it.
     pub(crate) fn deliver(&mut self, machine: usize, event: MemberEvent) -> Checked {
         if matches!(event, MemberEvent::Removed(_) | MemberEvent::RestartForRepair)
-            && self.is_repairing(machine)
+            && self.repairs().is_repairing(machine)
         {
             self.power_off(machine, false);
             self.env.queue.after(SECOND / 10, Event::Start(machine));
@@ -251,7 +251,8 @@ impl World {
             Err(Halt::Removed) => unreachable!("only a start fails in this way"),
             Err(Halt::Stopped(_)) if self.slots[machine].disk.take_damage() => {
                 self.power_off(machine, false);
-                self.note_damage(machine, self.env.damaged[&machine].member, true);
+                let id = self.env.damaged[&machine].member;
+                self.repairs().note_damage(machine, id, true);
                 return Ok(());
             }
             Err(Halt::Stopped(why)) => {
@@ -328,10 +329,10 @@ impl World {
             self.joining.as_ref().is_some_and(|joining| joining.searches.contains_key(&machine));
         if slot.process.is_some() || slot.removed || is_searching {
             Ok(())
-        } else if self.is_repairing(machine) {
-            self.start_rejoin(machine)
-        } else if slot.identity.is_none() && !self.env.damaged.contains_key(&machine) {
-            self.start_search(machine)
+        } else if self.repairs().is_repairing(machine) {
+            self.repairs().start_rejoin(machine)
+        } else if self.slots[machine].identity.is_none() && !self.env.damaged.contains_key(&machine) {
+            self.joins().start_search(machine)
         } else {
             self.start(machine)
         }
@@ -344,7 +345,7 @@ impl World {
             return Ok(());
         }
         if self.env.damaged.get(&machine).is_some_and(|damage| damage.is_fatal) {
-            return self.fail_to_start(machine);
+            return self.repairs().fail_to_start(machine);
         }
         let Some(identity) = slot.identity.clone() else { return Ok(()) };
         let disk = slot.disk.restart();
@@ -373,7 +374,7 @@ impl World {
         };
         match started {
             Err(Halt::Stopped(_)) if damaged => {
-                self.note_damage(machine, identity.id, true);
+                self.repairs().note_damage(machine, identity.id, true);
                 Ok(())
             }
             Ok(member) => {

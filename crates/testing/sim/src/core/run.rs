@@ -70,7 +70,7 @@ impl Run {
             world.run(10_000_000);
             world.compare();
         }
-        world.end_faults();
+        world.faults().end();
         check_progress(&mut world);
         check_failed_transfer(&mut world);
         check_new_vote(self.seed);
@@ -134,9 +134,9 @@ fn check_new_vote(seed: u64) {
         assert!(world.now < 20 * ELECTION, "the learner gets no vote:\n{}", world.describe_members());
         world.run(20);
     }
-    world.lose(leader);
+    world.faults().lose(leader);
     let others = [1 - leader, 2];
-    others.iter().for_each(|at| world.crash(*at));
+    others.iter().for_each(|at| world.faults().crash(*at));
     let (before, deadline) = (world.committed(), world.now + 20 * ELECTION);
     while world.committed() < before + 3 {
         assert!(world.now < deadline, "the vote is forgotten:\n{}", world.describe_members());

@@ -1,4 +1,6 @@
-//! Events, the network, and faults.
+//! Events and the network.
+
+mod faults;
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -6,8 +8,8 @@ use std::time::Duration;
 
 use engine::Inbox;
 use raft::{
-    Body, Change, ChangeKind, ConfChangeV2, EntryKind, Message, NodeId, Proposal, Raft, ReadId, ReadOutcome,
-    Ready, Refusal, RoleKind, SoftState, Transition,
+    Body, ConfChangeV2, EntryKind, Message, NodeId, Proposal, Raft, ReadId, ReadOutcome, Ready, Refusal,
+    RoleKind, SoftState,
 };
 
 use super::checker::Checker;
@@ -128,16 +130,8 @@ impl World {
             let first = world.random.below(2 * world.rates.flush + 1);
             world.event_queue.schedule(first, Event::Flush { at });
         }
-        world.schedule_faults();
+        world.faults().schedule_faults();
         world
-    }
-
-    fn schedule_faults(&mut self) {
-        for fault in Fault::ALL {
-            self.schedule_next(self.rates.mean(*fault), Event::Fault(*fault));
-        }
-        self.schedule_next(self.rates.write, Event::Write);
-        self.schedule_next(self.rates.read, Event::Read);
     }
 
     /// Schedules the next event of a kind, unless its rate is zero.
@@ -212,8 +206,10 @@ impl World {
             }
             Event::Start { at } if self.members[at].node.is_none() => self.start(at),
             Event::Flush { at } => self.flush(at),
-            Event::Fault(fault) => self.inject_fault(fault),
-            Event::LeaderLoss { at, incarnation } if self.is_current(at, incarnation) => self.leader_loss(at),
+            Event::Fault(fault) => self.faults().inject_fault(fault),
+            Event::LeaderLoss { at, incarnation } if self.is_current(at, incarnation) => {
+                self.faults().leader_loss(at)
+            }
             Event::Heal => self.heal_links(),
             Event::Write => {
                 let at = self.random_member();
@@ -453,76 +449,6 @@ impl World {
         self.schedule_next(self.rates.flush, Event::Flush { at });
     }
 
-    fn inject_fault(&mut self, fault: Fault) {
-        let mean = self.rates.mean(fault);
-        if mean == 0 {
-            // It was scheduled before faults ended.
-            return;
-        }
-        self.note(6, fault as u64);
-        let at = self.random_member();
-        match fault {
-            Fault::Partition => self.partition(),
-            Fault::OneWay => self.cut_some_links(),
-            Fault::Crash => self.crash(at),
-            Fault::Pause => self.pause(at),
-            Fault::SlowDisk => {
-                self.members[at].slow_disk_until = self.now + self.random.below(3 * ELECTION);
-                self.fault_counts.count(fault);
-            }
-            Fault::SlowApply => {
-                self.members[at].slow_apply_until = self.now + self.random.below(3 * ELECTION);
-                self.fault_counts.count(fault);
-            }
-            Fault::Transfer => {
-                let to = NodeId(self.random_member() as u64 + 1);
-                self.tell(at, |inbox| inbox.transfer(to));
-                self.call(at, move |raft| raft.report_unreachable(to));
-                self.fault_counts.count(fault);
-            }
-            Fault::Campaign => {
-                self.call(at, Raft::campaign);
-                self.fault_counts.count(fault);
-            }
-            Fault::Change => self.change(),
-            Fault::Hint => {
-                if let Some(leader) = self.members[at].raft().and_then(Raft::leader) {
-                    self.call(at, move |raft| raft.leader_gone(leader));
-                    self.fault_counts.count(fault);
-                }
-            }
-            _ => unreachable!("{} have no event of their own", fault.name()),
-        }
-        self.schedule_next(mean, Event::Fault(fault));
-    }
-
-    /// Splits the members in two groups, or only ends the last partition.
-    fn partition(&mut self) {
-        self.heal_links();
-        if self.random.one_in(3) {
-            return;
-        }
-        let sides = self.random.next_u64();
-        let count = self.members.len();
-        let side = |at: usize| sides >> at & 1;
-        for (from, to) in pairs(count) {
-            self.link(from, to).cut = side(from) != side(to);
-        }
-        self.fault_counts.count(Fault::Partition);
-    }
-
-    fn cut_some_links(&mut self) {
-        self.heal_links();
-        if self.random.one_in(3) {
-            return;
-        }
-        let harsh = 2 + self.random.below(4);
-        for (from, to) in pairs(self.members.len()) {
-            self.link(from, to).cut = self.random.one_in(harsh);
-        }
-        self.fault_counts.count(Fault::OneWay);
-    }
-
     /// Cuts just these links, each in one direction.
     pub fn cut(&mut self, links: &[(usize, usize)]) {
         self.heal_links();
@@ -536,68 +462,6 @@ impl World {
         self.links.iter_mut().for_each(|link| link.cut = false);
     }
 
-    /// Ends a member for good.
-    pub(crate) fn lose(&mut self, at: usize) {
-        self.checker.crashed(self.members[at].id);
-        self.members[at].crash(0);
-    }
-
-    /// Takes a member's power for a while. What its disk had not synced may be lost.
-    pub(crate) fn crash(&mut self, at: usize) {
-        let chance = self.random.next_u64();
-        if self.members[at].node.is_none() {
-            return;
-        }
-        self.fault_counts.count(Fault::Crash);
-        let id = self.members[at].id;
-        self.checker.crashed(id);
-        let (torn, unsynced) = self.members[at].crash(chance);
-        if torn {
-            self.fault_counts.count(Fault::Torn);
-        }
-        if unsynced {
-            self.fault_counts.count(Fault::Unsynced);
-        }
-        let down = self.random.below([MILLISECOND, 4 * ELECTION][chance as usize >> 1 & 1]);
-        self.event_queue.schedule(self.now + down, Event::Start { at });
-        // Its connections are closed, and some members notice.
-        if self.random.one_in(2) {
-            for other in 0..self.members.len() {
-                let (incarnation, when) =
-                    (self.members[other].incarnation, self.now + self.random.below(MILLISECOND * 50));
-                if other != at && !self.random.one_in(4) {
-                    self.fault_counts.count(Fault::Hint);
-                    self.event_queue.schedule(when, Event::LeaderGone { at: other, incarnation, leader: id });
-                }
-            }
-        }
-    }
-
-    /// Cuts off or crashes a leader right after its election.
-    fn leader_loss(&mut self, at: usize) {
-        self.fault_counts.count(Fault::LeaderLoss);
-        if self.random.one_in(2) {
-            return self.crash(at);
-        }
-        for other in (0..self.members.len()).filter(|other| *other != at) {
-            self.link(at, other).cut = true;
-            self.link(other, at).cut = true;
-        }
-        let until = self.now + self.random.below(4 * ELECTION);
-        self.event_queue.schedule(until, Event::Heal);
-    }
-
-    fn pause(&mut self, at: usize) {
-        let until = self.now + 1 + self.random.below(3 * ELECTION);
-        let (now, member) = (self.now, &mut self.members[at]);
-        if member.node.is_some() && member.paused_until <= now {
-            member.paused_until = until;
-            self.fault_counts.count(Fault::Pause);
-            let incarnation = member.incarnation;
-            self.event_queue.schedule(until, Event::Resume { at, incarnation, since: now });
-        }
-    }
-
     fn start(&mut self, at: usize) {
         let seed = self.random.next_u64();
         self.members[at].start(seed);
@@ -606,29 +470,6 @@ impl World {
         let first = self.now + self.random.below(tick);
         self.event_queue.schedule(first, Event::Tick { at, incarnation });
         self.tell(at, |_| {});
-    }
-
-    fn change(&mut self) {
-        let kinds = [ChangeKind::AddNode, ChangeKind::AddLearnerNode, ChangeKind::RemoveNode];
-        let parts = 1 + self.random.below(3) / 2 * self.random.below(3);
-        let changes = (0..parts).map(|_| Change {
-            kind: kinds[self.random.below(3) as usize],
-            node: NodeId(self.random.below(self.members.len() as u64) + 1),
-        });
-        let changes: Vec<_> = changes.collect();
-        let ways = [Transition::Auto, Transition::Auto, Transition::JointImplicit, Transition::JointExplicit];
-        let transition = ways[self.random.below(4) as usize];
-        let leader = self.members.iter().position(Member::leads);
-        let joint = |raft: &Raft| raft.conf_state().is_joint();
-        let to = leader.unwrap_or(0);
-        // A joint configuration that is not left automatically is left by the next change.
-        let leave = self.members[to].raft().is_some_and(joint) && self.random.one_in(2);
-        let change = match leave {
-            true => ConfChangeV2::default(),
-            false => ConfChangeV2 { transition, changes, ..ConfChangeV2::default() },
-        };
-        self.fault_counts.count(Fault::Change);
-        self.propose_change(to, &change);
     }
 
     /// Proposes a change of the members at one of them.
@@ -665,31 +506,6 @@ impl World {
             self.checker.read_begun(self.members[at].id, ReadId(self.reads));
             let id = ReadId(self.reads);
             self.tell(at, |inbox| assert_eq!(inbox.submit(&mut Vec::new(), Some(id)), Ok(())));
-        }
-    }
-
-    /// Ends all faults: every member runs, every link works, every clock is exact.
-    pub fn end_faults(&mut self) {
-        self.rates = FaultRates { flush: 4 * ELECTION, ..FaultRates::default() };
-        self.heal_links();
-        for at in 0..self.members.len() {
-            let member = &mut self.members[at];
-            (member.slow_disk_until, member.slow_apply_until) = (0, 0);
-            member.tick = TICK;
-            if member.node.is_none() {
-                self.start(at);
-            }
-        }
-        // Paused members resume when their pause ends, and slow syncs are not shortened.
-        let last = self.members.iter().map(|member| member.paused_until).max().unwrap_or(0);
-        self.run(last.saturating_sub(self.now) + 2 * ELECTION);
-        // A joint configuration that is not left automatically is left now.
-        if let Some(at) = self.members.iter().position(Member::leads)
-            && let Some(conf_state) = self.members[at].raft().map(|raft| raft.conf_state().clone())
-            && conf_state.is_joint()
-            && !conf_state.auto_leave
-        {
-            self.propose_change(at, &ConfChangeV2::default());
         }
     }
 
@@ -752,9 +568,4 @@ impl World {
     pub(crate) fn trace(&self) -> u64 {
         self.trace
     }
-}
-
-/// All links among so many members.
-fn pairs(count: usize) -> impl Iterator<Item = (usize, usize)> {
-    (0..count * count).map(move |n| (n / count, n % count)).filter(|(from, to)| from != to)
 }

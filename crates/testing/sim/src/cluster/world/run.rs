@@ -64,11 +64,11 @@ impl World {
         {
             self.run_for(10 * SECOND)?;
         }
-        self.end_faults();
+        self.faults().end();
         let healed = self.env.queue.now;
         self.until(healed + self.env.plan.recovery_time / 2)?;
-        self.check_progress()?;
-        let late_return = self.env.plan.allows(Fault::LateReturn) && self.isolate_one_member();
+        self.verifier().check_progress()?;
+        let late_return = self.env.plan.allows(Fault::LateReturn) && self.faults().isolate_one_member();
         if late_return {
             self.run_for(LATE_RETURN)?;
         }
@@ -77,11 +77,11 @@ impl World {
             self.run_for(2 * SECOND)?;
             self.env.network.heal();
             self.run_for(3 * SECOND)?;
-            self.check_watchers()?;
+            self.verifier().check_watchers()?;
         }
         self.run_for(self.env.plan.recovery_time / 2)?;
-        self.check_final_state()?;
-        let figures = self.check_linearizability()?;
+        self.verifier().check_final_state()?;
+        let figures = self.verifier().check_linearizability()?;
         Ok(Report {
             simulated: self.env.queue.now,
             fault_counts: self.env.fault_counts.clone(),
@@ -120,7 +120,7 @@ impl World {
         while self.env.queue.next_time().is_some_and(|time| time <= end) {
             if let Some(event) = self.env.queue.next() {
                 self.handle(event)?;
-                self.check_conf_changes()?;
+                self.joins().check_conf_changes()?;
             }
         }
         self.env.queue.now = end;
@@ -156,11 +156,11 @@ impl World {
                 Ok(())
             }
             Event::Fault => {
-                self.inject_fault();
+                self.faults().inject_fault();
                 Ok(())
             }
             Event::Repair(repair) => {
-                self.repair(repair);
+                self.faults().repair(repair);
                 Ok(())
             }
             Event::Start(machine) => self.boot(machine),
@@ -168,8 +168,8 @@ impl World {
                 self.keep_alive();
                 Ok(())
             }
-            Event::Join(event) => self.handle_join_event(event),
-            Event::Compare => self.compare(),
+            Event::Join(event) => self.joins().handle_join_event(event),
+            Event::Compare => self.verifier().compare(),
         }
     }
 
