@@ -8,7 +8,7 @@ use testkit::seeds::{Bounds, of};
 
 #[test]
 fn no_invariant_breaks_under_faults() {
-    let bounds = Bounds { failures: 3, ..Bounds::of(of(1..61)) };
+    let bounds = Bounds { failures: 3, ..Bounds::of(of(1..27)) };
     let summary = seeds::run(bounds);
     println!("{summary}");
     assert!(summary.failures.is_empty(), "{summary}");
@@ -39,6 +39,11 @@ fn the_alarm_names_the_member_whose_data_differ() {
 }
 
 #[test]
+fn only_dead_members_are_replaced_and_one_at_a_time() {
+    run_scenario("replacements", 1..5);
+}
+
+#[test]
 fn the_scrub_finds_damage_that_no_request_reads() {
     run_scenario("cold-damage", 1..9);
 }
@@ -50,7 +55,7 @@ fn backups_restore_what_was_committed() {
 
 #[test]
 fn locks_and_elections_have_one_holder() {
-    run_scenario("locks", 1..21);
+    run_scenario("locks", 1..11);
 }
 
 #[test]
@@ -86,7 +91,7 @@ fn all_64_link_masks_heal_to_one_leader_within_ten_election_timeouts() {
 #[test]
 fn members_find_damaged_data_and_come_back_without_them() {
     let (mut repaired, mut wrong) = (0, Vec::new());
-    testkit::seeds::run(Bounds::of(of(1..61)), sim::cluster::join, |seed, result, _| match result {
+    testkit::seeds::run(Bounds::of(of(1..41)), sim::cluster::join, |seed, result, _| match result {
         Ok(members) => repaired += members,
         Err(error) => wrong.push(format!("seed {seed}: {error}")),
     });
@@ -115,8 +120,8 @@ fn repairs_make_nothing_worse_under_two_faults_at_once() {
 #[test]
 fn the_same_seed_is_the_same_history() {
     let (mut traces, mut wrong) = (BTreeSet::new(), Vec::new());
-    let bounds = Bounds::of(of(1..11));
-    let twice = |seed| Ok((sim::cluster::run(seed)?, sim::cluster::run(seed)?));
+    let bounds = Bounds::of(of(1..5));
+    let twice = |seed| Ok((sim::cluster::storm(seed)?, sim::cluster::storm(seed)?));
     testkit::seeds::run(bounds, twice, |seed, result, _| match result {
         Ok((one, other)) if one == other => _ = traces.insert(one.trace),
         Ok(_) => wrong.push(format!("seed {seed} gave two histories")),

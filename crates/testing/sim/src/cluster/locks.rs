@@ -61,9 +61,11 @@ pub(crate) fn run(seed: u64) -> Checked {
     let mut world = World::with_plan(plan, seed);
     world.begin();
     world.env.queue.at(5 * SECOND, Event::Fault);
-    let mut lease = 0;
+    let (mut lease, lag) = (0, random.below(2) * random.below(200 * MILLISECOND));
     while world.env.now() < 30 * SECOND {
         world.run_for(random.below(600 * MILLISECOND))?;
+        // Calls at this member learn late what calls of the same session have done elsewhere.
+        world.env.apply_delay[0] = lag;
         lease += 1;
         start(&mut world, Session { lease, is_calm: false });
     }

@@ -123,11 +123,12 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 13] = [
+const SCENARIOS: [(&str, Scenario); 14] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("lease-expiry", leader_changes::expire_a_lease),
     ("short-pauses", leader_changes::pause_an_idle_leader),
     ("join", |seed| healing::run(seed).map(drop)),
+    ("replacements", healing::replace_members),
     ("repair", |seed| repairs::run(seed).map(drop)),
     ("cold-damage", repairs::cold_damage),
     ("slow-disks", bad_disks::slow),
