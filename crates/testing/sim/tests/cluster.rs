@@ -8,7 +8,7 @@ use testkit::seeds::{Bounds, of};
 
 #[test]
 fn no_invariant_breaks_under_faults() {
-    let bounds = Bounds { failures: 3, ..Bounds::of(of(1..27)) };
+    let bounds = Bounds { failures: 3, ..Bounds::of(of(1..31)) };
     let summary = seeds::run(bounds);
     println!("{summary}");
     assert!(summary.failures.is_empty(), "{summary}");
@@ -41,6 +41,12 @@ fn the_alarm_names_the_member_whose_data_differ() {
 #[test]
 fn only_dead_members_are_replaced_and_one_at_a_time() {
     run_scenario("replacements", 1..5);
+}
+
+#[test]
+fn members_that_return_late_lose_no_event_and_shorten_no_lease() {
+    run_scenario("late-snapshot", 1..5);
+    run_scenario("deposed-leaders", 1..5);
 }
 
 #[test]

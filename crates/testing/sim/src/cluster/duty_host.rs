@@ -89,7 +89,9 @@ impl DutyState {
 /// The flags of the member on a machine. Only a machine that was started with `--join` has a name of its own.
 pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutySettings {
     let joins = name.is_some();
-    let max_learners = if joins { 1 } else { 3 };
+    // Two of five members may lose their disks at once. They must return one by one even if the limit allows both.
+    let may_lose_two = plan.auto_promote && plan.members == 5;
+    let max_learners = if joins { 1 + usize::from(may_lose_two) } else { 3 };
     DutySettings {
         name: name.map_or_else(|| format!("m{machine}"), str::to_owned),
         peer_urls: vec![peer_url(machine)],

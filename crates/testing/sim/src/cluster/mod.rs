@@ -62,6 +62,7 @@
 //! | `faults`, `joining` | the handling of faults, and of machines that find their cluster by themselves |
 //! | `healing`, `repairs`, `leader_changes`, `links`, `backups` | runs of their own: lost disks, damaged members, a lease under many leaders, cut links, a store of backups that fails |
 //! | `bad_disks` | runs of their own: slow disks on all members, a rolled-back disk, a cloned disk |
+//! | `late_members` | runs of their own: a member that needs a snapshot, leaders that resume after an election |
 //! | `locks` | a run of its own: clients of a lock and an election |
 //! | `seeds` | many seeds, and planted bugs |
 //!
@@ -90,6 +91,7 @@ mod faults;
 mod healing;
 mod host;
 mod joining;
+mod late_members;
 mod leader_changes;
 mod lease_clients;
 pub mod links;
@@ -123,10 +125,12 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 14] = [
+const SCENARIOS: [(&str, Scenario); 16] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("lease-expiry", leader_changes::expire_a_lease),
     ("short-pauses", leader_changes::pause_an_idle_leader),
+    ("late-snapshot", late_members::return_with_a_snapshot),
+    ("deposed-leaders", late_members::resume_deposed_leaders),
     ("join", |seed| healing::run(seed).map(drop)),
     ("replacements", healing::replace_members),
     ("repair", |seed| repairs::run(seed).map(drop)),

@@ -188,7 +188,7 @@ impl Verifier<'_> {
 
     /// Watchers receive all that is left, and then have all events, if their member has applied the whole log. No further
     /// change is needed for that.
-    pub(super) fn check_watchers(&mut self) -> Checked {
+    pub(crate) fn check_watchers(&mut self) -> Checked {
         let last = self.world.env.checks.last();
         for number in 0..self.world.watchers.len() {
             let Some(((machine, start), shard, stream)) = self.world.watchers[number].stream else {
