@@ -17,6 +17,7 @@ use crate::procfs::Probe;
 use crate::quorum;
 use crate::rows::kv::MANY;
 use crate::rows::{ROWS, Row, Settings};
+use crate::saturate;
 use crate::takeover;
 
 /// The rows whose tails are studied unless others are named.
@@ -34,6 +35,7 @@ Examples:
   benches run --start cairn --gigabytes 10
   benches failover
   benches takeover
+  benches saturate --members 3 --tls
   benches overload --only cairn --loads lists,mix
   benches endure --data DIR --minutes 600
   benches tails --rows txn-1000,grant-1000 --clients 200
@@ -54,6 +56,8 @@ pub(crate) enum Task {
     Takeover(takeover::Task),
     /// Measure a member under careless clients.
     Overload(overload::Task),
+    /// Measure a server that saturates one core.
+    Saturate(saturate::Task),
     /// Put a steady load on data that stay.
     Endure(endure::Task),
     /// Print the names of the rows.
@@ -215,6 +219,7 @@ fn command() -> Command {
         .subcommand(failover)
         .subcommand(takeover)
         .subcommand(overload_command())
+        .subcommand(saturate_command())
         .subcommand(endure)
         .subcommand(Command::new("rows").about("list the rows"))
         .subcommand(bare)
@@ -249,6 +254,34 @@ fn overload_command() -> Command {
         .arg(count("members", "members of each system [default: 1, for the mix 3]"))
         .arg(count("seconds", "duration of each load [default: 6]"))
         .arg(flag("check", "exit with 1 when Cairn misses a target"))
+}
+
+fn saturate_command() -> Command {
+    let path = |name: &'static str, value: &'static str| {
+        Arg::new(name).long(name).value_name(value).value_parser(value_parser!(PathBuf))
+    };
+    let loads = Arg::new("loads").long("loads").value_name("A,B").value_delimiter(',');
+    let names = saturate::LOADS.each_ref().map(|load| load.name);
+    Command::new("saturate")
+        .about("calls per second with all members on one core, and a cheap driver on another")
+        .args([path("etcd", "PATH"), path("cairn", "PATH"), path("scratch", "DIR")])
+        .arg(Arg::new("only").long("only").value_name("SYSTEM").value_parser([ETCD, CAIRN]))
+        .arg(loads.value_parser(names).default_values(["get", "put", "txn"]))
+        .arg(count("members", "members of each system [default: 1]"))
+        .arg(count("seconds", "duration of each load [default: 3]"))
+        .arg(flag("tls", "connect with mutual TLS"))
+}
+
+/// The servers that `--only` selects, in this order.
+fn selected(matches: &ArgMatches, names: [&'static str; 2]) -> Result<Vec<(&'static str, Program)>> {
+    let only = matches.get_one::<String>("only");
+    let mut systems = Vec::new();
+    for name in names.into_iter().filter(|name| only.is_none_or(|only| only == name)) {
+        if let Source::Start(program) = started(name, matches, name)?.source {
+            systems.push((name, program));
+        }
+    }
+    Ok(systems)
 }
 
 fn comparing(command: Command) -> Command {
@@ -347,11 +380,9 @@ fn task(matches: &ArgMatches) -> Result<Task> {
             Ok(Task::Measure(measure(matches, vec![system], false)?))
         }
         Some(("failover", matches)) => {
-            let only = matches.get_one::<String>("only").map(String::as_str);
-            let mut systems = Vec::new();
-            for name in [ETCD, CAIRN].into_iter().filter(|name| only.is_none_or(|only| only == *name)) {
-                let Source::Start(program) = started(name, matches, name)?.source else { continue };
-                systems.push((name, Program { members: number(matches, "members").unwrap_or(3), ..program }));
+            let mut systems = selected(matches, [ETCD, CAIRN])?;
+            for (_, program) in &mut systems {
+                program.members = number(matches, "members").unwrap_or(3);
             }
             let times = number(matches, "times").unwrap_or(30);
             Ok(Task::Failover(failover::Task { systems, times }, matches.get_one("json").cloned()))
@@ -364,19 +395,23 @@ fn task(matches: &ArgMatches) -> Result<Task> {
             let mebibytes = number(matches, "mebibytes").unwrap_or(1024) as u64;
             Ok(Task::Takeover(takeover::Task { etcd: program(ETCD)?, cairn: program(CAIRN)?, mebibytes }))
         }
-        Some(("overload", matches)) => {
-            let only = matches.get_one::<String>("only").map(String::as_str);
-            let mut systems = Vec::new();
-            for name in [CAIRN, ETCD].into_iter().filter(|name| only.is_none_or(|only| only == *name)) {
-                let Source::Start(program) = started(name, matches, name)?.source else { continue };
-                systems.push((name, program));
-            }
-            Ok(Task::Overload(overload::Task {
-                systems,
-                loads: matches.get_many("loads").map(|names| names.cloned().collect()),
-                window: Duration::from_secs(number(matches, "seconds").unwrap_or(6) as u64),
-                cores: cores(),
-                check: matches.get_flag("check"),
+        Some(("overload", matches)) => Ok(Task::Overload(overload::Task {
+            systems: selected(matches, [CAIRN, ETCD])?,
+            loads: matches.get_many("loads").map(|names| names.cloned().collect()),
+            window: Duration::from_secs(number(matches, "seconds").unwrap_or(6) as u64),
+            cores: cores(),
+            check: matches.get_flag("check"),
+        })),
+        Some(("saturate", matches)) => {
+            let names: Vec<&String> = matches.get_many("loads").into_iter().flatten().collect();
+            Ok(Task::Saturate(saturate::Task {
+                systems: selected(matches, [ETCD, CAIRN])?,
+                loads: saturate::LOADS
+                    .iter()
+                    .filter(|load| names.iter().any(|name| *name == load.name))
+                    .collect(),
+                tls: matches.get_flag("tls"),
+                window: Duration::from_secs(number(matches, "seconds").unwrap_or(3) as u64),
             }))
         }
         Some(("endure", matches)) => {

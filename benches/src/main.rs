@@ -11,6 +11,7 @@
 //! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- failover           # about 10 minutes
 //! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- takeover           # about 2 minutes
 //! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- overload           # about 6 minutes
+//! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- saturate           # about a minute
 //! cargo run --release -p benches -- run --start cairn --gigabytes 10                   # rows for a large database
 //! cargo run --release -p benches -- endure --data DIR                                  # a one-hour soak test
 //! cargo run --release -p benches -- run --endpoint 127.0.0.1:2379                      # any running server
@@ -38,7 +39,7 @@
 //!
 //! # Limits
 //!
-//! TLS, authentication and networks are not measured: all members run on this machine. The disk cache is not flushed.
+//! Only [`saturate`] measures TLS. Authentication and networks are not measured: all members run on this machine. The disk cache is not flushed.
 //! Both servers write to the same file system. A row with a failed request or a wrong number of keys is reported as
 //! failed and not judged.
 //!
@@ -64,6 +65,7 @@ mod procfs;
 mod quorum;
 mod report;
 mod rows;
+mod saturate;
 mod tails;
 mod takeover;
 mod wire;
@@ -100,6 +102,10 @@ fn main() -> ExitCode {
         Task::Overload(task) => {
             interrupt::watch()?;
             overload::run(&task)
+        }
+        Task::Saturate(task) => {
+            interrupt::watch()?;
+            saturate::run(&task).map(|()| true)
         }
         Task::Endure(task) => {
             interrupt::watch()?;

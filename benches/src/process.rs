@@ -78,6 +78,8 @@ impl Home {
 struct Member {
     client: SocketAddr,
     peer: SocketAddr,
+    /// A second client address, with TLS.
+    secure: Option<SocketAddr>,
     child: Option<Child>,
     /// The id of a member that was added to a running cluster.
     added: Option<u64>,
@@ -135,7 +137,7 @@ impl Server {
     fn start_at(program: &Program, home: Home, addresses: Vec<(SocketAddr, SocketAddr)>) -> Result<Server> {
         let members = addresses
             .into_iter()
-            .map(|(client, peer)| Member { client, peer, child: None, added: None })
+            .map(|(client, peer)| Member { client, peer, secure: None, child: None, added: None })
             .collect();
         let mut server = Server { program: program.clone(), home, members };
         server.start_again(First::Read)?;
@@ -151,6 +153,20 @@ impl Server {
     pub(crate) fn start_with(&mut self, flags: Vec<String>) -> Result<Vec<String>> {
         let before = std::mem::replace(&mut self.program.flags, flags);
         self.start_again(First::Read).map(|_| before)
+    }
+
+    /// Starts again with a TLS port for each member, and with these further flags, which name its certificates.
+    pub(crate) fn add_tls_ports(&mut self, flags: Vec<String>) -> Result<()> {
+        for member in &mut self.members {
+            member.secure = Some(free_address()?);
+        }
+        self.program.flags.extend(flags);
+        self.start_again(First::Read).map(drop)
+    }
+
+    /// The TLS addresses of all members.
+    pub(crate) fn tls_addresses(&self) -> Vec<SocketAddr> {
+        self.members.iter().filter_map(|member| member.secure).collect()
     }
 
     /// Uses another binary from the next start on, with the same data.
@@ -245,7 +261,7 @@ impl Server {
         let at = self.address(self.leader()?);
         let added = run_calls(async { Ok(Connection::open(at).await?.cluster().member_add(add).await?) })?;
         let id = added.into_inner().member.context("the response does not list the new member")?.id;
-        self.members.push(Member { client, peer, child: None, added: Some(id) });
+        self.members.push(Member { client, peer, secure: None, child: None, added: Some(id) });
         self.spawn(self.size() - 1)?;
         Ok(client)
     }
@@ -401,7 +417,7 @@ impl Server {
     }
 
     fn arguments(&self, member: usize) -> Vec<String> {
-        let Member { client, peer, added, .. } = self.members[member];
+        let Member { client, peer, secure, added, .. } = self.members[member];
         if self.program.flavor == Flavor::Bare {
             let mut arguments = vec!["bare".into(), format!("--listen={client}")];
             if self.size() > 1 {
@@ -416,7 +432,8 @@ impl Server {
         let members = self.members.iter().enumerate();
         let cluster: Vec<String> =
             members.map(|(number, member)| format!("{}=http://{}", self.name(number), member.peer)).collect();
-        let (client, peer) = (format!("http://{client}"), format!("http://{peer}"));
+        let secure = secure.map(|secure| format!(",https://{secure}")).unwrap_or_default();
+        let (client, peer) = (format!("http://{client}{secure}"), format!("http://{peer}"));
         let data = self.data_dir(member);
         let mut arguments = member_flags(&self.name(member), &data, &client, &peer, &cluster.join(","));
         if added.is_some() {

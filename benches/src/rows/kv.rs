@@ -167,6 +167,23 @@ pub(super) fn pages(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sa
     subject.sample(&load)
 }
 
+/// Whole lists, one after the other.
+pub(super) fn lists(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
+    const KEYS: u64 = 50_000;
+    subject.fill("lists/", 0..KEYS, 1 << 10)?;
+    subject.probe.reset_peak();
+    let load = closed_loop(&subject.plan(settings), &subject.probe, ONE, async |caller: Caller| {
+        let mut client = caller.connection.raw();
+        Ok(async move || {
+            let request =
+                RangeRequest { key: key("lists/", 0), range_end: prefix_end("lists/"), ..Default::default() };
+            let list = call_raw(&mut client, "/etcdserverpb.KV/Range", request).await?;
+            expect(keys_in_range(&list), KEYS as usize)
+        })
+    })?;
+    subject.sample(&load)
+}
+
 pub(super) fn compare_and_put(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     subject.probe.reset_peak();
     let load =

@@ -114,7 +114,7 @@ const SOONER_AND_SMALLER: &[Target] =
     &[Target { metric: Metric::WorkTime, bound: Bound::TimesAtMost(1.0) }, SMALLER];
 
 /// All rows, in the order of the table.
-pub(crate) static ROWS: [Row; 47] = [
+pub(crate) static ROWS: [Row; 50] = [
     Row { name: "put-1", title: "put, 1 client", run: kv::put_one, ..PLAIN },
     Row {
         name: "put-1000",
@@ -222,6 +222,28 @@ pub(crate) static ROWS: [Row; 47] = [
         members: Members::One,
         targets: &[P99, SMALLER],
         run: watch::many_watchers,
+        ..PLAIN
+    },
+    Row {
+        name: "watch-pods",
+        title: "events of 20,000 bytes to 3 watchers of all keys, 64 puts in flight",
+        targets: &[per_cpu(3.0), P99],
+        run: watch::pods,
+        ..PLAIN
+    },
+    Row {
+        name: "node-leases",
+        title: "events of 500 bytes to 3 watchers of 130,000 keys, 13,000 puts/s offered",
+        members: Members::Several,
+        long: true,
+        run: watch::node_leases,
+        ..PLAIN
+    },
+    Row {
+        name: "lists",
+        title: "lists of 50,000 keys of 1 KiB, 1 client",
+        targets: &[per_cpu(3.0), P99],
+        run: kv::lists,
         ..PLAIN
     },
     Row {

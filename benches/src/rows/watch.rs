@@ -45,6 +45,8 @@ struct Shape {
     each: Each,
     /// The rate of puts.
     pace: Pace,
+    /// The bytes of a value.
+    length: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -64,8 +66,14 @@ enum Pace {
 }
 
 pub(super) fn one_key(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
-    let shape =
-        Shape { watchers: 1000, streams: CONNECTIONS, keys: 1, each: Each::OneKey, pace: Pace::UnderWay(4) };
+    let shape = Shape {
+        watchers: 1000,
+        streams: CONNECTIONS,
+        keys: 1,
+        each: Each::OneKey,
+        pace: Pace::UnderWay(4),
+        length: VALUE,
+    };
     fan_out(subject, settings, shape)
 }
 
@@ -76,6 +84,7 @@ pub(super) fn many_keys(subject: &mut Subject<'_>, settings: &Settings) -> Resul
         keys: 10_000,
         each: Each::AllKeys,
         pace: Pace::UnderWay(32),
+        length: VALUE,
     };
     fan_out(subject, settings, shape)
 }
@@ -87,6 +96,7 @@ pub(super) fn rate(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
         keys: 1,
         each: Each::OneKey,
         pace: Pace::PerSecond(50.0),
+        length: VALUE,
     };
     fan_out(subject, settings, shape)
 }
@@ -99,8 +109,32 @@ pub(super) fn many_watchers(subject: &mut Subject<'_>, settings: &Settings) -> R
         keys: 10_000,
         each: Each::OneKey,
         pace: Pace::PerSecond(1000.0),
+        length: VALUE,
     };
     fan_out(subject, settings, shape)
+}
+
+/// Objects of the size of pods, which three API servers watch.
+pub(super) fn pods(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
+    let shape = Shape {
+        watchers: 3,
+        streams: 3,
+        keys: 10_000,
+        each: Each::AllKeys,
+        pace: Pace::UnderWay(64),
+        length: 20_000,
+    };
+    fan_out(subject, settings, shape)
+}
+
+/// The lease objects of 130,000 Kubernetes nodes, each of which is updated every ten seconds. Three API servers watch them.
+pub(super) fn node_leases(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
+    let pace = Pace::PerSecond(13_000.0);
+    fan_out(
+        subject,
+        settings,
+        Shape { watchers: 3, streams: 3, keys: 130_000, each: Each::AllKeys, pace, length: 500 },
+    )
 }
 
 fn fan_out(subject: &mut Subject<'_>, settings: &Settings, shape: Shape) -> Result<Sample> {
@@ -197,7 +231,7 @@ async fn write(
     shape: Shape,
     flow: Arc<Flow>,
 ) -> Result<()> {
-    let template = value(VALUE);
+    let template = value(shape.length);
     let random = Rc::new(RefCell::new(Random::new(shard.index as u64)));
     let put = move || {
         let (mut kv, key) = (connection.kv(), key(PREFIX, random.borrow_mut().below(shape.keys)));
