@@ -99,6 +99,8 @@ pub struct Shares {
     /// pages are read from the system's file cache: with half of the maximum, lists of 500 small keys need a fifth more CPU time,
     /// and with twice as much no less.
     pub cache: usize,
+    /// The cache for the records of single keys. It gets what the page cache leaves of a sixteenth of the limit.
+    pub records: usize,
     /// Events that wait for watchers.
     pub events: usize,
     /// Watchers. Most members use little of it, so [`Shares::limit_for`] leaves it out.
@@ -113,6 +115,7 @@ impl Shares {
             in_flight: share(4, if limit.is_some() { 512 * MIB } else { usize::MAX / 4 }),
             write_buffer: share(8, 128 * MIB),
             cache: share(16, 32 * MIB),
+            records: share(16, 64 * MIB) - share(16, 32 * MIB),
             events: share(16, 256 * MIB),
             watchers: share(4, usize::MAX / 4),
         }
@@ -121,7 +124,7 @@ impl Shares {
     /// The smallest limit that leaves `state` bytes beside the shares.
     pub fn limit_for(state: usize) -> usize {
         let most = Shares::of(Some(usize::MAX));
-        state + state.min(most.in_flight + most.write_buffer + most.cache + most.events)
+        state + state.min(most.in_flight + most.write_buffer + most.cache + most.records + most.events)
     }
 }
 
@@ -178,8 +181,8 @@ mod tests {
     fn the_limit_that_is_advised_leaves_room_for_the_state() {
         for state in [32 * MIB, 100 * MIB, 900 * MIB, 5_000 * MIB] {
             let limit = Shares::limit_for(state);
-            let Shares { in_flight, write_buffer, cache, events, .. } = Shares::of(Some(limit));
-            assert!(state + in_flight + write_buffer + cache + events <= limit, "{state}");
+            let Shares { in_flight, write_buffer, cache, records, events, .. } = Shares::of(Some(limit));
+            assert!(state + in_flight + write_buffer + cache + records + events <= limit, "{state}");
         }
     }
 }

@@ -91,6 +91,7 @@ impl Server {
             new = parts.new,
             "opened data directory"
         );
+        shared.store.set_record_cache(crate::memory::shares(&config).records);
         let (forced, applied) = (config.force_new_cluster, machine.applied().0);
         let (shards, mut settings) = (config.shards, Settings::default());
         settings.mailbox_bytes = settings.mailbox_bytes.min(crate::memory::shares(&config).events);

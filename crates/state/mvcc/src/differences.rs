@@ -13,6 +13,7 @@ use crate::chunks::Chunks;
 use crate::error::ReadError;
 use crate::fetch::Fetch;
 use crate::history::Version;
+use crate::hot::HotRecords;
 use crate::record::{Header, Record};
 use crate::select::Stored;
 use crate::store::Store;
@@ -89,7 +90,7 @@ impl Store {
         });
         // The snapshot would make writes copy nodes while records are read.
         drop(index);
-        Ok(Differences { found: found.read(&Fetch::new(view, None))?, next })
+        Ok(Differences { found: found.read(&Fetch::new(view, None, &HotRecords::default()))?, next })
     }
 }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::chunks::Chunks;
 use crate::error::{ReadError, missing_row};
+use crate::hot::HotRecords;
 use crate::overlay::Overlay;
 use crate::query::Records;
 use crate::record::Record;
@@ -17,11 +18,12 @@ use crate::select::Stored;
 pub(crate) struct Fetch<'a> {
     view: View,
     overlay: Option<&'a Overlay>,
+    hot: &'a HotRecords,
 }
 
 impl<'a> Fetch<'a> {
-    pub(crate) fn new(view: View, overlay: Option<&'a Overlay>) -> Fetch<'a> {
-        Fetch { view, overlay }
+    pub(crate) fn new(view: View, overlay: Option<&'a Overlay>, hot: &'a HotRecords) -> Fetch<'a> {
+        Fetch { view, overlay, hot }
     }
 
     /// Visits records in any order, each with its position in `stored`.
@@ -43,10 +45,10 @@ impl<'a> Fetch<'a> {
     pub(crate) fn fetch(&self, picked: &[Stored]) -> Result<Records, ReadError> {
         if let [one] = picked {
             let one = one.revision();
-            // A record that is still in the write buffer is shared, not copied.
-            let own = self.own(one);
-            let found = if own.is_some() { own } else { self.view.get(&one.to_row_key())? };
-            return Ok(vec![Record(found.ok_or_else(|| missing_row(one))?)]);
+            let read = || self.view.get(&one.to_row_key())?.ok_or_else(|| missing_row(one));
+            // A transaction's own record is not cached: the transaction may be dropped, and its revision used again.
+            let record = self.own(one).map_or_else(|| self.hot.get_or_read(one, read), Ok)?;
+            return Ok(vec![Record(record)]);
         }
         let mut records = vec![Record(Bytes::new()); picked.len()];
         let mut stored = Vec::with_capacity(picked.len());

@@ -27,7 +27,7 @@
 //! - `write`: a transaction keeps its changes apart (`overlay`) and installs them before it publishes the
 //!   revision. `read`, `select` and `fetch` answer a `query`: they first choose versions by the index
 //!   alone, then read their records into few large buffers (`chunks`). A `list` reads them on demand, so that a long
-//!   response is never in memory as a whole, and `cost` estimates a query before it runs.
+//!   response is never in memory as a whole, and `cost` estimates a query before it runs. `hot` caches the records of single keys.
 //! - `replay` reads history in order of revisions, for watchers that are behind; `changes` visits it without copying.
 //! - `usage`, `search`, `versions` and `differences` answer people: what takes the space, what a key was, and what has changed. They rest
 //!   on the index, which keeps sums (`sizes`) beside its counts.
@@ -62,6 +62,7 @@ mod events;
 mod fetch;
 mod hash;
 mod history;
+mod hot;
 mod index;
 mod list;
 mod open;

@@ -15,6 +15,7 @@ use bytes::BytesMut;
 
 use crate::error::{ReadError, missing_row};
 use crate::fetch::{FEW, Fetch, is_dense};
+use crate::hot::HotRecords;
 use crate::overlay::Overlay;
 use crate::query::Records;
 use crate::select::Stored;
@@ -41,17 +42,18 @@ impl Retired {
 pub(crate) struct Rows {
     pub(crate) shared: Arc<Shared>,
     pub(crate) retired: Retired,
+    pub(crate) hot: Arc<HotRecords>,
 }
 
 impl Rows {
-    pub(crate) fn fetch<'a>(&self, overlay: Option<&'a Overlay>) -> Result<Fetch<'a>, ReadError> {
+    pub(crate) fn fetch<'a>(&'a self, overlay: Option<&'a Overlay>) -> Result<Fetch<'a>, ReadError> {
         // The lock keeps a compaction from starting between the check and the view.
         let _state = self.shared.state.read();
         let view = match self.retired.0.get() {
             Some(view) => view.clone(),
             None => self.shared.backend.view()?,
         };
-        Ok(Fetch::new(view, overlay))
+        Ok(Fetch::new(view, overlay, &self.hot))
     }
 }
 

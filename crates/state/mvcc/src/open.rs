@@ -70,7 +70,15 @@ pub(crate) fn rebuild(
     let (index, leases) = build(pieces.into_iter().flat_map(|piece| piece.runs).collect());
     let opened = Opened { leases, keys: index.live() as usize, rows };
     Ok((
-        State { index, current, is_committing: false, compact, bump, retired: Default::default() },
+        State {
+            index,
+            current,
+            is_committing: false,
+            compact,
+            bump,
+            retired: Default::default(),
+            hot: Default::default(),
+        },
         Sweep::resumed(finished, scheduled),
         opened,
     ))

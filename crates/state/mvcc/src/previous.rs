@@ -29,7 +29,7 @@ impl Store {
     /// Finds the previous records of `events` in the index, and reads none of them.
     pub fn previous(&self, events: &Events) -> PreviousRecords {
         let state = self.shared.state.read();
-        let (oldest, retired) = (state.compact.max(1), state.retired.clone());
+        let (oldest, retired, hot) = (state.compact.max(1), state.retired.clone(), Arc::clone(&state.hot));
         let (stored, offsets) = if events.len() <= MAX_KEYS_UNDER_LOCK {
             find(&state.index, oldest, events)
         } else {
@@ -37,7 +37,7 @@ impl Store {
             drop(state);
             find(&index, oldest, events)
         };
-        let rows = Rows { shared: Arc::clone(&self.shared), retired };
+        let rows = Rows { shared: Arc::clone(&self.shared), retired, hot };
         PreviousRecords { list: RecordList::stored(stored, rows), offsets }
     }
 }

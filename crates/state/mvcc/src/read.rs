@@ -138,7 +138,8 @@ impl Shared {
             Some(selection) => IndexMatches::Selection(selection),
             None => IndexMatches::Snapshot(state.index.clone()),
         };
-        let rows = Rows { shared: Arc::clone(self), retired: state.retired.clone() };
+        let rows =
+            Rows { shared: Arc::clone(self), retired: state.retired.clone(), hot: Arc::clone(&state.hot) };
         drop(state);
         let mut selection = match found {
             IndexMatches::Selection(selection) => selection,

@@ -9,6 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::compaction::Sweep;
 use crate::error::ReadError;
 use crate::hash::HashKv;
+use crate::hot::HotRecords;
 use crate::index::Index;
 use crate::list::Retired;
 use crate::open::{self, Opened};
@@ -53,6 +54,8 @@ pub(crate) struct State {
     pub(crate) bump: Option<Revision>,
     /// Shared with the lists that were selected since the last compaction.
     pub(crate) retired: Retired,
+    /// Records of this state's rows.
+    pub(crate) hot: Arc<HotRecords>,
 }
 
 impl Store {
@@ -74,6 +77,11 @@ impl Store {
             compacted_hashes: Mutex::default(),
         });
         Ok((Store { shared: Arc::clone(&shared) }, Writer { shared, current }, opened))
+    }
+
+    /// Gives reads of single keys a cache of so many bytes. There is none at first.
+    pub fn set_record_cache(&self, bytes: usize) {
+        self.shared.state.write().hot = Arc::new(HotRecords::new(bytes));
     }
 
     /// The revision of the latest transaction that wrote something.
@@ -124,7 +132,7 @@ impl Writer {
     /// # Errors
     /// When the new state cannot be installed, or is of an older revision.
     pub fn install(&mut self, prepared: Prepared<'_>) -> Result<Opened, ReadError> {
-        let Prepared { incoming, state, sweep, opened } = prepared;
+        let Prepared { incoming, mut state, sweep, opened } = prepared;
         if state.current < self.current {
             let what = format!("it ends at revision {}, this member is at {}", state.current, self.current);
             return Err(ReadError::Storage(backend::Error::Body(what)));
@@ -137,6 +145,7 @@ impl Writer {
             let mut shown = self.shared.state.write();
             shown.retired.retire(&self.shared.backend);
             installed.publish();
+            state.hot = Arc::new(HotRecords::new(shown.hot.capacity()));
             std::mem::replace(&mut *shown, state)
         };
         *old_sweep = sweep;

@@ -39,6 +39,7 @@ impl World {
         let disk = Disk::default();
         let backend = disk.open_with(small_flushes());
         let (store, writer, _) = Store::open(backend.clone()).unwrap();
+        store.set_record_cache(1 << 20);
         let letters = rng.pick(&[2, 5, 12]);
         let (model, sealed) = (Model::new(), vec![Model::new()]);
         World { rng, disk, backend, store, writer, model, sealed, begun_from: Vec::new(), letters, bulk: 0 }

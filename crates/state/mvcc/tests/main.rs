@@ -9,3 +9,4 @@ mod earlier_format;
 mod etcd_hash;
 mod golden;
 mod opening;
+mod record_cache;

@@ -1,5 +1,7 @@
 //! The keys of one node, packed into one buffer.
 
+use std::cmp::Ordering;
+
 /// A sorted list of keys.
 pub(super) trait Sorted {
     fn len(&self) -> usize;
@@ -126,14 +128,26 @@ impl Sorted for Keys {
         let (mut low, mut high) = (0, self.len());
         while low < high {
             let middle = (low + high) / 2;
-            match self.get(middle).cmp(key) {
-                std::cmp::Ordering::Less => low = middle + 1,
-                std::cmp::Ordering::Greater => high = middle,
-                std::cmp::Ordering::Equal => return Ok(middle),
+            match compare(self.get(middle), key) {
+                Ordering::Less => low = middle + 1,
+                Ordering::Greater => high = middle,
+                Ordering::Equal => return Ok(middle),
             }
         }
         Err(low)
     }
+}
+
+/// The order of two keys. Keys of one node differ within a few bytes, which is too soon for a call of `memcmp` to pay off.
+#[inline]
+fn compare(mut left: &[u8], mut right: &[u8]) -> Ordering {
+    while let (Some((a, rest_a)), Some((b, rest_b))) = (left.split_first_chunk(), right.split_first_chunk()) {
+        if a != b {
+            return u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b));
+        }
+        (left, right) = (rest_a, rest_b);
+    }
+    left.iter().zip(right).find(|(a, b)| a != b).map_or(left.len().cmp(&right.len()), |(a, b)| a.cmp(b))
 }
 
 /// Makes room for `more` elements. Vectors grow by a quarter: every node has some, and doubling would leave a

@@ -1,0 +1,150 @@
+//! A cache of the records that reads of single keys have returned.
+//!
+//! The record of a revision never changes, and the index decides which revision a read sees. So no write or compaction has to
+//! invalidate anything. Only a snapshot of another member replaces the cache, together with the index.
+//!
+//! Revisions are consecutive numbers, so each has a fixed slot. If a shard is full, a clock hand evicts the records that were not
+//! read again since it last passed.
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::revision::Revision;
+
+/// Each shard has a lock of its own.
+const SHARDS: usize = 64;
+
+/// The bytes of capacity for which there is one slot.
+const BYTES_PER_SLOT: usize = 256;
+
+/// Longer records are not cached, since their copy costs more than their lookup.
+const MAX_RECORD: usize = 4 << 10;
+
+#[derive(Default)]
+pub(crate) struct HotRecords {
+    /// In bytes, including the slots.
+    capacity: usize,
+    /// Empty if the cache is disabled.
+    shards: Box<[Mutex<Shard>]>,
+}
+
+#[derive(Default)]
+struct Shard {
+    /// Empty until the first record is cached.
+    slots: Vec<Slot>,
+    /// The bytes of the slots and their records.
+    bytes: usize,
+    hand: usize,
+}
+
+#[derive(Clone, Default)]
+struct Slot {
+    main: i64,
+    sub: u32,
+    was_read: bool,
+    /// Empty if the slot is free.
+    record: Box<[u8]>,
+}
+
+impl HotRecords {
+    pub(crate) fn new(capacity: usize) -> HotRecords {
+        let shards = if capacity / SHARDS < 2 * MAX_RECORD { 0 } else { SHARDS };
+        HotRecords { capacity, shards: (0..shards).map(|_| Mutex::default()).collect() }
+    }
+
+    pub(crate) fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    /// The record at a revision: a copy from the cache, or else the result of `read`, which is then cached.
+    pub(crate) fn get_or_read<E>(
+        &self,
+        at: Revision,
+        read: impl FnOnce() -> Result<Bytes, E>,
+    ) -> Result<Bytes, E> {
+        let (main, sub) = (at.main, at.sub as u32);
+        // The factor spreads the changes of one transaction over the table.
+        let number = (main as usize).wrapping_add((sub as usize).wrapping_mul(0x9e37_79b1));
+        let Some(shard) = self.shards.get(number % SHARDS) else { return read() };
+        let budget = self.capacity / SHARDS;
+        let position = number / SHARDS % (budget / BYTES_PER_SLOT);
+        if let Some(slot) = shard.lock().slots.get_mut(position)
+            && (slot.main, slot.sub) == (main, sub)
+            && !slot.record.is_empty()
+        {
+            slot.was_read = true;
+            return Ok(Bytes::copy_from_slice(&slot.record));
+        }
+        let record = read()?;
+        if record.len() <= MAX_RECORD {
+            let slot = Slot { main, sub, was_read: false, record: record[..].into() };
+            shard.lock().insert(position, slot, budget);
+        }
+        Ok(record)
+    }
+}
+
+impl Shard {
+    fn insert(&mut self, position: usize, slot: Slot, budget: usize) {
+        if self.slots.is_empty() {
+            self.slots = vec![Slot::default(); budget / BYTES_PER_SLOT];
+            self.bytes = size_of_val(&self.slots[..]);
+        }
+        self.bytes -= std::mem::take(&mut self.slots[position]).record.len();
+        self.bytes += slot.record.len();
+        while self.bytes > budget {
+            self.hand = (self.hand + 1) % self.slots.len();
+            let other = &mut self.slots[self.hand];
+            if !std::mem::take(&mut other.was_read) {
+                self.bytes -= std::mem::take(other).record.len();
+            }
+        }
+        self.slots[position] = slot;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CAPACITY: usize = 1 << 20;
+
+    /// Reads a record whose bytes depend on its revision. Returns whether it was cached.
+    fn is_hit(cache: &HotRecords, main: i64, sub: i64, length: usize) -> bool {
+        let record: Bytes = format!("{main}.{sub}.").bytes().cycle().take(length).collect();
+        let mut is_hit = true;
+        let found = cache.get_or_read(Revision::new(main, sub), || {
+            is_hit = false;
+            Ok::<_, ()>(record.clone())
+        });
+        assert_eq!(found, Ok(record));
+        is_hit
+    }
+
+    #[test]
+    fn every_revision_gets_its_own_record_within_the_capacity() {
+        let (cache, mut random) = (HotRecords::new(CAPACITY), testkit::Random::new(1));
+        let hits = (0..20_000).filter(|_| {
+            let (main, sub) = (random.below(6_000), random.below(3));
+            is_hit(&cache, main, sub, [20, 20, 300, MAX_RECORD, MAX_RECORD + 1][main as usize % 5])
+        });
+        assert!(hits.count() > 100);
+        let bytes = |shard: &Shard| {
+            shard.slots.iter().map(|slot| size_of::<Slot>() + slot.record.len()).sum::<usize>()
+        };
+        assert!(cache.shards.iter().map(|shard| bytes(&shard.lock())).sum::<usize>() <= CAPACITY);
+    }
+
+    #[test]
+    fn a_record_that_is_read_often_outlasts_those_that_are_read_once() {
+        let cache = HotRecords::new(CAPACITY);
+        assert!(!is_hit(&cache, 0, 0, 2_000));
+        for other in 1..60 {
+            assert!(is_hit(&cache, 0, 0, 2_000));
+            is_hit(&cache, other * SHARDS as i64, 0, 2_000);
+        }
+        assert!(!is_hit(&cache, SHARDS as i64, 0, 2_000));
+        let disabled = HotRecords::default();
+        assert!(!is_hit(&disabled, 1, 0, 10) && !is_hit(&disabled, 1, 0, 10));
+    }
+}
