@@ -132,11 +132,15 @@ impl<H: LockHost> LockWaiter<H> {
             let Some(before) = txn::read_at(&mut seen, 1)?.kvs.pop() else {
                 if self.is_waiting && !self.session.places().keep(&self.key, self.revision, own.mod_revision)
                 {
-                    // A call at another member waits with the same key, and must not delete it when it is canceled.
-                    let (session, key) = (self.session.clone(), self.key.clone());
-                    let written =
-                        self.session.detach(write_again(session, key, self.revision, own.mod_revision));
-                    written.await.map_err(|_| Error::Interrupted)??;
+                    // A call at another member has the same key. It must not delete the key when it is canceled, and it may
+                    // have returned with the lock already. So no call may delete the key as it is written here.
+                    let write = TxnRequest {
+                        compare: vec![txn::modified_at(&self.key, own.mod_revision)],
+                        success: vec![txn::touch(&self.key)],
+                        failure: Vec::new(),
+                    };
+                    self.session.write(write).await?;
+                    self.leave();
                     continue;
                 }
                 self.leave();
@@ -185,27 +189,6 @@ impl<H: LockHost> Drop for LockWaiter<H> {
     }
 }
 
-/// Writes a key of this member's calls that was last written by another member's. The caller spawns this: if the call is
-/// canceled meanwhile, the place is released.
-async fn write_again(
-    session: Session<impl LockHost>,
-    key: Bytes,
-    created: i64,
-    seen: i64,
-) -> Result<(), Error> {
-    let write = TxnRequest {
-        compare: vec![txn::modified_at(&key, seen)],
-        success: vec![txn::touch(&key)],
-        failure: Vec::new(),
-    };
-    let written = session.write(write).await?;
-    let revision = txn::revision(written.header.as_ref());
-    if written.succeeded && !session.places().renew(&key, created, revision) {
-        release(session, key, revision).await;
-    }
-    Ok(())
-}
-
 /// Deletes a key unless it was written after `revision`.
 async fn release(session: Session<impl LockHost>, key: Bytes, revision: i64) {
     // There may be no quorum for a while. Deleting it twice does no harm.
@@ -249,17 +232,6 @@ impl Places {
             place.written = None;
         }
         is_ours
-    }
-
-    /// A key has been written again at `written`. False if no call waits with it any more.
-    fn renew(&self, key: &Bytes, created: i64, written: i64) -> bool {
-        let mut places = self.0.lock();
-        let place = places.get_mut(&(key.clone(), created));
-        place.is_some_and(|place| {
-            // None stays: a call has returned with the lock.
-            place.written = place.written.map(|before| before.max(written));
-            true
-        })
     }
 
     /// A call waits no more. If it was the last and no call has got the lock, the key is to be deleted if it is as it was at
