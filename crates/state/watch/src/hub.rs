@@ -215,9 +215,13 @@ impl Hub {
             let open = &mut self.subs.streams[stream.0];
             open.watchers.remove(&id);
             open.fragments.retain(|fragment| fragment.watch_id() != id);
+            // The client would resume this watcher behind the events that it has not received.
+            open.withdraw_progress();
             self.subs.push(stream.0, Item::Canceled { id, revision, reason: Some(Arc::clone(reason)) });
         }
-        self.answer_progress(stream.0);
+        if next.is_none() {
+            self.answer_progress(stream.0);
+        }
         next
     }
 

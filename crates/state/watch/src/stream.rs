@@ -32,6 +32,8 @@ pub(crate) struct Stream {
     /// The highest revision in a control response. It may be ahead of the hub; no progress below it is
     /// reported.
     pub(crate) control_revision: i64,
+    /// Whether the queue may contain an [`Item::Progress`].
+    pub(crate) may_have_progress: bool,
     /// The frames that are left of a split delivery, all of one watcher. They are sent first.
     pub(crate) fragments: VecDeque<Frame>,
     /// Whether the last frame was a fragment, whose response has to be completed.
@@ -164,6 +166,7 @@ impl Stream {
     /// Queues a response without events.
     pub(crate) fn push_response(&mut self, item: Item) {
         self.controls += usize::from(item.is_control());
+        self.may_have_progress |= matches!(item, Item::Progress { .. });
         if let Item::Created { revision, .. }
         | Item::Refused { revision, .. }
         | Item::Canceled { revision, .. } = item
@@ -173,6 +176,19 @@ impl Stream {
         self.queue.push_back(item);
         // Planted: new events are sent with events that were queued before a progress response.
         self.barriers += u64::from(!planted::is("events-join-ahead-of-progress"));
+    }
+
+    /// Turns the queued progress responses back into requests, because events that they cover were dropped.
+    pub(crate) fn withdraw_progress(&mut self) {
+        if !std::mem::take(&mut self.may_have_progress) {
+            return;
+        }
+        self.queue.retain(|item| {
+            let &Item::Progress { revision, times } = item else { return true };
+            self.controls -= 1;
+            (0..times).for_each(|_| self.progress_requests.add(revision));
+            false
+        });
     }
 
     /// Whether progress notifications at `revision` may be queued: the client reads its responses, and none of them has

@@ -76,6 +76,10 @@ impl World {
             "close" => self.hub.close_stream(stream(self)),
             "create" => self.hub.create(stream(self), request(&words[1..]), current),
             "cancel" => self.hub.cancel(stream(self), words[1].parse().unwrap(), current),
+            "revoke" => {
+                let readable = |range: &mvcc::KeyRange| range.start() != words[1].as_bytes();
+                self.hub.revoke(stream(self), 0, &mut 100, readable, &"denied".into(), current);
+            }
             "progress" => self.hub.request_progress(stream(self), current),
             "refuse" => self.hub.refuse(stream(self), &words[1..].join(" "), current),
             "tick" => self.hub.tick(Duration::from_secs(words[0].parse().unwrap())),
