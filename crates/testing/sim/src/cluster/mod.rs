@@ -72,7 +72,7 @@
 //! in which a majority must make progress. A third of the faults hits the leader, a third the machine that was hit last. In half
 //! of the runs one member misses the end and returns when nobody writes any more. A third of the runs has authentication.
 //!
-//! Each seed then runs one of the other [`scenarios`] except `locks`, in turn. `cargo sim only NAME SEED` runs one alone.
+//! Each seed then runs one of the other [`scenarios`], in turn. `cargo sim only NAME SEED` runs one alone.
 //!
 //! Known, and as in etcd: of two members of which one is removed and stops before the other has heard that the removal is committed, the
 //! other waits for ever.
@@ -155,8 +155,7 @@ pub fn scenarios() -> impl Iterator<Item = &'static str> {
 /// A description of what was wrong.
 pub fn run(seed: u64) -> Result<Report, String> {
     let report = storm(seed)?;
-    // The last one, `locks`, has failing seeds whose causes are open: see `docs/trust.md`.
-    let others = &SCENARIOS[1..SCENARIOS.len() - 1];
+    let others = &SCENARIOS[1..];
     run_scenario(others[(seed % others.len() as u64) as usize].0, seed).map(|()| report)
 }
 
