@@ -179,8 +179,8 @@ impl Backend {
     }
 
     /// As [`Backend::insert_row`], for each row of a long deletion.
-    pub fn insert_tombstones(&self, rows: Arc<Tombstones>) {
-        let disk = (0..rows.count()).map(|at| row_bytes(rows.record(at).len())).sum();
+    pub fn insert_tombstones(&self, rows: Arc<dyn Tombstones>) {
+        let disk = (0..rows.count()).map(|at| row_bytes(rows.record_len(at))).sum();
         let (memory, disk) = self.shared.queue.lock().insert_packed(rows, disk);
         self.shared.buffered.fetch_add(memory, Ordering::Relaxed);
         self.shared.promised.fetch_add(disk, Ordering::Relaxed);
@@ -228,6 +228,11 @@ impl Backend {
     /// Whether [`Backend::wait_for_room`] would return at once.
     pub fn has_room(&self) -> bool {
         self.buffered_bytes() <= self.shared.options.buffer_bytes
+    }
+
+    /// Whether more than half of [`Options::buffer_bytes`] is buffered.
+    pub fn is_half_full(&self) -> bool {
+        self.buffered_bytes() > self.shared.options.buffer_bytes / 2
     }
 
     /// Waits while more than [`Options::buffer_bytes`] are buffered and a flush could reduce that. The

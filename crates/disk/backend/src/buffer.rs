@@ -33,7 +33,7 @@ struct BatchRow {
     batch: Batch,
     row: Row,
     /// The packed tombstones of which `row` is the last, and which have no other entry.
-    packed: Option<Arc<Tombstones>>,
+    packed: Option<Arc<dyn Tombstones>>,
 }
 
 impl BatchRow {
@@ -228,7 +228,7 @@ impl Queue {
     }
 
     /// The same for packed tombstones, which need `disk` bytes.
-    pub(crate) fn insert_packed(&mut self, packed: Arc<Tombstones>, disk: u64) -> (usize, u64) {
+    pub(crate) fn insert_packed(&mut self, packed: Arc<dyn Tombstones>, disk: u64) -> (usize, u64) {
         let (rows, memory) = (packed.count(), packed.memory() + ROW_OVERHEAD);
         let (key, row) = packed.row(rows - 1);
         self.young.insert(key, BatchRow { batch: self.open, row, packed: Some(packed) });

@@ -1,4 +1,4 @@
-//! The rows of a long deletion, packed into one allocation.
+//! The rows of a long deletion, which occupy one entry of the write buffer.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -7,53 +7,28 @@ use bytes::Bytes;
 
 use crate::tables::{Row, RowKey, row_key};
 
-/// Tombstones at consecutive sub revisions of one main revision. Each occupies four bytes beside its record.
-#[derive(Debug)]
-pub struct Tombstones {
-    main: i64,
-    first_sub: i64,
-    records: Bytes,
-    /// Where each record ends in `records`.
-    ends: Vec<u32>,
-}
-
-impl Tombstones {
-    /// The rows from the revision `main.first_sub` on. `ends` has the end of each row's record in `records`.
-    ///
-    /// # Panics
-    /// If there are no rows, or the last one does not end with `records`.
-    pub fn new(main: i64, first_sub: i64, records: Bytes, ends: Vec<u32>) -> Tombstones {
-        assert_eq!(ends.last().map(|&end| end as usize), Some(records.len()), "the end of the last record");
-        Tombstones { main, first_sub, records, ends }
-    }
-
+/// Tombstones at consecutive sub revisions of one main revision. Their records may be produced on demand, and that must take
+/// no lock that a caller of the backend may hold.
+pub trait Tombstones: Send + Sync {
     /// The number of rows, which is never 0.
-    pub fn count(&self) -> usize {
-        self.ends.len()
-    }
+    fn count(&self) -> usize;
 
     /// The main and the sub revision of the row at a position.
-    pub fn revision(&self, at: usize) -> (i64, i64) {
-        (self.main, self.first_sub + at as i64)
-    }
+    fn revision(&self, at: usize) -> (i64, i64);
 
     /// The record of the row at a position.
-    pub fn record(&self, at: usize) -> &[u8] {
-        &self.records[self.bytes_before(at)..self.ends[at] as usize]
-    }
+    fn record(&self, at: usize) -> Bytes;
 
-    /// The length of the records before a position.
-    pub fn bytes_before(&self, at: usize) -> usize {
-        at.checked_sub(1).map_or(0, |last| self.ends[last] as usize)
-    }
+    /// The length of that record, in bytes.
+    fn record_len(&self, at: usize) -> usize;
 
     /// The memory of all rows, in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        self.records.len() + size_of_val(&self.ends[..])
-    }
+    fn memory(&self) -> usize;
+}
 
+impl dyn Tombstones {
     pub(crate) fn row(&self, at: usize) -> (RowKey, Row) {
-        (self.key(at), Row { tombstone: true, record: self.records.slice_ref(self.record(at)) })
+        (self.key(at), Row { tombstone: true, record: self.record(at) })
     }
 
     /// The rows from `start` on, in order.

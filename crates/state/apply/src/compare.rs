@@ -35,9 +35,11 @@ fn holds(reader: &impl Reader, compare: &Compare) -> Result<bool, ReadFailure> {
     };
     let mut is_first = true;
     if !stored {
-        let all = reader.all_keys(&left, |kv| {
+        let (number, accepted) = (number(compare), accepted(compare));
+        let all = reader.all_keys(&left, |info| {
             is_first = false;
-            one(compare, kv)
+            let numbers = [info.version, info.create_revision, info.mod_revision.main, info.lease];
+            accepted.contains(number.map_or(Ordering::Equal, |(field, other)| numbers[field].cmp(&other)))
         })?;
         return Ok(if is_first { none() } else { all });
     }
@@ -66,38 +68,55 @@ fn after(range: &KeyRange, key: &[u8]) -> KeyRange {
     }
 }
 
-/// Compares one key. A missing number counts as zero and a missing value as empty. As in etcd, both sides are
-/// equal for an unknown target, and an unknown result holds.
+/// Compares one key. A missing value counts as empty. As in etcd, both sides are equal for an unknown target.
 fn one(compare: &Compare, kv: &KeyValue) -> bool {
-    let union = compare.target_union.as_ref();
-    let order = match CompareTarget::try_from(compare.target) {
-        Ok(CompareTarget::Version) => kv.version.cmp(&match union {
-            Some(&TargetUnion::Version(version)) => version,
-            _ => 0,
-        }),
-        Ok(CompareTarget::Create) => kv.create_revision.cmp(&match union {
-            Some(&TargetUnion::CreateRevision(revision)) => revision,
-            _ => 0,
-        }),
-        Ok(CompareTarget::Mod) => kv.mod_revision.cmp(&match union {
-            Some(&TargetUnion::ModRevision(revision)) => revision,
-            _ => 0,
-        }),
-        Ok(CompareTarget::Lease) => kv.lease.cmp(&match union {
-            Some(&TargetUnion::Lease(lease)) => lease,
-            _ => 0,
-        }),
-        Ok(CompareTarget::Value) => kv.value.as_ref().cmp(match union {
-            Some(TargetUnion::Value(value)) => value.as_ref(),
-            _ => &[],
-        }),
-        Err(_) => Ordering::Equal,
+    let order = match number(compare) {
+        Some((field, other)) => {
+            [kv.version, kv.create_revision, kv.mod_revision, kv.lease][field].cmp(&other)
+        }
+        None if CompareTarget::try_from(compare.target) == Ok(CompareTarget::Value) => {
+            kv.value.as_ref().cmp(match &compare.target_union {
+                Some(TargetUnion::Value(value)) => value.as_ref(),
+                _ => &[],
+            })
+        }
+        None => Ordering::Equal,
     };
-    match CompareResult::try_from(compare.result) {
-        Ok(CompareResult::Equal) => order.is_eq(),
-        Ok(CompareResult::NotEqual) => order.is_ne(),
-        Ok(CompareResult::Greater) => order.is_gt(),
-        Ok(CompareResult::Less) => order.is_lt(),
-        Err(_) => true,
+    accepted(compare).contains(order)
+}
+
+/// For a comparison of numbers: the position of its target among version, create revision, mod revision and lease, and the
+/// number to compare it with. A missing number counts as zero.
+fn number(compare: &Compare) -> Option<(usize, i64)> {
+    Some(match (CompareTarget::try_from(compare.target).ok()?, compare.target_union.as_ref()) {
+        (CompareTarget::Version, Some(&TargetUnion::Version(version))) => (0, version),
+        (CompareTarget::Version, _) => (0, 0),
+        (CompareTarget::Create, Some(&TargetUnion::CreateRevision(revision))) => (1, revision),
+        (CompareTarget::Create, _) => (1, 0),
+        (CompareTarget::Mod, Some(&TargetUnion::ModRevision(revision))) => (2, revision),
+        (CompareTarget::Mod, _) => (2, 0),
+        (CompareTarget::Lease, Some(&TargetUnion::Lease(lease))) => (3, lease),
+        (CompareTarget::Lease, _) => (3, 0),
+        (CompareTarget::Value, _) => return None,
+    })
+}
+
+/// Whether a comparison holds for a key that is less, equal and greater.
+struct Accepted([bool; 3]);
+
+impl Accepted {
+    fn contains(&self, order: Ordering) -> bool {
+        self.0[(order as isize + 1) as usize]
     }
+}
+
+/// As in etcd, an unknown result always holds.
+fn accepted(compare: &Compare) -> Accepted {
+    Accepted(match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => [false, true, false],
+        Ok(CompareResult::NotEqual) => [true, false, true],
+        Ok(CompareResult::Greater) => [false, false, true],
+        Ok(CompareResult::Less) => [true, false, false],
+        Err(_) => [true; 3],
+    })
 }

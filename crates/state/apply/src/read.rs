@@ -24,8 +24,8 @@ pub(crate) trait Reader {
     /// Reads a range.
     fn range(&self, query: &RangeQuery) -> Result<RangeResult, ReadFailure>;
 
-    /// Whether `holds` is true for every key in a range, without its key and value.
-    fn all_keys(&self, range: &KeyRange, holds: impl FnMut(&KeyValue) -> bool) -> Result<bool, ReadFailure>;
+    /// Whether `holds` is true for every key in a range, by the index alone.
+    fn all_keys(&self, range: &KeyRange, holds: impl FnMut(KeyInfo) -> bool) -> Result<bool, ReadFailure>;
 
     /// One key, if it exists. If `stored` is false, only the index is read, and key and value may be missing.
     fn one(&self, key: &Bytes, stored: bool) -> Result<Option<KeyValue>, ReadFailure>;
@@ -44,12 +44,8 @@ impl Reader for WriteTxn<'_> {
         Ok(WriteTxn::range(self, query)?)
     }
 
-    fn all_keys(
-        &self,
-        range: &KeyRange,
-        mut holds: impl FnMut(&KeyValue) -> bool,
-    ) -> Result<bool, ReadFailure> {
-        Ok(WriteTxn::all_keys(self, range, |info| holds(&metadata(info))))
+    fn all_keys(&self, range: &KeyRange, holds: impl FnMut(KeyInfo) -> bool) -> Result<bool, ReadFailure> {
+        Ok(WriteTxn::all_keys(self, range, holds))
     }
 
     fn one(&self, key: &Bytes, stored: bool) -> Result<Option<KeyValue>, ReadFailure> {
@@ -125,12 +121,8 @@ impl Reader for Pinned<'_> {
         self.at(query.revision, |revision| self.store.range(&RangeQuery { revision, ..query.clone() }))
     }
 
-    fn all_keys(
-        &self,
-        range: &KeyRange,
-        mut holds: impl FnMut(&KeyValue) -> bool,
-    ) -> Result<bool, ReadFailure> {
-        self.at(0, |revision| self.store.all_keys(range, revision, |info| holds(&metadata(info))))
+    fn all_keys(&self, range: &KeyRange, holds: impl FnMut(KeyInfo) -> bool) -> Result<bool, ReadFailure> {
+        self.at(0, |revision| self.store.all_keys(range, revision, holds))
     }
 
     fn one(&self, key: &Bytes, _stored: bool) -> Result<Option<KeyValue>, ReadFailure> {

@@ -99,7 +99,7 @@ impl Machine {
 
     fn delete_range(&mut self, request: &DeleteRangeRequest) -> Attempt {
         let mut writing = Writing::new(self.writer.begin());
-        let response = writing.delete_alone(request)?;
+        let response = writing.delete_alone(&self.lessor, request)?;
         writing.commit(&self.lessor, Body::DeleteRange(response))
     }
 

@@ -100,6 +100,9 @@ fn read_only_at(reader: &Pinned<'_>, request: &TxnRequest) -> Result<Reply, Read
 /// The keys that move under one lock of the lessor, which renewals need too.
 const MOVES_PER_STEP: usize = 1_024;
 
+/// Beyond so many noted moves, deleted keys leave their leases before the commit, so that a deletion needs no memory for each.
+const MAX_NOTED_MOVES: usize = 4_096;
+
 /// Keys that move from one lease to another, either of which may be none, by the positions of their changes.
 type Moves = Vec<(std::ops::Range<usize>, LeaseId, LeaseId)>;
 
@@ -173,12 +176,22 @@ impl<'a> Writing<'a> {
     }
 
     /// A deletion, alone or in a transaction.
-    fn delete_range(&mut self, request: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Failure> {
+    fn delete_range(
+        &mut self,
+        lessor: &Mutex<Lessor>,
+        request: &DeleteRangeRequest,
+    ) -> Result<DeleteRangeResponse, Failure> {
         let range = KeyRange::from_request(&request.key, &request.range_end);
         self.list_previous(request.prev_kv.then(|| range.clone()))?;
-        let mut at = self.txn.changes();
-        let deleted = self.txn.delete_range(&range, |info| {
-            note_move(&mut self.moves, at, LeaseId(info.lease), LeaseId::NONE);
+        let (mut at, base) = (self.txn.changes(), self.txn.base_revision());
+        let deleted = self.txn.delete_range(&range, |key, info| {
+            // A key that this command has put has an earlier move, which must come first.
+            if self.moves.len() < MAX_NOTED_MOVES || info.mod_revision.main > base {
+                note_move(&mut self.moves, at, LeaseId(info.lease), LeaseId::NONE);
+            } else if info.lease != 0 {
+                let moved = lessor.lock().move_key(key, LeaseId(info.lease), LeaseId::NONE);
+                moved.expect("a key can always leave its lease");
+            }
             at += 1;
         }) as i64;
         Ok(DeleteRangeResponse { header: header(self.txn.revision()), deleted, prev_kvs: Vec::new() })
@@ -187,9 +200,10 @@ impl<'a> Writing<'a> {
     /// A deletion outside a transaction.
     pub(crate) fn delete_alone(
         &mut self,
+        lessor: &Mutex<Lessor>,
         request: &DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Failure> {
-        Ok(DeleteRangeResponse { header: None, ..self.delete_range(request)? })
+        Ok(DeleteRangeResponse { header: None, ..self.delete_range(lessor, request)? })
     }
 
     /// Publishes the writes, moves their keys between leases, and adds the listed records to the response.
@@ -205,7 +219,7 @@ impl<'a> Writing<'a> {
                 self.moves.into_iter().flat_map(|(changes, from, to)| changes.map(move |at| (at, from, to)));
             for (number, (at, from, to)) in (1usize..).zip(moves) {
                 lessor
-                    .move_key(events.key(at), from, to)
+                    .move_key(&events.key(at), from, to)
                     .expect("a put's lease was checked, and only entries end leases");
                 if number % MOVES_PER_STEP == 0 {
                     MutexGuard::bump(&mut lessor);
@@ -228,11 +242,12 @@ impl<'a> Writing<'a> {
             Checker { reader: &self.txn, compacted, lessor, path: path.iter(), writes: Vec::new() };
         checker.check(request)?;
         self.lists = Lists::of_txn();
-        Ok(self.execute(request, &mut path.iter())?)
+        Ok(self.execute(lessor, request, &mut path.iter())?)
     }
 
     fn execute(
         &mut self,
+        lessor: &Mutex<Lessor>,
         request: &TxnRequest,
         path: &mut std::slice::Iter<'_, bool>,
     ) -> Result<TxnResponse, Failure> {
@@ -246,10 +261,10 @@ impl<'a> Writing<'a> {
                 }
                 Some(Request::RequestPut(put)) => Some(Response::ResponsePut(self.put(put)?)),
                 Some(Request::RequestDeleteRange(delete)) => {
-                    Some(Response::ResponseDeleteRange(self.delete_range(delete)?))
+                    Some(Response::ResponseDeleteRange(self.delete_range(lessor, delete)?))
                 }
                 Some(Request::RequestTxn(nested)) => {
-                    let mut response = self.execute(nested, path)?;
+                    let mut response = self.execute(lessor, nested, path)?;
                     // etcd only fills the header of the outermost answer.
                     response.header = Some(ResponseHeader::default());
                     Some(Response::ResponseTxn(response))

@@ -1,16 +1,18 @@
 //! Long deletions, packed.
 //!
 //! One short entry can delete a million keys. An [`Event`] and a buffered row for each would occupy several times as much
-//! as the index. [`Deletions`] keeps only the keys, once, for the transaction, the write buffer and all watchers.
+//! as the index. [`Deletions`] refers to the keys ([`DeletedKeys`]), once, for the transaction, the write buffer and all watchers.
 
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use api::key_range::KeyRange;
-use backend::Tombstones;
+use backend::Tombstones as _;
+use bytes::Bytes;
 
+use crate::deleted_keys::DeletedKeys;
 use crate::event::Event;
-use crate::events::Events;
+use crate::events::{Events, Segment};
 use crate::history::Version;
 use crate::record::{self, Header};
 use crate::revision::Revision;
@@ -18,13 +20,10 @@ use crate::revision::Revision;
 /// Fewer deletions in a row are listed as single events.
 pub(crate) const MIN_PACKED: usize = 1_024;
 
-/// The most bytes of keys in one allocation, whose offsets have 32 bits.
-const MAX_BYTES: usize = 1 << 30;
-
 /// Deletions of ascending keys at consecutive sub revisions of one transaction. Clones and slices share the keys.
 #[derive(Clone, Debug)]
 pub struct Deletions {
-    pub(crate) rows: Arc<Tombstones>,
+    pub(crate) rows: Arc<DeletedKeys>,
     /// The positions in `rows` that belong to this slice.
     within: Range<usize>,
 }
@@ -47,8 +46,8 @@ impl Deletions {
     }
 
     /// The key at a position.
-    pub fn key(&self, at: usize) -> &[u8] {
-        key_of(self.row(at))
+    pub fn key(&self, at: usize) -> Bytes {
+        self.rows.key(self.within.start + at)
     }
 
     /// The positions of the keys in a range.
@@ -70,17 +69,17 @@ impl Deletions {
     }
 
     pub(crate) fn event(&self, at: usize) -> Event {
-        Event::tombstone(self.key(at), self.revision(at))
+        Event::tombstone(&self.key(at), self.revision(at))
     }
 
     pub(crate) fn version(&self, at: usize) -> Version {
-        Version::tombstone(self.revision(at), self.row(at).len())
+        Version::tombstone(self.revision(at), self.row_len(at))
     }
 
     /// The length of [`Event::record`] at a position.
     pub(crate) fn record_len(&self, at: usize) -> usize {
         let revision = Header { mod_revision: self.revision(at).main, ..Header::default() };
-        self.row(at).len() + record::encoded_len(&revision, &[])
+        self.row_len(at) + record::encoded_len(&revision, &[])
     }
 
     pub(crate) fn slice(&self, part: Range<usize>) -> Deletions {
@@ -89,68 +88,37 @@ impl Deletions {
         Deletions { rows: Arc::clone(&self.rows), within: start + part.start..start + part.end }
     }
 
-    fn row(&self, at: usize) -> &[u8] {
-        self.rows.record(self.within.start + at)
+    fn row_len(&self, at: usize) -> usize {
+        self.rows.record_len(self.within.start + at)
     }
 
     fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> usize {
-        let (mut low, mut high) = (0, self.count());
-        while low < high {
-            let middle = low.midpoint(high);
-            (low, high) = if is_before(self.key(middle)) { (middle + 1, high) } else { (low, middle) };
-        }
-        low
+        self.rows.partition_point(is_before).clamp(self.within.start, self.within.end) - self.within.start
     }
-}
-
-fn key_of(row: &[u8]) -> &[u8] {
-    Header::parse(row).expect("the packer has encoded it").key
 }
 
 /// Collects deletions, and appends them to [`Events`]: packed if many follow each other, else one by one.
 #[derive(Default)]
-pub(crate) struct Packer {
-    first: Revision,
-    records: Vec<u8>,
-    ends: Vec<u32>,
-    /// Where the last record begins.
-    last: usize,
-}
+pub(crate) struct Packer(DeletedKeys);
 
 impl Packer {
-    /// Adds a deletion. The earlier ones go to `events` if it does not continue them.
-    pub(crate) fn push(&mut self, key: &[u8], at: Revision, events: &mut Events) {
-        let continues = at == self.revision(self.ends.len())
-            && self.records.len() < MAX_BYTES
-            && key_of(&self.records[self.last..]) < key;
-        if !continues {
+    /// Adds a deletion. The earlier ones go to `events` if it does not continue them. Returns the keys so far if it completes a
+    /// block of them.
+    pub(crate) fn push(&mut self, key: &[u8], at: Revision, events: &mut Events) -> Option<&mut DeletedKeys> {
+        if !self.0.is_continued_by(key, at) {
             self.finish(events);
-            self.first = at;
+            self.0.first = at;
         }
-        self.last = self.records.len();
-        record::encode_into(&mut self.records, &Header { key, ..Header::default() });
-        self.ends.push(u32::try_from(self.records.len()).expect("a key is shorter than 3 GiB"));
+        self.0.push(key).then_some(&mut self.0)
     }
 
     /// Appends the collected deletions to `events`.
     pub(crate) fn finish(&mut self, events: &mut Events) {
-        if self.ends.len() >= MIN_PACKED {
-            let Packer { first, records, ends, .. } = std::mem::take(self);
-            let within = 0..ends.len();
-            let rows = Arc::new(Tombstones::new(first.main, first.sub, records.into(), ends));
-            return events.push_deletions(Deletions { rows, within });
+        if self.0.count() == 0 {
+            return;
         }
-        let mut start = 0;
-        for (at, &end) in self.ends.iter().enumerate() {
-            events.push(Event::tombstone(key_of(&self.records[start..end as usize]), self.revision(at)));
-            start = end as usize;
-        }
-        self.records.clear();
-        self.ends.clear();
-        self.last = 0;
-    }
-
-    fn revision(&self, at: usize) -> Revision {
-        Revision::new(self.first.main, self.first.sub + at as i64)
+        let mut keys = std::mem::take(&mut self.0);
+        keys.close_block();
+        events.push_segment(Segment::Packed(Deletions { within: 0..keys.count(), rows: Arc::new(keys) }));
     }
 }

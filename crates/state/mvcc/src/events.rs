@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use crate::deletions::{Deletions, MIN_PACKED};
 use crate::event::Event;
 use crate::history::Version;
@@ -65,10 +67,10 @@ impl Events {
     }
 
     /// The key of the event at a position.
-    pub fn key(&self, at: usize) -> &[u8] {
+    pub fn key(&self, at: usize) -> Cow<'_, Bytes> {
         match self.place(at) {
-            Place::Listed(event) => &event.key,
-            Place::Packed(deletions, at) => deletions.key(at),
+            Place::Listed(event) => Cow::Borrowed(&event.key),
+            Place::Packed(deletions, at) => Cow::Owned(deletions.key(at)),
         }
     }
 
@@ -135,7 +137,7 @@ impl Events {
         self.listed.append(&mut other.listed);
     }
 
-    pub(crate) fn push_deletions(&mut self, deletions: Deletions) {
+    fn push_deletions(&mut self, deletions: Deletions) {
         self.packed.push((self.listed.len(), deletions));
     }
 

@@ -70,10 +70,12 @@ impl Version {
         Version { main: at.main, sub: narrow(at.sub), create: 0, version: 0, lease: 0, length }
     }
 
+    #[inline]
     pub(crate) fn revision(&self) -> Revision {
         Revision { main: self.main, sub: i64::from(self.sub) }
     }
 
+    #[inline]
     pub(crate) fn is_tombstone(&self) -> bool {
         self.version == 0
     }
@@ -84,6 +86,7 @@ impl Version {
         Sizes { keys: exists, bytes: exists * bytes, versions: 1, version_bytes: bytes }
     }
 
+    #[inline]
     pub(crate) fn info(&self) -> KeyInfo {
         KeyInfo {
             create_revision: self.create,
@@ -173,6 +176,7 @@ impl History {
     }
 
     /// The version that a read at main revision `at` sees; `None` if the key did not exist then.
+    #[inline]
     pub(crate) fn visible(&self, at: i64) -> Option<&Version> {
         self.last_until(at).filter(|version| !version.is_tombstone())
     }
@@ -190,6 +194,7 @@ impl History {
         sizes
     }
 
+    #[inline]
     fn last_until(&self, at: i64) -> Option<&Version> {
         if self.latest.main <= at { Some(&self.latest) } else { self.older.as_ref()?.last_until(at) }
     }

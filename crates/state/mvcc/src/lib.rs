@@ -54,6 +54,7 @@ mod changes;
 mod chunks;
 mod compaction;
 mod cost;
+mod deleted_keys;
 mod deletions;
 mod differences;
 mod error;

@@ -39,6 +39,7 @@ impl Retired {
 }
 
 /// Where the rows of a list are.
+#[derive(Clone)]
 pub(crate) struct Rows {
     pub(crate) shared: Arc<Shared>,
     pub(crate) retired: Retired,

@@ -1,10 +1,12 @@
 //! Finds the records that events have replaced, for watchers with `prev_kv`.
 
+use std::collections::VecDeque;
+use std::fmt;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use api::key_range::KeyRange;
-use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::error::ReadError;
 use crate::events::{Events, Segment};
@@ -16,35 +18,67 @@ use crate::record::Record;
 use crate::select::Stored;
 use crate::store::Store;
 
+/// The previous records of a deletion with more keys are found in parts of [`PART`] events when they are needed.
+const MAX_AT_ONCE: usize = 8_192;
+const PART: usize = 512;
+
+/// The parts that stay after they were found: one for each of so many readers.
+const CACHED_PARTS: usize = 32;
+
 /// The previous record of each of some events, read on demand. An event has none if it created its key, or if the
 /// revision before it is compacted.
-#[derive(Debug)]
-pub struct PreviousRecords {
+pub struct PreviousRecords(Found);
+
+enum Found {
+    All(Part),
+    InParts {
+        events: Events,
+        index: Index,
+        oldest: i64,
+        rows: Rows,
+        /// By their number; the newest first.
+        cache: Mutex<VecDeque<(usize, Arc<Part>)>>,
+    },
+}
+
+/// The previous records of consecutive events.
+struct Part {
     list: RecordList,
     /// For each event, and for the end, the number of records of the events before it.
     offsets: Vec<u32>,
+}
+
+impl fmt::Debug for PreviousRecords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PreviousRecords")
+    }
 }
 
 impl Store {
     /// Finds the previous records of `events` in the index, and reads none of them.
     pub fn previous(&self, events: &Events) -> PreviousRecords {
         let state = self.shared.state.read();
-        let (oldest, retired, hot) = (state.compact.max(1), state.retired.clone(), Arc::clone(&state.hot));
-        let (stored, offsets) = if events.len() <= MAX_KEYS_UNDER_LOCK {
-            find(&state.index, oldest, events)
-        } else {
-            let index = state.index.clone();
-            drop(state);
-            find(&index, oldest, events)
+        let (oldest, all) = (state.compact.max(1), 0..events.len());
+        let rows = Rows {
+            shared: Arc::clone(&self.shared),
+            retired: state.retired.clone(),
+            hot: Arc::clone(&state.hot),
         };
-        let rows = Rows { shared: Arc::clone(&self.shared), retired, hot };
-        PreviousRecords { list: RecordList::stored(stored, rows), offsets }
+        if events.len() <= MAX_KEYS_UNDER_LOCK {
+            return PreviousRecords(Found::All(find(&state.index, oldest, events, all, rows)));
+        }
+        let index = state.index.clone();
+        drop(state);
+        PreviousRecords(match events.has_packed() && events.len() > MAX_AT_ONCE {
+            true => Found::InParts { events: events.clone(), index, oldest, rows, cache: Mutex::default() },
+            false => Found::All(find(&index, oldest, events, all, rows)),
+        })
     }
 }
 
 /// `oldest` is the oldest revision that can be read.
-fn find(index: &Index, oldest: i64, events: &Events) -> (Vec<Stored>, Vec<u32>) {
-    let (mut stored, mut offsets) = (Vec::new(), Vec::with_capacity(events.len() + 1));
+fn find(index: &Index, oldest: i64, events: &Events, positions: Range<usize>, rows: Rows) -> Part {
+    let (mut stored, mut offsets) = (Vec::new(), Vec::with_capacity(positions.len() + 1));
     offsets.push(0);
     let mut add = |history: Option<&History>, main: i64| {
         stored.extend(
@@ -52,7 +86,7 @@ fn find(index: &Index, oldest: i64, events: &Events) -> (Vec<Stored>, Vec<u32>) 
         );
         offsets.push(u32::try_from(stored.len()).expect("fewer than 2^32 events"));
     };
-    for segment in events.segments(0..events.len()) {
+    for segment in events.segments(positions) {
         match segment {
             Segment::One(event) if !event.tombstone && event.create_revision == event.revision.main => {
                 add(None, event.revision.main);
@@ -61,11 +95,12 @@ fn find(index: &Index, oldest: i64, events: &Events) -> (Vec<Stored>, Vec<u32>) 
             Segment::Packed(deletions) => {
                 // A walk is much faster than a lookup for each key, as long as few other keys lie between them.
                 let (main, count) = (deletions.revision(0).main, deletions.count());
-                let (mut next, mut others) = (0, count);
-                index.walk(&KeyRange::From(Bytes::copy_from_slice(deletions.key(0))), |key, history| {
-                    if key == deletions.key(next) {
+                let (mut next, mut others, mut next_key) = (0, count, deletions.key(0));
+                index.walk(&KeyRange::From(next_key.clone()), |key, history| {
+                    if key == next_key {
                         add(Some(history), main);
                         next += 1;
+                        next_key = deletions.key(next.min(count - 1));
                     } else {
                         others -= 1;
                     }
@@ -75,17 +110,17 @@ fn find(index: &Index, oldest: i64, events: &Events) -> (Vec<Stored>, Vec<u32>) 
                         ControlFlow::Continue(())
                     }
                 });
-                (next..count).for_each(|at| add(index.get(deletions.key(at)), main));
+                (next..count).for_each(|at| add(index.get(&deletions.key(at)), main));
             }
         }
     }
-    (stored, offsets)
+    Part { list: RecordList::stored(stored, rows), offsets }
 }
 
 impl PreviousRecords {
     /// The length of the previous record of the event at a position, in bytes.
     pub fn length(&self, event: usize) -> Option<usize> {
-        self.has(event).then(|| self.list.length(self.offsets[event] as usize))
+        self.with_part(event, |part, at| part.has(at).then(|| part.list.length(part.offsets[at] as usize)))
     }
 
     /// Reads the previous records of the events at these positions.
@@ -93,6 +128,39 @@ impl PreviousRecords {
     /// # Errors
     /// When the backend fails.
     pub fn read(&self, events: Range<usize>) -> Result<Vec<Option<Record>>, ReadError> {
+        let mut records = Vec::with_capacity(events.len());
+        while records.len() < events.len() {
+            let (next, left) = (events.start + records.len(), events.len() - records.len());
+            records.extend(
+                self.with_part(next, |part, at| part.read(at..(at + left).min(part.offsets.len() - 1)))?,
+            );
+        }
+        Ok(records)
+    }
+
+    /// Calls `f` with the part that has an event, and the position of the event in it.
+    fn with_part<T>(&self, event: usize, f: impl FnOnce(&Part, usize) -> T) -> T {
+        let (events, index, oldest, rows, cache) = match &self.0 {
+            Found::All(all) => return f(all, event),
+            Found::InParts { events, index, oldest, rows, cache } => (events, index, *oldest, rows, cache),
+        };
+        let number = event / PART;
+        let cached =
+            cache.lock().iter().find(|(cached, _)| *cached == number).map(|(_, part)| Arc::clone(part));
+        let part = cached.unwrap_or_else(|| {
+            let positions = number * PART..events.len().min((number + 1) * PART);
+            let part = Arc::new(find(index, oldest, events, positions, rows.clone()));
+            let mut cache = cache.lock();
+            cache.truncate(CACHED_PARTS - 1);
+            cache.push_front((number, Arc::clone(&part)));
+            part
+        });
+        f(&part, event % PART)
+    }
+}
+
+impl Part {
+    fn read(&self, events: Range<usize>) -> Result<Vec<Option<Record>>, ReadError> {
         let mut records = self
             .list
             .read(self.offsets[events.start] as usize..self.offsets[events.end] as usize)?

@@ -167,6 +167,9 @@ impl Shared {
             let state = self.state.read();
             (state.revisions(revision, overlay)?, state.index.clone())
         };
+        if overlay.is_none_or(Overlay::is_empty) {
+            return Ok(index.all_visible(range, at, |version| holds(version.info())));
+        }
         let mut all = true;
         Source::new(&index, current, at, overlay).visit(range, |_, version| {
             all = holds(version.info());

@@ -32,8 +32,8 @@ const BYTES_PER_CALL: usize = 4 << 20;
 /// The memory of a listed event beside its record: the event, its copy in a delivery, and its encoding.
 const EVENT_BYTES: usize = 2 * size_of::<Event>() + 32;
 
-/// The memory of a packed deletion beside its record: its offset, and the position of its previous record.
-const PACKED_BYTES: usize = 32;
+/// The memory of a packed deletion beside its record: its offset, and its part of a block.
+const PACKED_BYTES: usize = 8;
 
 impl Store {
     /// Returns the events from revision `from` up to and including `to` or the current one, but not more than
@@ -86,8 +86,8 @@ impl Store {
             // A malformed row is reported when it is read.
             if Header::parse(head).is_ok_and(|header| filter(header.key)) {
                 deletions = if tombstone { deletions + 1 } else { 0 };
-                // The buffer of packed deletions grows by doubling, and short records are copied when they are encoded.
-                let copies = if tombstone || length < 4 << 10 { 2 } else { 1 };
+                // Short records are copied when they are encoded, except for packed deletions.
+                let copies = if deletions <= MIN_PACKED && length < 4 << 10 { 2 } else { 1 };
                 cost.memory +=
                     copies * length + if deletions > MIN_PACKED { PACKED_BYTES } else { EVENT_BYTES };
             }

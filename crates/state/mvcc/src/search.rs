@@ -227,7 +227,7 @@ mod tests {
             sizes.insert(key.clone(), store.sizes(&KeyRange::Key(key.clone())).bytes);
             if random.below(4) == 0 {
                 let mut txn = writer.begin();
-                txn.delete_range(&KeyRange::Key(key.clone()), drop);
+                txn.delete_range(&KeyRange::Key(key.clone()), |_, _| ());
                 txn.commit();
                 sizes.remove(&key);
             }

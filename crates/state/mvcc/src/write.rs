@@ -1,9 +1,13 @@
 //! Write transactions.
 
+use std::cell::OnceCell;
+use std::sync::Arc;
+
 use api::key_range::KeyRange;
 use bytes::Bytes;
 use parking_lot::RwLockWriteGuard;
 
+use crate::deleted_keys::Origin;
 use crate::deletions::Packer;
 use crate::error::{ReadError, missing_row};
 use crate::event::Event;
@@ -30,12 +34,14 @@ pub struct Committed {
 pub struct WriteTxn<'a> {
     writer: &'a mut Writer,
     overlay: Overlay,
+    /// Set once deleted keys are left in the index.
+    origin: OnceCell<Arc<Origin>>,
 }
 
 impl Writer {
     /// Begins a transaction.
     pub fn begin(&mut self) -> WriteTxn<'_> {
-        WriteTxn { writer: self, overlay: Overlay::default() }
+        WriteTxn { writer: self, overlay: Overlay::default(), origin: OnceCell::new() }
     }
 
     /// The revision of the latest transaction that wrote something.
@@ -46,6 +52,12 @@ impl Writer {
 
 /// The changes that enter the index under one lock, so that readers never wait for more.
 const CHANGES_PER_STEP: usize = 256;
+
+/// The changes after which the snapshot of a long deletion is replaced. Until then the nodes that they change exist twice.
+const CHANGES_PER_SNAPSHOT: usize = 4_096;
+
+/// The bytes of deleted keys that a transaction copies. Further ones are read from the index when they are needed.
+const COPIED_KEY_BYTES: usize = 4 << 20;
 
 impl WriteTxn<'_> {
     /// The revision that the transaction began at.
@@ -132,37 +144,50 @@ impl WriteTxn<'_> {
         before
     }
 
-    /// Deletes the existing keys of a range in key order, and returns their number. `deleted` gets the last metadata of each.
+    /// Deletes the existing keys of a range in key order, and returns their number. `deleted` gets each key and its last metadata.
     /// Deleting nothing is not a change.
-    pub fn delete_range(&mut self, range: &KeyRange, mut deleted: impl FnMut(KeyInfo)) -> usize {
+    pub fn delete_range(&mut self, range: &KeyRange, mut deleted: impl FnMut(&[u8], KeyInfo)) -> usize {
         if let KeyRange::Key(key) = range {
             let Some(info) = self.lookup(key) else { return 0 };
-            deleted(info);
+            deleted(key, info);
             self.overlay.push(Event::tombstone(key, self.next_change()));
             return 1;
         }
         self.delete_all(|txn, delete| {
             let index = txn.writer.shared.state.read().index.clone();
             Source::latest(&index, txn.revision(), Some(&txn.overlay)).visit(range, |key, version| {
-                deleted(version.info());
-                delete(key);
+                deleted(key, version.info());
+                delete(key, None);
                 std::ops::ControlFlow::Continue(())
             });
         })
     }
 
-    /// Deletes those of `keys` that exist, in this order. No key may occur twice. Ascending keys need the least memory.
+    /// Deletes those of `keys` that exist, in this order. No key may occur twice. The keys of one lease in ascending order
+    /// need the least memory.
     pub fn delete_keys(&mut self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
         self.delete_all(|txn, delete| {
-            keys.filter(|key| txn.lookup(key.as_ref()).is_some()).for_each(|key| delete(key.as_ref()));
+            for key in keys {
+                if let Some(info) = txn.lookup(key.as_ref()) {
+                    delete(key.as_ref(), Some(info.lease));
+                }
+            }
         });
     }
 
-    /// Deletes the keys that `find` passes to its second argument, and returns their number.
-    fn delete_all(&mut self, find: impl FnOnce(&Self, &mut dyn FnMut(&[u8]))) -> usize {
+    /// Deletes the keys that `find` passes to its second argument, and returns their number. It passes a lease if only the
+    /// keys of that lease are deleted.
+    fn delete_all(&mut self, find: impl FnOnce(&Self, &mut dyn FnMut(&[u8], Option<i64>))) -> usize {
         let (mut events, mut packer, mut at) = (Events::default(), Packer::default(), self.next_change());
-        find(self, &mut |key| {
-            packer.push(key, at, &mut events);
+        let copied: usize = self.overlay.changes().packed().map(|deletions| deletions.rows.kept()).sum();
+        find(self, &mut |key, lease| {
+            if let Some(keys) = packer.push(key, at, &mut events)
+                && copied + keys.kept() > COPIED_KEY_BYTES
+            {
+                let snapshot = || self.writer.shared.state.read().index.clone();
+                let origin = self.origin.get_or_init(|| Arc::new(Origin::new(at.main, snapshot())));
+                keys.drop_last_block(origin, lease);
+            }
             at.sub += 1;
         });
         packer.finish(&mut events);
@@ -182,7 +207,7 @@ impl WriteTxn<'_> {
             shared.backend.insert_row(event.revision.to_row_key(), event.row());
         }
         for deletions in events.packed() {
-            shared.backend.insert_tombstones(std::sync::Arc::clone(&deletions.rows));
+            shared.backend.insert_tombstones(Arc::clone(&deletions.rows) as _);
         }
         let (revision, count) = (self.writer.current + 1, events.len());
         let _long = (count > CHANGES_PER_STEP).then(|| shared.long_commit.lock());
@@ -193,7 +218,14 @@ impl WriteTxn<'_> {
                 // Readers are at the revision before, and ignore the new versions.
                 RwLockWriteGuard::bump(&mut state);
             }
-            state.index.push(events.key(at), events.version(at));
+            if let Some(origin) = self.origin.get().filter(|_| at % CHANGES_PER_SNAPSHOT == 0) {
+                origin.advance(&state.index, false);
+            }
+            state.index.push(&events.key(at), events.version(at));
+        }
+        if let Some(origin) = self.origin.get() {
+            // Before the revision can be compacted.
+            origin.advance(&state.index, true);
         }
         (state.current, state.is_committing) = (revision, false);
         self.writer.current = revision;

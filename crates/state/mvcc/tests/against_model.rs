@@ -74,7 +74,7 @@ impl World {
         }
         if self.bulk > 0 && self.rng.one_in(2) {
             let range = KeyRange::prefix(&"a".into());
-            assert_eq!(txn.delete_range(&range, drop), model.delete_range(&range).len());
+            assert_eq!(txn.delete_range(&range, |_, _| ()), model.delete_range(&range).len());
         }
         let many = if self.bulk == 0 && self.rng.one_in(30) { self.rng.pick(&[40, 400]) } else { 4 };
         for _ in 0..=self.rng.below(many) {
@@ -94,7 +94,11 @@ impl World {
                 }
                 4 => {
                     let range = random_range(&mut self.rng, self.letters);
-                    assert_eq!(txn.delete_range(&range, drop), model.delete_range(&range).len(), "{range:?}");
+                    assert_eq!(
+                        txn.delete_range(&range, |_, _| ()),
+                        model.delete_range(&range).len(),
+                        "{range:?}"
+                    );
                 }
                 5 => {
                     let found = txn.value(&key).unwrap().map(|record| record.decode().value.to_vec());

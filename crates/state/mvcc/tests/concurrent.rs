@@ -55,7 +55,7 @@ fn readers_see_whole_revisions_under_writes_and_compactions() {
             for i in 0..1 + rng.below(5) * rng.below(5) {
                 let key = Bytes::from(format!("{:03}", (start + i * 17) % KEYS));
                 if rng.one_in(3) && state.remove(&key).is_some() {
-                    txn.delete_range(&KeyRange::Key(key.clone()), drop);
+                    txn.delete_range(&KeyRange::Key(key.clone()), |_, _| ());
                     events.push((true, key));
                 } else {
                     let value = Bytes::from(format!("{revision} {i}"));

@@ -96,7 +96,7 @@ impl Ours {
         let all = self.store.range(&mvcc::RangeQuery::new(KeyRange::all())).unwrap();
         let attached = all.records.iter().map(mvcc::Record::decode).filter(|kv| kv.lease == lease);
         let mut txn = self.writer.begin();
-        attached.for_each(|kv| _ = txn.delete_range(&KeyRange::Key(kv.key), drop));
+        attached.for_each(|kv| _ = txn.delete_range(&KeyRange::Key(kv.key), |_, _| ()));
         txn.commit();
         self.seal(Vec::new());
     }
@@ -126,8 +126,8 @@ fn change(txn: &mut WriteTxn<'_>, leases: &BTreeMap<String, i64>, op: &str) {
             let lease = leases[lease.strip_prefix("lease=").unwrap()];
             _ = txn.put(bytes(key), bytes(value), lease);
         }
-        ["delete", key] => _ = txn.delete_range(&KeyRange::Key(bytes(key)), drop),
-        ["delete", key, end] => _ = txn.delete_range(&KeyRange::range(bytes(key), bytes(end)), drop),
+        ["delete", key] => _ = txn.delete_range(&KeyRange::Key(bytes(key)), |_, _| ()),
+        ["delete", key, end] => _ = txn.delete_range(&KeyRange::range(bytes(key), bytes(end)), |_, _| ()),
         _ => panic!("what is {op:?}?"),
     }
 }

@@ -158,7 +158,7 @@ fn change(txn: &mut WriteTxn<'_>, command: &str, output: &mut String) {
             txn.put(bytes(key), bytes(value), lease);
         }
         ["delete", keys] => {
-            if txn.delete_range(&range(keys), drop) == 0 {
+            if txn.delete_range(&range(keys), |_, _| ()) == 0 {
                 *output += "nothing to delete\n";
             }
         }

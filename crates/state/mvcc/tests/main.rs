@@ -8,5 +8,6 @@ mod concurrent;
 mod earlier_format;
 mod etcd_hash;
 mod golden;
+mod long_deletions;
 mod opening;
 mod record_cache;

@@ -120,7 +120,7 @@ fn the_index_of_a_large_store_is_rebuilt() {
         let key = KeyRange::Key(name(i).into());
         let mut txn = writer.begin();
         if rng.one_in(5) {
-            txn.delete_range(&key, drop);
+            txn.delete_range(&key, |_, _| ());
         }
         txn.put(name(rng.below(30_000)).into(), Bytes::from(i.to_string()), i as i64 % 3);
         txn.commit();

@@ -7,6 +7,7 @@ use mvcc::{Events, Segment};
 
 use crate::frame::{Body, element_len};
 use crate::history::{History, HistoryError, Previous};
+use crate::long::{LongEvents, Sums};
 
 /// The most bytes that the encoding of a deletion has beside its stored record.
 const PACKED_OVERHEAD: usize = 24;
@@ -31,6 +32,8 @@ pub(crate) struct Delivery {
     /// Whether it was made for one stream.
     is_private: bool,
     plain: OnceLock<Body>,
+    /// For packed events without previous pairs.
+    plain_sums: OnceLock<Sums>,
     with_previous: OnceLock<WithPrevious>,
 }
 
@@ -42,7 +45,7 @@ enum WithPrevious {
         body: Body,
     },
     /// The pairs are too long for one response. Each watcher reads them while it sends them.
-    Long(Arc<dyn Previous>),
+    Long(Arc<dyn Previous>, Sums),
 }
 
 /// The events of a delivery for one watcher.
@@ -50,7 +53,7 @@ pub(crate) enum Encoded<'a> {
     /// The encoded events, and their previous pairs if the watcher wants them.
     Body(&'a Body, Option<&'a [Option<Bytes>]>),
     /// The events or their previous pairs are long, and are encoded while they are sent.
-    Long(Option<&'a Arc<dyn Previous>>),
+    Long(LongEvents),
 }
 
 impl Delivery {
@@ -69,6 +72,7 @@ impl Delivery {
             events: events.into(),
             weight,
             plain: OnceLock::new(),
+            plain_sums: OnceLock::new(),
             with_previous: OnceLock::new(),
         })
     }
@@ -134,8 +138,12 @@ impl Delivery {
         max_bytes: usize,
         history: &dyn History,
     ) -> Result<Encoded<'_>, HistoryError> {
+        let long = |previous: Option<&Arc<dyn Previous>>, sums: &Sums| {
+            let (events, previous, sums) = (Arc::clone(&self.events), previous.cloned(), Arc::clone(sums));
+            Encoded::Long(LongEvents { events, previous, sums, left: 0..self.events.len() })
+        };
         if !prev_kv && self.events.has_packed() {
-            return Ok(Encoded::Long(None));
+            return Ok(long(None, self.plain_sums.get_or_init(Sums::default)));
         }
         if !prev_kv {
             return Ok(Encoded::Body(
@@ -145,7 +153,7 @@ impl Delivery {
         }
         Ok(match self.with_previous(max_bytes, history)? {
             WithPrevious::Read { pairs, body } => Encoded::Body(body, Some(pairs)),
-            WithPrevious::Long(previous) => Encoded::Long(Some(previous)),
+            WithPrevious::Long(previous, sums) => long(Some(previous), sums),
         })
     }
 
@@ -165,7 +173,7 @@ impl Delivery {
             || lengths.sum::<usize>() > max_bytes
             || self.is_private && pairs.sum::<usize>() > HISTORY_PREVIOUS;
         let found = if is_long {
-            WithPrevious::Long(previous.into())
+            WithPrevious::Long(previous.into(), Sums::default())
         } else {
             let pairs = previous.read(0..self.events.len())?;
             WithPrevious::Read { body: Body::of_events(self.events.listed(), Some(&pairs)), pairs }

@@ -124,6 +124,18 @@ impl Hub {
         self.subs.streams.remove(stream.0);
     }
 
+    /// Removes up to `most` watchers of a stream that is about to be closed, without responses. True if more are left.
+    pub fn remove_watchers(&mut self, stream: StreamId, most: usize) -> bool {
+        for _ in 0..most {
+            match self.subs.streams.get_mut(stream.0).and_then(|open| open.watchers.pop_last()) {
+                Some((_, Some(watcher))) => self.subs.remove_watcher(watcher),
+                Some((_, None)) => {}
+                None => return false,
+            }
+        }
+        true
+    }
+
     /// Creates a watcher or refuses to. In both cases one response with `created` is queued.
     ///
     /// `current_revision` is that of the store, which may be ahead of the hub. A watcher without a start

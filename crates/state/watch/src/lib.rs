@@ -96,6 +96,7 @@ pub use frame::{Frame, Identity, Pieces};
 pub use history::{Chunk, History, HistoryError, Previous};
 pub use hub::{Counts, Hub, StreamId};
 pub use interest::Interest;
+pub use long::Measurement;
 pub use long_revision::LongRevision;
 pub use mvcc::{Event, Events};
 pub use options::Options;

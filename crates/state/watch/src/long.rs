@@ -1,16 +1,68 @@
 //! Events that are too long to be encoded at once, alone or with their previous pairs, such as those of a deleted prefix.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use mvcc::{Event, Events};
 
+use crate::delivery::Encoded;
 use crate::frame::{Body, element_len_of};
-use crate::history::{HistoryError, Previous};
+use crate::history::{History, HistoryError, Previous};
+use crate::hub::{Hub, StreamId};
+use crate::stream::Item;
 
 /// The bytes that are read and encoded at a time, unless one event has more.
 const PIECE: usize = 32 << 10;
+
+/// A delivery with more events is measured on another thread.
+const MANY_EVENTS: usize = 8_192;
+
+/// The distance between the events that have a sum.
+const STRIDE: usize = 256;
+
+/// For every [`STRIDE`] events of a delivery, the encoded size of all before them. Empty until a [`Measurement`] has run.
+pub(crate) type Sums = Arc<OnceLock<Vec<usize>>>;
+
+/// The pass over all events of a long delivery that finds the size of its response. Without it the hub makes that pass itself,
+/// for each watcher.
+#[derive(Debug)]
+pub struct Measurement(LongEvents);
+
+impl Measurement {
+    /// The measurement that the next response of a stream should wait for.
+    pub fn due(hub: &Hub, stream: StreamId, history: &dyn History) -> Option<Measurement> {
+        let &Item::Events(watcher) = hub.subs.streams.get(stream.0)?.queue.front()? else { return None };
+        let watcher = hub.subs.watchers.get(watcher)?;
+        let (delivery, prev_kv) = (&watcher.queue.front()?.delivery, watcher.request.prev_kv);
+        if delivery.events.len() <= MANY_EVENTS {
+            return None;
+        }
+        // An error is reported when the response is made.
+        match delivery.encoded(prev_kv, hub.subs.options.response_bytes, history).ok()? {
+            Encoded::Long(long) if long.sums.get().is_none() => Some(Measurement(long)),
+            _ => None,
+        }
+    }
+
+    /// The number of events that it visits.
+    pub fn events(&self) -> usize {
+        self.0.events()
+    }
+
+    /// Measures the events, unless that was done meanwhile. Any thread may call it.
+    pub fn run(self) {
+        let long = &self.0;
+        long.sums.get_or_init(|| {
+            let mut sum = 0;
+            let strides = (0..long.events.len() / STRIDE).map(|number| {
+                sum += long.sum(number * STRIDE..(number + 1) * STRIDE);
+                sum
+            });
+            std::iter::once(0).chain(strides).collect()
+        });
+    }
+}
 
 /// Consecutive events of a delivery with their previous pairs. It yields their encoding piece by piece.
 #[derive(Clone, Debug)]
@@ -19,6 +71,7 @@ pub(crate) struct LongEvents {
     pub(crate) events: Arc<Events>,
     /// None if the watcher does not want them.
     pub(crate) previous: Option<Arc<dyn Previous>>,
+    pub(crate) sums: Sums,
     /// The positions of the events that are left.
     pub(crate) left: Range<usize>,
 }
@@ -37,7 +90,18 @@ impl LongEvents {
 
     /// The encoded size of the events that are left.
     pub(crate) fn encoded_len(&self) -> usize {
-        self.left.clone().map(|at| self.element_len(at)).sum()
+        match self.sums.get().filter(|_| self.left.len() > 2 * STRIDE) {
+            Some(sums) => self.size_before(sums, self.left.end) - self.size_before(sums, self.left.start),
+            None => self.sum(self.left.clone()),
+        }
+    }
+
+    fn sum(&self, positions: Range<usize>) -> usize {
+        positions.map(|at| self.element_len(at)).sum()
+    }
+
+    fn size_before(&self, sums: &[usize], at: usize) -> usize {
+        sums[at / STRIDE] + self.sum(at - at % STRIDE..at)
     }
 
     /// The length of the next piece; 0 at the end.
@@ -63,12 +127,20 @@ impl LongEvents {
     }
 
     fn end_within(&self, bytes: usize) -> usize {
-        let mut sum = 0;
+        let (mut from, mut sum) = (self.left.start, 0);
+        if let Some(sums) = self.sums.get().filter(|_| bytes > PIECE) {
+            // Skips the strides that fit.
+            let before = self.size_before(sums, from);
+            let last = sums.partition_point(|&size| size <= before.saturating_add(bytes)) - 1;
+            if last * STRIDE > from {
+                (from, sum) = (last * STRIDE, sums[last] - before);
+            }
+        }
         let exceeds = |&at: &usize| {
             sum += self.element_len(at);
             sum > bytes
         };
-        self.left.clone().find(exceeds).unwrap_or(self.left.end)
+        (from..self.left.end).find(exceeds).unwrap_or(self.left.end)
     }
 
     fn take_until(&mut self, end: usize) -> LongEvents {

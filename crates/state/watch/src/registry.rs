@@ -190,10 +190,11 @@ impl Registry {
                         }
                         true
                     };
-                    if let Some(found) = keys.get(events.key(at)) {
+                    let key = events.key(at);
+                    if let Some(found) = keys.get(&key[..]) {
                         claim(found);
                     }
-                    ranges.stab(events.key(at), claim);
+                    ranges.stab(&key, claim);
                 }),
             }
             position += count;

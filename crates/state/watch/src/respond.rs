@@ -41,10 +41,8 @@ impl Responder<'_> {
             let more = match encoded(delivery) {
                 Ok(Encoded::Body(more, _)) => more,
                 _ if taken > 0 => break,
-                Ok(Encoded::Long(previous)) => {
-                    let left = 0..delivery.events.len();
-                    let (events, previous) = (Arc::clone(&delivery.events), previous.cloned());
-                    *rest = self.split_long(delivery, LongEvents { events, previous, left });
+                Ok(Encoded::Long(long)) => {
+                    *rest = self.split_long(delivery, long);
                     return Ok((rest.pop_front().expect("a delivery has events"), 1));
                 }
                 Err(failure) => return Err(failure),

@@ -39,7 +39,7 @@ impl State {
                     txn.put(key.clone().into(), value.clone().into(), 0);
                 }
                 Change::Delete(key) => {
-                    txn.delete_range(&KeyRange::Key(key.clone().into()), drop);
+                    txn.delete_range(&KeyRange::Key(key.clone().into()), |_, _| ());
                 }
             }
         }
@@ -334,7 +334,7 @@ fn packed_deletions_give_the_same_responses_as_single_events() {
     state.commit(&(0..KEYS).map(|number| Change::Put(key(number), "old".into())).collect::<Vec<_>>());
     let mut txn = state.writer.begin();
     txn.put("a".into(), "before".into(), 0);
-    txn.delete_range(&KeyRange::prefix(&"k".into()), drop);
+    txn.delete_range(&KeyRange::prefix(&"k".into()), |_, _| ());
     txn.put(key(7).into(), "after".into(), 0);
     let packed = txn.commit().unwrap().events;
     let listed: Vec<watch::Event> = packed.iter().map(std::borrow::Cow::into_owned).collect();
@@ -392,7 +392,7 @@ fn with_long_revisions(folder: &std::path::Path) -> State {
     (0..9_000).for_each(|at| _ = txn.put(format!("k{at:04}").into(), "old".into(), 0));
     txn.commit();
     let mut txn = state.writer.begin();
-    txn.delete_range(&KeyRange::prefix(&"k".into()), drop);
+    txn.delete_range(&KeyRange::prefix(&"k".into()), |_, _| ());
     txn.put("a".into(), "beside".into(), 0);
     txn.commit();
     let mut txn = state.writer.begin();
@@ -466,4 +466,35 @@ fn a_long_revision_that_is_compacted_while_it_waits_cancels_its_watchers() {
     assert_eq!(long.measure(&state.store).unwrap().memory, 0);
     assert!(long.read(&state.store).unwrap().is_none());
     assert_eq!(hub.next(stream, &state.store).unwrap().unwrap().to_message().compact_revision, 10);
+}
+
+#[test]
+fn a_measured_deletion_gives_the_same_responses() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = with_long_revisions(folder.path()).store;
+    let deletion = store.current_revision() - 1;
+    let responses = |is_measured: bool| {
+        let mut hub =
+            Hub::with_options(deletion - 1, Options { fragment_bytes: 50_000, ..Options::default() });
+        let stream = hub.open_stream();
+        for kind in 0..4 {
+            let (prev_kv, fragment) = (kind % 2 == 1, kind >= 2);
+            hub.create(stream, WatchRequest { prev_kv, fragment, ..WatchRequest::new(KeyRange::all()) }, 0);
+        }
+        let events = store.history(deletion, i64::MAX, usize::MAX, &mut |_| true).unwrap().events;
+        hub.publish(&Arc::new(Batch::new(events).unwrap()));
+        let (mut frames, mut measured) = (Vec::new(), 0);
+        loop {
+            if let Some(measurement) = watch::Measurement::due(&hub, stream, &store).filter(|_| is_measured) {
+                measurement.run();
+                measured += 1;
+            }
+            let Some(frame) = hub.next(stream, &store).unwrap() else { return (frames, measured) };
+            assert_eq!(frame.to_bytes().len(), frame.encoded_len());
+            frames.push(frame.to_bytes());
+        }
+    };
+    let ((expected, _), (frames, measured)) = (responses(false), responses(true));
+    assert!(frames == expected && frames.len() > 12);
+    assert_eq!(measured, 2, "with and without previous pairs");
 }

@@ -118,6 +118,21 @@ impl Index {
         self.walk_unless(range, &|child| child.sizes.keys == 0 && child.newest <= at, visit);
     }
 
+    /// Whether `holds` is true for every version in a range that is visible at a revision. This assembles no keys, which makes it
+    /// several times faster than a walk.
+    pub(crate) fn all_visible(
+        &self,
+        range: &KeyRange,
+        at: i64,
+        mut holds: impl FnMut(&Version) -> bool,
+    ) -> bool {
+        match range {
+            KeyRange::Empty => true,
+            KeyRange::Key(key) => self.get(key).and_then(|history| history.visible(at)).is_none_or(holds),
+            _ => all_visible(&self.root, Some(range.start()), range.end(), at, &mut holds),
+        }
+    }
+
     fn walk_unless(
         &self,
         range: &KeyRange,
@@ -198,6 +213,25 @@ fn walk(
         }
     }
     ControlFlow::Continue(())
+}
+
+fn all_visible(
+    child: &Child,
+    start: Option<&[u8]>,
+    end: Bound<&[u8]>,
+    at: i64,
+    holds: &mut impl FnMut(&Version) -> bool,
+) -> bool {
+    match &*child.node {
+        _ if child.sizes.keys == 0 && child.newest <= at => true,
+        Node::Leaf(leaf) => {
+            let histories = &leaf.histories[span(&leaf.keys, start, end, Sorted::lower_bound)];
+            histories.iter().filter_map(|history| history.visible(at)).all(holds)
+        }
+        Node::Inner(inner) => {
+            covered(inner, start, end).all(|(child, start, end)| all_visible(child, start, end, at, holds))
+        }
+    }
 }
 
 fn count(child: &Child, start: Option<&[u8]>, end: Bound<&[u8]>, at: i64, budget: &mut usize) -> Option<u64> {

@@ -1,0 +1,230 @@
+//! The keys of a long deletion, in blocks that need not stay in memory.
+//!
+//! The index still has every deleted key. So a transaction keeps only its first blocks, and of the others their first key: they
+//! are read from a snapshot of the index when they are needed. A block is dropped only after such a read has returned the same
+//! bytes. What is left is four bytes for each key, however long it is.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+
+use api::key_range::KeyRange;
+use backend::Tombstones;
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::history::History;
+use crate::index::Index;
+use crate::record::{self, Header};
+use crate::revision::Revision;
+
+/// A block ends with the record that makes it this long.
+const BLOCK_BYTES: usize = 4 << 10;
+
+/// The blocks that stay after they were read: one for each of so many readers.
+const CACHED_BLOCKS: usize = 32;
+
+/// A snapshot of the index from before, during or after the commit of one transaction. All have the same keys at the revision
+/// before it.
+pub(crate) struct Origin {
+    revision: i64,
+    /// The snapshot, and whether it has all changes of the transaction.
+    index: Mutex<(Index, bool)>,
+}
+
+impl Origin {
+    /// For the transaction that will have this revision.
+    pub(crate) fn new(revision: i64, index: Index) -> Origin {
+        Origin { revision, index: Mutex::new((index, false)) }
+    }
+
+    /// Replaces the snapshot, which frees the nodes that the commit has replaced since.
+    pub(crate) fn advance(&self, index: &Index, is_committed: bool) {
+        *self.index.lock() = (index.clone(), is_committed);
+    }
+
+    /// The records of the keys from `first` on that existed before the transaction, and had `lease` if there is one, up to
+    /// `length` bytes.
+    fn read(&self, first: &Bytes, lease: Option<i64>, length: usize) -> Vec<u8> {
+        let (mut records, before) = (Vec::with_capacity(length), self.revision - 1);
+        let visit = |key: &[u8], history: &History| {
+            if history.visible(before).is_some_and(|version| lease.is_none_or(|id| id == version.lease)) {
+                record::encode_into(&mut records, &Header { key, ..Header::default() });
+            }
+            if records.len() < length { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        let ((index, is_committed), range) = (self.index.lock().clone(), KeyRange::From(first.clone()));
+        match is_committed {
+            true => index.walk_changed(&range, before, visit),
+            false => index.walk_existing(&range, before, visit),
+        }
+        records
+    }
+}
+
+/// The records of consecutive keys.
+struct Block {
+    positions: Range<usize>,
+    first_key: Bytes,
+    records: Records,
+}
+
+enum Records {
+    Kept(Bytes),
+    InIndex { origin: Arc<Origin>, lease: Option<i64> },
+}
+
+/// Ascending keys that were deleted at consecutive sub revisions, as the records of their tombstones.
+#[derive(Default)]
+pub(crate) struct DeletedKeys {
+    pub(crate) first: Revision,
+    /// Where each record would end if all were in one buffer.
+    ends: Vec<u32>,
+    blocks: Vec<Block>,
+    /// The records behind the last block, and the last key.
+    open: Vec<u8>,
+    last_key: Vec<u8>,
+    /// The bytes of the blocks that are kept.
+    kept: usize,
+    /// Blocks that were read from the index, by their number; the newest first.
+    cache: Mutex<VecDeque<(usize, Bytes)>>,
+}
+
+impl fmt::Debug for DeletedKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} deletions from {}", self.count(), self.first)
+    }
+}
+
+impl DeletedKeys {
+    /// Whether this deletion may be the next one.
+    pub(crate) fn is_continued_by(&self, key: &[u8], at: Revision) -> bool {
+        let (main, sub) = self.revision(self.count());
+        // Offsets have 32 bits.
+        at == Revision::new(main, sub) && *self.last_key < *key && self.bytes_before(self.count()) < 1 << 30
+    }
+
+    /// Adds a key. True if it completes a block.
+    pub(crate) fn push(&mut self, key: &[u8]) -> bool {
+        let end = self.bytes_before(self.count()) + record::key_field_len(key.len());
+        self.ends.push(u32::try_from(end).expect("a key is shorter than 3 GiB"));
+        record::encode_into(&mut self.open, &Header { key, ..Header::default() });
+        key.clone_into(&mut self.last_key);
+        let is_complete = self.open.len() >= BLOCK_BYTES;
+        if is_complete {
+            self.close_block();
+        }
+        is_complete
+    }
+
+    /// Makes the keys that were pushed readable.
+    pub(crate) fn close_block(&mut self) {
+        let positions = self.blocks.last().map_or(0, |last| last.positions.end)..self.count();
+        if positions.is_empty() {
+            return;
+        }
+        let records = Bytes::copy_from_slice(&self.open);
+        let first_key = records.slice_ref(key_of(&records[..self.record_len(positions.start)]));
+        self.kept += records.len();
+        self.blocks.push(Block { positions, first_key, records: Records::Kept(records) });
+        self.open.clear();
+    }
+
+    /// The bytes of the records that are in memory.
+    pub(crate) fn kept(&self) -> usize {
+        self.kept
+    }
+
+    /// Frees the last block, if it has exactly the keys that `origin` has there: all of them, or those of `lease`.
+    pub(crate) fn drop_last_block(&mut self, origin: &Arc<Origin>, lease: Option<i64>) {
+        let Some(Block { first_key, records, .. }) = self.blocks.last_mut() else { return };
+        if let Records::Kept(kept) = records
+            && origin.read(first_key, lease, kept.len()) == **kept
+        {
+            self.kept -= kept.len();
+            *first_key = Bytes::copy_from_slice(first_key);
+            *records = Records::InIndex { origin: Arc::clone(origin), lease };
+        }
+    }
+
+    /// The length of the records before a position.
+    pub(crate) fn bytes_before(&self, at: usize) -> usize {
+        at.checked_sub(1).map_or(0, |last| self.ends[last] as usize)
+    }
+
+    pub(crate) fn key(&self, at: usize) -> Bytes {
+        let (block, record) = self.locate(at);
+        block.slice_ref(key_of(&block[record]))
+    }
+
+    /// The position of the first key for which `is_before` is false. This reads one block at most.
+    pub(crate) fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> usize {
+        let next = self.blocks.partition_point(|block| is_before(&block.first_key));
+        let Some(number) = next.checked_sub(1) else { return 0 };
+        let (records, Range { start: mut low, end: mut high }) =
+            (self.block(number), self.blocks[number].positions.clone());
+        while low < high {
+            let middle = low.midpoint(high);
+            let key = key_of(&records[self.place_in(number, middle)]);
+            (low, high) = if is_before(key) { (middle + 1, high) } else { (low, middle) };
+        }
+        low
+    }
+
+    /// The records of the block that has a position, and the place of its record among them.
+    fn locate(&self, at: usize) -> (Bytes, Range<usize>) {
+        let number = self.blocks.partition_point(|block| block.positions.end <= at);
+        (self.block(number), self.place_in(number, at))
+    }
+
+    fn place_in(&self, number: usize, at: usize) -> Range<usize> {
+        let start = self.bytes_before(self.blocks[number].positions.start);
+        self.bytes_before(at) - start..self.bytes_before(at + 1) - start
+    }
+
+    fn block(&self, number: usize) -> Bytes {
+        let Block { positions, first_key, records } = &self.blocks[number];
+        let (origin, lease) = match records {
+            Records::Kept(records) => return records.clone(),
+            Records::InIndex { origin, lease } => (origin, *lease),
+        };
+        if let Some((_, records)) = self.cache.lock().iter().find(|(cached, _)| *cached == number) {
+            return records.clone();
+        }
+        let length = self.bytes_before(positions.end) - self.bytes_before(positions.start);
+        let records = Bytes::from(origin.read(first_key, lease, length));
+        assert_eq!(records.len(), length, "the index has the deleted keys at {positions:?} of {self:?}");
+        let mut cache = self.cache.lock();
+        cache.truncate(CACHED_BLOCKS - 1);
+        cache.push_front((number, records.clone()));
+        records
+    }
+}
+
+impl Tombstones for DeletedKeys {
+    fn count(&self) -> usize {
+        self.ends.len()
+    }
+
+    fn revision(&self, at: usize) -> (i64, i64) {
+        (self.first.main, self.first.sub + at as i64)
+    }
+
+    fn record(&self, at: usize) -> Bytes {
+        let (block, record) = self.locate(at);
+        block.slice(record)
+    }
+
+    fn record_len(&self, at: usize) -> usize {
+        self.bytes_before(at + 1) - self.bytes_before(at)
+    }
+
+    fn memory(&self) -> usize {
+        self.kept + size_of_val(&self.ends[..]) + size_of_val(&self.blocks[..])
+    }
+}
+
+fn key_of(record: &[u8]) -> &[u8] {
+    Header::parse(record).expect("it was encoded here").key
+}
