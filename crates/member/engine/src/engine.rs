@@ -68,7 +68,7 @@ pub struct Parts<N = Node> {
     pub settings: Settings,
 }
 
-/// Limits of a pipeline. Members use the defaults.
+/// Limits of a pipeline. A member with little memory lowers the defaults.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     /// Entries applied before their answers leave: enough to share wake-ups, and few enough that the first answer does
@@ -76,6 +76,8 @@ pub struct Settings {
     pub run: usize,
     /// The bytes of events that may wait for a busy shard. Beyond this, the shard reads them from history instead.
     pub mailbox_bytes: usize,
+    /// The bytes of proposals that may wait for raft before new ones are refused. Messages may have half as many.
+    pub inbox_bytes: usize,
     /// The checkpoints in one entry, where a leader writes those of all leases at once: some 150 kB, and a few
     /// milliseconds of the applying thread.
     pub checkpoints_per_entry: usize,
@@ -83,7 +85,12 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings { run: 128, mailbox_bytes: 32 << 20, checkpoints_per_entry: 10_000 }
+        Settings {
+            run: 128,
+            mailbox_bytes: 32 << 20,
+            inbox_bytes: crate::inbox::MAX_WAITING_BYTES,
+            checkpoints_per_entry: 10_000,
+        }
     }
 }
 
@@ -114,7 +121,7 @@ impl Engine {
             backend,
             shared,
             status,
-            inbox: Inbox::new(applied),
+            inbox: Inbox::new(applied, settings.inbox_bytes),
             election_ticks,
             node: None,
             broken: AtomicBool::new(false),

@@ -8,12 +8,8 @@ use raft::{Body, ConfChangeV2, Entry, Index, Message, NodeId, PersistId, Proposa
 
 use crate::error::Error;
 
-/// The bytes of proposals that may wait to enter the log before new ones are refused.
-const MAX_WAITING_BYTES: usize = 128 << 20;
-
-/// The bytes of messages that may wait before further ones are dropped. Raft sends them again, and this is more than
-/// all that a leader has under way to one follower.
-const MAX_MESSAGE_BYTES: usize = 64 << 20;
+/// The default of [`crate::Settings::inbox_bytes`].
+pub(crate) const MAX_WAITING_BYTES: usize = 128 << 20;
 
 /// A call that tells raft something.
 pub type Call = Box<dyn FnOnce(&mut Raft) + Send>;
@@ -45,9 +41,17 @@ pub struct Inputs {
 }
 
 /// The inputs that wait. Any thread adds to them; call [`crate::drive`] afterwards.
-#[derive(Default)]
 pub struct Inbox {
     inner: Mutex<Inner>,
+    /// The bytes of proposals that may wait. Messages beyond half of it are dropped: raft sends them again, and that is more
+    /// than a leader has under way to one follower.
+    max_bytes: usize,
+}
+
+impl Default for Inbox {
+    fn default() -> Inbox {
+        Inbox::new(Index(0), MAX_WAITING_BYTES)
+    }
 }
 
 #[derive(Default)]
@@ -64,8 +68,8 @@ struct Inner {
 
 impl Inbox {
     /// The inbox of a raft that has applied the log up to `applied`.
-    pub(crate) fn new(applied: Index) -> Inbox {
-        Inbox { inner: Mutex::new(Inner { applied, ..Inner::default() }) }
+    pub(crate) fn new(applied: Index, max_bytes: usize) -> Inbox {
+        Inbox { inner: Mutex::new(Inner { applied, ..Inner::default() }), max_bytes }
     }
 
     fn add(&self, add: impl FnOnce(&mut Inputs)) {
@@ -82,7 +86,7 @@ impl Inbox {
         }
         inner.is_due = true;
         inner.inputs.reads.extend(read);
-        if inner.proposal_bytes > MAX_WAITING_BYTES {
+        if inner.proposal_bytes > self.max_bytes {
             return Err(Error::TooManyRequests);
         }
         inner.proposal_bytes += proposals.iter().map(|proposal| proposal.data.len()).sum::<usize>();
@@ -128,7 +132,7 @@ impl Inbox {
         inner.is_due = true;
         let mut dropped = 0;
         for message in messages.drain(..) {
-            if inner.message_bytes > MAX_MESSAGE_BYTES {
+            if inner.message_bytes > self.max_bytes / 2 {
                 dropped += 1;
                 continue;
             }
@@ -278,7 +282,7 @@ mod tests {
             Message { to: NodeId(1), from: NodeId(2), term: Term(1), body }
         };
         let inbox = Inbox::default();
-        assert_eq!(inbox.receive(&mut vec![append(MAX_MESSAGE_BYTES), append(1), append(1)]), 2);
+        assert_eq!(inbox.receive(&mut vec![append(MAX_WAITING_BYTES / 2), append(1), append(1)]), 2);
         inbox.persisted(PersistId(1));
         let inputs = inbox.take();
         assert_eq!((inputs.messages.len(), inputs.persisted), (1, Some(PersistId(1))));

@@ -30,6 +30,10 @@ pub struct Node {
     applied: Index,
     /// The last index that was returned to be applied or installed.
     handed: Index,
+    /// The last index and the bytes of each batch that was returned to be applied and is not, their sum, and its limit.
+    backlog: VecDeque<(Index, usize)>,
+    backlog_bytes: usize,
+    max_backlog: Option<usize>,
     /// Ticks for which entries have waited to be applied while none was.
     apply_stall: u64,
     is_unreachable: bool,
@@ -71,6 +75,9 @@ impl Node {
             configured: None,
             applied,
             handed: applied,
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
+            max_backlog: None,
             apply_stall: 0,
             is_unreachable: false,
             starts_at: Some(starts_at),
@@ -78,6 +85,16 @@ impl Node {
             held_bytes: 0,
             unconfirmed: None,
         })
+    }
+
+    /// Takes no entries from other members while so many bytes of committed ones wait to be applied. Otherwise a member that
+    /// applies more slowly than the others would keep ever more of the log in memory. At most [`raft::Limits::applying_bytes`].
+    pub fn limit_backlog(&mut self, bytes: usize) {
+        self.max_backlog = Some(bytes);
+    }
+
+    fn is_backlogged(&self) -> bool {
+        self.max_backlog.is_some_and(|most| self.backlog_bytes >= most)
     }
 
     /// Continues the recovery of an earlier process: see [`Raft::begin_recovery`].
@@ -120,6 +137,8 @@ impl Node {
             self.raft.applied(index);
             self.applied = index;
             self.apply_stall = 0;
+            let done = self.backlog.partition_point(|(last, _)| *last <= index);
+            self.backlog_bytes -= self.backlog.drain(..done).map(|(_, bytes)| bytes).sum::<usize>();
         }
         self.is_unreachable = inputs.unreachable.unwrap_or(self.is_unreachable);
         // The leader renews all leases, for which it must apply its log and be reachable.
@@ -134,6 +153,8 @@ impl Node {
         for message in inputs.messages {
             match &message.body {
                 Body::Propose { entries } if !self.takes(entries) => self.hold(message, now),
+                // Like a lost message: the leader sends it again.
+                Body::Append { entries, .. } if !entries.is_empty() && self.is_backlogged() => {}
                 _ => self.raft.step(message),
             }
         }
@@ -166,15 +187,18 @@ impl Node {
     /// True if all of these proposals would enter a log now. There is one configuration change at a time.
     fn takes(&self, entries: &[Entry]) -> bool {
         let changes = entries.iter().filter(|entry| entry.is_conf_change()).count();
-        self.raft.takes_proposals() && (changes == 0 || changes == 1 && self.raft.takes_conf_changes())
+        self.raft.takes_proposals()
+            && !self.is_backlogged()
+            && (changes == 0 || changes == 1 && self.raft.takes_conf_changes())
     }
 
     /// Holds proposals of another member. Raft would drop them, and their clients would wait in vain. A late message does
     /// no harm.
     fn hold(&mut self, message: Message, now: Duration) {
         let Body::Propose { entries } = message.body else { return };
+        let most = MAX_HELD_BYTES.max(self.max_backlog.unwrap_or(0));
         for entry in entries {
-            if self.held_bytes + entry.size() <= MAX_HELD_BYTES {
+            if self.held_bytes + entry.size() <= most {
                 self.held_bytes += entry.size();
                 self.held.push((entry, now));
             }
@@ -210,6 +234,11 @@ impl Node {
             if persist.must_sync {
                 self.unsynced.push_back((persist.id, self.now));
             }
+        }
+        if let Some(last) = ready.committed.last() {
+            let bytes = ready.committed.iter().map(Entry::size).sum();
+            self.backlog.push_back((last.index, bytes));
+            self.backlog_bytes += bytes;
         }
         // Planted: apply-out-of-order.
         if planted::is("apply-out-of-order") && ready.committed.len() > 2 {

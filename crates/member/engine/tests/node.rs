@@ -203,3 +203,19 @@ fn a_pause_is_handled_before_the_next_tick() {
         assert_eq!(node.raft().status().role, RoleKind::Follower);
     }
 }
+
+#[test]
+fn a_member_that_is_far_behind_in_applying_takes_no_more_entries() {
+    let mut node = member(3);
+    node.limit_backlog(2 * entry(1).size());
+    // Entries that are not committed do not count: more may be needed to commit them.
+    receive(&mut node, 2, 1, append((0, 0), vec![entry(1), entry(2)], 0));
+    persisted(&mut node, 1);
+    let third = receive(&mut node, 2, 1, append((2, 1), vec![entry(3)], 2));
+    assert_eq!((indexes(&third.persist.unwrap().entries), indexes(&third.committed)), (vec![3], vec![1, 2]));
+    assert!(receive(&mut node, 2, 1, append((3, 1), vec![entry(4)], 2)).persist.is_none());
+    assert_eq!(sent(&receive(&mut node, 2, 1, heartbeat())).len(), 1);
+    applied(&mut node, 2, &[]);
+    let fourth = receive(&mut node, 2, 1, append((3, 1), vec![entry(4)], 2));
+    assert_eq!(indexes(&fourth.persist.unwrap().entries), [4]);
+}

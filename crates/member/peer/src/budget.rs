@@ -5,19 +5,14 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::serve::LONGEST_MESSAGE;
-
-/// The bytes that all bodies may take: two of the longest. A buffer that grows is larger than its contents for a while,
-/// so memory may be twice this.
-pub(crate) const MOST: usize = 128 << 20;
-const _: () = assert!(MOST >= 2 * LONGEST_MESSAGE);
-
 /// The answer to a refused request.
 pub(crate) const TOO_MUCH: &str = "too many bytes are on their way to this member";
 
-/// The bytes that are taken.
-#[derive(Default)]
-pub(crate) struct Budget(AtomicUsize);
+/// The bytes that all bodies may take. A body that is alone may be longer, or it could never be received.
+pub(crate) struct Budget {
+    most: usize,
+    taken: AtomicUsize,
+}
 
 /// The part of one body, which is returned when this is dropped.
 pub(crate) struct Share<'a> {
@@ -26,6 +21,10 @@ pub(crate) struct Share<'a> {
 }
 
 impl Budget {
+    pub(crate) fn new(most: usize) -> Budget {
+        Budget { most, taken: AtomicUsize::new(0) }
+    }
+
     /// An empty share.
     pub(crate) fn share(&self) -> Share<'_> {
         Share { budget: self, bytes: 0 }
@@ -36,8 +35,10 @@ impl Share<'_> {
     /// Takes more bytes. False if there are not so many left; then nothing changes.
     #[must_use]
     pub(crate) fn take(&mut self, bytes: usize) -> bool {
-        let more = |taken: usize| taken.checked_add(bytes).filter(|taken| *taken <= MOST);
-        let taken = self.budget.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok();
+        let more = |taken: usize| {
+            taken.checked_add(bytes).filter(|&sum| sum <= self.budget.most || taken == self.bytes)
+        };
+        let taken = self.budget.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok();
         if taken {
             self.bytes += bytes;
         }
@@ -47,7 +48,7 @@ impl Share<'_> {
 
 impl Drop for Share<'_> {
     fn drop(&mut self) {
-        self.budget.0.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.taken.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -57,13 +58,14 @@ mod tests {
 
     #[test]
     fn the_budget_is_bounded_and_returned() {
-        let budget = Budget::default();
+        const MOST: usize = 1_000;
+        let budget = Budget::new(MOST);
         let (mut one, mut other) = (budget.share(), budget.share());
         assert!(one.take(MOST - 10) && other.take(10));
         assert!(!other.take(1) && !one.take(usize::MAX));
         drop(one);
         assert!(other.take(MOST - 10) && !other.take(1));
         drop(other);
-        assert!(budget.share().take(MOST));
+        assert!(budget.share().take(2 * MOST));
     }
 }

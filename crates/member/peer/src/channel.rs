@@ -14,12 +14,17 @@ pub(crate) struct Bound {
     pub(crate) bytes: usize,
 }
 
-/// The limits of a stream: etcd's number of messages. The bytes, most of which are shared with raft's log, are twice
-/// what raft has under way to one member.
-pub(crate) const STREAM: Bound = Bound { messages: 4096, bytes: 128 << 20 };
+impl Bound {
+    /// The limits of a stream: etcd's number of messages. Most of the bytes are shared with raft's log.
+    pub(crate) fn of_stream(bytes: usize) -> Bound {
+        Bound { messages: 4096, bytes }
+    }
 
-/// The limits of the pipeline: etcd's number of messages.
-pub(crate) const PIPELINE: Bound = Bound { messages: 64, bytes: 64 << 20 };
+    /// The limits of the pipeline, which is used while there is no stream.
+    pub(crate) fn of_pipeline(bytes: usize) -> Bound {
+        Bound { messages: 64, bytes: bytes / 2 }
+    }
+}
 
 /// The size of a message in memory.
 fn weight(message: &Message) -> usize {

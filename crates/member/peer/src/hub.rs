@@ -64,10 +64,10 @@ impl Hub {
     pub(crate) fn new(settings: Settings, events: Arc<dyn Events>, runtime: Handle) -> Hub {
         Hub {
             standing: Standing::new(settings.is_copy),
+            bodies: Budget::new(settings.queue_bytes),
             settings,
             events,
             runtime,
-            bodies: Budget::default(),
             sending: Sending::default(),
             links: RwLock::default(),
             losses: Notify::new(),
@@ -151,7 +151,7 @@ impl Hub {
         if known == Some(true) || (!is_member && (known.is_some() || links.len() >= MOST_REMOTES)) {
             return;
         }
-        let link = Arc::new(Link::new(id, is_member, addresses));
+        let link = Arc::new(Link::new(id, is_member, addresses, self.settings.queue_bytes));
         if let Some(remote) = links.insert(id, Arc::clone(&link)) {
             remote.close();
         }

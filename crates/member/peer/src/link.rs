@@ -11,7 +11,7 @@ use tokio::task::AbortHandle;
 
 use crate::PeerStatus;
 use crate::append_batcher::AppendBatcher;
-use crate::channel::{Channel, PIPELINE, Push, STREAM};
+use crate::channel::{Bound, Channel, Push};
 use crate::connect::Address;
 use crate::framing::Kind;
 
@@ -120,16 +120,16 @@ impl Drop for UnderWay<'_> {
 }
 
 impl Link {
-    pub(crate) fn new(id: u64, is_member: bool, addresses: Vec<Address>) -> Link {
+    pub(crate) fn new(id: u64, is_member: bool, addresses: Vec<Address>, queue_bytes: usize) -> Link {
         Link {
             id,
             is_member,
             is_etcd: AtomicBool::new(false),
             shares_secret: AtomicBool::new(false),
             greets_without_proof: AtomicBool::new(false),
-            message: Channel::new(STREAM),
-            append: Channel::new(STREAM),
-            pipeline: Channel::new(PIPELINE),
+            message: Channel::new(Bound::of_stream(queue_bytes)),
+            append: Channel::new(Bound::of_stream(queue_bytes)),
+            pipeline: Channel::new(Bound::of_pipeline(queue_bytes)),
             counters: Counters::default(),
             redial: Notify::new(),
             addresses: Mutex::new(Addresses { all: addresses, current: 0 }),

@@ -43,6 +43,8 @@ pub struct Settings {
     pub write_timeout: Duration,
     /// The longest delay between two attempts to connect.
     pub retry: Duration,
+    /// The bytes of messages that may wait for one stream, and of the bodies of all requests that are arriving.
+    pub queue_bytes: usize,
 }
 
 impl Settings {
@@ -71,6 +73,7 @@ impl Settings {
             read_timeout: Duration::from_secs(5),
             write_timeout: Duration::from_secs(5),
             retry: Duration::from_millis(100),
+            queue_bytes: 128 << 20,
         }
     }
 

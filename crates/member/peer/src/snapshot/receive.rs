@@ -155,7 +155,7 @@ where
     B::Error: Error + Send + Sync + 'static,
 {
     let mut source = Source::new(body, limit);
-    let message = read_message(&mut source, &Budget::default()).await?;
+    let message = read_message(&mut source, &Budget::new(usize::MAX)).await?;
     match message.body {
         Body::Snapshot(_) => Ok(message),
         _ => Err("wrong raft message type".to_owned()),

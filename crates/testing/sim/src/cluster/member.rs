@@ -307,6 +307,7 @@ impl Member {
             },
             // A small number, so that checkpoints take several entries.
             checkpoints_per_entry: 2,
+            ..Settings::default()
         };
         let shard_thread = |number| {
             let woken = WakeFlag::new();
