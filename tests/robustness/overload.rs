@@ -23,7 +23,7 @@ const MIB: u64 = 1 << 20;
 const PODS: usize = 2_000;
 const VALUE: usize = 10_000;
 
-/// A member with a budget of 32 MiB, and the pods.
+/// A member with 32 MiB for long calls and as much for short ones, and the pods.
 async fn start(directory: &std::path::Path) -> Result<Server> {
     with_pods(Server::start(directory, &["--unsafe-no-fsync", "--memory-limit=128MiB"])?).await
 }
@@ -54,7 +54,7 @@ fn listed_clients(server: &Server) -> Result<Vec<(usize, usize)>> {
         let flags = ["--endpoints", &server.endpoint(), "--command-timeout", "1m", "--dial-timeout", "1m"];
         let output = std::process::Command::new(tests::binary()).args(command).args(flags).output()?;
         let page = String::from_utf8(output.stdout)?;
-        anyhow::ensure!(page.contains("32.0 MiB") && page.contains("REFUSED  CLIENT\n"), "{page}");
+        anyhow::ensure!(page.contains("64.0 MiB") && page.contains("REFUSED  CLIENT\n"), "{page}");
         let table = page.lines().skip_while(|line| !line.ends_with("CLIENT")).skip(1);
         let counts = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
             [_, waiting, refused, client] if client.starts_with("127.0.0.1:") => {
@@ -340,6 +340,41 @@ async fn watch_streams_beyond_the_budget_are_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_waits_for_the_turn_of_one_that_is_not_read() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = start(directory.path()).await?;
+    let snapshots = |name| metric(&server, &format!("cairn_budget_{name}{{resource=\"snapshots\"}}"));
+    let _connections = never_read(&server, "/etcdserverpb.Maintenance/Snapshot", &[], 8, 1)?;
+    wait_for("all turns are taken", async || (snapshots("used") == 8.0).then_some(())).await?;
+    let (mut pieces, mut bytes) = (server.client().await?.snapshot().await?, 0);
+    while let Some(piece) = pieces.message().await? {
+        bytes += piece.blob().len();
+    }
+    assert!(bytes > PODS * VALUE);
+    assert_eq!((snapshots("delayed_total"), snapshots("refused_total")), (1.0, 0.0));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_calls_beyond_the_budget_are_refused_and_other_clients_are_served() -> Result<()> {
+    use futures_util::StreamExt as _;
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--memory-limit=64MiB", "--election-timeout=50000"])?;
+    let mut client = server.client().await?;
+    // There is no quorum from now on, so every put waits.
+    client.member_add(["http://127.0.0.1:1"], None).await?;
+    let put = |_| {
+        let mut client = client.clone();
+        async move { client.put("a", vec![7; 3_500], None).await }
+    };
+    let mut puts: futures_util::stream::FuturesUnordered<_> = (0..1_500).map(put).collect();
+    assert_eq!(refusal(puts.next().await.unwrap()), (8, "etcdserver: too many requests".to_owned()));
+    assert!(metric(&server, "cairn_budget_refused_total{resource=\"call_bytes\"}") > 0.0);
+    server.client().await?.get("a", Some(GetOptions::new().with_serializable())).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replay_reads_nothing_for_transactions_with_lists() -> Result<()> {
     const CALLS: u32 = 100;
     let directory = tempfile::tempdir()?;
@@ -458,6 +493,26 @@ async fn long_deletions_reach_watchers_and_leases_and_survive_a_restart() -> Res
     let server = server.kill()?.start()?;
     let count = GetOptions::new().with_prefix().with_count_only();
     assert_eq!(server.client().await?.get("/k/", Some(count)).await?.count(), 801);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_deletion_takes_each_key_from_its_own_lease() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
+    let mut client = server.client().await?;
+    let leases = [client.lease_grant(600, None).await?.id(), client.lease_grant(600, None).await?.id()];
+    for first in (0..6_000).step_by(120) {
+        let put = |at: usize| {
+            TxnOp::put(format!("{at:04}"), "", Some(PutOptions::new().with_lease(leases[at % 2])))
+        };
+        client.txn(Txn::new().and_then((first..first + 120).map(put).collect::<Vec<_>>())).await?;
+    }
+    client.delete("0", Some(DeleteOptions::new().with_range("5998"))).await?;
+    for (lease, key) in leases.into_iter().zip(["5998", "5999"]) {
+        let left = client.lease_time_to_live(lease, Some(LeaseTimeToLiveOptions::new().with_keys())).await?;
+        assert_eq!(left.keys(), [key.as_bytes()]);
+    }
     Ok(())
 }
 

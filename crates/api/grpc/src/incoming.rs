@@ -195,8 +195,8 @@ pub(crate) fn admit_received(
     Ok(admitted)
 }
 
-/// Makes a stream of gRPC requests reserve its buffer, for messages of at most `limit` bytes. A watch stream also reserves its own
-/// memory; lease renewals are never refused for that.
+/// Makes a stream of gRPC requests reserve its buffer, for messages of at most `limit` bytes. It also reserves its own
+/// memory; streams of renewals count apart from watchers.
 pub(crate) fn admit_stream(
     member: &Member,
     method: Method,
@@ -205,7 +205,8 @@ pub(crate) fn admit_stream(
     limit: usize,
 ) -> Result<(), Status> {
     let buffer = stream_buffer(member, extensions);
-    let buffer = if method == Method::Watch { buffer.with_stream().map_err(overloaded)? } else { buffer };
+    let buffer = if method == Method::Watch { buffer } else { buffer.with_priority() };
+    let buffer = buffer.with_stream().map_err(overloaded)?;
     body.stream = Some(Box::new(Messages { buffer, limit, prefix: Vec::new(), left: 0 }));
     Ok(())
 }

@@ -35,6 +35,7 @@ use bytes::Bytes;
 use mvcc::{DifferencesQuery, KeyRange, Record, SearchQuery, Sizes, UsageQuery, VersionsQuery};
 use server::Member;
 use service::access::{LongCall, Right};
+use service::flow::Flow;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
@@ -58,9 +59,20 @@ pub(crate) struct InspectService {
     pub(crate) observers: Arc<Observers>,
 }
 
-/// Runs `work` on a thread that serves no client.
-async fn apart<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))
+/// The keys that a turn counts for. The size of a response limits what these reads visit.
+const KEYS_PER_TURN: usize = 50_000;
+
+/// The flow of a call in the budget.
+fn flow<T>(member: &Member, request: &Request<T>) -> Flow {
+    Flow::of(member, access::call(request.extensions()), b"")
+}
+
+/// Runs `work` on a thread for long reads, in its turn.
+async fn apart<T: Send + 'static>(
+    flow: &Flow,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    flow.read(KEYS_PER_TURN, work).await.map_err(status::of)
 }
 
 fn limit(asked: u32) -> usize {
@@ -85,6 +97,7 @@ impl Inspect for InspectService {
     }
 
     async fn usage(&self, request: Request<UsageRequest>) -> RpcResult<UsageResponse> {
+        let flow = flow(&self.member, &request);
         let UsageRequest { prefix, depth, separator, limit, from, folders_only, guess_folders } =
             request.into_inner();
         let separator = if separator.is_empty() { Bytes::from_static(b"/") } else { separator };
@@ -98,24 +111,29 @@ impl Inspect for InspectService {
             limit: self::limit(limit),
         };
         let store = self.member.store().clone();
-        let found = apart(move || store.usage(&query)).await?;
+        let found = apart(&flow, move || store.usage(&query)).await?;
         Ok(Response::new(listing(&self.member, prefix, found)))
     }
 
     async fn largest(&self, request: Request<LargestRequest>) -> RpcResult<UsageResponse> {
+        let flow = flow(&self.member, &request);
         let LargestRequest { prefix, limit, from, children } = request.into_inner();
         let query = SearchQuery { prefix: prefix.clone(), from, limit: self::limit(limit) };
         let store = self.member.store().clone();
         let found =
-            apart(move || if children { store.largest_children(&query) } else { store.largest_keys(&query) });
+            apart(
+                &flow,
+                move || if children { store.largest_children(&query) } else { store.largest_keys(&query) },
+            );
         Ok(Response::new(listing(&self.member, prefix, found.await?)))
     }
 
     async fn search(&self, request: Request<SearchRequest>) -> RpcResult<UsageResponse> {
+        let flow = flow(&self.member, &request);
         let SearchRequest { prefix, text, limit, from } = request.into_inner();
         let query = SearchQuery { prefix: prefix.clone(), from, limit: self::limit(limit) };
         let store = self.member.store().clone();
-        let found = apart(move || store.search(&query, &text)).await?;
+        let found = apart(&flow, move || store.search(&query, &text)).await?;
         Ok(Response::new(listing(&self.member, prefix, found)))
     }
 
@@ -128,12 +146,13 @@ impl Inspect for InspectService {
     }
 
     async fn history(&self, request: Request<HistoryRequest>) -> RpcResult<HistoryResponse> {
+        let flow = flow(&self.member, &request);
         let HistoryRequest { key, with_values, limit, before } = request.into_inner();
         if key.is_empty() {
             return Err(status::etcd(Etcd::EmptyKey));
         }
         let store = self.member.store().clone();
-        let found = apart(move || {
+        let found = apart(&flow, move || {
             let records = with_values.then_some(ANSWER);
             store.versions(&VersionsQuery { key: &key, before, limit: self::limit(limit), records })
         });
@@ -184,6 +203,7 @@ impl Inspect for InspectService {
     type DiffStream = Pin<Box<dyn Stream<Item = Result<DiffResponse, Status>> + Send>>;
 
     async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {
+        let flow = flow(&self.member, &request);
         let member = Arc::clone(&self.member);
         let caller =
             LongCall::of(&*member, access::call(request.extensions()), Right::Root).map_err(status::of)?;
@@ -200,7 +220,13 @@ impl Inspect for InspectService {
             keys_only: request.keys_only,
             bytes: ANSWER,
         };
-        let differing = Differing { member, caller, range_end: request.range_end, next: Some(query) };
+        let differing = Differing {
+            member,
+            caller,
+            flow: flow.started(),
+            range_end: request.range_end,
+            next: Some(query),
+        };
         Ok(Response::new(Box::pin(futures_util::stream::unfold(differing, |mut differing| async move {
             let query = differing.next.take()?;
             let answer = differing.answer(query).await;
@@ -209,13 +235,14 @@ impl Inspect for InspectService {
     }
 
     async fn log(&self, request: Request<api::cairnpb::LogRequest>) -> RpcResult<api::cairnpb::LogResponse> {
-        log::log(&self.member, request.into_inner()).await.map(Response::new)
+        log::log(&self.member, &flow(&self.member, &request), request.into_inner()).await.map(Response::new)
     }
 
     async fn locks(&self, request: Request<LocksRequest>) -> RpcResult<LocksResponse> {
+        let flow = flow(&self.member, &request);
         let LocksRequest { prefix, limit } = request.into_inner();
         let member = Arc::clone(&self.member);
-        let found = apart(move || locks::of(&member, &prefix, self::limit(limit))).await?;
+        let found = apart(&flow, move || locks::of(&member, &prefix, self::limit(limit))).await?;
         let mut found = found.map_err(status::store)?;
         locks::add_leaders_ttls(&self.member, &mut found.locks).await;
         Ok(Response::new(found))
@@ -260,6 +287,7 @@ fn usage(name: Bytes, is_key: bool, sizes: &Sizes) -> Usage {
 struct Differing {
     member: Arc<Member>,
     caller: LongCall,
+    flow: Flow,
     range_end: Bytes,
     /// None after the last answer.
     next: Option<DifferencesQuery>,
@@ -269,7 +297,7 @@ impl Differing {
     async fn answer(&mut self, query: DifferencesQuery) -> Result<DiffResponse, Status> {
         self.caller.check_again(&*self.member).map_err(status::of)?;
         let store = self.member.store().clone();
-        let (query, found) = apart(move || {
+        let (query, found) = apart(&self.flow, move || {
             let found = store.differences(&query);
             (query, found)
         })

@@ -30,6 +30,12 @@ const MAX_AT_ONCE: usize = 64 << 20;
 /// Reading so many bytes takes about as long as visiting one key.
 const BYTES_PER_KEY: usize = 100;
 
+/// Reading a record takes about as long as visiting so many keys.
+const KEYS_PER_RECORD: usize = 20;
+
+/// The memory of a list beside its records, with its part of the response. A transaction may have many.
+const LIST_BYTES: usize = 512;
+
 /// Encodes a long message on another thread, and returns the body that sends it. `permit` has the memory for both.
 pub(crate) async fn encoded(
     member: &Arc<Member>,
@@ -106,11 +112,15 @@ impl LongResponse {
                         on_read: None,
                     });
                 }
-                flow.reserve(Resource::Responses, bytes, lists).await?
+                let held = lists + LIST_BYTES * segments.lists().count();
+                flow.reserve(Resource::Responses, bytes, held).await?
             }
         };
-        let is_read_here =
-            length <= MANY_BYTES && segments.lists().map(RecordList::len).sum::<usize>() <= MANY_RECORDS;
+        let records = segments.lists().map(RecordList::len).sum::<usize>();
+        let is_read_here = length <= MANY_BYTES && records <= MANY_RECORDS;
+        if is_read_here {
+            flow.pace(records * KEYS_PER_RECORD + length / BYTES_PER_KEY).await;
+        }
         let is_at_once = (MANY_BYTES..=MAX_AT_ONCE).contains(&length)
             && segments.lists().any(|list| list.is_faster_at_once(PART))
             && permit.try_grow(length);
@@ -174,6 +184,7 @@ impl Sender {
             self.read = match self.part {
                 SMALL_PART => {
                     let mut permit = Permit::small(self.flow.connection(), SMALL_PART).await;
+                    self.flow.pace(SMALL_PART / BYTES_PER_KEY * KEYS_PER_RECORD).await;
                     let part = self.read_part().await?;
                     permit.resize(part.len());
                     self.window.charge_beside(part, permit)

@@ -159,12 +159,9 @@ impl Maintenance for MaintenanceService {
         let member = Arc::clone(&self.member);
         let call = access::call(request.extensions()).clone();
         let mut caller = LongCall::of(&*member, &call, Right::Root).map_err(status::of)?;
-        let pieces = server::start_backup(&member).map_err(|error| {
-            if matches!(error, server::BackupError::TooMany) {
-                service::flow::Flow::of(&*member, &call, b"").count_refusal(admission::Resource::Reads);
-            }
-            status::backup(error)
-        })?;
+        let turn =
+            service::flow::Flow::of(&*member, &call, b"").turn(admission::Resource::Snapshots, 1).await?;
+        let pieces = server::start_backup_in_turn(&member, turn).map_err(status::backup)?;
         let responses = ReceiverStream::new(pieces).map(move |piece| {
             caller.check_again(&*member).map_err(status::of)?;
             let Piece { bytes, remaining, version } = piece.map_err(status::backup)?;

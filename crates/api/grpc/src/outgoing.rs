@@ -23,9 +23,10 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use http::HeaderMap;
 use http_body::Frame;
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt as _, StreamBody};
 use parking_lot::Mutex;
 use server::Member;
+use service::flow::Flow;
 use tokio::task::AbortHandle;
 use tonic::Status;
 use tonic::body::Body;
@@ -103,6 +104,20 @@ pub(crate) fn watched(
     })))
 }
 
+/// Sends `body` within one window. Its client loses it if it stops reading while other requests wait for `resource`.
+pub(crate) fn within(
+    member: &Arc<Member>,
+    flow: &Flow,
+    resource: Resource,
+    permit: Permit,
+    body: Body,
+) -> Body {
+    watched(member, flow.connection().clone(), |windows| {
+        let window = windows.open_for(resource, permit, Duration::MAX);
+        Body::new(body.map_frame(move |frame| frame.map_data(|data| window.charge(data))))
+    })
+}
+
 /// A body of one piece.
 pub(crate) fn whole(member: &Arc<Member>, connection: &Connection, piece: Bytes, permit: Permit) -> Body {
     let windows = Windows { slot: Weak::new(), member: Arc::clone(member), connection: connection.clone() };
@@ -133,9 +148,14 @@ impl Windows {
     /// A window of the permit's size. The call ends if its client reads nothing for `timeout`, or for
     /// [`CONTENDED_TIMEOUT`] while other requests wait.
     pub(crate) fn open(&self, permit: Permit, timeout: Duration) -> Window {
+        self.open_for(Resource::Responses, permit, timeout)
+    }
+
+    fn open_for(&self, resource: Resource, permit: Permit, timeout: Duration) -> Window {
         Window(Arc::new_cyclic(|meter| {
             let watchdog = Watchdog {
                 windows: self.clone(),
+                resource,
                 meter: Weak::clone(meter),
                 stream: ports::current_stream(),
             };
@@ -160,6 +180,8 @@ impl Windows {
 /// Frees the memory of a meter whose client has stopped reading. It is aborted when the meter is dropped.
 struct Watchdog {
     windows: Windows,
+    /// What other requests may wait for.
+    resource: Resource,
     meter: Weak<Meter>,
     stream: Option<AbortHandle>,
 }
@@ -186,7 +208,7 @@ impl Watchdog {
     /// its socket was blocked all that time. Checks are counted, so that a pause of this process is not held against it.
     async fn stall(&self, contended: Duration, timeout: Duration) -> bool {
         let Windows { member, connection, .. } = &self.windows;
-        let is_contended = || member.memory().budget().is_contended(Resource::Responses);
+        let is_contended = || member.memory().budget().is_contended(self.resource);
         let (mut last, mut stalled, mut writes) = (self.position(), Duration::ZERO, connection.writes());
         while stalled < timeout && (stalled < contended || !is_contended()) {
             tokio::time::sleep(CHECK_INTERVAL).await;

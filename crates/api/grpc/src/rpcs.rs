@@ -1,21 +1,18 @@
 //! The function of each RPC. The match has no wildcard, so an RPC without a function does not compile.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use admission::Resource;
+use admission::{Permit, Resource};
 use api::Method;
 use api::cairnpb::inspect_server::Inspect as _;
 use api::etcdserverpb::cluster_server::Cluster as _;
 use api::etcdserverpb::maintenance_server::Maintenance as _;
 use futures_util::TryStreamExt as _;
-use http_body_util::BodyExt as _;
 use prost::Message;
 use service::flow::Flow;
 use service::locks::{self, election};
 use service::{Call, CallObserver as _, leases, users};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::body::Body;
 use tonic::{Request, Status};
 
 use crate::messages::{RequestMessages, RpcOutput};
@@ -130,9 +127,7 @@ pub(crate) async fn call(
         Method::HashKV => generated!(maintenance.hash_kv),
         Method::MoveLeader => generated!(maintenance.move_leader),
         Method::Downgrade => generated!(maintenance.downgrade),
-        Method::Snapshot => {
-            Ok(RpcOutput::stream(handlers.maintenance.snapshot(request(call, requests)?).await?.into_inner()))
-        }
+        Method::Snapshot => Box::pin(snapshot(handlers, call, requests)).await,
 
         Method::Overview => generated!(inspect.overview),
         Method::BackUp => generated!(inspect.back_up),
@@ -175,8 +170,18 @@ async fn diff(handlers: &Handlers, call: &Call, requests: RequestMessages) -> Re
     let flow = Flow::of(&*handlers.member, call, b"");
     let permit = flow.reserve(Resource::Responses, DIFF_WINDOW, 0).await?;
     let body = RpcOutput::stream(handlers.inspect.diff(request(call, requests)?).await?.into_inner()).body;
-    Ok(RpcOutput::body(outgoing::watched(&handlers.member, flow.connection().clone(), |windows| {
-        let window = windows.open(permit, Duration::MAX);
-        Body::new(body.map_frame(move |frame| frame.map_data(|data| window.charge(data))))
-    })))
+    Ok(RpcOutput::body(outgoing::within(&handlers.member, &flow, Resource::Responses, permit, body)))
+}
+
+/// Serves a snapshot, which loses its turn if its client stops reading.
+async fn snapshot(handlers: &Handlers, call: &Call, requests: RequestMessages) -> Result<RpcOutput, Status> {
+    let pieces = handlers.maintenance.snapshot(request(call, requests)?).await?.into_inner();
+    let (flow, body) = (Flow::of(&*handlers.member, call, b""), RpcOutput::stream(pieces).body);
+    Ok(RpcOutput::body(outgoing::within(
+        &handlers.member,
+        &flow,
+        Resource::Snapshots,
+        Permit::default(),
+        body,
+    )))
 }

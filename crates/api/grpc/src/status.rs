@@ -47,11 +47,8 @@ pub(crate) fn downgrade(error: DowngradeError) -> Status {
 }
 
 /// A failed or incomplete backup.
-pub(crate) fn backup(error: BackupError) -> Status {
-    match error {
-        BackupError::TooMany => etcd(Etcd::RequestTooManyRequests),
-        BackupError::Failed(words) => Status::unknown(words),
-    }
+pub(crate) fn backup(BackupError::Failed(words): BackupError) -> Status {
+    Status::unknown(words)
 }
 
 /// A failed read of the store.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use ::watch::{Frame, Hub, LongRevision, StreamId};
+use ::watch::{Frame, Hub, LongRevision, Measurement, StreamId};
 use api::error::Error as Etcd;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -100,6 +100,8 @@ pub(crate) enum Next {
     NeedsHistory,
     /// The next frame needs a revision that is too long for a step.
     NeedsRevision(LongRevision),
+    /// The next frame has so many events that another thread should find its length.
+    NeedsMeasurement(Measurement),
     /// The other tasks of the thread should run first.
     Yield,
 }
@@ -220,7 +222,13 @@ impl WatchFrames {
             self.handled = 0;
             return Poll::Ready(Ok(Next::Yield));
         }
-        if self.watchers.is_catch_up_due() {
+        let store = self.member.store();
+        let (measurement, is_catch_up_due) =
+            self.hub(|hub, stream| (Measurement::due(hub, stream, store), hub.is_catch_up_due(stream)));
+        if let Some(measurement) = measurement {
+            return Poll::Ready(Ok(Next::NeedsMeasurement(measurement)));
+        }
+        if is_catch_up_due {
             if let Some(long) = self.hub(Hub::take_long_revision) {
                 return Poll::Ready(Ok(Next::NeedsRevision(long)));
             }

@@ -16,7 +16,7 @@ use server::Member;
 use service::flow::{Flow, LONG_READ_KEYS};
 use tonic::Status;
 use tonic::body::Body;
-use watch::{Frame, HistoryError, LongRevision, Pieces};
+use watch::{Frame, HistoryError, LongRevision, Measurement, Pieces};
 
 use crate::outgoing::{self, PIECE, Window, Windows};
 use crate::watch::{Next, WatchFrames};
@@ -38,6 +38,9 @@ const SHORT_PIECE: usize = 8 << 10;
 
 /// After so many bytes the other tasks of the thread run.
 const BYTES_PER_TURN: usize = 256 << 10;
+
+/// The work of a busy stream between two pauses, in keys visited.
+const KEYS_PER_TURN: usize = 10_000;
 
 /// The body of a watch stream.
 pub(crate) fn body(member: &Arc<Member>, frames: WatchFrames) -> Body {
@@ -90,6 +93,7 @@ enum Pause {
     Yield,
     ForWindow,
     ForRevision(LongRevision),
+    ForMeasurement(Measurement),
     /// The next piece of a long frame allocates so many bytes.
     ForPiece(usize),
     End(Status),
@@ -104,7 +108,10 @@ impl Encoder {
     async fn next(&mut self) -> Result<Bytes, Status> {
         loop {
             match self.pause.take() {
-                Some(Pause::Yield) => tokio::task::yield_now().await,
+                Some(Pause::Yield) => {
+                    tokio::task::yield_now().await;
+                    self.flow.pace(KEYS_PER_TURN).await;
+                }
                 Some(Pause::ForWindow) => {
                     self.window = None;
                     let (permit, size) = Box::pin(self.frames.flow().reserve_or_small(HISTORY_WINDOW)).await;
@@ -115,6 +122,12 @@ impl Encoder {
                     );
                 }
                 Some(Pause::ForRevision(long)) => Box::pin(self.read_revision(long)).await?,
+                Some(Pause::ForMeasurement(long)) => {
+                    let flow = self.frames.flow();
+                    Box::pin(flow.read(long.events(), move || long.run()))
+                        .await
+                        .map_err(crate::status::of)?;
+                }
                 Some(Pause::ForPiece(bytes)) => Box::pin(self.read_piece(bytes)).await?,
                 Some(Pause::End(status)) => return Err(status),
                 None => {}
@@ -246,6 +259,7 @@ impl Encoder {
                 Next::Frame(frame) => self.begin(frame, piece, limit)?,
                 Next::NeedsHistory => self.pause = Some(Pause::ForWindow),
                 Next::NeedsRevision(long) => self.pause = Some(Pause::ForRevision(long)),
+                Next::NeedsMeasurement(long) => self.pause = Some(Pause::ForMeasurement(long)),
                 Next::Yield => self.pause = Some(Pause::Yield),
             }
         }

@@ -6,8 +6,17 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use crate::connection::{Allowance, Connection, SMALL};
-use crate::pool::{Demand, Grant, Pool, Usage, Waiting};
+use crate::pool::{Demand, Grant, Pool, Rules, Usage, Waiting};
 use crate::refusals::Refusals;
+
+/// The keys that the long writes in the log may visit together: some milliseconds of applying.
+const WRITE_KEYS: usize = 200_000;
+
+/// The snapshots that are sent at a time. One of these turns is reserved for [`Class::Priority`], so clients get eight.
+const SNAPSHOTS: usize = 9;
+
+/// The streams and watchers that every connection gets, whatever the others hold.
+const FIRST_WATCHER_BYTES: usize = 64 << 10;
 
 /// `--overload`: what happens to work that exceeds the budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -32,17 +41,21 @@ pub enum Resource {
     Reads,
     Writes,
     Watchers,
+    Calls,
+    Snapshots,
 }
 
 impl Resource {
     /// All resources.
-    pub const ALL: [Resource; 6] = [
+    pub const ALL: [Resource; 8] = [
         Resource::Requests,
         Resource::Responses,
         Resource::Queue,
         Resource::Reads,
         Resource::Writes,
         Resource::Watchers,
+        Resource::Calls,
+        Resource::Snapshots,
     ];
 
     /// The name in metrics.
@@ -54,12 +67,23 @@ impl Resource {
             Resource::Reads => "long_reads",
             Resource::Writes => "long_writes",
             Resource::Watchers => "watcher_bytes",
+            Resource::Calls => "call_bytes",
+            Resource::Snapshots => "snapshots",
         }
     }
 
-    /// Whether it is the memory of messages, which are of all sizes.
-    pub(crate) fn is_for_messages(self) -> bool {
-        matches!(self, Resource::Requests | Resource::Responses)
+    /// Whether a small reservation can come from the allowance of its connection.
+    fn has_allowance(self) -> bool {
+        matches!(self, Resource::Requests | Resource::Responses | Resource::Calls)
+    }
+
+    fn rules(self) -> Rules {
+        Rules {
+            leaves_room: matches!(self, Resource::Requests | Resource::Responses),
+            serves_newest: self == Resource::Responses,
+            overdraws: self == Resource::Writes,
+            floor: if self == Resource::Watchers { FIRST_WATCHER_BYTES } else { 0 },
+        }
     }
 }
 
@@ -155,12 +179,15 @@ pub struct Budget {
 impl Budget {
     /// A budget of `bytes` for the work in flight, with so many threads for long reads.
     pub fn new(mode: Mode, bytes: usize, readers: usize) -> Budget {
-        let pools = Arc::new(Resource::ALL.map(|resource| Pool::new(resource, mode == Mode::Enforce)));
+        let pools =
+            Arc::new(Resource::ALL.map(|resource| Pool::new(resource.rules(), mode == Mode::Enforce)));
         let budget = Budget { mode, pools, refusals: Arc::default() };
         budget.set_bytes(bytes);
         budget.set_watcher_bytes(bytes);
+        budget.set_call_bytes(bytes);
         budget.pool(Resource::Reads).set_capacity(readers.max(1));
-        budget.pool(Resource::Writes).set_capacity(1);
+        budget.pool(Resource::Writes).set_capacity(WRITE_KEYS);
+        budget.pool(Resource::Snapshots).set_capacity(SNAPSHOTS);
         budget
     }
 
@@ -174,6 +201,37 @@ impl Budget {
     /// Changes the bytes for watchers. At first they have as many as the work in flight.
     pub fn set_watcher_bytes(&self, bytes: usize) {
         self.pool(Resource::Watchers).set_capacity(bytes);
+    }
+
+    /// Changes the bytes for short calls. At first they have as many as the work in flight.
+    pub fn set_call_bytes(&self, bytes: usize) {
+        self.pool(Resource::Calls).set_capacity(bytes);
+    }
+
+    /// Reserves the memory of a call that was received already. Waiting would free none of it, so this never waits.
+    ///
+    /// # Errors
+    /// There is no room for another call of this connection.
+    pub fn hold_call(&self, client: &Client, bytes: usize) -> Result<Permit, Overloaded> {
+        self.try_reserve(Resource::Calls, &client.connection, client.class, bytes).ok_or_else(|| {
+            self.count_refusal(Resource::Calls, client);
+            Overloaded
+        })
+    }
+
+    /// Counts the memory of a call that can no longer be refused. Further calls of its connection are refused instead.
+    pub fn count_call(&self, client: &Client, bytes: usize) -> Permit {
+        match self.mode {
+            Mode::Off => Permit::default(),
+            _ => Permit(Held::Pool(self.pool(Resource::Calls).force(client, bytes))),
+        }
+    }
+
+    /// Waits until the calling thread may visit `keys` keys, or do as much other work, without delaying its other connections.
+    pub async fn pace(&self, client: &Client, keys: usize) {
+        if self.mode == Mode::Enforce {
+            crate::pace::turn(client, keys).await;
+        }
     }
 
     /// Makes `permit` hold `bytes` of [`Resource::Watchers`]. This never waits, since watchers may stay for days.
@@ -240,7 +298,7 @@ impl Budget {
         if self.mode == Mode::Off {
             return Some(Permit::default());
         }
-        let allowance = resource.is_for_messages().then(|| connection.try_allowance(bytes)).flatten();
+        let allowance = resource.has_allowance().then(|| connection.try_allowance(bytes)).flatten();
         let grant = || self.pool(resource).try_grant(connection, class, bytes).map(Held::Pool);
         allowance.map(Held::Allowance).or_else(grant).map(Permit)
     }
@@ -273,7 +331,8 @@ impl Budget {
         self.acquire(resource, client, Demand { amount: bytes, cost: bytes }, queued).await
     }
 
-    /// Waits for a turn at [`Resource::Reads`] or [`Resource::Writes`]. The higher its `cost`, the later is the next one.
+    /// Waits for a turn at [`Resource::Reads`], [`Resource::Writes`] or [`Resource::Snapshots`]. Its `cost` is in keys, and
+    /// a cheap turn comes before an expensive one.
     ///
     /// # Errors
     /// As for [`Budget::reserve`].
@@ -284,7 +343,8 @@ impl Budget {
         cost: usize,
         queued: usize,
     ) -> Result<Permit, Overloaded> {
-        self.acquire(resource, client, Demand { amount: 1, cost }, queued).await
+        let amount = if resource == Resource::Writes { cost.min(WRITE_KEYS) } else { 1 };
+        self.acquire(resource, client, Demand { amount, cost }, queued).await
     }
 
     async fn acquire(
@@ -308,7 +368,7 @@ impl Budget {
                 place => place,
             },
         };
-        let is_small = resource.is_for_messages() && demand.amount <= SMALL;
+        let is_small = resource.has_allowance() && demand.amount <= SMALL;
         Ok(Permit(tokio::select! {
             biased;
             grant = pool.grant(client, demand) => Held::Pool(grant),

@@ -14,8 +14,12 @@
 //! | `Responses` | bytes | a long response or a step through history, until it is written to the socket |
 //! | `Queue` | bytes | a request that waits for any other resource. If this one is full, the request is refused |
 //! | `Reads` | threads | a long walk through the index, or one part of a long list |
-//! | `Writes` | entries | a write that visits many keys, for which all other entries have to wait |
+//! | `Writes` | keys | a write that visits many keys, for which all other entries have to wait |
 //! | `Watchers` | bytes | a watcher, or the receive buffer of a stream, until it ends. One that does not fit is refused at once |
+//! | `Calls` | bytes | a short call, while many are in flight. One that does not fit is refused at once |
+//! | `Snapshots` | threads | a snapshot that is sent to a client |
+//!
+//! Work that is too short for another thread takes turns on the thread of its connection ([`Budget::pace`]).
 //!
 //! A request takes resources in the order `Requests`, `Responses`, then `Reads` or `Writes`, and waits for each at most once
 //! while it holds an earlier one. So requests cannot wait for each other in a circle.
@@ -26,7 +30,7 @@
 //! - **A connection holds no more than it leaves free.** One connection gets half of a pool, two get a third each, and so
 //!   on. So there is room for a new client even if the others have stopped reading, and the heaviest is refused first.
 //!   Long messages leave room for shorter ones.
-//! - **Waiting requests take turns**, by user and then by connection, weighted by their cost (start-time fair queueing).
+//! - **Waiting requests take turns**, by user and then by connection, weighted by their cost (weighted fair queueing).
 //!   Every second response is the newest one, which therefore does not wait for a whole round of stalled readers.
 //! - **[`Class::Priority`] goes first**, for three of four turns, and has an eighth of each pool that the others cannot use.
 //!
@@ -37,6 +41,7 @@
 mod budget;
 mod connection;
 mod limit;
+mod pace;
 mod pool;
 mod refusals;
 mod stream_buffer;
@@ -46,6 +51,7 @@ mod tests;
 pub use budget::{Budget, Class, Client, Mode, Overloaded, Permit, Resource};
 pub use connection::{Connection, SMALL};
 pub use limit::{MemoryLimit, Shares, system_limit};
+pub use pace::PACED_KEYS;
 pub use pool::{Usage, Waiting};
 pub use refusals::{Refusals, Refused};
 pub use stream_buffer::StreamBuffer;

@@ -95,14 +95,18 @@ pub struct Shares {
     pub in_flight: usize,
     /// Applied changes that are not flushed.
     pub write_buffer: usize,
+    /// Raft's log in memory, and the messages that wait for other members.
+    pub log: usize,
     /// redb's page cache. Puts fill it with the pages that they write, so it is part of the memory of every busy member. Other
     /// pages are read from the system's file cache: with half of the maximum, lists of 500 small keys need a fifth more CPU time,
     /// and with twice as much no less.
     pub cache: usize,
-    /// The cache for the records of single keys. It gets what the page cache leaves of a sixteenth of the limit.
+    /// The cache for the records of single keys. It gets what the page cache leaves of 1/32 of the limit.
     pub records: usize,
     /// Events that wait for watchers.
     pub events: usize,
+    /// Short calls. As for watchers, [`Shares::limit_for`] leaves it out.
+    pub calls: usize,
     /// Watchers. Most members use little of it, so [`Shares::limit_for`] leaves it out.
     pub watchers: usize,
 }
@@ -111,12 +115,15 @@ impl Shares {
     /// The shares of a limit. Those for work have a maximum, because more would make nothing faster.
     pub fn of(limit: Option<usize>) -> Shares {
         let share = |part: usize, most: usize| limit.map_or(most, |limit| most.min(limit / part));
+        let unlimited_or = |most: usize| if limit.is_some() { most } else { usize::MAX / 4 };
         Shares {
-            in_flight: share(4, if limit.is_some() { 512 * MIB } else { usize::MAX / 4 }),
+            in_flight: share(4, unlimited_or(384 * MIB)),
             write_buffer: share(8, 128 * MIB),
-            cache: share(16, 32 * MIB),
-            records: share(16, 64 * MIB) - share(16, 32 * MIB),
-            events: share(16, 256 * MIB),
+            log: share(16, 64 * MIB),
+            cache: share(32, 32 * MIB),
+            records: share(32, 64 * MIB) - share(32, 32 * MIB),
+            events: share(32, 256 * MIB),
+            calls: share(4, unlimited_or(128 * MIB)),
             watchers: share(4, usize::MAX / 4),
         }
     }
@@ -124,7 +131,9 @@ impl Shares {
     /// The smallest limit that leaves `state` bytes beside the shares.
     pub fn limit_for(state: usize) -> usize {
         let most = Shares::of(Some(usize::MAX));
-        state + state.min(most.in_flight + most.write_buffer + most.cache + most.records + most.events)
+        state
+            + state
+                .min(most.in_flight + most.write_buffer + most.log + most.cache + most.records + most.events)
     }
 }
 
@@ -181,8 +190,8 @@ mod tests {
     fn the_limit_that_is_advised_leaves_room_for_the_state() {
         for state in [32 * MIB, 100 * MIB, 900 * MIB, 5_000 * MIB] {
             let limit = Shares::limit_for(state);
-            let Shares { in_flight, write_buffer, cache, records, events, .. } = Shares::of(Some(limit));
-            assert!(state + in_flight + write_buffer + cache + records + events <= limit, "{state}");
+            let Shares { in_flight, write_buffer, log, cache, records, events, .. } = Shares::of(Some(limit));
+            assert!(state + in_flight + write_buffer + log + cache + records + events <= limit, "{state}");
         }
     }
 }

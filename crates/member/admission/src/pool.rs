@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::budget::{Class, Client, Resource};
+use crate::budget::{Class, Client};
 use crate::connection::Connection;
 
 /// The part of a pool that only [`Class::Priority`] can use.
@@ -51,6 +51,27 @@ pub(crate) struct Demand {
     pub(crate) cost: usize,
 }
 
+impl Demand {
+    /// Its cost in units that can be divided among many users.
+    fn virtual_time(self) -> u128 {
+        (self.cost.max(1) as u128) << 16
+    }
+}
+
+/// The rules in which pools differ.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Rules {
+    /// A request leaves as much free as it takes, so that smaller ones still fit.
+    pub(crate) leaves_room: bool,
+    /// Every second turn goes to the newest request. Clients that have stopped reading hold their memory for seconds
+    /// each, and a client that reads must not wait for a whole round of them.
+    pub(crate) serves_newest: bool,
+    /// A request of any size fits if anything is free, so that short ones cannot keep a long one waiting. For time, not memory.
+    pub(crate) overdraws: bool,
+    /// What each flow may hold even if the pool is full. For reservations that others cannot wait for.
+    pub(crate) floor: usize,
+}
+
 pub(crate) struct Pool {
     state: Mutex<State>,
     /// False if every request is granted at once.
@@ -62,17 +83,13 @@ pub(crate) struct Pool {
 /// The requests of one class on one connection.
 type FlowId = (u64, Class);
 
-/// The place of a flow among those that wait: its class, the virtual time of its turn, and its arrival.
+/// The place of a flow among those that wait: its class, the virtual time at which its turn would end, and its arrival.
 type Turn = (Class, u128, u64);
 
 /// Invariants: `usage.used` is the sum of `held`; `turns` has exactly the flows with waiters; `users` counts them by user.
 #[derive(Default)]
 struct State {
-    /// Whether a request leaves as much free as it takes, so that smaller ones still fit.
-    leaves_room: bool,
-    /// Whether every second turn goes to the newest request. Clients that have stopped reading hold their memory for seconds
-    /// each, and a client that reads must not wait for a whole round of them.
-    serves_newest: bool,
+    rules: Rules,
     is_newest_next: bool,
     /// No first waiter of a flow needs less. If this does not fit, the turns need not be searched.
     least: usize,
@@ -81,7 +98,7 @@ struct State {
     flows: BTreeMap<FlowId, Flow>,
     turns: BTreeMap<Turn, FlowId>,
     users: BTreeMap<String, usize>,
-    /// The virtual time of the last turn.
+    /// The virtual time: the cost that each waiting user would have been served in equal shares.
     now: u128,
     arrivals: u64,
     /// The turns of [`Class::Priority`] since the last other one.
@@ -115,10 +132,9 @@ pub(crate) struct Grant {
 }
 
 impl Pool {
-    pub(crate) fn new(resource: Resource, enforces: bool) -> Arc<Pool> {
-        let (leaves_room, serves_newest) = (resource.is_for_messages(), resource == Resource::Responses);
+    pub(crate) fn new(rules: Rules, enforces: bool) -> Arc<Pool> {
         Arc::new(Pool {
-            state: Mutex::new(State { leaves_room, serves_newest, ..State::default() }),
+            state: Mutex::new(State { rules, ..State::default() }),
             enforces,
             is_contended: AtomicBool::new(false),
         })
@@ -172,6 +188,13 @@ impl Pool {
         Some(Grant { pool: Arc::clone(self), flow, amount })
     }
 
+    /// Grants `amount` even if there is no room.
+    pub(crate) fn force(self: &Arc<Self>, client: &Client, amount: usize) -> Grant {
+        let flow = (client.connection.id(), client.class);
+        self.state.lock().add(flow, amount);
+        Grant { pool: Arc::clone(self), flow, amount }
+    }
+
     /// Waits for a grant. Dropping the future leaves the queue.
     pub(crate) async fn grant(self: &Arc<Self>, client: &Client, demand: Demand) -> Grant {
         let (granted, grant) = oneshot::channel();
@@ -208,8 +231,10 @@ impl State {
     fn fits_beside(&self, held: usize, class: Class, amount: usize) -> bool {
         let Usage { capacity, used, .. } = self.usage;
         let reserved = (capacity / PRIORITY_SHARE).saturating_sub(self.used_by_priority);
-        let needed = amount.saturating_mul(1 + usize::from(self.leaves_room)).min(capacity.div_ceil(2));
+        let needed = if self.rules.overdraws { 1 } else { amount };
+        let needed = needed.saturating_mul(1 + usize::from(self.rules.leaves_room)).min(capacity.div_ceil(2));
         class == Class::Priority && amount <= reserved
+            || self.rules.floor > 0 && held.saturating_add(amount) <= self.rules.floor
             || held + needed <= capacity.saturating_sub(used + reserved)
     }
 
@@ -280,24 +305,22 @@ impl State {
             self.least = self.turns.values().map(head).min().unwrap_or(0);
             return None;
         };
-        let alternates = self.serves_newest && id.1 == Class::Normal;
+        let alternates = self.rules.serves_newest && id.1 == Class::Normal;
         let newest = || self.turns.range((Class::Normal, 0, 0)..).filter(fits).max_by_key(|(turn, _)| turn.2);
         let newest =
             (alternates && self.is_newest_next).then(newest).flatten().map(|(&turn, &id)| (turn, id));
         self.is_newest_next ^= alternates;
-        self.now = self.now.max(turn.1);
         newest.or(Some((turn, id)))
     }
 
     /// Takes the waiter of the next turn.
     fn serve_next(&mut self) -> Option<(FlowId, Waiter)> {
-        let ((class, start, _), id) = self.next_turn()?;
+        let ((class, finish, _), id) = self.next_turn()?;
         self.priority_turns = if class == Class::Priority { self.priority_turns + 1 } else { 0 };
         let flow = self.flows.get_mut(&id)?;
         let (_, waiter) = flow.waiters.pop_first()?;
-        // The connections of a user share the turns that one connection of another user gets.
-        let sharing = flow.turn.as_ref().map_or(1, |(_, user)| self.users[user]);
-        flow.finish = start + waiter.demand.cost.max(1) as u128 * sharing as u128;
+        flow.finish = finish;
+        self.now += waiter.demand.virtual_time() / self.users.len() as u128;
         self.usage.waiting -= 1;
         self.add(id, waiter.demand.amount);
         self.schedule(id);
@@ -315,10 +338,13 @@ impl State {
             }
         }
         if let Some((&arrival, first)) = flow.waiters.first_key_value() {
-            let turn = (id.1, flow.finish.max(self.now), arrival);
+            // The connections of a user share the turns that one connection of another user gets.
+            let sharing = self.users.entry(first.client.user.clone()).or_default();
+            *sharing += 1;
+            let turn =
+                (id.1, flow.finish.max(self.now) + first.demand.virtual_time() * *sharing as u128, arrival);
             self.turns.insert(turn, id);
             self.least = self.least.min(first.demand.amount);
-            *self.users.entry(first.client.user.clone()).or_default() += 1;
             flow.turn = Some((turn, first.client.user.clone()));
         }
     }

@@ -29,6 +29,12 @@ impl StreamBuffer {
         StreamBuffer { budget: budget.clone(), client, permit: Permit::default(), longest: SHORT }
     }
 
+    /// Counts the stream apart from the watchers of its connection, so that those do not displace it. Call it first.
+    pub fn with_priority(mut self) -> StreamBuffer {
+        self.client.class = Class::Priority;
+        self
+    }
+
     /// Also reserves the memory of an open stream without messages, for a kind of which one connection may have many.
     ///
     /// # Errors

@@ -208,3 +208,81 @@ fn under_random_demand_the_capacity_holds_and_every_request_is_served() {
         }
     }
 }
+
+/// A request for a turn that has been polled once, and its permit if it did not wait.
+fn turn(budget: &Budget, resource: Resource, client: &Client, cost: usize) -> Result<Permit, Wait> {
+    let (budget, client) = (budget.clone(), client.clone());
+    let mut wait: Wait = Box::pin(async move { budget.turn(resource, &client, cost, 0).await });
+    (&mut wait).now_or_never().map(Result::unwrap).ok_or(wait)
+}
+
+#[test]
+fn a_cheap_turn_does_not_wait_for_a_round_of_expensive_ones() {
+    let budget = budget(Mode::Enforce);
+    let read = |cost| turn(&budget, Resource::Reads, &client(""), cost);
+    let running = read(1_000_000).ok().unwrap();
+    let _expensive: Vec<_> = (0..20).map(|_| read(1_000_000)).collect();
+    let cheap = read(3_000).err().unwrap();
+    drop(running);
+    assert!(cheap.now_or_never().is_some());
+}
+
+#[test]
+fn writes_share_the_log_by_their_keys_and_a_long_one_runs_alone() {
+    let (budget, many) = (budget(Mode::Enforce), client(""));
+    let write = |client: &Client, keys| turn(&budget, Resource::Writes, client, keys);
+    let short: Vec<Permit> = std::iter::from_fn(|| write(&many, 10_000).ok()).take(100).collect();
+    assert_eq!(short.len(), 9);
+    let long = write(&client(""), 5_000_000).ok().unwrap();
+    drop(short);
+    let next = write(&client(""), 2_000).err().unwrap();
+    drop(long);
+    assert!(next.now_or_never().is_some());
+}
+
+#[test]
+fn the_connection_with_the_most_short_calls_is_refused() {
+    let (budget, heavy) = (budget(Mode::Enforce), client(""));
+    budget.set_call_bytes(8 * MIB);
+    let held: Vec<Permit> =
+        std::iter::from_fn(|| budget.hold_call(&heavy, 4 << 10).ok()).take(5_000).collect();
+    // The allowance, and half of what is not reserved.
+    assert_eq!((held.len(), budget.usage(Resource::Calls).refused), (32 + 896, 1));
+    assert!(budget.hold_call(&client(""), MIB).is_ok());
+}
+
+#[test]
+fn paced_work_lets_the_thread_poll_and_other_connections_go_first() {
+    let (budget, heavy) = (budget(Mode::Enforce), client(""));
+    let done = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let count = || done.load(std::sync::atomic::Ordering::Relaxed);
+    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+        for _ in 0..1_000 {
+            let (budget, heavy, done) = (budget.clone(), heavy.clone(), done.clone());
+            tokio::spawn(async move {
+                budget.pace(&heavy, 2_000).await;
+                done.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            });
+        }
+        while count() < 1_000 {
+            let before = count();
+            budget.pace(&client(""), 2_000).await;
+            tokio::task::yield_now().await;
+            assert!(count() - before <= 20, "{} between two polls", count() - before);
+        }
+    });
+}
+
+#[test]
+fn leaked_streams_leave_a_few_to_every_connection_and_to_renewals() {
+    let budget = budget(Mode::Enforce);
+    budget.set_watcher_bytes(MIB);
+    let leak = |connection: &Connection| -> Vec<StreamBuffer> {
+        let open = || StreamBuffer::new(&budget, Some(connection)).with_stream().ok();
+        std::iter::from_fn(open).take(1_000).collect()
+    };
+    let connections: Vec<Connection> = (0..20).map(|_| client("").connection).collect();
+    let leaked: Vec<_> = connections.iter().map(leak).collect();
+    assert_eq!((leaked[0].len(), leaked[19].len()), (56, 8));
+    assert!(StreamBuffer::new(&budget, Some(&connections[0])).with_priority().with_stream().is_ok());
+}

@@ -196,9 +196,11 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
     if config.force_new_cluster && !new {
         force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut log)?;
     }
-    let raft = startup::raft_config(&settings, id, seed);
+    let mut raft = startup::raft_config(&settings, id, seed);
+    raft.limits = crate::memory::raft_limits(config, raft.limits);
     let node = startup::restore_node(raft, &machine, (log_start, log), &config.loss_record(), &settings);
-    let node = node.map_err(|error| OpenError::Startup(error).into_start_error(config))?;
+    let mut node = node.map_err(|error| OpenError::Startup(error).into_start_error(config))?;
+    node.limit_backlog(crate::memory::shares(config).log);
     let directory_ids = directories::Ids::open(config, new)
         .map_err(|error| StartError::Io(directories::path(config), error))?;
     let remotes = files.remotes;

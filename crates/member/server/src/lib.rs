@@ -101,7 +101,7 @@ pub use run::{Server, Serving, ThreadFailure};
 pub use service::AuthToken;
 pub use service::operations::{KeyOperation, OperationKind};
 pub use slow::{READ_STEPS, slow_range};
-pub use snapshots::backup::{Backup, BackupError, Piece, start_backup};
+pub use snapshots::backup::{Backup, BackupError, Piece, start_backup, start_backup_in_turn};
 pub use snapshots::scheduled::{BackupHealth, LAST_UPLOAD, ScheduledBackups, back_up_now, backup_health};
 pub use watching::WatchStream;
 

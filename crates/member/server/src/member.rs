@@ -1,6 +1,5 @@
 //! The state that a member's threads and services share.
 
-use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -42,8 +41,6 @@ pub struct Member {
     pub(crate) started: Instant,
     engine: Engine,
     pub(crate) snapshots: Snapshots,
-    /// The number of running backups.
-    pub(crate) backups: AtomicUsize,
     /// The authors of the writes that this member served.
     pub authors: crate::Authors,
     /// Which revision was current when.
@@ -87,7 +84,6 @@ impl Member {
             auth_log: AuthLog::new(engine.shared().auth.is_enabled()),
             engine,
             snapshots: Snapshots::default(),
-            backups: AtomicUsize::new(0),
             authors: crate::Authors::default(),
             moments: Moments::default(),
             moments_file: Mutex::default(),

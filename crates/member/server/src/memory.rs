@@ -35,6 +35,35 @@ pub(crate) fn shares(config: &Config) -> Shares {
     Shares::of(config.memory_limit.bytes(read))
 }
 
+/// Raft's limits within the share of the log.
+pub(crate) fn raft_limits(config: &Config, limits: raft::Limits) -> raft::Limits {
+    let log = shares(config).log;
+    raft::Limits {
+        // A slow follower gets copies from the WAL, and there may be two.
+        window_bytes: limits.window_bytes.min(log / 2),
+        catch_up_bytes: limits.catch_up_bytes.min(log),
+        // These are the requests in flight of all members, which have reserved them. Only abandoned ones add to that.
+        uncommitted_bytes: limits.uncommitted_bytes.min(4 * log),
+        ..limits
+    }
+}
+
+/// The engine's limits within the shares.
+pub(crate) fn engine_settings(config: &Config) -> engine::Settings {
+    let (shares, most) = (shares(config), engine::Settings::default());
+    engine::Settings {
+        mailbox_bytes: most.mailbox_bytes.min(shares.events),
+        inbox_bytes: most.inbox_bytes.min(4 * shares.log),
+        ..most
+    }
+}
+
+fn resize(budget: &Budget, shares: Shares) {
+    budget.set_bytes(shares.in_flight);
+    budget.set_call_bytes(shares.calls);
+    budget.set_watcher_bytes(shares.watchers);
+}
+
 /// The memory of this process that no file backs, in bytes.
 fn anonymous_bytes() -> Option<usize> {
     let status = read(Path::new("/proc/self/status"))?;
@@ -47,7 +76,7 @@ impl Memory {
         let limit = config.memory_limit.bytes(read);
         let shares = Shares::of(limit);
         let budget = Budget::new(config.overload, shares.in_flight, config.shards.clamp(2, MAX_READERS));
-        budget.set_watcher_bytes(shares.watchers);
+        resize(&budget, shares);
         Memory {
             setting: config.memory_limit,
             limit: AtomicUsize::new(limit.unwrap_or(0)),
@@ -103,8 +132,7 @@ impl Memory {
             let limit = self.setting.bytes(read);
             if limit != self.limit() {
                 self.limit.store(limit.unwrap_or(0), Ordering::Relaxed);
-                self.budget.set_bytes(Shares::of(limit).in_flight);
-                self.budget.set_watcher_bytes(Shares::of(limit).watchers);
+                resize(&self.budget, Shares::of(limit));
                 tracing::info!("memory-limit" = limit, "the memory limit has changed");
             }
             let now = (self.refused(), self.stalled_readers());

@@ -154,6 +154,10 @@ impl ServiceHost for Member {
         self.memory().limit().filter(|_| self.config().overload == admission::Mode::Enforce)
     }
 
+    fn is_write_buffer_filling(&self) -> bool {
+        self.config().overload == admission::Mode::Enforce && self.backend().is_half_full()
+    }
+
     fn is_learner(&self) -> bool {
         Member::is_learner(self)
     }
@@ -180,11 +184,20 @@ impl ServiceHost for Member {
     }
 
     async fn verify_password(&self, password: String, hash: Option<String>) -> Result<bool, Error> {
+        self.verify_password_in_turn(None, password, hash).await
+    }
+
+    async fn verify_password_in_turn(
+        &self,
+        client: Option<std::net::SocketAddr>,
+        password: String,
+        hash: Option<String>,
+    ) -> Result<bool, Error> {
         let cost = |store: &auth::Store| {
             store.password_hashes().filter_map(|hash| cost_of(str::from_utf8(hash).ok()?)).max()
         };
         let highest_cost = self.auth().read(cost).unwrap_or(0);
-        self.passwords.verify(password, hash, highest_cost).await
+        self.passwords.verify(client, password, hash, highest_cost).await
     }
 
     fn fill_random(&self, bytes: &mut [u8]) -> bool {

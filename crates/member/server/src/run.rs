@@ -15,7 +15,7 @@ use std::time::Duration;
 use backend::Closing;
 use duties::scrub::Scrubber;
 use duties::{DutyFailure, Hooks};
-use engine::{Engine, Error, LogWriter, RequestId, Settings};
+use engine::{Engine, Error, LogWriter, RequestId};
 use tokio::sync::mpsc;
 use wal::{Guard, LogReader, WalError};
 
@@ -93,8 +93,7 @@ impl Server {
         );
         shared.store.set_record_cache(crate::memory::shares(&config).records);
         let (forced, applied) = (config.force_new_cluster, machine.applied().0);
-        let (shards, mut settings) = (config.shards, Settings::default());
-        settings.mailbox_bytes = settings.mailbox_bytes.min(crate::memory::shares(&config).events);
+        let (shards, settings) = (config.shards, crate::memory::engine_settings(&config));
         let last = node.raft().status().last;
         let engine = engine::Parts { id, cluster_id, backend, machine, shared, node, shards, settings };
         let member = Arc::new_cyclic(|this| Member::new(config, Engine::new(engine), Weak::clone(this)));

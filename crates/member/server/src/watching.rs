@@ -9,6 +9,9 @@ use watch::{Frame, Hub, StreamId};
 use crate::member::Member;
 use crate::shard::Shard;
 
+/// The watchers of a closed stream that are removed at a time.
+const WATCHERS_PER_STEP: usize = 256;
+
 /// A client's watch stream. It stays on the runtime thread that opened it, and its watchers are removed when it is
 /// dropped.
 pub struct WatchStream {
@@ -38,11 +41,6 @@ impl WatchStream {
         Shard::with(|shard| shard.hub(|hub| hub.is_backed_up(self.id)))
     }
 
-    /// True if the next frame needs a step through history.
-    pub fn is_catch_up_due(&self) -> bool {
-        Shard::with(|shard| shard.hub(|hub| hub.is_catch_up_due(self.id)))
-    }
-
     /// True if frames are queued, or watchers have history left to read.
     pub fn has_more(&self) -> bool {
         Shard::with(|shard| shard.hub(|hub| hub.has_more(self.id)))
@@ -55,7 +53,33 @@ impl WatchStream {
 }
 
 impl Drop for WatchStream {
+    /// A stream with many watchers is closed in steps, between which the other connections of the thread are served.
     fn drop(&mut self) {
-        Shard::with(|shard| shard.close_stream(self.id));
+        let closing = Closing(self.id);
+        if closing.step()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(async move {
+                while closing.step() {
+                    tokio::task::yield_now().await;
+                }
+            });
+        }
+    }
+}
+
+/// A stream that is closed when this is dropped.
+struct Closing(StreamId);
+
+impl Closing {
+    /// Removes some watchers. True if more are left.
+    fn step(&self) -> bool {
+        Shard::with(|shard| shard.hub(|hub| hub.remove_watchers(self.0, WATCHERS_PER_STEP)))
+    }
+}
+
+impl Drop for Closing {
+    fn drop(&mut self) {
+        Shard::with(|shard| shard.close_stream(self.0));
     }
 }

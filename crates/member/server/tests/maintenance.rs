@@ -14,7 +14,7 @@ use api::etcdserverpb::{
 use backend::Backend;
 use bolt::digest::Digest;
 use duties::membership::downgrade;
-use server::{Backup, BackupError, Config, DowngradeError, Member, Piece, Server};
+use server::{Backup, Config, DowngradeError, Member, Piece, Server};
 use tokio::sync::mpsc::unbounded_channel;
 
 /// The largest number of simultaneous backups.
@@ -130,12 +130,9 @@ fn a_slow_or_disconnected_client_blocks_no_other_backup() {
             put(&member, number).await;
         }
         let silent: Vec<Backup> = (0..MOST).map(|_| server::start_backup(&member).unwrap()).collect();
-        assert!(matches!(server::start_backup(&member), Err(BackupError::TooMany)));
         put(&member, 0).await;
+        let (database, _) = read_backup(server::start_backup(&member).unwrap()).await;
         drop(silent);
-        // Their threads notice when they send the next piece.
-        let next = wait_for("room for a backup", async || server::start_backup(&member).ok()).await;
-        let (database, _) = read_backup(next).await;
         assert_eq!((rows(database).len(), files(&member)), (3_001, 0));
     });
 }

@@ -8,6 +8,10 @@ use mvcc::{Cost, KeyRange, RangeQuery, Store};
 /// Deleting a key or reading its value takes about as long as visiting so many in the index.
 const STORED_KEY: usize = 10;
 
+/// The most operations that a transaction without nesting has by default, and the memory of one while it is applied.
+const FEW_OPERATIONS: usize = 3 * 128;
+const OPERATION_BYTES: usize = 1 << 10;
+
 fn all_of(store: &Store, key: &bytes::Bytes, range_end: &bytes::Bytes) -> Cost {
     match range_end.is_empty() {
         true => Cost::default(),
@@ -66,6 +70,21 @@ pub(crate) fn txn(store: &Store, request: &TxnRequest) -> Cost {
         Some(Request::RequestRange(_) | Request::RequestPut(_)) | None => Cost::default(),
     });
     request.compare.iter().map(|one| compare(store, one)).chain(operations).sum()
+}
+
+/// The cost of the operations of a transaction themselves, which nesting allows by the ten thousand. Few cost nothing.
+pub(crate) fn operations(request: &TxnRequest) -> Cost {
+    fn count(request: &TxnRequest) -> usize {
+        let nested = |op: &RequestOp| match &op.request {
+            Some(Request::RequestTxn(nested)) => 1 + count(nested),
+            _ => 1,
+        };
+        request.compare.len() + request.success.iter().chain(&request.failure).map(nested).sum::<usize>()
+    }
+    match count(request) {
+        ..=FEW_OPERATIONS => Cost::default(),
+        count => Cost { keys: count * STORED_KEY, memory: count * OPERATION_BYTES, ..Cost::default() },
+    }
 }
 
 /// The first key that a transaction names, which decides its class.

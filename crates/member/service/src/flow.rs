@@ -1,8 +1,10 @@
-//! Admits the long parts of a call to the member's budget (crate `admission`). Short calls never come here.
+//! Admits the parts of a call to the member's budget (crate `admission`). Short calls are only counted while few are in flight.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
-use admission::{Budget, Class, Client, Connection, Overloaded, Permit, Resource};
+use admission::{Budget, Class, Client, Connection, Overloaded, PACED_KEYS, Permit, Resource, StreamBuffer};
 use api::Error as Etcd;
 use mvcc::Cost;
 use parking_lot::Mutex;
@@ -19,8 +21,18 @@ const WINDOW: usize = 4 * PART;
 /// A read that may visit more keys runs on another thread, since other clients of this one would wait meanwhile.
 pub const LONG_READ_KEYS: usize = 2_048;
 
-/// Writes that may visit more keys enter the log one at a time, so that another write waits for one of them at most.
-const LONG_WRITE_KEYS: usize = 10_000;
+/// Writes that may visit more keys take turns, so that another write waits for one long one or a few milliseconds at most.
+const LONG_WRITE_KEYS: usize = 1_000;
+
+/// How long a large write waits for a flush before it is proposed all the same, and how often it checks.
+const MAX_FLUSH_WAIT: Duration = Duration::from_secs(1);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// So many calls of a member are in flight without a reservation.
+const FREE_CALLS: usize = 512;
+
+/// The memory of a short call, beside two copies of its request.
+const SHORT_CALL_BYTES: usize = 4 << 10;
 
 /// A write whose lists may occupy more reserves its response before it is proposed.
 const LONG_WRITE_MEMORY: usize = 16 << 10;
@@ -82,7 +94,7 @@ impl Flow {
     }
 
     /// Records that the call was refused for lack of a resource, so that operators see its client.
-    pub fn count_refusal(&self, resource: Resource) {
+    pub(crate) fn count_refusal(&self, resource: Resource) {
         self.budget.count_refusal(resource, &self.client);
     }
 
@@ -112,6 +124,7 @@ impl Flow {
 
     /// Reserves bytes. `held` is what the call occupies while it waits.
     pub async fn reserve(&self, resource: Resource, bytes: usize, held: usize) -> Result<Permit, Etcd> {
+        let _waiting = (!self.may_be_refused && held > 0).then(|| self.budget.count_call(&self.client, held));
         self.budget.reserve(resource, &self.client, bytes, self.queued(held)).await.map_err(overloaded)
     }
 
@@ -134,17 +147,25 @@ impl Flow {
         self.read(cost.keys, move || (select(), permit)).await
     }
 
+    /// Waits for a turn at work that visits so many keys.
+    pub async fn turn(&self, resource: Resource, keys: usize) -> Result<Permit, Etcd> {
+        self.budget.turn(resource, &self.client, keys, self.queued(0)).await.map_err(overloaded)
+    }
+
+    /// Waits until this thread may visit so many keys, or do as much other work.
+    pub async fn pace(&self, keys: usize) {
+        if keys >= PACED_KEYS {
+            Box::pin(self.budget.pace(&self.client, keys)).await;
+        }
+    }
+
     /// Runs a long read on another thread, in its turn. `keys` is the number of keys that it visits.
     pub async fn read<T: Send + 'static>(
         &self,
         keys: usize,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let turn = self
-            .budget
-            .turn(Resource::Reads, &self.client, keys, self.queued(0))
-            .await
-            .map_err(overloaded)?;
+        let turn = self.turn(Resource::Reads, keys).await?;
         let work = move || {
             // The turn lasts until the work ends, even if the call is canceled.
             let _turn = turn;
@@ -200,6 +221,55 @@ pub(crate) async fn admit_write(
     if cost.keys <= LONG_WRITE_KEYS {
         return Ok(WritePermits { response, turn: None });
     }
-    let turn = flow.budget.turn(Resource::Writes, &flow.client, cost.keys, flow.queued(0)).await;
-    Ok(WritePermits { response, turn: Some(turn.map_err(overloaded)?) })
+    Ok(WritePermits { response, turn: Some(flow.turn(Resource::Writes, cost.keys).await?) })
+}
+
+/// Reserves the memory of a lock, a campaign or an observer, which may wait for days with a watcher of its own.
+pub(crate) fn admit_waiter(host: &impl ServiceHost, call: &Call) -> Result<StreamBuffer, Error> {
+    let flow = Flow::of(host, call, b"");
+    Ok(StreamBuffer::new(&flow.budget, Some(flow.connection()))
+        .with_priority()
+        .with_stream()
+        .map_err(overloaded)?)
+}
+
+/// Delays a large write while the flusher is behind. Otherwise large writes would fill the write buffer, and all entries would
+/// wait for a flush.
+pub(crate) async fn wait_for_flush(host: &impl ServiceHost) {
+    let until = host.now() + MAX_FLUSH_WAIT;
+    while host.is_write_buffer_filling() && host.now() < until {
+        host.sleep(FLUSH_POLL_INTERVAL).await;
+    }
+}
+
+/// A call that is in flight until this is dropped.
+pub(crate) struct InFlight<'a> {
+    calls: &'a AtomicUsize,
+    _memory: Permit,
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.calls.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Counts a call, and reserves its memory if many are in flight or responses wait. `length` returns that of its request.
+pub(crate) fn admit_call<'a>(
+    host: &'a impl ServiceHost,
+    call: &Call,
+    key: &[u8],
+    length: impl FnOnce() -> usize,
+) -> Result<InFlight<'a>, Error> {
+    let calls = &host.service().calls;
+    let is_free = calls.fetch_add(1, Ordering::Relaxed) < FREE_CALLS
+        && !host.service().settings.budget.is_contended(Resource::Responses);
+    let mut in_flight = InFlight { calls, _memory: Permit::default() };
+    // A long request has its memory already, and the steps of a lock are never refused.
+    if !is_free && call.memory.is_none() && call.direct_observer().is_some() {
+        let flow = Flow::of(host, call, key);
+        let memory = flow.budget.hold_call(&flow.client, SHORT_CALL_BYTES + 2 * length());
+        in_flight._memory = memory.map_err(overloaded)?;
+    }
+    Ok(in_flight)
 }

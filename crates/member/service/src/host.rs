@@ -1,5 +1,7 @@
 //! What the functions of this crate need from the process that runs them.
 
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use admission::Budget;
@@ -70,6 +72,11 @@ pub trait ServiceHost: Consensus + Clock {
         None
     }
 
+    /// Whether large writes should wait for a flush.
+    fn is_write_buffer_filling(&self) -> bool {
+        false
+    }
+
     /// Whether the restrictions of a learner apply.
     fn is_learner(&self) -> bool;
 
@@ -91,6 +98,16 @@ pub trait ServiceHost: Consensus + Clock {
         password: String,
         hash: Option<String>,
     ) -> impl Future<Output = Result<bool, engine::Error>> + Send;
+
+    /// As [`ServiceHost::verify_password`], for a host at which the connections of `client` addresses take turns.
+    fn verify_password_in_turn(
+        &self,
+        _client: Option<SocketAddr>,
+        password: String,
+        hash: Option<String>,
+    ) -> impl Future<Output = Result<bool, engine::Error>> + Send {
+        self.verify_password(password, hash)
+    }
 
     /// Fills `bytes` with unpredictable values. False if there are none.
     fn fill_random(&self, bytes: &mut [u8]) -> bool;
@@ -131,6 +148,8 @@ pub struct ServiceSettings {
 /// The state that the requests of one process share.
 pub struct Service {
     pub(crate) settings: ServiceSettings,
+    /// The number of reads and writes in flight.
+    pub(crate) calls: AtomicUsize,
     pub(crate) lease_ids: LeaseIds,
     pub(crate) clearings: Clearings,
     pub(crate) forwarded: ForwardedRenewals,
@@ -143,6 +162,7 @@ impl Service {
     pub fn new(settings: ServiceSettings) -> Service {
         Service {
             settings,
+            calls: AtomicUsize::new(0),
             lease_ids: LeaseIds::default(),
             clearings: Clearings::default(),
             forwarded: ForwardedRenewals::default(),

@@ -1,16 +1,20 @@
 //! Put, DeleteRange, Txn and Compact. Each write is validated, admitted to the budget and the quota, and executed through the log.
 
-use admission::Permit;
+use admission::{PACED_KEYS, Permit};
 use api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, ResponseHeader, TxnRequest,
 };
 use apply::{Body, Reply, permission};
+use prost::Message as _;
 
 use crate::access::Reader;
 use crate::consensus::execute;
 use crate::flow::{self, Flow, LONG_READ_KEYS, WritePermits};
 use crate::operations::{self, TxnOperations};
 use crate::{Call, Error, ReadSteps, RequestEvent, ServiceHost, cost, header, quota};
+
+/// What an operation of a transaction occupies beside its encoding, when it is decoded and again in the response.
+const OPERATION_BYTES: usize = 256;
 
 /// The result of a request that may return records. Those of a [`Body::Long`] are not read yet.
 pub struct KvReply {
@@ -49,7 +53,11 @@ pub fn with_header(mut body: Body, header: ResponseHeader) -> Result<Body, Error
 pub async fn put(host: &impl ServiceHost, call: &Call, request: PutRequest) -> Result<KvReply, Error> {
     call.record_operation(|| operations::put(&request.key));
     apply::check::put(&request)?;
+    let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
     quota::check(host, apply::quota::put_cost(&request)).await?;
+    if call.memory.is_some() {
+        Box::pin(flow::wait_for_flush(host)).await;
+    }
     WritePermits::default().hold_until_applied(call);
     let (header, body) = execute(host, call, request).await?;
     call.record(|details| details.bytes += body.size());
@@ -64,6 +72,7 @@ pub async fn delete_range(
 ) -> Result<KvReply, Error> {
     call.record_operation(|| operations::delete(&request));
     apply::check::delete_range(&request)?;
+    let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
     let cost = cost::delete(&host.shared().store, &request);
     let permits = flow::admit_write(host, call, &request.key, cost).await?;
     permits.hold_until_applied(call);
@@ -80,10 +89,13 @@ pub async fn delete_range(
 /// `KV/Txn`.
 pub async fn txn(host: &impl ServiceHost, call: &Call, request: TxnRequest) -> Result<KvReply, Error> {
     let operations = call.direct_observer().map(|_| TxnOperations::of(&request));
-    let reply = match apply::check::txn(&request, host.service().settings.max_txn_ops) {
-        Err(rejection) => Err(rejection.into()),
-        Ok(()) if apply::txn::is_read_only(&request) => read_txn(host, call, &request).await,
-        Ok(()) => write_txn(host, call, request).await,
+    let checked = apply::check::txn(&request, host.service().settings.max_txn_ops).map_err(Error::from);
+    let length = || request.encoded_len() + OPERATION_BYTES * (request.success.len() + request.failure.len());
+    let admit = |()| flow::admit_call(host, call, cost::first_key(&request), length);
+    let reply = match checked.and_then(admit) {
+        Err(error) => Err(error),
+        Ok(_in_flight) if apply::txn::is_read_only(&request) => read_txn(host, call, &request).await,
+        Ok(_in_flight) => write_txn(host, call, request).await,
     };
     if let Some(operations) = operations {
         let operations = operations.of_body(reply.as_ref().ok().map(|reply| &reply.body));
@@ -95,8 +107,13 @@ pub async fn txn(host: &impl ServiceHost, call: &Call, request: TxnRequest) -> R
 
 async fn write_txn(host: &impl ServiceHost, call: &Call, request: TxnRequest) -> Result<KvReply, Error> {
     let kept = cost::kept_values(&host.shared().store, &request);
-    let cost = [cost::txn(&host.shared().store, &request), cost::copy(kept)].into_iter().sum();
+    let cost = [cost::txn(&host.shared().store, &request), cost::copy(kept), cost::operations(&request)]
+        .into_iter()
+        .sum();
     flow::check_txn(host, cost, kept)?;
+    if call.memory.is_some() || kept > 0 {
+        Box::pin(flow::wait_for_flush(host)).await;
+    }
     let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
     permits.hold_until_applied(call);
     let (header, body) = quota::execute_txn(host, call, request).await?;
@@ -129,6 +146,9 @@ async fn read_txn_locally(
     let cost = cost::txn(store, request);
     flow::check_txn(host, cost, 0)?;
     let (reply, permit) = if cost.keys <= LONG_READ_KEYS {
+        if cost.keys >= PACED_KEYS {
+            Flow::of(host, call, cost::first_key(request)).pace(cost.keys).await;
+        }
         (apply::txn::read_only(store, request), None)
     } else {
         let flow = Flow::of(host, call, cost::first_key(request));

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use crate::access::Reader;
 use crate::consensus::execute;
-use crate::flow::Flow;
+use crate::flow::{self, Flow};
 use crate::host::run_blocking;
 use crate::operations::{KeyOperation, OperationKind};
 use crate::{Call, Error, ServiceHost, header, quota};
@@ -113,6 +113,7 @@ pub async fn grant(
         request.id = host.service().lease_ids.next();
     }
     call.record(|details| details.lease = request.id);
+    let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     quota::check(host, apply::quota::LEASE_COST).await?;
     match execute(host, call, request).await? {
         (header, Body::LeaseGrant(response)) => Ok(LeaseGrantResponse { header: Some(header), ..response }),
@@ -143,6 +144,7 @@ pub async fn time_to_live(
     call: &Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<Listed<LeaseTimeToLiveResponse>, Error> {
+    let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     let needs = request.keys.then_some(Need::Lease(Access::Read, LeaseId(request.id)));
     let reader = Reader::of(host, call, needs.as_slice())?;
     let (keys, bytes) =
@@ -249,6 +251,7 @@ pub async fn list(
     call: &Call,
     _: LeaseLeasesRequest,
 ) -> Result<Listed<LeaseLeasesResponse>, Error> {
+    let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     host.read_index().await?;
     let reader = Reader::of(host, call, &[])?;
     let (auth, lessor, caller) = (host.shared().auth.clone(), host.shared().lessor.clone(), reader.0.clone());

@@ -37,6 +37,7 @@ pub async fn lock(
     call: &Call,
     request: LockRequest,
 ) -> Result<LockResponse, Error> {
+    let _memory = crate::flow::admit_waiter(&**host, call)?;
     let session = Session::open(host, call)?;
     let lease = session.lease(request.lease).await?;
     let mut waiter = LockWaiter::join(session, &request.name, lease, &Bytes::new()).await?;

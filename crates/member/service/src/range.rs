@@ -5,14 +5,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use admission::Permit;
+use admission::{PACED_KEYS, Permit};
 use api::Error as Etcd;
 use api::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use apply::{Body, LongBody, permission};
 use mvcc::Selected;
+use prost::Message as _;
 
 use crate::access::{LongCall, Reader, Right};
-use crate::flow::{Flow, LONG_READ_KEYS};
+use crate::flow::{self, Flow, LONG_READ_KEYS};
 use crate::{Call, Error, ReadSteps, RequestEvent, ServiceHost, header, operations};
 
 /// The result of a range, before its records are read.
@@ -47,6 +48,7 @@ pub async fn range(host: &impl ServiceHost, call: &Call, request: &RangeRequest)
         return Err(Etcd::NotSupportedForLearner.into());
     }
     apply::check::range(request)?;
+    let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
     let mut steps = ReadSteps::at(host.now());
     let outcome = run_steps(host, call, request, &mut steps).await;
     let event = RequestEvent::Range { request, steps, outcome: outcome.as_ref() };
@@ -97,6 +99,7 @@ pub async fn begin_stream(
 ) -> Result<LongCall, Error> {
     call.record_operation(|| operations::range(request));
     apply::check::range_stream(request)?;
+    let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
     if !request.serializable {
         host.read_index().await?;
     }
@@ -113,6 +116,10 @@ pub async fn select(
     let (store, query) = (&host.shared().store, apply::read::query(request));
     let cost = store.cost(&query);
     let (result, permit) = if cost.keys <= LONG_READ_KEYS {
+        if cost.keys >= PACED_KEYS {
+            let flow = Box::new(flow());
+            flow.pace(cost.keys).await;
+        }
         (store.select(&query), None)
     } else {
         let store = store.clone();

@@ -136,9 +136,10 @@ pub async fn authenticate(
 ) -> Result<pb::AuthenticateResponse, Error> {
     let pb::AuthenticateRequest { name, password } = request;
     call.record(|details| details.request = format!("authenticate:<name:{name}>"));
-    let response = log_in(host, &name, &password).await;
+    let address = call.observer.as_ref().and_then(|observer| observer.address());
+    let _in_flight = crate::flow::admit_call(host, call, b"", || name.len() + password.len())?;
+    let response = log_in(host, call, address, &name, &password).await;
     if let Err(Error::Rejected(Rejection::Auth(auth::Error::AuthFailed))) = &response {
-        let address = call.observer.as_ref().and_then(|observer| observer.address());
         // Go's name for the client of a Unix socket.
         let remote = address.map_or("@".to_owned(), |address| address.to_string());
         tracing::warn!(user = name, "remote-addr" = remote, "invalid authentication was requested");
@@ -148,6 +149,8 @@ pub async fn authenticate(
 
 async fn log_in(
     host: &impl ServiceHost,
+    call: &Call,
+    address: Option<std::net::SocketAddr>,
     name: &str,
     password: &str,
 ) -> Result<pb::AuthenticateResponse, Error> {
@@ -163,7 +166,11 @@ async fn log_in(
         }
         let (checked, hash) = auth.read(|store| (store.revision(), store.password_hash(name)));
         let hash = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
-        if !host.verify_password(password.to_owned(), hash).await? {
+        let is_right = host.verify_password_in_turn(address, password.to_owned(), hash).await;
+        if is_right == Err(engine::Error::TooManyRequests) {
+            crate::flow::Flow::of(host, call, b"").count_refusal(admission::Resource::Calls);
+        }
+        if !is_right? {
             return Err(auth::Error::AuthFailed.into());
         }
         let simple_token = tokens.letters(|bytes| host.fill_random(bytes)).ok_or(engine::Error::Stopped)?;

@@ -34,8 +34,8 @@ pub(super) fn of(member: &Member) -> MemoryBudget {
     let mut clients: BTreeMap<(String, String), (i64, i64)> = BTreeMap::new();
     for resource in Resource::ALL {
         let usage = budget.usage(resource);
-        // The other resources are turns.
-        if matches!(resource, Resource::Requests | Resource::Responses | Resource::Queue) {
+        // The other resources are turns, or watchers.
+        if matches!(resource, Resource::Requests | Resource::Responses | Resource::Queue | Resource::Calls) {
             report.capacity = report.capacity.saturating_add(signed(usage.capacity));
             report.reserved += signed(usage.used);
         }

@@ -12,6 +12,7 @@ use api::undo::{PlanSum, is_lock};
 use bytes::Bytes;
 use mvcc::{Change, KeyRange, RangeQuery, ReadError, Store, VersionsQuery};
 use server::Member;
+use service::flow::Flow;
 use tonic::Status;
 
 use super::{ANSWER, apart};
@@ -28,14 +29,18 @@ const MIN_COST: usize = 512;
 const KEYS: usize = 10;
 const KEY_BYTES: usize = 4 << 10;
 
-pub(super) async fn log(member: &Arc<Member>, request: LogRequest) -> Result<LogResponse, Status> {
+pub(super) async fn log(
+    member: &Arc<Member>,
+    flow: &Flow,
+    request: LogRequest,
+) -> Result<LogResponse, Status> {
     member.linearize().await.map_err(status::server)?;
     let store = member.store().clone();
     let current = store.current_revision();
     if request.to_revision > current {
         return Err(status::etcd(Etcd::FutureRev));
     }
-    let mut response = apart(move || read(&store, &request, current)).await?.map_err(status::store)?;
+    let mut response = apart(flow, move || read(&store, &request, current)).await?.map_err(status::store)?;
     for entry in &mut response.entries {
         entry.time = member.moments().written(entry.revision).unwrap_or(0);
         if let Some(end) = member.authors.lease_end(entry.revision) {

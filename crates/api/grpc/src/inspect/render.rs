@@ -32,7 +32,8 @@ pub(super) async fn render(
     let reader = Reader::of(member, access::call(&extensions), &[Need::Keys(Access::Read, &key, &[])])
         .map_err(status::of)?;
     let store = member.store().clone();
-    let rendered = apart(move || {
+    let flow = service::flow::Flow::of(member, access::call(&extensions), &key);
+    let rendered = apart(&flow, move || {
         let before = if revision > 0 { revision + 1 } else { 0 };
         let limit = 1 + usize::from(with_previous);
         let found = store.versions(&VersionsQuery { key: &key, before, limit, records: Some(usize::MAX) })?;

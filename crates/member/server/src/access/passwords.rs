@@ -1,7 +1,8 @@
 //! Hashes passwords, which is slow on purpose. It happens on threads of its own with a limited queue, so that nobody
 //! who guesses passwords keeps the member busy.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::available_parallelism;
 
@@ -10,11 +11,12 @@ use engine::Error;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
-/// Passwords that may wait for a thread; further ones are refused.
+/// Passwords that may wait for a thread; beyond that, those of the connection with the most are refused.
 const MAX_WAITING: usize = 1_024;
 
-/// From so many waiting passwords on, the newest go first: the oldest are close to their deadlines, and would be checked for
-/// clients that have given up by the end. Every so many turns the oldest goes first all the same, so that none waits for ever.
+/// From so many waiting passwords on, the newest of the connections with the fewest go first: the oldest are close to their
+/// deadlines, and would be checked for clients that have given up by the end.
+/// Every so many turns the oldest goes first all the same, so that none waits for ever.
 const CROWD: usize = 8;
 const OLDEST_EVERY: usize = 16;
 
@@ -28,6 +30,9 @@ const LONGEST: usize = 72;
 
 /// Returns false if it did nothing because its client has gone.
 type Job = Box<dyn FnOnce() -> bool + Send>;
+
+/// The connection of a job, if it is known.
+type Client = Option<SocketAddr>;
 
 /// The threads that hash. They start with the first password.
 pub(crate) struct Passwords {
@@ -44,12 +49,53 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    jobs: VecDeque<Job>,
+    jobs: VecDeque<(Client, Job)>,
+    /// Their number by client.
+    counts: BTreeMap<Client, usize>,
     /// The jobs that were done.
     turns: usize,
     running: usize,
     idle: usize,
     closed: bool,
+}
+
+impl State {
+    /// Adds a job. A full queue drops the oldest job of a client that has more, or else refuses this one.
+    fn add(&mut self, client: Client, job: Job) -> Result<(), Error> {
+        if self.jobs.len() >= MAX_WAITING {
+            let most = self.counts.values().copied().max().unwrap_or(0);
+            if self.counts.get(&client).map_or(1, |own| own + 1) >= most {
+                return Err(Error::TooManyRequests);
+            }
+            let heaviest = self.jobs.iter().position(|(other, _)| self.counts[other] == most);
+            drop(heaviest.and_then(|at| self.remove(at)));
+        }
+        *self.counts.entry(client).or_default() += 1;
+        self.jobs.push_back((client, job));
+        Ok(())
+    }
+
+    fn take_next(&mut self) -> Option<Job> {
+        if self.jobs.len() < CROWD || self.turns.is_multiple_of(OLDEST_EVERY) {
+            return self.remove(0);
+        }
+        let fewest = self.counts.values().copied().min()?;
+        self.remove(self.jobs.iter().rposition(|(client, _)| self.counts[client] == fewest)?)
+    }
+
+    fn remove(&mut self, at: usize) -> Option<Job> {
+        let (client, job) = self.jobs.remove(at)?;
+        match self.counts.get_mut(&client) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = self.counts.remove(&client),
+        }
+        Some(job)
+    }
+
+    fn clear(&mut self) {
+        self.jobs.clear();
+        self.counts.clear();
+    }
 }
 
 impl Passwords {
@@ -67,7 +113,7 @@ impl Passwords {
             return Err(service::Error::PasswordTooLong);
         }
         let cost = self.cost;
-        let hashed = self.run(move || {
+        let hashed = self.run(None, move || {
             let mut salt = [0; 16];
             getrandom::fill(&mut salt).ok()?;
             let parts = bcrypt::hash_with_salt(password, cost, salt).ok()?;
@@ -81,35 +127,41 @@ impl Passwords {
     /// expensive hash there is, which is `costliest` if that is more than the cost of new ones.
     pub(crate) async fn verify(
         &self,
+        client: Client,
         password: String,
         hash: Option<String>,
         costliest: u32,
     ) -> Result<bool, Error> {
         let ceiling = self.cost.max(costliest);
-        self.run(move || {
+        self.run(client, move || {
             compare(hash.as_deref(), ceiling, |hash| bcrypt::verify(&password, hash).unwrap_or(false))
         })
         .await
     }
 
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+    async fn run<T: Send + 'static>(
+        &self,
+        client: Client,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
         let (answer, receiver) = oneshot::channel();
-        self.post(Box::new(move || {
-            let is_wanted = !answer.is_closed();
-            if is_wanted {
-                let _ = answer.send(work());
-            }
-            is_wanted
-        }))?;
-        receiver.await.map_err(|_| Error::Stopped)
+        self.post(
+            client,
+            Box::new(move || {
+                let is_wanted = !answer.is_closed();
+                if is_wanted {
+                    let _ = answer.send(work());
+                }
+                is_wanted
+            }),
+        )?;
+        // The job was dropped for that of another client, or there is no thread for it.
+        receiver.await.map_err(|_| Error::TooManyRequests)
     }
 
-    fn post(&self, job: Job) -> Result<(), Error> {
+    fn post(&self, client: Client, job: Job) -> Result<(), Error> {
         let mut state = self.shared.state.lock();
-        if state.jobs.len() >= MAX_WAITING {
-            return Err(Error::TooManyRequests);
-        }
-        state.jobs.push_back(job);
+        state.add(client, job)?;
         if state.idle > 0 || state.running == self.threads {
             drop(state);
             self.shared.wake.notify_one();
@@ -124,7 +176,7 @@ impl Passwords {
             state.running -= 1;
             if state.running == 0 {
                 // No thread is left for these jobs.
-                state.jobs.clear();
+                state.clear();
             }
         }
         Ok(())
@@ -163,8 +215,7 @@ impl Shared {
     fn work(&self) {
         let mut state = self.state.lock();
         loop {
-            let is_newest_first = state.jobs.len() >= CROWD && !state.turns.is_multiple_of(OLDEST_EVERY);
-            if let Some(job) = if is_newest_first { state.jobs.pop_back() } else { state.jobs.pop_front() } {
+            if let Some(job) = state.take_next() {
                 drop(state);
                 let was_done = job();
                 state = self.state.lock();
@@ -184,7 +235,7 @@ impl Drop for Passwords {
     fn drop(&mut self) {
         let mut state = self.shared.state.lock();
         state.closed = true;
-        state.jobs.clear();
+        state.clear();
         drop(state);
         self.shared.wake.notify_all();
     }
@@ -216,7 +267,11 @@ mod tests {
             // Written by etcd 3.5.1, of cost 4.
             ("", Some("$2a$04$..CmCwVQ5bk9nRFKPjUjIe".to_owned()), false),
         ] {
-            assert_eq!(wait(passwords.verify(password.into(), hash.clone(), 5)), Ok(is_right), "{hash:?}");
+            assert_eq!(
+                wait(passwords.verify(None, password.into(), hash.clone(), 5)),
+                Ok(is_right),
+                "{hash:?}"
+            );
         }
     }
 
@@ -268,14 +323,26 @@ mod tests {
         let (shared, order) = (Shared::default(), Arc::new(Mutex::new(Vec::new())));
         for number in 0..CROWD + 5 {
             let order = Arc::clone(&order);
-            shared.state.lock().jobs.push_back(Box::new(move || {
+            let job = Box::new(move || {
                 order.lock().push(number);
                 true
-            }));
+            });
+            shared.state.lock().add(None, job).unwrap();
         }
         shared.state.lock().closed = true;
         shared.work();
         assert_eq!(*order.lock(), [0, 12, 11, 10, 9, 8, 1, 2, 3, 4, 5, 6, 7]);
+    }
+
+    #[test]
+    fn a_modest_client_goes_before_a_connection_that_fills_the_queue() {
+        let (mut state, modest) = (State { turns: 1, ..State::default() }, "127.0.0.1:1".parse().ok());
+        while state.add(None, Box::new(|| false)).is_ok() {}
+        state.add(modest, Box::new(|| true)).unwrap();
+        state.remove(0);
+        state.add(None, Box::new(|| false)).unwrap();
+        assert_eq!(state.jobs.len(), MAX_WAITING);
+        assert!(state.take_next().unwrap()());
     }
 
     #[test]
@@ -286,7 +353,7 @@ mod tests {
         let mut refused = 0;
         for _ in 0..MAX_WAITING + 2 * passwords.threads {
             let held = Arc::clone(&held);
-            let post = passwords.post(Box::new(move || held.lock().recv().is_ok()));
+            let post = passwords.post(None, Box::new(move || held.lock().recv().is_ok()));
             refused += usize::from(post == Err(Error::TooManyRequests));
         }
         // Passwords that are being hashed do not count. Their number depends on the threads.

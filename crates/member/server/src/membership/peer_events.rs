@@ -180,6 +180,7 @@ pub(crate) fn start(
         min_cluster_version: MIN_CLUSTER_VERSION,
         read_timeout: config.raft_read_timeout,
         write_timeout: config.raft_write_timeout,
+        queue_bytes: 2 * crate::memory::shares(config).log,
         tls: config.peer_tls.clone(),
         secret: config.secret.clone(),
         open_paths: duties::calls::OPEN_PATHS,

@@ -6,9 +6,9 @@
 //! its own does all of this.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use admission::Permit;
 use apply::snapshot;
 use bolt::digest::{self, Digest};
 use bytes::Bytes;
@@ -23,8 +23,6 @@ use crate::snapshots::pieces::Pieces;
 const PIECE: usize = 32 * 1024;
 /// Pieces read ahead of the client.
 const AHEAD: usize = 8;
-/// The most backups at the same time.
-const MOST: usize = 8;
 
 /// The pieces of a backup, in order.
 pub type Backup = mpsc::Receiver<Result<Piece, BackupError>>;
@@ -53,44 +51,37 @@ pub(crate) struct Begun {
 /// The reason why there is no complete backup.
 #[derive(Debug)]
 pub enum BackupError {
-    /// Too many are under way.
-    TooMany,
     /// The state could not be read, or the client has stopped reading.
     Failed(String),
-}
-
-/// A running backup, which is counted until this is dropped.
-struct Turn(Arc<Member>);
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        self.0.backups.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 /// Starts a backup of the present state. Dropping the receiver ends it.
 ///
 /// # Errors
-/// [`BackupError::TooMany`], or there is no thread for it.
+/// There is no thread for it.
 pub fn start_backup(member: &Arc<Member>) -> Result<Backup, BackupError> {
-    begin_backup(member, drop)
+    start_backup_in_turn(member, Permit::default())
 }
 
-/// As [`start_backup`]. `begun` is called before the first piece.
+/// As [`start_backup`], for a client that has waited for its `turn`. The turn lasts until the thread ends.
+///
+/// # Errors
+/// There is no thread for it.
+pub fn start_backup_in_turn(member: &Arc<Member>, turn: Permit) -> Result<Backup, BackupError> {
+    begin_backup(member, turn, drop)
+}
+
+/// As [`start_backup_in_turn`]. `begun` is called before the first piece.
 pub(crate) fn begin_backup(
     member: &Arc<Member>,
+    turn: Permit,
     begun: impl FnOnce(Begun) + Send + 'static,
 ) -> Result<Backup, BackupError> {
-    let under_way = member.backups.fetch_add(1, Ordering::Relaxed);
-    let turn = Turn(Arc::clone(member));
-    if under_way >= MOST {
-        return Err(BackupError::TooMany);
-    }
-    let (send, receive) = mpsc::channel(AHEAD);
+    let (member, (send, receive)) = (Arc::clone(member), mpsc::channel(AHEAD));
     let make = move || {
-        let Turn(member) = &turn;
+        let _turn = turn;
         give_way();
-        if let Err(error) = make(member, &send, begun) {
+        if let Err(error) = make(&member, &send, begun) {
             // If the client has disconnected, this is no failure.
             if !send.is_closed() {
                 tracing::warn!(error, "failed to send database snapshot to client");

@@ -245,13 +245,12 @@ impl Source for ThisMember {
     }
 
     async fn take(&self) -> Result<Taken, String> {
-        let words = |error| match error {
-            BackupError::TooMany => "too many backups are being made already".to_owned(),
-            BackupError::Failed(why) => why,
-        };
+        let words = |BackupError::Failed(why)| why;
         // Read first, since the size of a large state takes seconds to compute.
         let (time, (begin, begun)) = (unix_time(), oneshot::channel());
-        let mut backup = begin_backup(&self.member, |taken| drop(begin.send(taken))).map_err(words)?;
+        let mut backup =
+            begin_backup(&self.member, admission::Permit::default(), |taken| drop(begin.send(taken)))
+                .map_err(words)?;
         let begun = match begun.await {
             Ok(begun) => begun,
             Err(_) => {

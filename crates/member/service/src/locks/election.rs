@@ -15,10 +15,10 @@ use super::queue::{self, LockWaiter};
 use super::session::{Session, next_response};
 use super::{LockHost, txn};
 use crate::watches::HubStream;
-use crate::{Call, Error};
+use crate::{Call, Error, flow};
 
 /// The leaders that are read ahead of an observer.
-const AHEAD: usize = 16;
+const AHEAD: usize = 1;
 
 /// `Election/Campaign`.
 pub async fn campaign(
@@ -26,6 +26,7 @@ pub async fn campaign(
     call: &Call,
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Error> {
+    let _memory = flow::admit_waiter(&**host, call)?;
     let (session, CampaignRequest { name, lease, value }) = (Session::open(host, call)?, request);
     let lease = session.lease(lease).await?;
     let mut waiter = LockWaiter::join(session, &name, lease, &value).await?;
@@ -68,10 +69,11 @@ pub fn observe(
     request: LeaderRequest,
 ) -> Result<mpsc::Receiver<Result<LeaderResponse, Error>>, Error> {
     let session = Session::open(host, call)?;
-    let (sender, leaders) = mpsc::channel(AHEAD);
+    let (memory, (sender, leaders)) = (flow::admit_waiter(&**host, call)?, mpsc::channel(AHEAD));
+    let mut observer = Observer { sender: sender.clone(), memory };
     host.spawn(async move {
         let send = async {
-            if let Err(error) = send_leaders(&session, &request.name, &sender).await {
+            if let Err(error) = send_leaders(&session, &request.name, &mut observer).await {
                 // The client may have gone.
                 let _ = sender.send(Err(error)).await;
             }
@@ -101,13 +103,27 @@ async fn current_leader(
     Ok((range.header, range.kvs.pop()))
 }
 
-type Leaders = mpsc::Sender<Result<LeaderResponse, Error>>;
+/// The client of `Observe`.
+struct Observer {
+    sender: mpsc::Sender<Result<LeaderResponse, Error>>,
+    memory: admission::StreamBuffer,
+}
+
+impl Observer {
+    /// False if the client has gone. Fails if there is no memory for values of this length.
+    async fn send(&mut self, response: LeaderResponse) -> Result<bool, Error> {
+        // One waits here, one in the channel, and one in the transport.
+        let length = response.kv.as_ref().map_or(0, |pair| pair.value.len());
+        self.memory.fit(2 * length).map_err(flow::overloaded)?;
+        Ok(self.sender.send(Ok(response)).await.is_ok())
+    }
+}
 
 /// Sends the leader's key whenever it changes, until the client has gone.
 async fn send_leaders(
     session: &Session<impl LockHost>,
     name: &Bytes,
-    leaders: &Leaders,
+    observer: &mut Observer,
 ) -> Result<(), Error> {
     loop {
         let (header, found) = current_leader(session, name).await?;
@@ -120,10 +136,10 @@ async fn send_leaders(
         };
         let (key, from) = (leader.key.clone(), txn::revision(header.as_ref()) + 1);
         let response = LeaderResponse { header, kv: Some(leader) };
-        if leaders.send(Ok(response)).await.is_err() {
+        if !observer.send(response).await? {
             return Ok(());
         }
-        follow(watch(session, key, Bytes::new(), from), leaders).await?;
+        follow(watch(session, key, Bytes::new(), from), observer).await?;
     }
 }
 
@@ -158,7 +174,7 @@ async fn first(
 }
 
 /// Sends each value of a leader's key until the key is deleted or the watcher is canceled.
-async fn follow(watch: impl HubStream, leaders: &Leaders) -> Result<(), Error> {
+async fn follow(watch: impl HubStream, observer: &mut Observer) -> Result<(), Error> {
     loop {
         let response = next_response(&watch).await?;
         for event in response.events {
@@ -166,7 +182,7 @@ async fn follow(watch: impl HubStream, leaders: &Leaders) -> Result<(), Error> {
                 return Ok(());
             }
             let changed = LeaderResponse { header: response.header, kv: event.kv };
-            if leaders.send(Ok(changed)).await.is_err() {
+            if !observer.send(changed).await? {
                 return Ok(());
             }
         }

@@ -1,0 +1,71 @@
+//! Turns for work that runs on the thread of its connection.
+//!
+//! A list of 1,000 keys is too short to be worth another thread. But thousands of them can be ready at once, and the thread
+//! would read no socket until all are done. So each thread has a pool for the work between two polls of its sockets.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use crate::budget::Client;
+use crate::pool::{Demand, Grant, Pool, Rules};
+
+/// The work between two polls, in keys visited: about a millisecond.
+const QUANTUM: usize = 20_000;
+
+/// Less work takes about as long as receiving its request, and needs no turn.
+pub const PACED_KEYS: usize = 256;
+
+struct Pacer {
+    pool: Arc<Pool>,
+    /// The work since the last poll.
+    spent: RefCell<Vec<Grant>>,
+    is_refilling: Cell<bool>,
+}
+
+thread_local! {
+    static PACER: Pacer = {
+        let pool = Pool::new(Rules { overdraws: true, ..Rules::default() }, true);
+        pool.set_capacity(QUANTUM);
+        Pacer { pool, spent: RefCell::default(), is_refilling: Cell::new(false) }
+    };
+}
+
+/// Waits until the calling thread may do work of this cost. Outside a runtime it returns at once.
+pub(crate) async fn turn(client: &Client, cost: usize) {
+    let Ok(runtime) = Handle::try_current() else { return };
+    let (pool, amount) = (PACER.with(|pacer| Arc::clone(&pacer.pool)), cost.min(QUANTUM));
+    let grant = match pool.try_grant(&client.connection, client.class, amount) {
+        Some(grant) => grant,
+        None => {
+            if !PACER.with(|pacer| pacer.is_refilling.replace(true)) {
+                runtime.spawn(Refill.run());
+            }
+            pool.grant(client, Demand { amount, cost }).await
+        }
+    };
+    PACER.with(|pacer| pacer.spent.borrow_mut().push(grant));
+}
+
+/// The task that refills the pool after each poll, while any work waits.
+struct Refill;
+
+impl Refill {
+    async fn run(self) {
+        loop {
+            tokio::task::yield_now().await;
+            drop(PACER.with(|pacer| pacer.spent.take()));
+            if !PACER.with(|pacer| pacer.pool.is_contended()) {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for Refill {
+    fn drop(&mut self) {
+        // The thread may be ending.
+        let _ = PACER.try_with(|pacer| pacer.is_refilling.set(false));
+    }
+}
