@@ -64,7 +64,7 @@ mod tests {
         assert!(one.take(MOST - 10) && other.take(10));
         assert!(!other.take(1) && !one.take(usize::MAX));
         drop(one);
-        assert!(other.take(MOST - 10) && !other.take(1));
+        assert!(other.take(MOST - 10) && !budget.share().take(1));
         drop(other);
         assert!(budget.share().take(2 * MOST));
     }
