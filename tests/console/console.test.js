@@ -399,7 +399,7 @@ test('the memory budget names a client that was refused', async (t) => {
   const [member] = await cluster(t, 1, ['--memory-limit=128MiB', '--unsafe-no-fsync']);
   const page = await visit(t);
   await page.goto(`${member.url}/console/#cluster`);
-  await page.getByRole('table', { name: 'Memory budget' }).getByText('32 MiB').waitFor();
+  await page.getByRole('table', { name: 'Memory budget' }).getByText('64 MiB').waitFor();
   await sees(page, 'No request waits');
   // Puts of 1 MB that never arrive: the first ones hold the budget, the next ones fill the queue, and the rest are refused.
   const session = connect(member.url).on('error', () => {});
