@@ -9,8 +9,8 @@ use tonic::transport::Endpoint;
 const CONNECTIONS: usize = 20;
 const STREAMS: usize = 200;
 
-/// The most bytes for a stream with a watcher. etcd needs 36 KiB.
-const EACH: u64 = 6 << 10;
+/// The most bytes for a stream with a watcher, which needs about 6 KiB. The budget reserves 8 KiB for it, and etcd needs 36 KiB.
+const EACH: u64 = 7 << 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_streams_with_a_watcher_each() -> Result<()> {
