@@ -100,7 +100,18 @@ fn stopped_cluster(directory: &Path) -> Vec<MemberSetup> {
             running.member().cluster().version.as_deref() == Some(server::CLUSTER_VERSION)
         });
     }
-    members.into_iter().map(RunningMember::stop).collect()
+    // A leader that stops first hands over, which adds entries. A member without these could need a snapshot.
+    let leads = leader(&members);
+    wait_until("all have applied the same entries", || {
+        members
+            .iter()
+            .all(|running| running.member().raft().applied() == members[leads].member().raft().applied())
+    });
+    let mut members = Vec::from_iter(members.into_iter().enumerate());
+    members.sort_by_key(|(at, _)| *at == leads);
+    let mut setups = Vec::from_iter(members.into_iter().map(|(at, running)| (at, running.stop())));
+    setups.sort_by_key(|(at, _)| *at);
+    setups.into_iter().map(|(_, setup)| setup).collect()
 }
 
 fn start(setup: &MemberSetup) -> RunningMember {
@@ -213,6 +224,10 @@ fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
     };
     let members: Vec<RunningMember> = setups[..2].iter().map(start).collect();
     ready(&members);
+    // The leader compares its data only with connected voters.
+    for (one, other) in [(&members[0], &members[1]), (&members[1], &members[0])] {
+        wait_until("the voters are connected", || one.member().peers().active_since(other.id()).is_some());
+    }
     let add = |url: &str| {
         let urls = vec![url.to_owned()];
         members[0]
