@@ -1,10 +1,12 @@
 //! A sequence sends the same requests, one after the other, to both systems.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::*;
+use futures_util::future::select_all;
 use tokio_stream::StreamExt as _;
 
 use crate::call::{Call, Side, Watch};
@@ -16,6 +18,10 @@ use crate::watching::{ALL_EVENTS, Stream, Watcher};
 
 /// Small limits, so that small requests exceed them.
 const FLAGS: [&str; 4] = ["--max-request-bytes", "4096", "--max-txn-ops", "8"];
+
+/// How long a watch stream is observed after the client has closed its side. This must stay far below the minute after
+/// which Cairn clears a `NOSPACE` alarm by itself.
+const OPEN_AFTER_CLOSE: Duration = Duration::from_millis(500);
 
 /// The state of both systems, as far as further requests or their expected answers depend on it.
 #[derive(Default)]
@@ -335,8 +341,12 @@ impl Run<'_> {
         if let Some([mut etcd, mut cairn]) = self.streams.remove(&stream) {
             etcd.close();
             cairn.close();
-            let (etcd, cairn) = tokio::join!(etcd.await_end(), cairn.await_end());
-            differences.extend(self.rules.compare(&etcd, &cairn));
+            // Both are expected to go on. Only if one ends does the other get the whole timeout to end too.
+            let ends = [Box::pin(etcd.await_end()), Box::pin(cairn.await_end())];
+            if tokio::time::timeout(OPEN_AFTER_CLOSE, select_all(ends)).await.is_ok() {
+                tokio::join!(etcd.await_end(), cairn.await_end());
+            }
+            differences.extend(self.rules.compare(&etcd.end(), &cairn.end()));
         }
         differences
     }

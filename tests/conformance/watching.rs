@@ -107,8 +107,12 @@ impl Stream {
     }
 
     /// Waits for the end of the stream.
-    pub(crate) async fn await_end(&self) -> Fields {
+    pub(crate) async fn await_end(&self) {
         self.seen.wait(|_| false).await;
+    }
+
+    /// How the stream has ended, if it has.
+    pub(crate) fn end(&self) -> Fields {
         let end = self.seen.end.lock().expect("nobody panics holding it").clone();
         end.unwrap_or_else(|| vec![("end".to_owned(), "the stream goes on".to_owned())])
     }
