@@ -2,12 +2,17 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Deserialize;
 
 use crate::connection::{Allowance, Connection, SMALL};
+use crate::growth::Growth;
 use crate::pool::{Demand, Grant, Pool, Rules, Usage, Waiting};
 use crate::refusals::Refusals;
+
+/// The memory of a call that waits, without its messages.
+pub const CALL_BYTES: usize = 8 << 10;
 
 /// The keys that the long writes in the log may visit together: some milliseconds of applying.
 const WRITE_KEYS: usize = 200_000;
@@ -17,6 +22,9 @@ const SNAPSHOTS: usize = 9;
 
 /// The streams and watchers that every connection gets, whatever the others hold.
 const FIRST_WATCHER_BYTES: usize = 64 << 10;
+
+/// While the process is short of memory, a message counts so many times against the allowance of its connection.
+const SHORT_WEIGHT: usize = 8;
 
 /// `--overload`: what happens to work that exceeds the budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -70,6 +78,11 @@ impl Resource {
             Resource::Calls => "call_bytes",
             Resource::Snapshots => "snapshots",
         }
+    }
+
+    /// Whether its unit is bytes of memory.
+    fn is_memory(self) -> bool {
+        !matches!(self, Resource::Reads | Resource::Writes | Resource::Snapshots)
     }
 
     /// Whether a small reservation can come from the allowance of its connection.
@@ -174,14 +187,19 @@ pub struct Budget {
     mode: Mode,
     pools: Arc<[Arc<Pool>; Resource::ALL.len()]>,
     refusals: Arc<Refusals>,
+    growth: Arc<Growth>,
+    is_short: Arc<AtomicBool>,
 }
 
 impl Budget {
     /// A budget of `bytes` for the work in flight, with so many threads for long reads.
     pub fn new(mode: Mode, bytes: usize, readers: usize) -> Budget {
-        let pools =
-            Arc::new(Resource::ALL.map(|resource| Pool::new(resource.rules(), mode == Mode::Enforce)));
-        let budget = Budget { mode, pools, refusals: Arc::default() };
+        let growth = Arc::new(Growth::default());
+        let pools = Arc::new(Resource::ALL.map(|resource| {
+            let growth = resource.is_memory().then(|| Arc::clone(&growth));
+            Pool::new(resource.rules(), mode == Mode::Enforce, growth)
+        }));
+        let budget = Budget { mode, pools, refusals: Arc::default(), growth, is_short: Arc::default() };
         budget.set_bytes(bytes);
         budget.set_watcher_bytes(bytes);
         budget.set_call_bytes(bytes);
@@ -206,6 +224,56 @@ impl Budget {
     /// Changes the bytes for short calls. At first they have as many as the work in flight.
     pub fn set_call_bytes(&self, bytes: usize) {
         self.pool(Resource::Calls).set_capacity(bytes);
+    }
+
+    /// Tells the budget by how many bytes the process may still grow. This covers what no permit counts, such as the index,
+    /// connections and the allocator's free lists. Permits that exist stay.
+    pub fn set_headroom(&self, bytes: usize) {
+        self.is_short.store(bytes == 0 && self.mode == Mode::Enforce, Ordering::Relaxed);
+        for resource in Resource::ALL.into_iter().filter(|resource| resource.is_memory()) {
+            // The other pools grant memory before it is allocated, so several could promise the same bytes.
+            self.pool(resource).limit_growth(if resource == Resource::Watchers { bytes } else { bytes / 2 });
+        }
+    }
+
+    /// Whether the process has no headroom, so that buffers should be as small as possible.
+    pub fn is_short(&self) -> bool {
+        self.is_short.load(Ordering::Relaxed)
+    }
+
+    /// Waits until so much memory was reserved since the last call that the headroom should be measured again.
+    pub async fn grown(&self) {
+        self.growth.reported().await;
+    }
+
+    /// The most memory that one decoded request may occupy: that of all long requests and responses.
+    pub fn largest_request(&self) -> usize {
+        match self.mode {
+            Mode::Enforce => self.usage(Resource::Requests).capacity.saturating_mul(4),
+            Mode::Report | Mode::Off => usize::MAX,
+        }
+    }
+
+    /// Adds `more` bytes to the permit of a request of `length` bytes that was received, and is about to be decoded. If they
+    /// are not free, the request returns its permit and waits in the queue again, so that no two wait for each other.
+    ///
+    /// # Errors
+    /// The queue has no room for it.
+    pub async fn enlarge_request(
+        &self,
+        client: &Client,
+        mut permit: Permit,
+        length: usize,
+        more: usize,
+    ) -> Result<Permit, Overloaded> {
+        let held = if let Held::Pool(grant) = &permit.0 { grant.amount() } else { 0 };
+        if more <= held {
+            permit.resize(held + more);
+        } else if held == 0 || !permit.try_grow(more) {
+            drop(permit);
+            return self.reserve(Resource::Requests, client, held + more, CALL_BYTES + length).await;
+        }
+        Ok(permit)
     }
 
     /// Reserves the memory of a call that was received already. Waiting would free none of it, so this never waits.
@@ -249,8 +317,13 @@ impl Budget {
             permit.resize(bytes);
             return Ok(());
         }
-        let Some(more) = self.try_reserve(Resource::Watchers, &client.connection, client.class, bytes - held)
-        else {
+        // Not even a new connection gets a watcher if watchers are why the process is short of memory.
+        let is_full = self.is_short() && client.class == Class::Normal && {
+            let Usage { capacity, used, .. } = self.usage(Resource::Watchers);
+            used >= capacity
+        };
+        let reserve = || self.try_reserve(Resource::Watchers, &client.connection, client.class, bytes - held);
+        let Some(more) = (!is_full).then(reserve).flatten() else {
             self.count_refusal(Resource::Watchers, client);
             return Err(Overloaded);
         };
@@ -298,7 +371,10 @@ impl Budget {
         if self.mode == Mode::Off {
             return Some(Permit::default());
         }
-        let allowance = resource.has_allowance().then(|| connection.try_allowance(bytes)).flatten();
+        let allowance = self.of_allowance(resource, bytes).and_then(|bytes| connection.try_allowance(bytes));
+        if allowance.is_some() {
+            self.growth.add(bytes);
+        }
         let grant = || self.pool(resource).try_grant(connection, class, bytes).map(Held::Pool);
         allowance.map(Held::Allowance).or_else(grant).map(Permit)
     }
@@ -368,12 +444,18 @@ impl Budget {
                 place => place,
             },
         };
-        let is_small = resource.has_allowance() && demand.amount <= SMALL;
+        let small = self.of_allowance(resource, demand.amount);
         Ok(Permit(tokio::select! {
             biased;
             grant = pool.grant(client, demand) => Held::Pool(grant),
-            allowance = client.connection.allowance(demand.amount), if is_small => Held::Allowance(allowance),
+            allowance = client.connection.allowance(small.unwrap_or(0)), if small.is_some() => Held::Allowance(allowance),
         }))
+    }
+
+    /// What a reservation counts against the allowance of a connection, if it can come from there.
+    fn of_allowance(&self, resource: Resource, bytes: usize) -> Option<usize> {
+        let weight = if resource != Resource::Calls && self.is_short() { SHORT_WEIGHT } else { 1 };
+        (resource.has_allowance() && bytes <= SMALL).then(|| SMALL.min(weight * bytes))
     }
 
     fn pool(&self, resource: Resource) -> &Arc<Pool> {

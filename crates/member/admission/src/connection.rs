@@ -25,6 +25,7 @@ struct Account {
     allowance: Mutex<Ledger>,
     writes: AtomicU64,
     is_blocked: AtomicBool,
+    unblocked: Notify,
     is_closed: AtomicBool,
     closed: Notify,
 }
@@ -107,7 +108,10 @@ impl Connection {
 
     /// Records a write to the socket, which is blocked if the socket had no room.
     pub fn record_write(&self, is_blocked: bool) {
-        self.0.is_blocked.store(is_blocked, Ordering::Relaxed);
+        if self.is_blocked() != is_blocked {
+            self.0.is_blocked.store(is_blocked, Ordering::SeqCst);
+            self.0.unblocked.notify_waiters();
+        }
         self.0.writes.fetch_add(u64::from(!is_blocked), Ordering::Relaxed);
     }
 
@@ -118,7 +122,18 @@ impl Connection {
 
     /// Whether the last write was blocked.
     pub fn is_blocked(&self) -> bool {
-        self.0.is_blocked.load(Ordering::Relaxed)
+        self.0.is_blocked.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the last write was not blocked.
+    pub async fn unblocked(&self) {
+        loop {
+            let changed = self.0.unblocked.notified();
+            if !self.is_blocked() {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// Makes the server close the connection.

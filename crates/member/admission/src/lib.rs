@@ -34,12 +34,16 @@
 //!   Every second response is the newest one, which therefore does not wait for a whole round of stalled readers.
 //! - **[`Class::Priority`] goes first**, for three of four turns, and has an eighth of each pool that the others cannot use.
 //!
+//! The pools count only what was reserved. The member also measures what the process really uses, and the pools of memory shrink
+//! to a quarter as that approaches the limit ([`Budget::set_headroom`]).
+//!
 //! # Left out
 //! Nothing here reads a clock or knows a request. The caller estimates costs, drops a wait whose deadline has passed, and
 //! ends the call of a client that does not read. Raft, lease renewals and health checks never come here.
 
 mod budget;
 mod connection;
+mod growth;
 mod limit;
 mod pace;
 mod pool;
@@ -48,7 +52,7 @@ mod stream_buffer;
 #[cfg(test)]
 mod tests;
 
-pub use budget::{Budget, Class, Client, Mode, Overloaded, Permit, Resource};
+pub use budget::{Budget, CALL_BYTES, Class, Client, Mode, Overloaded, Permit, Resource};
 pub use connection::{Connection, SMALL};
 pub use limit::{MemoryLimit, Shares, system_limit};
 pub use pace::PACED_KEYS;

@@ -128,6 +128,11 @@ impl Shares {
         }
     }
 
+    /// By how much a process that uses `used` bytes may grow. A margin is left for what grows between two measurements.
+    pub fn headroom(limit: usize, used: usize) -> usize {
+        (limit - (limit / 8).min(256 * MIB)).saturating_sub(used)
+    }
+
     /// The smallest limit that leaves `state` bytes beside the shares.
     pub fn limit_for(state: usize) -> usize {
         let most = Shares::of(Some(usize::MAX));

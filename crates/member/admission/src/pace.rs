@@ -26,7 +26,7 @@ struct Pacer {
 
 thread_local! {
     static PACER: Pacer = {
-        let pool = Pool::new(Rules { overdraws: true, ..Rules::default() }, true);
+        let pool = Pool::new(Rules { overdraws: true, ..Rules::default() }, true, None);
         pool.set_capacity(QUANTUM);
         Pacer { pool, spent: RefCell::default(), is_refilling: Cell::new(false) }
     };

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::budget::{Class, Client};
 use crate::connection::Connection;
+use crate::growth::Growth;
 
 /// The part of a pool that only [`Class::Priority`] can use.
 const PRIORITY_SHARE: usize = 8;
@@ -16,11 +17,16 @@ const PRIORITY_SHARE: usize = 8;
 /// The turns in a row that [`Class::Priority`] gets while other requests wait.
 const PRIORITY_TURNS: usize = 3;
 
+/// A pool keeps this part of its capacity, however short of memory the process is.
+const KEPT_SHARE: usize = 4;
+
 /// The state of a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// How much there is.
     pub capacity: usize,
+    /// The part of it that is not granted now, because the process is short of memory.
+    pub withheld: usize,
     /// How much is reserved.
     pub used: usize,
     /// The requests that wait now.
@@ -90,6 +96,8 @@ type Turn = (Class, u128, u64);
 #[derive(Default)]
 struct State {
     rules: Rules,
+    /// For a pool of memory.
+    growth: Option<Arc<Growth>>,
     is_newest_next: bool,
     /// No first waiter of a flow needs less. If this does not fit, the turns need not be searched.
     least: usize,
@@ -132,16 +140,24 @@ pub(crate) struct Grant {
 }
 
 impl Pool {
-    pub(crate) fn new(rules: Rules, enforces: bool) -> Arc<Pool> {
+    pub(crate) fn new(rules: Rules, enforces: bool, growth: Option<Arc<Growth>>) -> Arc<Pool> {
         Arc::new(Pool {
-            state: Mutex::new(State { rules, ..State::default() }),
+            state: Mutex::new(State { rules, growth, ..State::default() }),
             enforces,
             is_contended: AtomicBool::new(false),
         })
     }
 
     pub(crate) fn set_capacity(self: &Arc<Self>, capacity: usize) {
-        self.change(|state| state.usage.capacity = capacity);
+        self.change(|state| (state.usage.capacity, state.usage.withheld) = (capacity, 0));
+    }
+
+    /// Withholds the capacity beyond what is reserved now and `room` more.
+    pub(crate) fn limit_growth(self: &Arc<Self>, room: usize) {
+        self.change(|State { usage, .. }| {
+            let available = usage.used.saturating_add(room).max(usage.capacity / KEPT_SHARE);
+            usage.withheld = usage.capacity.saturating_sub(available);
+        });
     }
 
     pub(crate) fn usage(&self) -> Usage {
@@ -229,7 +245,7 @@ impl State {
     /// The same for a flow that holds `held`: afterwards it holds no more than is free, or than was free before. No request
     /// needs more than half of the pool, so that each fits at some time.
     fn fits_beside(&self, held: usize, class: Class, amount: usize) -> bool {
-        let Usage { capacity, used, .. } = self.usage;
+        let (capacity, used) = (self.usage.capacity - self.usage.withheld, self.usage.used);
         let reserved = (capacity / PRIORITY_SHARE).saturating_sub(self.used_by_priority);
         let needed = if self.rules.overdraws { 1 } else { amount };
         let needed = needed.saturating_mul(1 + usize::from(self.rules.leaves_room)).min(capacity.div_ceil(2));
@@ -242,6 +258,9 @@ impl State {
         self.flows.entry(flow).or_default().held += amount;
         self.usage.used += amount;
         self.used_by_priority += if flow.1 == Class::Priority { amount } else { 0 };
+        if let Some(growth) = &self.growth {
+            growth.add(amount);
+        }
     }
 
     fn remove(&mut self, id: FlowId, amount: usize) {
@@ -370,15 +389,16 @@ impl Grant {
 
     pub(crate) fn resize(&mut self, amount: usize) {
         let before = std::mem::replace(&mut self.amount, amount);
-        self.pool.change(|state| {
-            state.add(self.flow, amount);
-            state.remove(self.flow, before);
+        self.pool.change(|state| match amount.checked_sub(before) {
+            Some(more) => state.add(self.flow, more),
+            None => state.remove(self.flow, before - amount),
         });
     }
 
     pub(crate) fn try_grow(&mut self, more: usize) -> bool {
         let mut state = self.pool.state.lock();
-        let fits = state.turns.is_empty() && more <= state.usage.capacity / 2 && state.fits(self.flow, more);
+        let half = (state.usage.capacity - state.usage.withheld) / 2;
+        let fits = state.turns.is_empty() && more <= half && state.fits(self.flow, more);
         if fits {
             state.add(self.flow, more);
             self.amount += more;

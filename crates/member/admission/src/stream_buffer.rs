@@ -18,6 +18,8 @@ pub struct StreamBuffer {
     budget: Budget,
     client: Client,
     permit: Permit,
+    /// The memory of the stream without messages.
+    own: usize,
     longest: usize,
 }
 
@@ -26,7 +28,7 @@ impl StreamBuffer {
     pub fn new(budget: &Budget, connection: Option<&Connection>) -> StreamBuffer {
         let connection = connection.cloned().unwrap_or_else(|| Connection::new(String::new()));
         let client = Client { connection, user: String::new(), class: Class::Normal };
-        StreamBuffer { budget: budget.clone(), client, permit: Permit::default(), longest: SHORT }
+        StreamBuffer { budget: budget.clone(), client, permit: Permit::default(), own: 0, longest: SHORT }
     }
 
     /// Counts the stream apart from the watchers of its connection, so that those do not displace it. Call it first.
@@ -39,8 +41,17 @@ impl StreamBuffer {
     ///
     /// # Errors
     /// The budget has no room. The stream must end.
-    pub fn with_stream(mut self) -> Result<StreamBuffer, Overloaded> {
-        self.budget.hold_watchers(&self.client, &mut self.permit, STREAM_BYTES).map(|()| self)
+    pub fn with_stream(self) -> Result<StreamBuffer, Overloaded> {
+        self.with_own(STREAM_BYTES)
+    }
+
+    /// The same for a stream that occupies so many bytes.
+    ///
+    /// # Errors
+    /// The budget has no room. The stream must end.
+    pub fn with_own(mut self, bytes: usize) -> Result<StreamBuffer, Overloaded> {
+        self.own = bytes;
+        self.budget.hold_watchers(&self.client, &mut self.permit, bytes).map(|()| self)
     }
 
     /// Makes room for a message of so many bytes.
@@ -49,7 +60,7 @@ impl StreamBuffer {
     /// The budget has no room. The stream must end.
     pub fn fit(&mut self, message: usize) -> Result<(), Overloaded> {
         if message > self.longest {
-            self.budget.hold_watchers(&self.client, &mut self.permit, COPIES * message)?;
+            self.budget.hold_watchers(&self.client, &mut self.permit, self.own + COPIES * message)?;
             self.longest = message;
         }
         Ok(())

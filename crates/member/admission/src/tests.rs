@@ -286,3 +286,55 @@ fn leaked_streams_leave_a_few_to_every_connection_and_to_renewals() {
     assert_eq!((leaked[0].len(), leaked[19].len()), (56, 8));
     assert!(StreamBuffer::new(&budget, Some(&connections[0])).with_priority().with_stream().is_ok());
 }
+
+#[test]
+fn the_pools_shrink_with_the_headroom_of_the_process_and_recover() {
+    let budget = budget(Mode::Enforce);
+    let (heavy, withheld) = (client(""), || budget.usage(Resource::Responses).withheld / MIB);
+    budget.set_headroom(128 * MIB);
+    assert_eq!((withheld(), budget.is_short()), (0, false));
+    budget.set_headroom(0);
+    let held = fill(&budget, &heavy);
+    assert_eq!((withheld(), held.len(), budget.is_short()), (48, 7, true));
+    assert!(budget.grown().now_or_never().is_some() && budget.grown().now_or_never().is_none());
+    let mut waits = reserve(&budget, &heavy, MIB, 0);
+    assert!((&mut waits).now_or_never().is_none());
+    budget.set_headroom(50 * MIB);
+    assert_eq!(withheld(), 64 - 7 - 25);
+    assert!(waits.now_or_never().is_some());
+}
+
+#[test]
+fn without_headroom_allowances_are_smaller_and_a_full_pool_takes_no_new_stream() {
+    let budget = budget(Mode::Enforce);
+    budget.set_watcher_bytes(8 << 10);
+    let stream = || StreamBuffer::new(&budget, None).with_stream();
+    let _full = stream().unwrap();
+    let free_pieces = || {
+        let connection = client("").connection;
+        let piece = || budget.try_reserve(Resource::Responses, &connection, Class::Normal, 4 << 10);
+        std::iter::from_fn(piece).take_while(|permit| !permit.is_shared()).collect::<Vec<_>>().len()
+    };
+    assert_eq!((free_pieces(), stream().is_ok()), (32, true));
+    budget.set_headroom(0);
+    assert_eq!((free_pieces(), stream().is_ok()), (4, false));
+    assert!(StreamBuffer::new(&budget, None).with_priority().with_stream().is_ok());
+}
+
+#[test]
+fn requests_that_need_more_memory_do_not_wait_for_each_other() {
+    let budget = budget(Mode::Enforce);
+    let clients = [(); 4].map(|()| client(""));
+    let received = clients.each_ref().map(|client| {
+        (client, budget.try_reserve(Resource::Requests, &client.connection, client.class, 4 * MIB).unwrap())
+    });
+    let enlarge = |(client, permit)| Box::pin(budget.enlarge_request(client, permit, MIB, 20 * MIB));
+    let mut waits = Vec::from(received.map(enlarge));
+    for left in (0..4).rev() {
+        let mut polled = waits.iter_mut().enumerate();
+        let (at, _permit) = polled.find_map(|(at, wait)| Some((at, wait.now_or_never()?.unwrap()))).unwrap();
+        drop(waits.remove(at));
+        assert!(waits.iter_mut().all(|wait| wait.now_or_never().is_none()), "{left} are left");
+        assert_eq!(budget.usage(Resource::Requests).used, 24 * MIB);
+    }
+}

@@ -11,6 +11,13 @@ use crate::config::Config;
 /// The interval at which the limit of the cgroup, and the budget's refusals, are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The time between two measurements of the process's memory: while much is reserved, and while a part of the budget is withheld.
+const BUSY_INTERVAL: Duration = Duration::from_millis(10);
+const WITHHELD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// With this much headroom, measurements are ten times as far apart.
+const AMPLE_HEADROOM: usize = 1 << 30;
+
 /// For how many intervals a refused client is shown to operators: ten minutes.
 const REFUSALS_KEPT: u32 = 60;
 
@@ -66,9 +73,10 @@ fn resize(budget: &Budget, shares: Shares) {
 
 /// The memory of this process that no file backs, in bytes.
 fn anonymous_bytes() -> Option<usize> {
-    let status = read(Path::new("/proc/self/status"))?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB"))?;
-    Some(kib.parse::<usize>().ok()? << 10)
+    let pages = read(Path::new("/proc/self/statm"))?;
+    let mut pages = pages.split(' ').skip(1).map(|pages| pages.parse::<usize>().ok());
+    let (resident, of_files) = (pages.next()??, pages.next()??);
+    Some(resident.saturating_sub(of_files) * rustix::param::page_size())
 }
 
 impl Memory {
@@ -123,8 +131,29 @@ impl Memory {
         Resource::ALL.iter().map(|&resource| self.budget.usage(resource).refused).sum()
     }
 
-    /// Follows changes of the cgroup's limit, and logs one line for the refusals of each interval.
+    /// Keeps the budget within the limit. Runs until it is dropped.
     pub(crate) async fn monitor(&self, clock: &impl clock::Clock) {
+        clock::race(self.follow_limit(clock), self.follow_use(clock)).await;
+    }
+
+    /// Shrinks the budget as the process approaches its limit, and restores it afterwards.
+    async fn follow_use(&self, clock: &impl clock::Clock) {
+        loop {
+            let measured = self.limit().and_then(|limit| Some(Shares::headroom(limit, anonymous_bytes()?)));
+            let headroom = measured.unwrap_or(usize::MAX);
+            self.budget.set_headroom(headroom);
+            let is_withheld = Resource::ALL.iter().any(|&resource| self.budget.usage(resource).withheld > 0);
+            let interval = if is_withheld { WITHHELD_INTERVAL } else { CHECK_INTERVAL };
+            let grown = async {
+                self.budget.grown().await;
+                clock.sleep(if headroom < AMPLE_HEADROOM { BUSY_INTERVAL } else { 10 * BUSY_INTERVAL }).await;
+            };
+            clock::race(grown, duties::sleep_until_aligned_tick(clock, interval)).await;
+        }
+    }
+
+    /// Follows changes of the cgroup's limit, and logs one line for the refusals of each interval.
+    async fn follow_limit(&self, clock: &impl clock::Clock) {
         let mut logged = (0, 0);
         loop {
             duties::sleep_until_aligned_tick(clock, CHECK_INTERVAL).await;

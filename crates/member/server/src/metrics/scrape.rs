@@ -72,6 +72,11 @@ fn memory(memory: &Memory) -> Registry {
         to.0.register(Box::new(gauge)).expect("a metric name used once");
     };
     gauge("cairn_budget_capacity", "The size of a resource of the budget.", |usage| usage.capacity);
+    gauge(
+        "cairn_budget_withheld",
+        "The part of a resource that is not granted, because the process is short of memory.",
+        |usage| usage.withheld,
+    );
     gauge("cairn_budget_used", "The part of a resource that is reserved.", |usage| usage.used);
     gauge("cairn_budget_waiting_requests", "Requests that wait for a resource.", |usage| usage.waiting);
     let counter = |name: &str, help: &str, value: fn(&Usage) -> u64| {
