@@ -89,7 +89,7 @@ impl LongResponse {
         let length = segments.length();
         let lists: usize = segments.lists().map(RecordList::memory).sum();
         let record = segments.lists().flat_map(RecordList::lengths).max().unwrap_or(0);
-        let bytes = lists + window(length, record);
+        let bytes = lists + LIST_BYTES * segments.lists().skip(1).count() + window(length, record);
         let resized = |mut permit: Permit| {
             permit.resize(bytes);
             permit

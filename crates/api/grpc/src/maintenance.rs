@@ -15,6 +15,7 @@ use api::etcdserverpb::{
 use duties::membership::downgrade;
 use server::{ETCD_VERSION, Member, Piece};
 use service::access::{LongCall, Right};
+use service::flow::{InFlight, admit_call};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::metadata::MetadataValue;
@@ -34,6 +35,11 @@ pub(crate) struct MaintenanceService {
 async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     let result = server::run_in_background("maintenance", work).await;
     result.map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Counts a call that may wait for a background thread.
+fn admit<'a, T>(member: &'a Member, request: &Request<T>) -> Result<InFlight<'a>, Status> {
+    admit_call(member, access::call(request.extensions()), b"", || 0).map_err(status::of)
 }
 
 #[tonic::async_trait]
@@ -83,6 +89,7 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn defragment(&self, request: Request<DefragmentRequest>) -> RpcResult<DefragmentResponse> {
+        let _in_flight = admit(&self.member, &request)?;
         let member = Arc::clone(&self.member);
         let patience =
             access::call(request.extensions()).deadline.map(|deadline| deadline.saturating_sub(member.now()));
@@ -119,7 +126,8 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 
-    async fn hash(&self, _: Request<HashRequest>) -> RpcResult<HashResponse> {
+    async fn hash(&self, request: Request<HashRequest>) -> RpcResult<HashResponse> {
+        let _in_flight = admit(&self.member, &request)?;
         let backend = self.member.backend().clone();
         let started = Instant::now();
         let revision = self.member.store().current_revision();
@@ -134,6 +142,7 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> RpcResult<HashKvResponse> {
+        let _in_flight = admit(&self.member, &request)?;
         let revision = request.into_inner().revision;
         let (store, backend) = (self.member.store().clone(), self.member.backend().clone());
         let started = Instant::now();

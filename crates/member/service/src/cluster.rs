@@ -8,7 +8,7 @@ use apply::Body;
 use apply::permission::Need;
 
 use crate::consensus::execute;
-use crate::{Call, Error, ServiceHost, access, header};
+use crate::{Call, Error, ServiceHost, access, flow, header};
 
 /// `Cluster/MemberList`.
 pub async fn member_list(
@@ -16,6 +16,7 @@ pub async fn member_list(
     call: &Call,
     request: MemberListRequest,
 ) -> Result<MemberListResponse, Error> {
+    let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     if request.linearizable {
         host.read_index().await?;
     }
@@ -32,6 +33,7 @@ pub async fn alarm(
     call: &Call,
     request: AlarmRequest,
 ) -> Result<AlarmResponse, Error> {
+    let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     let only_read = request.action == AlarmAction::Get as i32;
     call.record(|details| details.only_read = only_read);
     if !only_read {

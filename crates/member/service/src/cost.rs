@@ -8,9 +8,14 @@ use mvcc::{Cost, KeyRange, RangeQuery, Store};
 /// Deleting a key or reading its value takes about as long as visiting so many in the index.
 const STORED_KEY: usize = 10;
 
-/// The most operations that a transaction without nesting has by default, and the memory of one while it is applied.
+/// The most operations that a transaction without nesting has by default.
 const FEW_OPERATIONS: usize = 3 * 128;
-const OPERATION_BYTES: usize = 1 << 10;
+
+/// The memory of an operation beside its encoding: decoded here and again where it is applied, recorded, and in the response.
+pub(crate) const OPERATION_BYTES: usize = 1 << 10;
+
+/// Executing an operation takes about as long as visiting so many keys.
+const OPERATION_KEYS: usize = 30;
 
 fn all_of(store: &Store, key: &bytes::Bytes, range_end: &bytes::Bytes) -> Cost {
     match range_end.is_empty() {
@@ -72,19 +77,19 @@ pub(crate) fn txn(store: &Store, request: &TxnRequest) -> Cost {
     request.compare.iter().map(|one| compare(store, one)).chain(operations).sum()
 }
 
-/// The cost of the operations of a transaction themselves, which nesting allows by the ten thousand. Few cost nothing.
-pub(crate) fn operations(request: &TxnRequest) -> Cost {
-    fn count(request: &TxnRequest) -> usize {
-        let nested = |op: &RequestOp| match &op.request {
-            Some(Request::RequestTxn(nested)) => 1 + count(nested),
-            _ => 1,
-        };
-        request.compare.len() + request.success.iter().chain(&request.failure).map(nested).sum::<usize>()
-    }
-    match count(request) {
-        ..=FEW_OPERATIONS => Cost::default(),
-        count => Cost { keys: count * STORED_KEY, memory: count * OPERATION_BYTES, ..Cost::default() },
-    }
+/// The number of comparisons and operations of a transaction, which nesting allows by the hundred thousand.
+pub(crate) fn count_operations(request: &TxnRequest) -> usize {
+    let nested = |op: &RequestOp| match &op.request {
+        Some(Request::RequestTxn(nested)) => 1 + count_operations(nested),
+        _ => 1,
+    };
+    request.compare.len() + request.success.iter().chain(&request.failure).map(nested).sum::<usize>()
+}
+
+/// The cost of so many operations themselves. The response to few needs no reservation.
+pub(crate) fn operations(count: usize) -> Cost {
+    let memory = if count > FEW_OPERATIONS { count * OPERATION_BYTES } else { 0 };
+    Cost { keys: count * OPERATION_KEYS, memory, ..Cost::default() }
 }
 
 /// The first key that a transaction names, which decides its class.

@@ -27,6 +27,8 @@ pub enum Error {
     UnexpectedReply,
     /// The name of a user or role has so many bytes, which is too long for a snapshot and for etcd's members.
     NameTooLong(usize),
+    /// The request cannot be decoded.
+    Malformed(prost::DecodeError),
     /// A transaction would exceed the memory limit even if it ran alone.
     TxnNeedsTooMuchMemory {
         /// The estimate, in bytes.
@@ -81,6 +83,7 @@ impl Error {
             Error::Read(ReadError::Future { .. }) => etcd(Etcd::FutureRev),
             Error::Read(ReadError::Storage(error)) => (Code::Internal, error.to_string().into()),
             Error::Storage(failure) => (Code::Internal, failure.to_string().into()),
+            Error::Malformed(error) => (Code::Internal, error.to_string().into()),
             Error::Interrupted => (Code::Internal, "the read was interrupted".into()),
             Error::UnexpectedReply => (Code::Internal, "unexpected outcome of a request".into()),
             Error::NameTooLong(length) => {

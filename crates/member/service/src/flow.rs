@@ -4,8 +4,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use admission::{Budget, Class, Client, Connection, Overloaded, PACED_KEYS, Permit, Resource, StreamBuffer};
-use api::Error as Etcd;
+use admission::{
+    Budget, CALL_BYTES, Class, Client, Connection, Overloaded, PACED_KEYS, Permit, Resource, StreamBuffer,
+};
+use api::{Error as Etcd, Method};
 use mvcc::Cost;
 use parking_lot::Mutex;
 
@@ -24,6 +26,9 @@ pub const LONG_READ_KEYS: usize = 2_048;
 /// Writes that may visit more keys take turns, so that another write waits for one long one or a few milliseconds at most.
 const LONG_WRITE_KEYS: usize = 1_000;
 
+/// The same while many calls are in flight, since thousands of shorter writes would fill the log too.
+const CROWDED_WRITE_KEYS: usize = 150;
+
 /// How long a large write waits for a flush before it is proposed all the same, and how often it checks.
 const MAX_FLUSH_WAIT: Duration = Duration::from_secs(1);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -36,9 +41,6 @@ const SHORT_CALL_BYTES: usize = 4 << 10;
 
 /// A write whose lists may occupy more reserves its response before it is proposed.
 const LONG_WRITE_MEMORY: usize = 16 << 10;
-
-/// The memory of a call that waits, without its messages.
-const CALL_BYTES: usize = 8 << 10;
 
 /// Locks and elections share one connection, and so the share of one.
 static LOCAL: LazyLock<Connection> = LazyLock::new(|| Connection::new("locks and elections".to_owned()));
@@ -128,6 +130,19 @@ impl Flow {
         self.budget.reserve(resource, &self.client, bytes, self.queued(held)).await.map_err(overloaded)
     }
 
+    /// Adds the memory of its decoded form to a request of `length` bytes. Returns the call with that memory.
+    pub(crate) async fn reserve_decoded(
+        &self,
+        call: &Call,
+        length: usize,
+        bytes: usize,
+    ) -> Result<Call, Etcd> {
+        let received = call.memory.as_ref().map(|memory| std::mem::take(&mut *memory.0.lock()));
+        let permit = self.budget.enlarge_request(&self.client, received.unwrap_or_default(), length, bytes);
+        let memory = RequestMemory(Arc::new(permit.await.map_err(overloaded)?.into()));
+        Ok(Call { memory: Some(memory), ..call.clone() })
+    }
+
     /// Reserves the lists and the response of a query before it runs. None if it lists nothing.
     async fn reserve_lists(&self, cost: Cost) -> Result<Option<Permit>, Etcd> {
         if cost.memory == 0 {
@@ -185,6 +200,16 @@ pub(crate) fn check_txn(host: &impl ServiceHost, cost: Cost, kept: usize) -> Res
     }
 }
 
+/// Refuses a request whose decoded form needs more than all work in flight may have.
+pub(crate) fn check_decoded(host: &impl ServiceHost, needed: usize) -> Result<(), Error> {
+    match host.enforced_memory_limit() {
+        Some(limit) if needed > host.service().settings.budget.largest_request() => {
+            Err(Error::TxnNeedsTooMuchMemory { needed, limit })
+        }
+        _ => Ok(()),
+    }
+}
+
 /// What a long write holds until it is applied.
 #[derive(Default)]
 pub(crate) struct WritePermits {
@@ -213,15 +238,19 @@ pub(crate) async fn admit_write(
     key: &[u8],
     cost: Cost,
 ) -> Result<WritePermits, Error> {
-    if cost.keys <= LONG_WRITE_KEYS && cost.memory <= LONG_WRITE_MEMORY {
+    let is_crowded = || host.service().calls.load(Ordering::Relaxed) > FREE_CALLS;
+    let needs_turn = cost.keys > LONG_WRITE_KEYS || cost.keys > CROWDED_WRITE_KEYS && is_crowded();
+    if !needs_turn && cost.memory <= LONG_WRITE_MEMORY {
         return Ok(WritePermits::default());
     }
     let flow = Flow::of(host, call, key);
-    let response = flow.reserve_lists(cost).await?;
-    if cost.keys <= LONG_WRITE_KEYS {
+    let has_long_lists = cost.keys > LONG_WRITE_KEYS || cost.memory > LONG_WRITE_MEMORY;
+    let response = if has_long_lists { flow.reserve_lists(cost).await? } else { None };
+    if !needs_turn {
         return Ok(WritePermits { response, turn: None });
     }
-    Ok(WritePermits { response, turn: Some(flow.turn(Resource::Writes, cost.keys).await?) })
+    // The call has its memory from `admit_call`, and needs no place in the queue.
+    Ok(WritePermits { response, turn: Some(flow.started().turn(Resource::Writes, cost.keys).await?) })
 }
 
 /// Reserves the memory of a lock, a campaign or an observer, which may wait for days with a watcher of its own.
@@ -243,7 +272,7 @@ pub(crate) async fn wait_for_flush(host: &impl ServiceHost) {
 }
 
 /// A call that is in flight until this is dropped.
-pub(crate) struct InFlight<'a> {
+pub struct InFlight<'a> {
     calls: &'a AtomicUsize,
     _memory: Permit,
 }
@@ -255,7 +284,7 @@ impl Drop for InFlight<'_> {
 }
 
 /// Counts a call, and reserves its memory if many are in flight or responses wait. `length` returns that of its request.
-pub(crate) fn admit_call<'a>(
+pub fn admit_call<'a>(
     host: &'a impl ServiceHost,
     call: &Call,
     key: &[u8],
@@ -267,9 +296,20 @@ pub(crate) fn admit_call<'a>(
     let mut in_flight = InFlight { calls, _memory: Permit::default() };
     // A long request has its memory already, and the steps of a lock are never refused.
     if !is_free && call.memory.is_none() && call.direct_observer().is_some() {
-        let flow = Flow::of(host, call, key);
+        let mut flow = Flow::of(host, call, key);
+        if frees_resources(call.method) {
+            flow.client.class = Class::Priority;
+        }
         let memory = flow.budget.hold_call(&flow.client, SHORT_CALL_BYTES + 2 * length());
         in_flight._memory = memory.map_err(overloaded)?;
     }
     Ok(in_flight)
+}
+
+/// Whether other calls of its connection must not displace a call of this method.
+fn frees_resources(method: Method) -> bool {
+    matches!(
+        method,
+        Method::LeaseRevoke | Method::Compact | Method::Unlock | Method::Resign | Method::Proclaim
+    )
 }

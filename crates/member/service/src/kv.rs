@@ -1,20 +1,24 @@
 //! Put, DeleteRange, Txn and Compact. Each write is validated, admitted to the budget and the quota, and executed through the log.
 
-use admission::{PACED_KEYS, Permit};
+use admission::{PACED_KEYS, Permit, SMALL};
 use api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, ResponseHeader, TxnRequest,
 };
-use apply::{Body, Reply, permission};
+use apply::{Body, LongBody, Rejection, Reply, permission};
+use mvcc::{Cost, Store};
 use prost::Message as _;
 
 use crate::access::Reader;
 use crate::consensus::execute;
 use crate::flow::{self, Flow, LONG_READ_KEYS, WritePermits};
 use crate::operations::{self, TxnOperations};
-use crate::{Call, Error, ReadSteps, RequestEvent, ServiceHost, cost, header, quota};
+use crate::{Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, cost, header, quota};
 
-/// What an operation of a transaction occupies beside its encoding, when it is decoded and again in the response.
-const OPERATION_BYTES: usize = 256;
+/// A transaction with at most so many operations is decoded without a reservation.
+const FREE_OPERATIONS: usize = 32;
+
+/// One with more than so many is decoded, checked and read on another thread.
+const THREAD_OPERATIONS: usize = 1_000;
 
 /// The result of a request that may return records. Those of a [`Body::Long`] are not read yet.
 pub struct KvReply {
@@ -86,16 +90,96 @@ pub async fn delete_range(
     Ok(KvReply { header, body, permit: permits.applied() })
 }
 
-/// `KV/Txn`.
-pub async fn txn(host: &impl ServiceHost, call: &Call, request: TxnRequest) -> Result<KvReply, Error> {
-    let operations = call.direct_observer().map(|_| TxnOperations::of(&request));
-    let checked = apply::check::txn(&request, host.service().settings.max_txn_ops).map_err(Error::from);
-    let length = || request.encoded_len() + OPERATION_BYTES * (request.success.len() + request.failure.len());
-    let admit = |()| flow::admit_call(host, call, cost::first_key(&request), length);
-    let reply = match checked.and_then(admit) {
+/// `KV/Txn`. One with many operations reserves their memory before it is decoded.
+pub async fn txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> Result<KvReply, Error> {
+    match request.operations(FREE_OPERATIONS) {
+        ..=FREE_OPERATIONS => decoded_txn(host, call, request.decode()?).await,
+        _ => Box::pin(long_txn(host, call, request)).await,
+    }
+}
+
+/// `KV/Txn`, for a request that has its memory.
+pub async fn decoded_txn(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: TxnRequest,
+) -> Result<KvReply, Error> {
+    let max_ops = host.service().settings.max_txn_ops;
+    let is_observed = call.direct_observer().is_some();
+    run_txn(host, call, CheckedTxn::of(&host.shared().store, request, max_ops, is_observed)).await
+}
+
+async fn long_txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> Result<KvReply, Error> {
+    let (flow, length) = (Flow::of(host, call, b""), request.encoded_len());
+    let mut count = request.operations(THREAD_OPERATIONS);
+    if count > THREAD_OPERATIONS {
+        let request = request.clone();
+        count = flow.read(length / 100, move || request.operations(usize::MAX)).await?;
+    }
+    flow::check_decoded(host, count * cost::OPERATION_BYTES)?;
+    let call = flow.reserve_decoded(call, length, count * cost::OPERATION_BYTES).await?;
+    let (store, max_ops) = (host.shared().store.clone(), host.service().settings.max_txn_ops);
+    let (is_observed, memory) = (call.direct_observer().is_some(), call.memory.clone());
+    let check = move || {
+        // Another thread keeps the memory until it ends, even if the call is canceled.
+        let checked = request.decode().map(|request| CheckedTxn::of(&store, request, max_ops, is_observed));
+        (checked, memory)
+    };
+    let keys = cost::operations(count).keys;
+    let (checked, _) = if count > THREAD_OPERATIONS {
+        flow.started().read(keys, check).await?
+    } else {
+        flow.pace(keys).await;
+        check()
+    };
+    run_txn(host, &call, checked?).await
+}
+
+/// A transaction after the work that precedes its admission, which grows with the number of its operations.
+struct CheckedTxn {
+    request: TxnRequest,
+    /// None if the call is not observed.
+    operations: Option<TxnOperations>,
+    estimate: Result<Estimate, Rejection>,
+}
+
+#[derive(Clone, Copy)]
+struct Estimate {
+    /// The number of comparisons and operations.
+    count: usize,
+    /// For a transaction that may write: its cost, and the bytes of the values that it keeps.
+    write: Option<(Cost, usize)>,
+}
+
+impl CheckedTxn {
+    fn of(store: &Store, request: TxnRequest, max_ops: usize, is_observed: bool) -> CheckedTxn {
+        let estimate = apply::check::txn(&request, max_ops).map(|()| {
+            let count = cost::count_operations(&request);
+            let write = (!apply::txn::is_read_only(&request)).then(|| {
+                let kept = cost::kept_values(store, &request);
+                (
+                    [cost::txn(store, &request), cost::copy(kept), cost::operations(count)].into_iter().sum(),
+                    kept,
+                )
+            });
+            Estimate { count, write }
+        });
+        CheckedTxn { operations: is_observed.then(|| TxnOperations::of(&request)), request, estimate }
+    }
+}
+
+async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Result<KvReply, Error> {
+    let CheckedTxn { request, operations, estimate } = txn;
+    let admit = |estimate: Estimate| {
+        let length = || request.encoded_len() + estimate.count * cost::OPERATION_BYTES / 4;
+        Ok((estimate, flow::admit_call(host, call, cost::first_key(&request), length)?))
+    };
+    let reply = match estimate.map_err(Error::from).and_then(admit) {
         Err(error) => Err(error),
-        Ok(_in_flight) if apply::txn::is_read_only(&request) => read_txn(host, call, &request).await,
-        Ok(_in_flight) => write_txn(host, call, request).await,
+        Ok((Estimate { count, write: None }, _in_flight)) => read_txn(host, call, &request, count).await,
+        Ok((Estimate { write: Some((cost, kept)), .. }, _in_flight)) => {
+            write_txn(host, call, request, cost, kept).await
+        }
     };
     if let Some(operations) = operations {
         let operations = operations.of_body(reply.as_ref().ok().map(|reply| &reply.body));
@@ -105,28 +189,44 @@ pub async fn txn(host: &impl ServiceHost, call: &Call, request: TxnRequest) -> R
     reply
 }
 
-async fn write_txn(host: &impl ServiceHost, call: &Call, request: TxnRequest) -> Result<KvReply, Error> {
-    let kept = cost::kept_values(&host.shared().store, &request);
-    let cost = [cost::txn(&host.shared().store, &request), cost::copy(kept), cost::operations(&request)]
-        .into_iter()
-        .sum();
+async fn write_txn(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: TxnRequest,
+    cost: Cost,
+    kept: usize,
+) -> Result<KvReply, Error> {
     flow::check_txn(host, cost, kept)?;
-    if call.memory.is_some() || kept > 0 {
+    if call.memory.as_ref().is_some_and(|memory| memory.0.lock().is_shared()) || kept > 0 {
         Box::pin(flow::wait_for_flush(host)).await;
     }
     let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
     permits.hold_until_applied(call);
     let (header, body) = quota::execute_txn(host, call, request).await?;
-    Ok(KvReply { header, body, permit: permits.applied() })
+    let permit = permits.applied();
+    let body = match body {
+        // The response to many operations is long without any record, and must keep its memory until it is sent.
+        Body::Txn(response) if permit.is_some() && response.encoded_len() > SMALL => {
+            Body::Long(Box::new(LongBody { outline: Body::Txn(response), lists: Vec::new() }))
+        }
+        body => body,
+    };
+    Ok(KvReply { header, body, permit })
 }
 
-async fn read_txn(host: &impl ServiceHost, call: &Call, request: &TxnRequest) -> Result<KvReply, Error> {
+/// `count` is the number of its comparisons and operations.
+async fn read_txn(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: &TxnRequest,
+    count: usize,
+) -> Result<KvReply, Error> {
     let mut steps = ReadSteps::at(host.now());
     if !apply::txn::is_serializable(request) {
         host.read_index().await?;
         steps = ReadSteps { began: steps.began, ..ReadSteps::at(host.now()) };
     }
-    let reply = read_txn_locally(host, call, request, &mut steps).await;
+    let reply = read_txn_locally(host, call, request, count, &mut steps).await;
     steps.read = host.now();
     let event = RequestEvent::ReadTxn { request, steps, outcome: reply.as_ref().map(|reply| &reply.body) };
     host.observe(&event);
@@ -138,14 +238,16 @@ async fn read_txn_locally(
     host: &impl ServiceHost,
     call: &Call,
     request: &TxnRequest,
+    count: usize,
     steps: &mut ReadSteps,
 ) -> Result<KvReply, Error> {
     let reader = Reader::of(host, call, &permission::txn(request))?;
     steps.permitted = host.now();
     let store = &host.shared().store;
-    let cost = cost::txn(store, request);
+    let ranges = cost::txn(store, request);
+    let cost: Cost = [ranges, cost::operations(count)].into_iter().sum();
     flow::check_txn(host, cost, 0)?;
-    let (reply, permit) = if cost.keys <= LONG_READ_KEYS {
+    let (reply, permit) = if ranges.keys <= LONG_READ_KEYS && count <= THREAD_OPERATIONS {
         if cost.keys >= PACED_KEYS {
             Flow::of(host, call, cost::first_key(request)).pace(cost.keys).await;
         }
@@ -166,6 +268,7 @@ pub async fn compact(
     call: &Call,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Error> {
+    let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     let (header, Body::Compaction(_)) = execute(host, call, request).await? else {
         return Err(Error::UnexpectedReply);
     };

@@ -127,6 +127,7 @@ pub async fn revoke(
     call: &Call,
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Error> {
+    let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     let is_logged = call.direct_observer().is_some_and(|observer| observer.is_logged());
     let keys = if is_logged { keys_of(&host.shared().lessor, LeaseId(request.id)) } else { Vec::new() };
     let deletion = |key| KeyOperation { deleted: 1, ..KeyOperation::on(OperationKind::Delete, key) };

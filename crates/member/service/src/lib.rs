@@ -16,7 +16,7 @@
 //! | [`consensus`] | proposals and read rounds |
 //! | [`access`], `tokens` | who calls, and whether the call is permitted |
 //! | [`quota`] | the space quota, and its alarm |
-//! | [`flow`], [`cost`] | admission to the memory budget |
+//! | [`flow`], [`cost`], `encoded_txn` | admission to the memory budget |
 //! | [`kv`], [`range`], [`watches`] | keys |
 //! | [`leases`], [`renewals`], [`keep_alive`] | leases |
 //! | [`locks`] | locks and elections |
@@ -47,6 +47,7 @@ mod call;
 pub mod cluster;
 pub mod consensus;
 pub mod cost;
+mod encoded_txn;
 mod error;
 pub mod flow;
 mod host;
@@ -63,6 +64,7 @@ pub mod users;
 pub mod watches;
 
 pub use call::{Call, CallDetails, CallObserver, Credentials};
+pub use encoded_txn::EncodedTxn;
 pub use error::Error;
 pub use host::{
     BlockingJob, Consensus, ReadSteps, RequestEvent, Service, ServiceHost, ServiceSettings, header,

@@ -14,7 +14,7 @@ use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use bytes::Bytes;
 
 use crate::watches::HubStream;
-use crate::{Call, Error, ServiceHost};
+use crate::{Call, Error, ServiceHost, flow};
 use queue::LockWaiter;
 pub(crate) use queue::Places;
 use session::Session;
@@ -37,7 +37,7 @@ pub async fn lock(
     call: &Call,
     request: LockRequest,
 ) -> Result<LockResponse, Error> {
-    let _memory = crate::flow::admit_waiter(&**host, call)?;
+    let _memory = flow::admit_waiter(&**host, call)?;
     let session = Session::open(host, call)?;
     let lease = session.lease(request.lease).await?;
     let mut waiter = LockWaiter::join(session, &request.name, lease, &Bytes::new()).await?;
@@ -51,5 +51,6 @@ pub async fn unlock(
     call: &Call,
     request: UnlockRequest,
 ) -> Result<UnlockResponse, Error> {
+    let _in_flight = flow::admit_call(&**host, call, b"", || request.key.len())?;
     Ok(UnlockResponse { header: Session::open(host, call)?.delete(request.key).await?.header })
 }

@@ -12,7 +12,7 @@ use base64::prelude::BASE64_STANDARD;
 use futures_util::future::join;
 
 use crate::consensus::{execute, propose_anonymously};
-use crate::{Call, Error, ServiceHost, header};
+use crate::{Call, Error, ServiceHost, flow, header};
 
 /// How often a password is checked again because users or roles changed during the check.
 const LOGIN_ATTEMPTS: usize = 16;
@@ -22,6 +22,7 @@ macro_rules! logged_rpcs {
     ($($name:ident($request:ident): $reply:pat => $response:ident { $($field:ident),* };)+) => {$(
         #[doc = concat!("Executes an `", stringify!($request), "`.")]
         pub async fn $name(host: &impl ServiceHost, call: &Call, request: pb::$request) -> Result<pb::$response, Error> {
+            let _in_flight = flow::admit_call(host, call, b"", || 0)?;
             match execute(host, call, request).await? {
                 (header, Body::Auth($reply)) => Ok(pb::$response { header: Some(header), $($field),* }),
                 _ => Err(Error::UnexpectedReply),
@@ -52,6 +53,7 @@ async fn change(
     call: &Call,
     command: impl Command,
 ) -> Result<Option<ResponseHeader>, Error> {
+    let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     match execute(host, call, command).await? {
         (header, Body::Auth(AuthReply::Done)) => Ok(Some(header)),
         _ => Err(Error::UnexpectedReply),
@@ -63,7 +65,8 @@ fn check_name(name: &str) -> Result<(), Error> {
 }
 
 /// Takes a password out of a request, and returns its hash as the log stores it.
-async fn hash(host: &impl ServiceHost, password: &mut String) -> Result<String, Error> {
+async fn hash(host: &impl ServiceHost, call: &Call, password: &mut String) -> Result<String, Error> {
+    let _in_flight = flow::admit_call(host, call, b"", || password.len())?;
     Ok(BASE64_STANDARD.encode(host.hash_password(std::mem::take(password)).await?))
 }
 
@@ -77,7 +80,7 @@ pub async fn user_add(
     if request.options.is_some_and(|options| options.no_password) {
         request.password.clear();
     } else {
-        request.hashed_password = hash(host, &mut request.password).await?;
+        request.hashed_password = hash(host, call, &mut request.password).await?;
     }
     Ok(pb::AuthUserAddResponse { header: change(host, call, request).await? })
 }
@@ -89,7 +92,7 @@ pub async fn user_change_password(
     mut request: pb::AuthUserChangePasswordRequest,
 ) -> Result<pb::AuthUserChangePasswordResponse, Error> {
     if !request.password.is_empty() {
-        request.hashed_password = hash(host, &mut request.password).await?;
+        request.hashed_password = hash(host, call, &mut request.password).await?;
     }
     Ok(pb::AuthUserChangePasswordResponse { header: change(host, call, request).await? })
 }
@@ -137,7 +140,7 @@ pub async fn authenticate(
     let pb::AuthenticateRequest { name, password } = request;
     call.record(|details| details.request = format!("authenticate:<name:{name}>"));
     let address = call.observer.as_ref().and_then(|observer| observer.address());
-    let _in_flight = crate::flow::admit_call(host, call, b"", || name.len() + password.len())?;
+    let _in_flight = flow::admit_call(host, call, b"", || name.len() + password.len())?;
     let response = log_in(host, call, address, &name, &password).await;
     if let Err(Error::Rejected(Rejection::Auth(auth::Error::AuthFailed))) = &response {
         // Go's name for the client of a Unix socket.
@@ -168,7 +171,7 @@ async fn log_in(
         let hash = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
         let is_right = host.verify_password_in_turn(address, password.to_owned(), hash).await;
         if is_right == Err(engine::Error::TooManyRequests) {
-            crate::flow::Flow::of(host, call, b"").count_refusal(admission::Resource::Calls);
+            flow::Flow::of(host, call, b"").count_refusal(admission::Resource::Calls);
         }
         if !is_right? {
             return Err(auth::Error::AuthFailed.into());

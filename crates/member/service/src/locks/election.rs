@@ -41,6 +41,7 @@ pub async fn proclaim(
     call: &Call,
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, Error> {
+    let _in_flight = flow::admit_call(&**host, call, b"", || request.value.len())?;
     let session = Session::open(host, call)?;
     let LeaderKey { key, rev, lease, .. } = request.leader.ok_or(Error::LeaderKeyMissing)?;
     let put = TxnRequest {
@@ -58,6 +59,7 @@ pub async fn leader(
     call: &Call,
     request: LeaderRequest,
 ) -> Result<LeaderResponse, Error> {
+    let _in_flight = flow::admit_call(&**host, call, b"", || request.name.len())?;
     let (header, leader) = current_leader(&Session::open(host, call)?, &request.name).await?;
     Ok(LeaderResponse { header, kv: Some(leader.ok_or(Error::NoElectedLeader)?) })
 }
@@ -89,6 +91,7 @@ pub async fn resign(
     call: &Call,
     request: ResignRequest,
 ) -> Result<ResignResponse, Error> {
+    let _in_flight = flow::admit_call(&**host, call, b"", || 0)?;
     let session = Session::open(host, call)?;
     let LeaderKey { key, rev, .. } = request.leader.ok_or(Error::LeaderKeyMissing)?;
     Ok(ResignResponse { header: queue::remove(&session, &key, rev).await? })

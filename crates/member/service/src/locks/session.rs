@@ -73,7 +73,7 @@ impl<H: LockHost> Session<H> {
 
     pub(super) async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
         loop {
-            match kv::txn(&*self.host, &self.call, request.clone()).await {
+            match kv::decoded_txn(&*self.host, &self.call, request.clone()).await {
                 Err(error) if error.is_old_auth_revision() => {}
                 reply => return reply.and_then(|reply| self.finish_txn(&request, reply)).map_err(nested),
             }

@@ -70,7 +70,9 @@ async fn serve(thread: &Thread<'_>, request: ClientRequest) -> Result<ClientAnsw
         ClientRequest::Delete(request) => {
             whole(kv::delete_range(thread, &admit(Method::DeleteRange).await?, request).await?)
         }
-        ClientRequest::Txn(request) => whole(kv::txn(thread, &admit(Method::Txn).await?, request).await?),
+        ClientRequest::Txn(request) => {
+            whole(kv::decoded_txn(thread, &admit(Method::Txn).await?, request).await?)
+        }
         ClientRequest::Compact(request) => {
             let response = kv::compact(thread, &admit(Method::Compact).await?, request).await?;
             Ok(done(response.header, Body::Compaction(response)))
