@@ -30,11 +30,21 @@ impl HttpResponse {
 /// # Errors
 /// If nothing answers, or not in HTTP.
 pub fn request(port: u16, method: &str, path: &str) -> Result<HttpResponse> {
+    request_with(port, method, path, "")
+}
+
+/// A `POST` request with a body.
+pub fn post(port: u16, path: &str, body: &str) -> Result<HttpResponse> {
+    request_with(port, "POST", path, body)
+}
+
+fn request_with(port: u16, method: &str, path: &str, body: &str) -> Result<HttpResponse> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(30)))?;
     write!(
         stream,
-        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
+        body.len()
     )?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;

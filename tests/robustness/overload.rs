@@ -2,12 +2,14 @@
 
 use anyhow::Result;
 use api::cairnpb::DiffRequest;
+use api::etcdserverpb::kv_client::KvClient;
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest};
 use etcd_client::{DeleteOptions, GetOptions, LeaseTimeToLiveOptions, PutOptions, Txn, TxnOp, WatchOptions};
 use prost::Message as _;
 use tests::{Server, wait_for};
+use tonic::transport::Channel;
 
 use crate::frames::{
     ACK, DATA, END_HEADERS, END_STREAM, HEADERS, Http2, INITIAL_WINDOW, PING, PREFACE, RST_STREAM, SETTINGS,
@@ -15,7 +17,7 @@ use crate::frames::{
 };
 use crate::no_panics;
 use crate::other_client::OtherClient;
-use crate::support::{get, refusal};
+use crate::support::{get, post, refusal};
 
 const MIB: u64 = 1 << 20;
 
@@ -583,4 +585,93 @@ async fn json_bodies_are_read_only_within_the_budget() -> Result<()> {
     // On a slow machine, those that were admitted first may have timed out.
     assert!(served >= 3, "{served}");
     wait_for("the budget is free", async || (requests("used") == 0.0).then_some(())).await
+}
+
+/// A transaction with `width` nested ones, each with `width` nested ones, each with `width` of these.
+fn nested(width: usize, operation: Request) -> Vec<u8> {
+    let level = |inner: Request| {
+        let success = vec![RequestOp { request: Some(inner) }; width];
+        Request::RequestTxn(TxnRequest { success, ..TxnRequest::default() })
+    };
+    txn(vec![level(level(operation)); width])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_of_tiny_operations_reserve_their_decoded_size() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
+    let requests = |name| metric(&server, &format!("cairn_budget_{name}{{resource=\"request_bytes\"}}"));
+    let get = || Request::RequestRange(RangeRequest { key: "a".into(), ..RangeRequest::default() });
+    let mut kv = KvClient::new(Channel::from_shared(server.endpoint())?.connect().await?);
+    let refused = kv.txn(TxnRequest::decode(&nested(30, get())[..])?).await.unwrap_err();
+    assert!(refused.message().starts_with("the transaction needs about 27 MiB"), "{refused}");
+    let json = format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(30_000));
+    let refused = post(server.client_port(), "/v3/kv/txn", &json)?.body;
+    assert!(refused.contains("the request needs about 25 MiB"), "{refused}");
+
+    // Each has 60 kB, and needs twice the memory that there is for requests.
+    let request = TxnRequest::decode(&nested(20, get())[..])?;
+    let call = |_| {
+        let (mut kv, request) = (kv.clone(), request.clone());
+        async move { kv.txn(request).await }
+    };
+    let responses = futures_util::future::try_join_all((0..4).map(call)).await?;
+    assert!(responses.iter().all(|response| response.get_ref().responses.len() == 20));
+    assert!(requests("delayed_total") >= 2.0);
+    let inner = format!(
+        r#"{{"request_txn":{{"success":[{}]}}}}"#,
+        [r#"{"request_range":{"key":"YQ=="}}"#; 50].join(",")
+    );
+    let json = format!(r#"{{"success":[{}]}}"#, vec![inner; 50].join(","));
+    assert_eq!(
+        post(server.client_port(), "/v3/kv/txn", &json)?.body.matches("response_range").count(),
+        2_500
+    );
+    wait_for("the budget is free", async || (requests("used") == 0.0).then_some(())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn json_watchers_that_do_not_read_hold_little_text() -> Result<()> {
+    use std::io::Write as _;
+    const WATCHERS: usize = 30;
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=256MiB"])?;
+    let create = r#"{"create_request":{"key":"YQ=="}}"#;
+    let watch = |_| {
+        let mut connection = std::net::TcpStream::connect(("127.0.0.1", server.client_port()))?;
+        let head = "POST /v3/watch HTTP/1.1\r\nhost: localhost\r\ncontent-length";
+        write!(connection, "{head}: {}\r\n\r\n{create}", create.len()).map(|()| connection)
+    };
+    let _connections = (0..WATCHERS).map(watch).collect::<Result<Vec<_>, _>>()?;
+    let watchers = || metric(&server, "etcd_debugging_mvcc_watcher_total") as usize;
+    wait_for("the watchers exist", async || (watchers() == WATCHERS).then_some(())).await?;
+    let (mut other, mut client) = (OtherClient::start(&server).await?, server.client().await?);
+    // More than the system buffers for a connection.
+    for _ in 0..6 {
+        client.put("a", vec![7; 1_400_000], None).await?;
+    }
+    let sent = || metric(&server, "etcd_network_client_grpc_sent_bytes_total");
+    let mut before = 0.0;
+    while sent() - before > 1e6 {
+        before = sent();
+        other.served(50).await?;
+    }
+    other.end("JSON watchers", 80 * MIB).await?;
+    assert!(responses(&server, "used") > 0.0, "their pieces stay reserved");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_budget_shrinks_by_the_memory_of_the_index() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=128MiB"])?;
+    assert_eq!(responses(&server, "withheld"), 0.0);
+    let mut client = server.client().await?;
+    for key in 0..120 {
+        client.put(vec![key; 1_000_000], "", None).await?;
+    }
+    let is_smallest = || responses(&server, "withheld") == 0.75 * responses(&server, "capacity");
+    wait_for("a quarter is left", async || is_smallest().then_some(())).await?;
+    assert_eq!(client.get(vec![7; 1_000_000], None).await?.kvs().len(), 1);
+    Ok(())
 }

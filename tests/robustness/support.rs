@@ -1,3 +1,3 @@
 //! Helpers that are shared with other suites.
 
-pub(crate) use tests::support::{Rng, count, get, refusal, request};
+pub(crate) use tests::support::{Rng, count, get, post, refusal, request};

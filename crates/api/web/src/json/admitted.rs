@@ -1,19 +1,23 @@
-//! Reserves memory for a long JSON request before the rest of its body is read.
+//! Reserves memory for a long JSON request: before the rest of its body is read, and again before it is parsed.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use admission::{Budget, Class, Client, Connection, Overloaded, Permit, Resource};
+use admission::{Budget, Class, Client, Connection, Overloaded, PACED_KEYS, Permit, Resource};
 use api::error::Error as Etcd;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body::{Body, Frame};
 use parking_lot::Mutex;
 use ports::http_limits::STREAM_WINDOW;
+use prost_reflect::MessageDescriptor;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
+
+use crate::json::split::Text;
+use crate::json::translate;
 
 /// A body of at most so many bytes needs no reservation.
 const SHORT: usize = 4 << 10;
@@ -23,6 +27,54 @@ const COPIES: usize = 3;
 
 /// How long an admitted request may take to arrive while others wait for its memory.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Parsing takes about as long as visiting one key for so many bytes of text and of the parsed form.
+const BYTES_PER_KEY: usize = 50;
+
+/// A value that takes longer is parsed on another thread: about a millisecond.
+const LONG_PARSE_KEYS: usize = 20_000;
+
+/// The sender of a request. Its user is not known yet.
+pub(super) fn client(request: &http::Request<()>) -> Client {
+    let connection = request.extensions().get().cloned().unwrap_or_else(|| Connection::new(String::new()));
+    Client { connection, user: String::new(), class: Class::Normal }
+}
+
+/// The encoded message of a value. A long one is parsed on another thread, once `reservation` has room for its parsed form.
+pub(super) async fn parse(
+    (budget, client): (&Budget, &Client),
+    reservation: &Reservation,
+    kind: &MessageDescriptor,
+    Text { bytes, parsed }: Text,
+) -> Result<Bytes, Status> {
+    let (length, keys) = (bytes.len(), (bytes.len() + parsed) / BYTES_PER_KEY);
+    if keys <= LONG_PARSE_KEYS {
+        if keys >= PACED_KEYS {
+            Box::pin(budget.pace(client, keys)).await;
+        }
+        return translate::to_protobuf(kind, &bytes);
+    }
+    if parsed > budget.largest_request() {
+        return Err(Status::resource_exhausted(format!(
+            "the request needs about {} MiB of memory to be parsed, which is too much for the --memory-limit; split it",
+            parsed >> 20
+        )));
+    }
+    let received = std::mem::take(&mut *reservation.lock());
+    let mut permit =
+        Box::pin(budget.enlarge_request(client, received, length, parsed)).await.map_err(refusal)?;
+    let turn = Box::pin(budget.turn(Resource::Reads, client, keys, 0)).await.map_err(refusal)?;
+    let (kind, reservation) = (kind.clone(), Arc::clone(reservation));
+    let parse = tokio::task::spawn_blocking(move || {
+        // The turn and the memory last until the work ends, even if the call is canceled.
+        let _turn = turn;
+        let message = translate::to_protobuf(&kind, &bytes);
+        permit.resize(COPIES * length);
+        *reservation.lock() = permit;
+        message
+    });
+    parse.await.map_err(|_| Status::internal("parsing was interrupted"))?
+}
 
 /// The error of a request for which the budget has no room.
 pub(super) fn refusal(_: Overloaded) -> Status {
@@ -36,7 +88,7 @@ pub(super) type Reservation = Arc<Mutex<Permit>>;
 pub(super) struct Admitted<B> {
     body: B,
     budget: Budget,
-    connection: Option<Connection>,
+    client: Client,
     /// The length of the body if it is known, else the longest value.
     length: usize,
     received: usize,
@@ -53,19 +105,13 @@ enum State {
 
 impl<B: Body> Admitted<B> {
     /// For a value of up to `limit` bytes.
-    pub(super) fn new(
-        body: B,
-        request: &http::Request<()>,
-        budget: &Budget,
-        limit: usize,
-    ) -> (Self, Reservation) {
+    pub(super) fn new(body: B, client: Client, budget: &Budget, limit: usize) -> (Self, Reservation) {
         let length = body.size_hint().upper().map_or(limit, |length| limit.min(length as usize));
-        let (budget, connection) = (budget.clone(), request.extensions().get().cloned());
         let (state, reservation) = (State::Short, Reservation::default());
         let admitted = Self {
             body,
-            budget,
-            connection,
+            budget: budget.clone(),
+            client,
             length,
             received: 0,
             state,
@@ -74,10 +120,8 @@ impl<B: Body> Admitted<B> {
         (admitted, reservation)
     }
 
-    fn reserve(&mut self) -> BoxFuture<'static, Result<Permit, Overloaded>> {
-        let connection = self.connection.take().unwrap_or_else(|| Connection::new(String::new()));
-        let client = Client { connection, user: String::new(), class: Class::Normal };
-        let (budget, length) = (self.budget.clone(), self.length);
+    fn reserve(&self) -> BoxFuture<'static, Result<Permit, Overloaded>> {
+        let (budget, client, length) = (self.budget.clone(), self.client.clone(), self.length);
         let queued = length.min(STREAM_WINDOW as usize);
         Box::pin(async move { budget.reserve(Resource::Requests, &client, COPIES * length, queued).await })
     }

@@ -1,10 +1,16 @@
 //! Calls the services for the JSON gateway, and converts their responses.
+//!
+//! The budget counts the protobuf of a response, and hyper would buffer a mebibyte of its JSON for a client that does not read.
+//! So a response is converted in short steps, and only while the socket has room. Its piece of protobuf is kept meanwhile, which
+//! lets `grpc` see that the client has stopped reading.
 
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf as _, BytesMut};
+use admission::{Budget, Client, PACED_KEYS, Resource};
+use bytes::{Buf as _, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use grpc::{RequestMemory, RequestMessages, ResponseMessages, Services};
 use http::header::{ACCEPT, AUTHORIZATION, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
@@ -16,7 +22,7 @@ use tonic::body::Body;
 
 use crate::json::long::{Converter, LONG};
 use crate::json::routes::Route;
-use crate::json::translate;
+use crate::json::{admitted, translate};
 
 /// The prefix of HTTP headers that are gRPC metadata.
 const METADATA: &str = "grpc-metadata-";
@@ -30,24 +36,32 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// The header with the timeout of a call, as for gRPC clients.
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// So many bytes of an answer are gathered before the other connections of the thread get a turn.
-const PART: usize = 64 << 10;
+/// The bytes of protobuf that are converted in one step, and the same while memory is scarce.
+const STEP: usize = 16 << 10;
+const SHORT_STEP: usize = 4 << 10;
+
+/// After the text of so many steps, the connection writes to its socket.
+const STEPS_PER_WRITE: usize = 2;
+
+/// Converting so many bytes takes about as long as visiting one key, if the messages are short.
+const BYTES_PER_KEY: usize = 8;
 
 /// The bytes before each message of a stream of responses: a flag, and the length.
 const PREFIX: usize = 5;
 
 /// Starts a call.
 pub(super) async fn begin(
-    services: &Services,
+    (services, budget): (&Services, &Budget),
     route: &Route,
     request: &Request<()>,
     messages: RequestMessages,
     memory: Option<RequestMemory>,
 ) -> JsonResponses {
+    let empty = JsonResponses::empty(route, budget, admitted::client(request));
     let deadline = match request.headers().get(TIMEOUT).map_or(Ok(None), timeout) {
         // A time beyond the clock's range is no deadline.
         Ok(timeout) => timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
-        Err(status) => return JsonResponses::refused(route, status),
+        Err(status) => return JsonResponses { refused: Some(status), ..empty },
     };
     let mut metadata = metadata(request.headers());
     if request.extensions().get::<super::CertificateIsUser>().is_some() {
@@ -63,15 +77,13 @@ pub(super) async fn begin(
         Some(deadline) => timeout_at(deadline, call).await.unwrap_or_else(|_| Err(too_late())),
     };
     match responses {
-        Err(status) => JsonResponses::refused(route, status),
-        Ok(ResponseMessages::One(message)) => JsonResponses {
-            length: Some(message.len()),
-            buffer: message.into(),
-            ..JsonResponses::empty(route)
-        },
+        Err(status) => JsonResponses { refused: Some(status), ..empty },
+        Ok(ResponseMessages::One(message)) => {
+            JsonResponses { length: Some(message.len()), source: message, ..empty }
+        }
         Ok(ResponseMessages::Stream(body)) => {
             let deadline = deadline.map(|deadline| Box::pin(sleep_until(deadline)));
-            JsonResponses { body: Some(body), deadline, ..JsonResponses::empty(route) }
+            JsonResponses { body: Some(body), deadline, ..empty }
         }
     }
 }
@@ -139,33 +151,39 @@ pub(super) struct JsonResponses {
     refused: Option<Status>,
     /// None once it has ended.
     body: Option<Body>,
+    /// What is left of its last piece. Even an empty slice holds the reservation of the piece.
+    source: Bytes,
+    /// The bytes that were taken from the source and are not converted.
     buffer: BytesMut,
     /// The length of the message that starts the buffer, if it is known.
     length: Option<usize>,
-    /// Bytes that were gathered since other connections last had a turn.
+    /// The bytes of text since the connection last had a turn to write.
     gathered: usize,
+    /// What the next step waits for.
+    pause: Option<BoxFuture<'static, ()>>,
+    budget: Budget,
+    client: Client,
     /// The deadline of the call.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl JsonResponses {
-    fn empty(route: &Route) -> Self {
+    fn empty(route: &Route, budget: &Budget, client: Client) -> Self {
         let (kind, buffer) = (route.output.clone(), BytesMut::new());
         Self {
             kind,
             converter: None,
             refused: None,
             body: None,
+            source: Bytes::new(),
             buffer,
             length: None,
             gathered: 0,
+            pause: None,
+            budget: budget.clone(),
+            client,
             deadline: None,
         }
-    }
-
-    /// The responses of a call that was refused.
-    fn refused(route: &Route, status: Status) -> Self {
-        Self { refused: Some(status), ..Self::empty(route) }
     }
 
     /// The next piece; an error is the last.
@@ -182,10 +200,11 @@ impl JsonResponses {
             if let Some(piece) = self.convert().transpose() {
                 return Poll::Ready(Some(piece));
             }
-            if self.gathered >= PART {
-                self.gathered = 0;
-                ready!(pin!(tokio::task::yield_now()).poll(context));
+            if !self.source.is_empty() {
+                ready!(self.poll_step(context));
+                continue;
             }
+            self.source = Bytes::new();
             let Some(body) = &mut self.body else {
                 let is_cut = self.converter.take().is_some();
                 return Poll::Ready(is_cut.then(|| Err(Status::internal("a response is incomplete"))));
@@ -198,10 +217,7 @@ impl JsonResponses {
             }
             match ready!(Pin::new(body).poll_frame(context)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(piece) => {
-                        self.buffer.extend_from_slice(&piece);
-                        self.gathered += piece.len();
-                    }
+                    Ok(piece) => self.source = piece,
                     Err(frame) => {
                         self.body = None;
                         let status = frame.trailers_ref().and_then(Status::from_header_map);
@@ -219,6 +235,34 @@ impl JsonResponses {
         }
     }
 
+    /// Moves the next bytes of the source to the buffer, once the socket has room and it is this connection's turn.
+    fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let is_scarce = self.budget.is_short() || self.budget.is_contended(Resource::Responses);
+        let step = if is_scarce { SHORT_STEP } else { STEP };
+        let length = step.min(self.source.len());
+        let (must_write, keys) = (self.gathered >= STEPS_PER_WRITE * step, length / BYTES_PER_KEY);
+        if self.pause.is_none() && (must_write || keys >= PACED_KEYS || self.client.connection.is_blocked()) {
+            let (budget, client) = (self.budget.clone(), self.client.clone());
+            self.pause = Some(Box::pin(async move {
+                if must_write {
+                    tokio::task::yield_now().await;
+                }
+                client.connection.unblocked().await;
+                budget.pace(&client, keys).await;
+            }));
+        }
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.as_mut().poll(context));
+            self.pause = None;
+        }
+        if must_write {
+            self.gathered = 0;
+        }
+        self.buffer.extend_from_slice(&self.source[..length]);
+        self.source.advance(length);
+        Poll::Ready(())
+    }
+
     /// Converts the start of the buffer: a short message if it is complete, or what there is of a long one. Messages are not
     /// compressed, since the call did not accept it.
     fn convert(&mut self) -> Result<Option<Piece>, Status> {
@@ -231,7 +275,9 @@ impl JsonResponses {
                 self.buffer.advance(PREFIX);
             }
             let buffered = self.buffer.len();
-            let Some(length) = self.length.take_if(|length| *length > LONG || *length <= buffered) else {
+            let Some(length) =
+                self.length.take_if(|length| *length > LONG && buffered > 0 || *length <= buffered)
+            else {
                 return Ok(None);
             };
             match length <= LONG {
@@ -248,6 +294,7 @@ impl JsonResponses {
             // It would keep the memory of the message.
             self.buffer = BytesMut::new();
         }
+        self.gathered += text.len();
         Ok((!text.is_empty()).then_some(Piece { text, is_last: self.converter.is_none() }))
     }
 }

@@ -58,7 +58,7 @@ impl Duplex {
     }
 
     /// Sends a part of a text message. A character may be split between two parts.
-    pub(super) async fn send(&self, text: &[u8], is_first: bool, is_last: bool) -> Result<(), Error> {
+    pub(super) async fn send(&self, text: Vec<u8>, is_first: bool, is_last: bool) -> Result<(), Error> {
         poll_fn(|context| {
             ready!(self.stream.lock().poll_flush_unpin(context))?;
             Poll::Ready(match self.is_closing.load(Ordering::Relaxed) {
@@ -67,7 +67,8 @@ impl Duplex {
             })
         })
         .await?;
-        let frame = frame(text, is_first, is_last);
+        let frame = frame(&text, is_first, is_last);
+        drop(text);
         let mut rest = &frame[..];
         self.is_within_frame.store(true, Ordering::Relaxed);
         poll_fn(|context| {

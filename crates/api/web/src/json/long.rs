@@ -1,9 +1,12 @@
 //! Converts a long message to JSON piece by piece, while it arrives.
 //!
 //! A long message is a list of short ones, perhaps inside others. So this writes the brackets and names around fields that
-//! are messages, and leaves each short message, and the fields between them, to [`translate`]. It relies on our encoders
-//! to write the elements of a repeated field one after the other.
+//! are messages, and leaves each short message, and the fields between them, to [`translate`]. It also writes long and repeated
+//! fields of bytes, so that no value is ever whole in memory. It relies on our encoders to write the elements of a repeated
+//! field one after the other.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BytesMut};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use tonic::Status;
@@ -11,7 +14,7 @@ use tonic::Status;
 use crate::json::translate;
 
 /// A message of more bytes is converted in pieces.
-pub(super) const LONG: usize = 64 << 10;
+pub(super) const LONG: usize = 4 << 10;
 
 /// The messages that have begun and not ended, the outermost first.
 pub(super) struct Converter(Vec<Open>);
@@ -24,6 +27,8 @@ struct Open {
     scalars: Vec<u8>,
     /// The number of the repeated field whose list is open.
     list: Option<u32>,
+    /// The bytes that are still to come of the field of bytes whose string is open.
+    string: Option<usize>,
     has_fields: bool,
 }
 
@@ -68,6 +73,9 @@ impl Converter {
     /// Converts and removes the complete fields in `input`. True once the message has ended.
     pub(super) fn convert(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool, Status> {
         while let Some(open) = self.0.last_mut() {
+            if !open.continue_string(input, out) {
+                return Ok(false);
+            }
             if open.left == 0 {
                 open.end(out)?;
                 self.0.pop();
@@ -75,7 +83,17 @@ impl Converter {
             }
             let Some(Field { number, head, length }) = Field::read(input)? else { return Ok(false) };
             let left = open.left.checked_sub(head.saturating_add(length)).ok_or_else(malformed)?;
-            let message = open.kind.get_field(number).and_then(|field| match field.kind() {
+            let field = open.kind.get_field(number);
+            let is_string =
+                |field: &&FieldDescriptor| field.kind() == Kind::Bytes && (field.is_list() || length > LONG);
+            if let Some(field) = field.as_ref().filter(is_string) {
+                open.begin_field(field, out)?;
+                out.push(b'"');
+                input.advance(head);
+                (open.left, open.string) = (left, Some(length));
+                continue;
+            }
+            let message = field.and_then(|field| match field.kind() {
                 Kind::Message(kind) if !field.is_map() => Some((field, kind)),
                 _ => None,
             });
@@ -102,10 +120,22 @@ impl Converter {
 impl Open {
     fn begin(kind: MessageDescriptor, left: usize, out: &mut Vec<u8>) -> Open {
         out.push(b'{');
-        Open { kind, left, scalars: Vec::new(), list: None, has_fields: false }
+        Open { kind, left, scalars: Vec::new(), list: None, string: None, has_fields: false }
     }
 
-    /// Writes what comes before the value of a field that is a message.
+    /// Writes what has arrived of an open string. False if more is needed.
+    fn continue_string(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> bool {
+        let Some(left) = self.string else { return true };
+        // Base64 pads a group of fewer than three bytes, which only the last one may be.
+        let length = if left <= input.len() { left } else { input.len() / 3 * 3 };
+        out.extend_from_slice(STANDARD.encode(&input[..length]).as_bytes());
+        input.advance(length);
+        self.string = Some(left - length).filter(|&left| left > 0);
+        out.extend(self.string.is_none().then_some(b'"'));
+        self.string.is_none()
+    }
+
+    /// Writes what comes before the value of a field that is a message or bytes.
     fn begin_field(&mut self, field: &FieldDescriptor, out: &mut Vec<u8>) -> Result<(), Status> {
         self.write_scalars(out)?;
         if self.list == Some(field.number()) {
@@ -154,7 +184,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use api::etcdserverpb::response_op::Response;
-    use api::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse};
+    use api::etcdserverpb::{
+        LeaseTimeToLiveResponse, PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse,
+    };
     use api::mvccpb::KeyValue;
     use prost_reflect::DescriptorPool;
     use prost_reflect::prost::Message as _;
@@ -180,15 +212,21 @@ mod tests {
         let nested = Response::ResponseTxn(txn(vec![None, Some(Response::ResponseRange(range.clone()))]));
         let message =
             txn(vec![Some(put), Some(nested), None, Some(Response::ResponseRange(range))]).encode_to_vec();
-        let kind = DescriptorPool::decode(api::DESCRIPTORS)
-            .unwrap()
-            .get_message_by_name("etcdserverpb.TxnResponse")
-            .unwrap();
-        let expected = translate::to_json(&kind, message.clone().into()).unwrap();
+        assert_same_json("etcdserverpb.TxnResponse", &message);
+        let keys = [0, 1, 2, 3, LONG + 2, 0].map(|length| vec![0xfb; length].into()).to_vec();
+        let lease = LeaseTimeToLiveResponse { header, id: 4, ttl: 5, granted_ttl: 6, keys };
+        assert_same_json("etcdserverpb.LeaseTimeToLiveResponse", &lease.encode_to_vec());
+    }
+
+    /// Also checks that no long value is kept until it is complete.
+    fn assert_same_json(name: &str, message: &[u8]) {
+        let kind = DescriptorPool::decode(api::DESCRIPTORS).unwrap().get_message_by_name(name).unwrap();
+        let expected = translate::to_json(&kind, message.to_vec().into()).unwrap();
         for size in [1, 7, 1_000, message.len()] {
             let (mut input, mut text) = (BytesMut::new(), Vec::new());
             let mut converter = Converter::begin(kind.clone(), message.len(), &mut text);
             let ends = message.chunks(size).map(|piece| {
+                assert!(input.len() <= LONG, "{} bytes wait", input.len());
                 input.extend_from_slice(piece);
                 converter.convert(&mut input, &mut text).unwrap()
             });

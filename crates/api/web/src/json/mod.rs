@@ -61,6 +61,9 @@ const GRPC_CONTENT_TYPE: (http::HeaderName, HeaderValue) = (
     HeaderValue::from_static("application/grpc"),
 );
 
+/// The memory of an open stream, which mostly has a connection of its own, with the text that waits for its client.
+const STREAM_BYTES: usize = 48 << 10;
+
 /// The prefix of the paths in etcd's beta versions, which is still accepted.
 const BETA: &str = "/v3beta/";
 
@@ -127,16 +130,40 @@ impl Json {
         };
         let responses = if route.method.kind() == MethodKind::BidiStream {
             let buffer = admission::StreamBuffer::new(&self.budget, request.extensions().get());
+            let buffer = if route.method == api::Method::Watch { buffer } else { buffer.with_priority() };
+            let buffer = match buffer.with_own(STREAM_BYTES) {
+                Ok(buffer) => buffer,
+                Err(error) => return refusal::of_stream(&admitted::refusal(error)),
+            };
             let requests = Requests::new(body, route.input.clone(), self.limit).within(buffer);
-            call::begin(services, route, request, RequestMessages::Stream(Box::pin(requests)), None).await
+            call::begin(
+                (services, &self.budget),
+                route,
+                request,
+                RequestMessages::Stream(Box::pin(requests)),
+                None,
+            )
+            .await
         } else {
-            let (body, reservation) = Admitted::new(body, request, &self.budget, self.limit);
-            // Further values are ignored.
-            match Requests::new(body, route.input.clone(), self.limit).first().await {
+            let client = admitted::client(request);
+            let (body, reservation) = Admitted::new(body, client.clone(), &self.budget, self.limit);
+            let message = async {
+                // Further values are ignored.
+                let value = Requests::new(body, route.input.clone(), self.limit).first().await?;
+                admitted::parse((&self.budget, &client), &reservation, &route.input, value).await
+            };
+            match message.await {
                 Ok(message) => {
                     let is_long = reservation.lock().is_shared();
                     let memory = is_long.then(|| grpc::RequestMemory(std::sync::Arc::clone(&reservation)));
-                    call::begin(services, route, request, RequestMessages::One(message), memory).await
+                    call::begin(
+                        (services, &self.budget),
+                        route,
+                        request,
+                        RequestMessages::One(message),
+                        memory,
+                    )
+                    .await
                 }
                 Err(status) => return refusal::whole(&status),
             }

@@ -1,17 +1,16 @@
 //! Converts the body of a request from JSON values to protobuf messages.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use admission::StreamBuffer;
 use bytes::Bytes;
 use futures_util::Stream;
 use http_body::Body;
 use prost_reflect::MessageDescriptor;
-use prost_reflect::prost::Message as _;
 use tonic::Status;
 
-use crate::json::split::Splitter;
+use crate::json::split::{Splitter, Text};
 use crate::json::{admitted, translate};
 
 /// The messages in a body of JSON values.
@@ -39,18 +38,16 @@ where
         Self { buffer: Some(buffer), ..self }
     }
 
-    /// The first message; an empty one if there is none.
-    pub(super) async fn first(mut self) -> Result<Bytes, Status> {
-        match std::future::poll_fn(|context| self.poll_message(context)).await {
-            Some(message) => message,
-            None => self.encode(b"null"),
-        }
+    /// The first value; `null` if there is none.
+    pub(super) async fn first(mut self) -> Result<Text, Status> {
+        let first = std::future::poll_fn(|context| self.poll_value(context)).await;
+        first.unwrap_or(Ok(Text { bytes: Bytes::from_static(b"null"), parsed: 0 }))
     }
 
-    fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    fn poll_value(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Text, Status>>> {
         loop {
             match self.values.next() {
-                Ok(Some(value)) => return Poll::Ready(Some(self.encode(&value))),
+                Ok(Some(value)) => return Poll::Ready(Some(Ok(value))),
                 Ok(None) => {}
                 Err(status) => return Poll::Ready(Some(Err(status))),
             }
@@ -58,7 +55,7 @@ where
                 buffer.fit(self.values.incomplete()).map_err(admitted::refusal)?;
             }
             let Some(body) = &mut self.body else { return Poll::Ready(None) };
-            match std::task::ready!(Pin::new(body).poll_frame(context)) {
+            match ready!(Pin::new(body).poll_frame(context)) {
                 Some(Ok(frame)) => {
                     if let Ok(piece) = frame.into_data() {
                         self.values.push(&piece);
@@ -71,18 +68,17 @@ where
                 }
                 None => {
                     self.body = None;
-                    return Poll::Ready(match self.values.finish() {
-                        Ok(None) => None,
-                        Ok(Some(value)) => Some(self.encode(&value)),
-                        Err(status) => Some(Err(status)),
-                    });
+                    return Poll::Ready(self.values.finish().transpose());
                 }
             }
         }
     }
 
-    fn encode(&self, value: &[u8]) -> Result<Bytes, Status> {
-        Ok(translate::from_json(&self.kind, value)?.encode_to_vec().into())
+    fn encode(&mut self, value: &Text) -> Result<Bytes, Status> {
+        if let Some(buffer) = &mut self.buffer {
+            buffer.fit(value.parsed).map_err(admitted::refusal)?;
+        }
+        translate::to_protobuf(&self.kind, &value.bytes)
     }
 }
 
@@ -94,6 +90,6 @@ where
     type Item = Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_message(context)
+        Poll::Ready(ready!(self.poll_value(context)).map(|value| self.encode(&value?)))
     }
 }

@@ -39,7 +39,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const BEARER: &str = "Bearer";
 
 /// A longer line is sent in fragments of about so many bytes.
-const FRAGMENT: usize = 64 << 10;
+const FRAGMENT: usize = 16 << 10;
 
 /// Whether a request is for a WebSocket.
 pub(crate) fn is_asked_for(headers: &HeaderMap) -> bool {
@@ -163,14 +163,14 @@ async fn write(mut body: Body, socket: &Duplex) {
             rest.extend_from_slice(if is_last { part.trim_ascii_end() } else { part });
             let is_due = if is_last { !is_first || !rest.is_empty() } else { rest.len() >= FRAGMENT };
             if is_due {
-                if socket.send(&std::mem::take(&mut rest), is_first, is_last).await.is_err() {
+                if socket.send(std::mem::take(&mut rest), is_first, is_last).await.is_err() {
                     return;
                 }
                 is_first = is_last;
             }
         }
     }
-    if is_first && rest.is_empty() || socket.send(&rest, is_first, true).await.is_ok() {
+    if is_first && rest.is_empty() || socket.send(rest, is_first, true).await.is_ok() {
         let _ = socket.close().await;
     }
 }

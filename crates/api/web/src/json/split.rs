@@ -6,6 +6,17 @@ use tonic::Status;
 /// The byte-order mark of UTF-8, which some editors write at the start of a file. No value begins with any of these bytes.
 const BYTE_ORDER_MARK: [u8; 3] = [0xef, 0xbb, 0xbf];
 
+/// The memory that parsing needs for an object or an array, and for each further field or element.
+const OBJECT_BYTES: usize = 768;
+const ITEM_BYTES: usize = 128;
+
+/// The text of a JSON value.
+pub(super) struct Text {
+    pub(super) bytes: Bytes,
+    /// The memory of its parsed form, without its strings. It can be hundreds of times the length.
+    pub(super) parsed: usize,
+}
+
 /// Finds the ends of values, without checking them. Every byte is read once, whatever the size of the pieces.
 pub(super) struct Splitter {
     buffer: BytesMut,
@@ -13,6 +24,8 @@ pub(super) struct Splitter {
     seen: usize,
     /// The number of open objects and arrays.
     depth: usize,
+    /// [`Text::parsed`] of what was read.
+    parsed: usize,
     state: State,
     limit: usize,
 }
@@ -34,7 +47,7 @@ enum State {
 impl Splitter {
     /// For values of up to `limit` bytes.
     pub(super) fn new(limit: usize) -> Self {
-        Self { buffer: BytesMut::new(), seen: 0, depth: 0, state: State::Outside, limit }
+        Self { buffer: BytesMut::new(), seen: 0, depth: 0, parsed: 0, state: State::Outside, limit }
     }
 
     /// Adds the next bytes.
@@ -51,7 +64,7 @@ impl Splitter {
     ///
     /// # Errors
     /// `ResourceExhausted` if it is too long.
-    pub(super) fn next(&mut self) -> Result<Option<Bytes>, Status> {
+    pub(super) fn next(&mut self) -> Result<Option<Text>, Status> {
         while let Some(&byte) = self.buffer.get(self.seen) {
             match self.state {
                 State::Outside if byte.is_ascii_whitespace() || BYTE_ORDER_MARK.contains(&byte) => {
@@ -64,7 +77,8 @@ impl Splitter {
                 }
                 State::Outside => self.state = State::Bare,
                 State::Inside => match byte {
-                    b'{' | b'[' => self.depth += 1,
+                    b'{' | b'[' => (self.depth, self.parsed) = (self.depth + 1, self.parsed + OBJECT_BYTES),
+                    b',' => self.parsed += ITEM_BYTES,
                     b'}' | b']' => {
                         self.depth -= 1;
                         if self.depth == 0 {
@@ -98,7 +112,7 @@ impl Splitter {
     ///
     /// # Errors
     /// `InvalidArgument` if it is incomplete.
-    pub(super) fn finish(&mut self) -> Result<Option<Bytes>, Status> {
+    pub(super) fn finish(&mut self) -> Result<Option<Text>, Status> {
         match self.state {
             State::Outside => Ok(None),
             State::Bare => Ok(Some(self.take())),
@@ -106,11 +120,11 @@ impl Splitter {
         }
     }
 
-    fn take(&mut self) -> Bytes {
-        let value = self.buffer.split_to(self.seen).freeze();
+    fn take(&mut self) -> Text {
+        let bytes = self.buffer.split_to(self.seen).freeze();
         self.seen = 0;
         self.state = State::Outside;
-        value
+        Text { bytes, parsed: std::mem::take(&mut self.parsed) }
     }
 }
 
@@ -127,11 +141,11 @@ mod tests {
         for piece in text.as_bytes().chunks(size) {
             splitter.push(piece);
             while let Some(value) = splitter.next()? {
-                found.push(String::from_utf8(value.to_vec()).unwrap());
+                found.push(String::from_utf8(value.bytes.to_vec()).unwrap());
             }
         }
         if let Some(value) = splitter.finish()? {
-            found.push(String::from_utf8(value.to_vec()).unwrap());
+            found.push(String::from_utf8(value.bytes.to_vec()).unwrap());
         }
         Ok(found)
     }

@@ -15,11 +15,15 @@ use crate::json::lenient;
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 const WRITE: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);
 
-/// The message of a JSON value. `serde_json` limits its depth.
+/// The encoded message of a JSON value. `serde_json` limits its depth.
 ///
 /// # Errors
 /// `InvalidArgument` if the value is no such message.
-pub(super) fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
+pub(super) fn to_protobuf(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
+    Ok(from_json(kind, text)?.encode_to_vec().into())
+}
+
+fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
     if text == b"null" {
         return Ok(DynamicMessage::new(kind.clone()));
     }
