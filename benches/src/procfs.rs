@@ -25,6 +25,15 @@ impl Probe {
         Some(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
     }
 
+    /// The CPU time of the threads that exist now, in nanoseconds. For intervals of few clock ticks.
+    pub(crate) fn thread_nanos(&self) -> Option<u64> {
+        let nanos = |thread: fs::DirEntry| {
+            fs::read_to_string(thread.path().join("schedstat")).ok()?.split(' ').next()?.parse::<u64>().ok()
+        };
+        let threads = |pid| fs::read_dir(format!("/proc/{pid}/task")).ok();
+        self.pids.iter().map(|pid| Some(threads(pid)?.flatten().filter_map(nanos).sum::<u64>())).sum()
+    }
+
     /// Resets the peak of [`Probe::peak_rss`] to the current value. Without permission, the peak is that since the
     /// start.
     pub(crate) fn reset_peak(&self) {

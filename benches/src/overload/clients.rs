@@ -52,6 +52,8 @@ pub(super) enum Act {
     List(&'static str, Bytes),
     /// The same for a range request in JSON.
     Json(&'static str),
+    /// Sends this watch request in JSON, and does not read.
+    UnreadJson(&'static str),
     /// Makes one call, and does not read the response.
     Unread(&'static str, Bytes),
     /// Sends the requests for its number on a watch stream, and reads.
@@ -144,6 +146,10 @@ impl Caller {
                     async { read(self.send(path, request.clone(), None).await?, &self.work).await }.await
                 }
                 Act::Json(request) => self.json(request).await,
+                Act::UnreadJson(request) => {
+                    let _socket = self.post("watch", request).await;
+                    std::future::pending().await
+                }
                 Act::Unread(path, request) => {
                     let _response = self.send(path, request.clone(), None).await;
                     std::future::pending().await
@@ -196,14 +202,19 @@ impl Caller {
         Ok(tower::Service::call(&mut self.connection.clone(), request.body(body)?).await?)
     }
 
-    async fn json(&self, request: &str) -> Result<()> {
+    async fn post(&self, path: &str, request: &str) -> Result<TcpStream> {
         let mut socket = TcpStream::connect(self.target.address).await?;
         let token = self.target.token.as_ref().map(HeaderValue::to_str).transpose()?;
         let token = token.map(|token| format!("authorization: {token}\r\n")).unwrap_or_default();
-        let head = format!("POST /v3/kv/range HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{token}");
+        let head = format!("POST /v3/{path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{token}");
         socket
             .write_all(format!("{head}content-length: {}\r\n\r\n{request}", request.len()).as_bytes())
             .await?;
+        Ok(socket)
+    }
+
+    async fn json(&self, request: &str) -> Result<()> {
+        let mut socket = self.post("kv/range", request).await?;
         let mut buffer = vec![0; 256 << 10];
         socket.read_exact(&mut buffer[..12]).await?;
         ensure!(buffer[..12].ends_with(b"200"), "the request was refused");

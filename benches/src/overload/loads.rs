@@ -75,7 +75,7 @@ pub(crate) struct Load {
     /// Runs before anything is measured.
     pub(super) prepare: fn(&mut Target) -> Result<()>,
     pub(super) needs_cairn: bool,
-    /// False if it deletes the data of other loads.
+    /// False if it deletes the data of other loads, or is a variant of another one.
     pub(super) is_in_mix: bool,
     /// True if it runs only when it is named.
     pub(super) is_optional: bool,
@@ -119,6 +119,23 @@ pub(crate) static LOADS: &[Load] = &[
     load("replays", "2,000 watches of all history that are not read", || {
         crowd(2_000, 200, Act::Unread(WATCH, watch_all(PODS, OLDEST)))
     }),
+    Load {
+        is_in_mix: false,
+        ..load("json-replays", "300 watches of all history by JSON that are not read", || {
+            let create =
+                r#"{"create_request": {"key": "L3BvZHMv", "range_end": "L3BvZHMw", "start_revision": 3}}"#;
+            crowd(300, 1, Act::UnreadJson(create))
+        })
+    },
+    Load {
+        is_in_mix: false,
+        ..load("tiny-operations", "200 transactions of 8,000 nested gets", || {
+            let level = |inner| txn(Vec::new(), vec![inner; 20]);
+            let get = Request::RequestRange(RangeRequest { key: "a".into(), ..Default::default() });
+            let nested = level(Request::RequestTxn(level(Request::RequestTxn(level(get)))));
+            crowd(200, 20, Act::Call(TXN, framed(&nested)))
+        })
+    },
     load("large-puts", "1,000 puts of 1 MB", || {
         crowd(1_000, 100, Act::Call(PUT, framed(&put("/large", 1_000_000))))
     }),

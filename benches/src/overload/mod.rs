@@ -198,7 +198,9 @@ fn watch_memory(probe: &Probe, is_done: &AtomicBool, deadline: Instant) -> u64 {
     let mut peak = 0;
     while !is_done.load(Ordering::Relaxed) {
         let memory = |&pid: &u32| Probe { pids: vec![pid], data_dirs: Vec::new() }.anonymous();
-        peak = probe.pids.iter().filter_map(memory).fold(peak, u64::max);
+        // Half of the sum counts too if that passes the mark, so that three members cannot exhaust the machine.
+        let together = probe.anonymous().map(|sum| sum / 2).filter(|&half| half > KILL_BYTES);
+        peak = probe.pids.iter().filter_map(memory).chain(together).fold(peak, u64::max);
         if peak > KILL_BYTES || Instant::now() > deadline {
             // The ids are still those of the members, since nothing waits for the processes meanwhile.
             probe.pids.iter().for_each(|&pid| drop(testkit::signal(pid, Signal::KILL)));
@@ -210,8 +212,12 @@ fn watch_memory(probe: &Probe, is_done: &AtomicBool, deadline: Instant) -> u64 {
 }
 
 /// Compares the work per CPU second with `--overload enforce` and `off`, without overload. True if the target is met.
+///
+/// The speed of a machine drifts, and two processes of one binary differ by their layout in memory. So short windows alternate,
+/// and the processes are replaced several times.
 fn cost(task: &Task, program: &Program) -> Result<bool> {
-    const ROUNDS: usize = 11;
+    const PAIRS: usize = 4;
+    const ROUNDS: usize = 16;
     let start = |mode: &str| {
         let flags = [format!("--memory-limit={LIMIT_MIB}MiB"), format!("--overload={mode}")];
         let server =
@@ -220,28 +226,33 @@ fn cost(task: &Task, program: &Program) -> Result<bool> {
         loads::fill_for_cost(target.address)?;
         Ok::<_, anyhow::Error>((server, target))
     };
-    let servers = [start("enforce")?, start("off")?];
+    let mut rows = loads::modest().map(|(name, crowd)| (name, crowd, Vec::new()));
+    for _ in 0..PAIRS {
+        let servers = [start("enforce")?, start("off")?];
+        for (_, crowd, costs) in &mut rows {
+            for round in 0..ROUNDS {
+                let mut efficiency = [0.0; 2];
+                for at in [round % 2, 1 - round % 2] {
+                    let (server, target) = &servers[at];
+                    let cpu = || server.probe().thread_nanos().context("the CPU time cannot be read");
+                    let before = cpu()?;
+                    let rate = drive(target, std::slice::from_ref(crowd), task.window / 60, &|| ())?[0];
+                    efficiency[at] = rate / (cpu()? as f64 - before as f64);
+                }
+                costs.push(efficiency[1] / efficiency[0] - 1.0);
+            }
+        }
+    }
     println!(
-        "\n| Without overload | CPU time with `enforce`, relative to `off`: median | First quartile | Third quartile |\n|---|---|---|---|"
+        "\n| Without overload | CPU time with `enforce`, relative to `off`: median | 95% interval |\n|---|---|---|"
     );
     let mut is_met = true;
-    for (name, crowd) in loads::modest() {
-        let mut costs = Vec::new();
-        for round in 0..ROUNDS {
-            let mut efficiency = [0.0; 2];
-            for at in [round % 2, 1 - round % 2] {
-                let (server, target) = &servers[at];
-                let cpu = || server.probe().cpu_seconds().context("the CPU time cannot be read");
-                let before = cpu()?;
-                let rate = drive(target, std::slice::from_ref(&crowd), task.window / 10, &|| ())?[0];
-                efficiency[at] = rate / (cpu()? - before);
-            }
-            costs.push(efficiency[1] / efficiency[0] - 1.0);
-        }
+    for (name, _, mut costs) in rows {
         costs.sort_by(f64::total_cmp);
-        let [median, lower, upper] = [ROUNDS / 2, ROUNDS / 4, ROUNDS * 3 / 4].map(|at| 100.0 * costs[at]);
-        println!("| {name} | {median:+.1}% | {lower:+.1}% | {upper:+.1}% |");
-        is_met &= costs[ROUNDS / 2] <= MAX_COST;
+        let (middle, spread) = (costs.len() / 2, costs.len().isqrt());
+        let [median, lower, upper] = [middle, middle - spread, middle + spread].map(|at| 100.0 * costs[at]);
+        println!("| {name} | {median:+.1}% | {lower:+.1}% to {upper:+.1}% |");
+        is_met &= costs[middle] <= MAX_COST;
     }
     Ok(is_met)
 }
