@@ -139,7 +139,10 @@ impl Member {
             entries: self.disk.entries.iter().cloned().collect(),
             applied: self.machine.applied,
         };
-        self.node = Some(Node::new(config, restored).expect("a disk of this member"));
+        let backlog = [1, config.limits.applying_bytes][(self.limits_seed >> 56) as usize % 2];
+        let mut node = Node::new(config, restored).expect("a disk of this member");
+        node.limit_backlog(backlog);
+        self.node = Some(node);
     }
 
     pub(crate) fn raft(&self) -> Option<&Raft> {
