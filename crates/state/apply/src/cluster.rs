@@ -227,6 +227,10 @@ impl Cluster {
     /// # Errors
     /// The rejection that applying the change would return, or [`Rejection::TooManyLearners`].
     pub fn check(&self, change: &ConfChange, max_learners: usize) -> Result<(), Rejection> {
+        // In the log this ID is a contradiction. From a client it is one more ID that no member has.
+        if change.change.node.0 == 0 {
+            return Err(Rejection::MemberNotFound);
+        }
         let mut after = self.clone();
         after.change(change).map_err(|refused| match refused {
             Refused::Rejected(rejection) => rejection,
