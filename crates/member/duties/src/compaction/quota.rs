@@ -1,12 +1,13 @@
 //! Warns before the quota is reached, and disarms its alarm when there is room again.
 //!
 //! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. It disarms the alarm once it has
-//! been well below the quota for a while. As in etcd, an operator may do so earlier.
+//! been well below the quota for a while, and likewise the alarms of removed members. As in etcd, an operator may do so earlier.
 
 use std::time::Duration;
 
 use api::etcdserverpb::AlarmType;
 use api::etcdserverpb::alarm_request::AlarmAction;
+use apply::Cluster;
 
 use crate::local::{alarmed_members, set_alarm};
 use crate::{CompactionHost, Measurement, sleep_until_aligned_tick};
@@ -28,8 +29,8 @@ pub(crate) async fn monitor(member: &impl CompactionHost) {
     loop {
         sleep_until_aligned_tick(member, INTERVAL).await;
         let used = if member.counts_as_full() { quota } else { member.engine().backend().size_in_use() };
-        let raised = alarmed_members(member, AlarmType::Nospace).contains(&member.id());
-        match usage.check(member.now(), percent(used, quota), raised) {
+        let raised = clearable(alarmed_members(member, AlarmType::Nospace), member.id(), &member.cluster());
+        match usage.check(member.now(), percent(used, quota), !raised.is_empty()) {
             QuotaAction::Nothing => {}
             QuotaAction::Warn => tracing::warn!(
                 "quota-size-bytes" = quota,
@@ -37,7 +38,7 @@ pub(crate) async fn monitor(member: &impl CompactionHost) {
                 "the database has reached {WARN}% of its quota; writes will be rejected at 100%"
             ),
             QuotaAction::ClearAlarm => {
-                match set_alarm(member, AlarmType::Nospace, member.id(), AlarmAction::Deactivate).await {
+                match set_alarm(member, AlarmType::Nospace, raised[0], AlarmAction::Deactivate).await {
                     Ok(()) => {
                         member.measure(Measurement::NospaceCleared);
                         tracing::info!(
@@ -52,6 +53,12 @@ pub(crate) async fn monitor(member: &impl CompactionHost) {
             }
         }
     }
+}
+
+/// Of the members with an alarm, those for which the member `own` may clear it: itself, and those that are gone.
+fn clearable(mut alarmed: Vec<u64>, own: u64, cluster: &Cluster) -> Vec<u64> {
+    alarmed.retain(|id| *id == own || cluster.removed.contains(id));
+    alarmed
 }
 
 /// The used percentage of the quota.
@@ -108,6 +115,13 @@ mod tests {
         assert_eq!(check(123, 10, true), QuotaAction::ClearAlarm, "it was not lowered");
         assert_eq!(check(124, 10, false), QuotaAction::Nothing);
         assert_eq!(check(200, 10, true), QuotaAction::Nothing, "another alarm has its own minute");
+    }
+
+    #[test]
+    fn the_alarm_of_a_removed_member_is_cleared_by_the_others() {
+        let mut cluster = Cluster::default();
+        cluster.removed.insert(3);
+        assert_eq!(clearable(vec![0, 1, 2, 3], 1, &cluster), [1, 3]);
     }
 
     #[test]
