@@ -2,7 +2,8 @@
 //!
 //! Whether a member exists or a URL is taken is decided where entries are applied, on all members alike. Here one
 //! member checks a request before it proposes it: would the cluster still have a running quorum, has a learner caught
-//! up? The rules are etcd's, and `--strict-reconfig-check=false` disables those about the quorum.
+//! up? The rules are etcd's, and `--strict-reconfig-check=false` disables those about the quorum. A change that waits for
+//! another one is checked again after that one ([`keeps_quorum`]).
 //!
 //! The member list is replicated state, in the same record as raft's configuration, changed by the same entries one at a time.
 //! The two are compared after every change and at every start. `--max-learners` is checked by the member that is asked and by the
@@ -174,6 +175,17 @@ fn check_removal(host: &impl MembershipHost, id: u64) -> Result<(), ChangeError>
         return Err(ChangeError::Unhealthy);
     }
     Ok(())
+}
+
+/// Repeats the checks of [`add`] and [`remove`] for a change that is about to enter the log. Promotions and repairs have their own.
+pub fn keeps_quorum(host: &impl MembershipHost, change: &ConfChange) -> bool {
+    let Change { kind, node: NodeId(id) } = change.change;
+    let is_member = host.cluster().members.contains_key(&id);
+    match kind {
+        ChangeKind::AddNode if !is_member => check_addition(host, false).is_ok(),
+        ChangeKind::RemoveNode if is_member && change.context.is_empty() => check_removal(host, id).is_ok(),
+        _ => true,
+    }
 }
 
 /// Changes a member's peer URLs.

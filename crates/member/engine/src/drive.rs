@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use apply::Rejection;
 use raft::{
-    DropReason, HardState, Index, NodeId, Raft, ReadOutcome, Ready, RoleKind, SoftState, Status, Term,
+    DropReason, EntryKind, HardState, Index, NodeId, Raft, ReadOutcome, Ready, RoleKind, SoftState, Status,
+    Term,
 };
 
 use crate::apply_queue::apply_quick;
@@ -17,6 +18,7 @@ use crate::committed::{commit, commit_snapshot, set_leadership};
 use crate::engine::Engine;
 use crate::error::Error;
 use crate::host::{Host, Pause};
+use crate::inbox::Inputs;
 use crate::log_writer::LogJob;
 use crate::node::Node;
 use crate::proposal::{Answer, RequestId};
@@ -111,7 +113,9 @@ pub(crate) fn ask<H: Host, T>(host: &H, question: impl FnOnce(&Raft) -> T) -> Op
 fn run_raft<H: Host>(host: &H, node: &mut Node) {
     let engine = host.engine();
     let before = node.raft().recovery();
-    node.tell(engine.inbox.take(), host.now());
+    let mut inputs = engine.inbox.take();
+    recheck_changes(host, node, &mut inputs);
+    node.tell(inputs, host.now());
     let recovery = node.raft().recovery();
     if recovery != before {
         host.recovery_changed(recovery);
@@ -122,6 +126,21 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
     while let Some(ready) = node.ready() {
         host.observe_ready(&ready);
         handle_ready(host, node.raft(), ready);
+    }
+}
+
+/// A change of the members may have waited for another one, and was then checked against the members before that one. Two that
+/// each keep the quorum may lose it together. The proposer of a held change gets a timeout, as in etcd.
+fn recheck_changes<H: Host>(host: &H, node: &mut Node, inputs: &mut Inputs) {
+    let loses_quorum = |kind: EntryKind, data: &[u8]| {
+        kind == EntryKind::ConfChange
+            && apply::read_change(data).is_ok_and(|change| !host.keeps_quorum(&change))
+    };
+    for refused in inputs.proposals.extract_if(.., |own| loses_quorum(own.kind, &own.data)) {
+        dropped(host.engine(), RequestId(refused.id), DropReason::ConfChangeInvalid);
+    }
+    if inputs.applied.iter().any(|(changes, _)| !changes.is_empty()) {
+        node.drop_held(|entry| loses_quorum(entry.kind, &entry.data));
     }
 }
 
@@ -170,7 +189,7 @@ fn dropped(engine: &Engine, id: RequestId, reason: DropReason) {
         | DropReason::NotMember
         | DropReason::ConfChangePending => Answer::Postponed,
         DropReason::Backlog => Answer::Failed(Error::TooManyRequests),
-        // Of all requests, only the removal of the last voter leads to this.
+        // The change removes the last voter, or leaves no quorum.
         DropReason::ConfChangeInvalid => Answer::Applied(Err(Rejection::NoVoters), None),
         DropReason::TooManyLearners => Answer::Applied(Err(Rejection::TooManyLearners), None),
         // No client waits for a proposal that is bound to a term.

@@ -44,6 +44,11 @@ pub trait Host: Sized {
     /// True if there is a connection from another member.
     fn is_connected(&self, id: NodeId) -> bool;
 
+    /// Whether the applied members keep a running quorum after this change. Called while Raft runs.
+    fn keeps_quorum(&self, _change: &raft::ConfChange) -> bool {
+        true
+    }
+
     /// Starts to make a snapshot for a member that needs entries which the log no longer has. Raft gets the result by
     /// [`Raft::provide_snapshot`] or [`Raft::report_snapshot`].
     fn make_snapshot(&self, to: NodeId);

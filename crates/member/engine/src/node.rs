@@ -205,6 +205,13 @@ impl Node {
         }
     }
 
+    /// Drops the held proposals that have become invalid.
+    pub(crate) fn drop_held(&mut self, is_invalid: impl Fn(&Entry) -> bool) {
+        for (entry, _) in self.held.extract_if(.., |(entry, _)| is_invalid(entry)) {
+            self.held_bytes -= entry.size();
+        }
+    }
+
     /// Proposes what is held as soon as that is accepted, in this member's name: its sender may lead by now.
     fn propose_held(&mut self, now: Duration) {
         for (entry, since) in std::mem::take(&mut self.held) {

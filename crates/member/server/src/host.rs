@@ -61,6 +61,10 @@ impl Host for Member {
         self.active_since(id.0).is_some()
     }
 
+    fn keeps_quorum(&self, change: &raft::ConfChange) -> bool {
+        duties::membership::keeps_quorum(self, change)
+    }
+
     fn make_snapshot(&self, to: NodeId) {
         if let Some(member) = self.this() {
             transfer::make(&member, to);

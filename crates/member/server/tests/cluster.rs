@@ -11,7 +11,7 @@ use crate::support::{
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RequestOp, TxnRequest};
 use api::membershippb::ClusterVersionSetRequest;
-use duties::membership;
+use duties::membership::{self, MembershipHost as _};
 use raft::Term;
 use server::{ClusterState, Config, Error, StartError, cluster_id, member_id};
 use service::leases::leaders_time_to_live;
@@ -317,6 +317,39 @@ fn a_member_behind_the_log_gets_one_snapshot() {
     for running in members {
         running.stop();
     }
+}
+
+/// Of three running voters, two more that never start leave a quorum. A third does not.
+fn add_three_voters_at_once(after_leader: usize) {
+    let directory = tempfile::tempdir().unwrap();
+    let members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let absent = ["d", "e", "f"].map(|name| MemberSetup::new(directory.path(), name));
+    let urls = absent.each_ref().map(|(setup, _)| [setup.url.clone()]);
+    let ids: Vec<u64> = members.iter().map(RunningMember::id).collect();
+    wait_until("all count each other as healthy", || {
+        let is_healthy = |at: &RunningMember, id: u64| {
+            id == at.id() || at.member().connected_for(id).is_some_and(|time| time > joining::HEALTHY)
+        };
+        members.iter().all(|at| ids.iter().all(|id| is_healthy(at, *id)))
+    });
+    let asked = &members[(leader(&members) + after_leader) % 3];
+    let added = asked.run(move |member| async move {
+        let add = |at: usize| membership::add(&*member, &urls[at], false);
+        let (d, e, f) = tokio::join!(add(0), add(1), add(2));
+        [d, e, f].iter().filter(|added| added.is_ok()).count()
+    });
+    assert!(added <= 2, "{added} voters were added");
+    wait_until("writes succeed", || asked.put("k", "v").is_ok());
+}
+
+#[test]
+fn concurrent_additions_at_the_leader_keep_the_quorum() {
+    add_three_voters_at_once(0);
+}
+
+#[test]
+fn concurrent_additions_at_a_follower_keep_the_quorum() {
+    add_three_voters_at_once(1);
 }
 
 #[test]

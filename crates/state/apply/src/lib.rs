@@ -84,7 +84,7 @@ mod v2_store;
 pub use alarms::Alarms;
 pub use cluster::Cluster;
 pub use lists::LongBody;
-pub use machine::{Machine, Options, admit};
+pub use machine::{Machine, Options, admit, read_change};
 pub use member::{ChangeContext, Downgrade, Member, from_json, to_json};
 pub use quota::Quota;
 pub use rejection::{ClientError, Failure, ReadFailure, Rejection};

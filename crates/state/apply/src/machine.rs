@@ -291,7 +291,11 @@ fn no_change(id: u64) -> ConfChange {
     ConfChange { id, change: Change { node: NodeId(0), ..Change::default() }, context: Arc::from([]) }
 }
 
-pub(crate) fn read_change(data: &[u8]) -> Result<ConfChange, String> {
+/// Decodes the data of an entry that changes the members.
+///
+/// # Errors
+/// What this version cannot read.
+pub fn read_change(data: &[u8]) -> Result<ConfChange, String> {
     let change = api::raftpb::ConfChange::decode(data).map_err(|_| "bytes that are no change of members")?;
     let number = change.r#type.unwrap_or_default();
     let kind = api::raftpb::ConfChangeType::try_from(number)

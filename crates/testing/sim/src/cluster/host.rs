@@ -70,6 +70,10 @@ impl Host for Thread<'_> {
         self.env(|env| env.random.one_in(2))
     }
 
+    fn keeps_quorum(&self, change: &raft::ConfChange) -> bool {
+        duties::membership::keeps_quorum(self, change)
+    }
+
     fn make_snapshot(&self, to: NodeId) {
         if !self.member.duties.snapshots.request(self, to) {
             return;
