@@ -466,6 +466,13 @@ impl<S: Source> Writer<'_, S> {
         let applied = self.source.moments().newest(0).index;
         // A leader also publishes an unchanged state, to record that it has stopped.
         let leads = self.source.leading_term().is_some();
+        if published.is_none() && leads {
+            tracing::warn!(
+                revision = self.source.moments().newest(0).revision,
+                hint = "keep the data directories, or start the cluster and run `cairn backup now`",
+                "this leader stops before its first increment; the newest writes may be in no backup"
+            );
+        }
         if published.is_none_or(|index| index >= applied && !leads) {
             return Ok(());
         }
