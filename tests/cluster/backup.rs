@@ -39,7 +39,7 @@ async fn all(client: &mut Client) -> Result<(Vec<(Vec<u8>, Vec<u8>, i64, i64)>, 
 }
 
 /// Saves a backup of a member as `etcdctl snapshot save` does.
-async fn save(client: &mut Client, path: PathBuf) -> Result<PathBuf> {
+pub(crate) async fn save(client: &mut Client, path: PathBuf) -> Result<PathBuf> {
     let mut pieces = client.snapshot().await?;
     let mut file = Vec::new();
     while let Some(piece) = pieces.message().await? {

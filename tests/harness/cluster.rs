@@ -5,6 +5,7 @@
 
 mod membership;
 mod plan;
+mod replicas;
 
 use std::fs::File;
 use std::os::unix::process::ExitStatusExt as _;
@@ -40,6 +41,8 @@ struct Member {
     state: &'static str,
     /// The value of `--initial-cluster`.
     founders: String,
+    /// The value of `--replica-of`; empty for a member.
+    sources: String,
     /// Set by the first status that it returned.
     id: Option<u64>,
     child: Option<Child>,
@@ -170,6 +173,7 @@ impl Cluster {
             front,
             state,
             founders: String::new(),
+            sources: String::new(),
             id: None,
             child: None,
             paused: false,
@@ -279,7 +283,8 @@ impl Cluster {
             ("--initial-cluster-token", token),
             ("--initial-cluster-state", member.state.to_owned()),
         ];
-        let usual = usual.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
+        let sources = (!member.sources.is_empty()).then(|| ("--replica-of", member.sources.clone()));
+        let usual = usual.into_iter().chain(sources).flat_map(|(flag, value)| [flag.to_owned(), value]);
         let flags = flags.into_iter().map(|flag| flag.replace("{name}", &member.name));
         let log = File::options().create(true).append(true).open(member.log())?;
         let start = Start {

@@ -26,8 +26,7 @@ Some metrics require a flag. `cairn_backup_*` requires `--backup-url`, and is ex
 `--auto-repair`, and `cairn_access_log_*` requires `--access-log`. `cairn_disk_written_bytes_total` and
 `grpc_server_handling_seconds` require `--metrics extensive`.";
 
-const CONDITIONAL: &str =
-    "These metrics appear only in a cluster of several members, or after the first event that they describe.";
+const CONDITIONAL: &str = "These metrics appear only in a cluster of several members or with replicas, or after the first event that they describe.";
 
 /// The prefixes of metric names, with the headings of their tables.
 const GROUPS: [(&str, &str); 9] = [

@@ -14,6 +14,7 @@ mod idle;
 mod join;
 pub(crate) mod load;
 mod paths;
+mod replica;
 pub(crate) mod secret;
 mod security;
 mod settled;
@@ -158,6 +159,7 @@ impl Config {
         let security = Security::new(given, source)?;
         checks::ports(given)?;
 
+        let replica_of = replica::sources(given)?;
         let given = settled::settle(given, source, system, &join, &discovery, notes)?;
         checks::directories(&given)?;
         let gates = given.text("feature-gates");
@@ -172,7 +174,9 @@ impl Config {
             extensive_metrics: given.text("metrics") == "extensive",
             traces: settled::traces(&given)?,
             backup: backups::new(&given)?,
-            join: url::strings(&join.addresses),
+            // The machines of --join belong to the source's cluster.
+            join: if replica_of.is_empty() { url::strings(&join.addresses) } else { Vec::new() },
+            replica_of,
             ..config.member
         };
         let note = starting(&given, &discovery);

@@ -62,7 +62,7 @@ pub(crate) fn start_anew() -> ExitCode {
         Ok(mut command) => command.exec(),
         Err(error) => error,
     };
-    tracing::error!(%error, "cannot restart the process; the next start continues the repair");
+    tracing::error!(%error, "cannot restart the process; the next start continues the repair or the promotion");
     ExitCode::FAILURE
 }
 

@@ -101,7 +101,9 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
             // The log says whether it was removed for its repair.
             embed::Error::Start(StartError::Removed(_)) => server::is_repairing(&settings),
             embed::Error::Start(error) => {
-                error.is_damage() && server::begin_repair(&settings, &error.to_string())
+                error.is_damage()
+                    && settings.replica_of.is_empty()
+                    && server::begin_repair(&settings, &error.to_string())
             }
             embed::Error::Runtime(_) => false,
         };
@@ -198,6 +200,11 @@ fn member_config(
         },
         ..config.member.clone()
     };
+    if rejoined.is_some() {
+        // It was promoted before its repair.
+        settings.replica_of.clear();
+    }
+    prepare_role(&server::Config { peer_tls: peer_tls.clone(), ..settings.clone() })?;
     if settings.holds_member() || settings.has_lost_wal() {
         // A damaged member that has no record of its cluster asks these for its repair.
         let named = cluster::parse(&config.initial_cluster).unwrap_or_default();
@@ -234,10 +241,26 @@ fn member_config(
     Ok((settings, server_name))
 }
 
-/// `--name`. With `--join`, where all machines share a command line, the default is the host name.
+/// Fetches the first snapshot of a replica, or finishes its promotion. The start would do that too, but without ending at a signal.
+fn prepare_role(settings: &server::Config) -> Result<(), String> {
+    if settings.replica_of.is_empty() {
+        return Ok(());
+    }
+    let _extension = systemd::extend_start_timeout();
+    let role = crate::bootstrap::wait(server::prepare_role(settings))?.map_err(|error| error.to_string())?;
+    if role != server::Role::Replica {
+        tracing::warn!(
+            "this replica has been promoted to a member, so --replica-of is ignored; remove the flag"
+        );
+    }
+    Ok(())
+}
+
+/// `--name`. With `--join` or `--replica-of`, where all machines share a command line, the default is the host name.
 fn member_name(config: &Config) -> String {
     let is_default = flags::find("name").is_some_and(|flag| flag.default == config.member.name);
-    let machine = (is_default && config.join.is_on()).then(platform::hostname);
+    let machine = (is_default && (config.join.is_on() || !config.member.replica_of.is_empty()))
+        .then(platform::hostname);
     machine.filter(|name| !name.is_empty()).unwrap_or_else(|| config.member.name.clone())
 }
 
@@ -258,10 +281,15 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         }
         std::future::pending::<Infallible>().await
     };
+    let mut is_promoted = false;
     let failure = runtime.block_on(async {
         let name = tokio::select! {
             failure = handle.failed() => return Some(failure.to_string()),
             () = removed => return member.awaits_repair().then(|| "it was removed".to_owned()),
+            () = member.replication.promoted() => {
+                is_promoted = true;
+                return None;
+            }
             never = ready => match never {},
             _ = interrupt.recv() => "interrupt",
             _ = terminate.recv() => "terminated",
@@ -276,7 +304,9 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         handle.detach();
         return if repairs { repair::start_anew() } else { ExitCode::FAILURE };
     }
-    systemd::stopping();
+    if !is_promoted {
+        systemd::stopping();
+    }
     let data_dir = member.config().data_dir.display().to_string();
     tracing::info!("data-dir" = data_dir, "closing etcd server");
     let (done, ended) = std::sync::mpsc::channel();
@@ -293,5 +323,14 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         }
         _ => tracing::warn!("data-dir" = data_dir, "the member did not stop in time; ending all the same"),
     }
-    ExitCode::SUCCESS
+    // After a signal, the next start finishes the promotion.
+    let is_signalled = async {
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => true,
+            _ = terminate.recv() => true,
+            () = tokio::time::sleep(Duration::from_millis(1)) => false,
+        }
+    };
+    if is_promoted && !runtime.block_on(is_signalled) { repair::start_anew() } else { ExitCode::SUCCESS }
 }

@@ -162,6 +162,7 @@ impl Method {
             Top                  => (Root,       LEARNER | NO_WAIT | CONSOLE, &["inspect/top"]),
             Curves               => (Root,       LEARNER | NO_WAIT | CONSOLE, &["inspect/curves"]),
 
+            PromoteReplica       => (PerRequest, WRITES | NO_WAIT,            &["inspect/promotereplica"]),
             HealthCheck          => (Open,       0,                           &[]),
             HealthList           => (Open,       0,                           &[]),
             HealthWatch          => (Open,       0,                           &[]),
@@ -190,6 +191,15 @@ impl Method {
     /// Whether it waits for other clients.
     pub const fn blocks(self) -> bool {
         self.has(BLOCKS)
+    }
+
+    /// Whether a replica refuses it, because it operates the members.
+    pub const fn needs_member(self) -> bool {
+        use Method::*;
+        matches!(
+            self,
+            MemberAdd | MemberRemove | MemberUpdate | MemberPromote | MoveLeader | Downgrade | BackUp
+        )
     }
 
     /// Whether a learner serves it.

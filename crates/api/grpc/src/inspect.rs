@@ -21,7 +21,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use api::cairnpb::inspect_server::Inspect;
-use api::cairnpb::{BackUpRequest, BackUpResponse, Backup};
+use api::cairnpb::promote_replica_request::Action;
+use api::cairnpb::{BackUpRequest, BackUpResponse, Backup, PromoteReplicaRequest, PromoteReplicaResponse};
 use api::cairnpb::{
     CurvesRequest, CurvesResponse, DiffRequest, DiffResponse, Difference, HistoryRequest, HistoryResponse,
     LocksRequest, LocksResponse, MomentRequest, MomentResponse, OverviewRequest, OverviewResponse,
@@ -94,6 +95,24 @@ impl Inspect for InspectService {
             name: full.name,
             backup: Some(backup),
         }))
+    }
+
+    async fn promote_replica(
+        &self,
+        request: Request<PromoteReplicaRequest>,
+    ) -> RpcResult<PromoteReplicaResponse> {
+        let (_, extensions, PromoteReplicaRequest { action, force, user, password }) = request.into_parts();
+        let call = access::call(&extensions);
+        let action = Action::try_from(action).map_err(|_| Status::invalid_argument("unknown action"))?;
+        call.record(|details| {
+            details.only_read = action == Action::Get;
+            details.request = format!("promote_replica:<action:{} force:{force}>", action.as_str_name());
+        });
+        service::access::require_root_locally(&*self.member, call, &user, password)
+            .await
+            .map_err(status::of)?;
+        let response = server::promote(&self.member, action, force).await;
+        response.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
     }
 
     async fn usage(&self, request: Request<UsageRequest>) -> RpcResult<UsageResponse> {

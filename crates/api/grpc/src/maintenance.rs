@@ -62,6 +62,9 @@ impl Maintenance for MaintenanceService {
             let kind = apply::Alarms::name(alarm.alarm);
             errors.push(format!("memberID:{} alarm:{kind}", alarm.member_id));
         }
+        if member.cluster().lineage.fence.is_some() {
+            errors.push(apply::Rejection::Fenced.to_string());
+        }
         let cluster = member.cluster();
         let downgrade = cluster.downgrade.clone().unwrap_or_default();
         let mut response = Response::new(StatusResponse {

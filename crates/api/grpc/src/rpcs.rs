@@ -131,6 +131,7 @@ pub(crate) async fn call(
 
         Method::Overview => generated!(inspect.overview),
         Method::BackUp => generated!(inspect.back_up),
+        Method::PromoteReplica => generated!(inspect.promote_replica),
         Method::Usage => generated!(inspect.usage),
         Method::Largest => generated!(inspect.largest),
         Method::Search => generated!(inspect.search),

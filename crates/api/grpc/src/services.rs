@@ -195,6 +195,14 @@ impl Handlers {
     ) -> Result<RpcOutput, Status> {
         let member = &*self.member;
         service::access::check_learner(member, call.method).map_err(status::of)?;
+        if member.replication.is_replica() && call.method.needs_member() {
+            return Err(Status::failed_precondition(
+                "this is a replica: send this request to a member of the cluster",
+            ));
+        }
+        if matches!(call.method, Method::Watch | Method::Observe) && server::is_superseded(member) {
+            return Err(status::of(apply::Rejection::Fenced));
+        }
         if !calls::version_is_text(&rpc.headers) {
             return Err(Etcd::InvalidClientApiVersion.into());
         }

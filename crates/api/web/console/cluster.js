@@ -8,6 +8,7 @@ import { address, brief, count, counted, duration, id, often, size } from './tex
 
 /** @typedef {import('./messages').Overview} Overview */
 /** @typedef {import('./messages').MemberReport} MemberReport */
+/** @typedef {import('./messages').Replica} Replica */
 
 /** @type {import('./messages').Screen} */
 export const cluster = {
@@ -41,12 +42,14 @@ function whole(reports, self, points) {
   const own = members.find((member) => member.id === self)?.overview;
   if (!own) return [h('h1', {}, 'Cluster'), empty('This member was removed', 'Open the console of another member.')];
   const leader = members.find((member) => member.id === own.leader);
+  if (own.is_replica) return ofReplica(own, members, points);
   const down = members.filter((member) => !member.is_reachable).length;
   return [
     h('h1', {}, 'Cluster'),
     h('p', { class: down || !leader ? 'lead bad' : 'lead good' }, summary(members.length, down, leader)),
     warnings(members),
     memberTable(members, self, leader),
+    replicaTree(members),
     facts(own, members),
     budgets(members),
     h('h2', {}, 'Backups'),
@@ -54,6 +57,71 @@ function whole(reports, self, points) {
     h('h2', {}, `The last hour on ${own.name}`),
     h('section', { class: 'curves', 'aria-label': 'The last hour on this member' }, ...curves(points)),
   ];
+}
+
+/**
+ * A replica knows itself and its followers. The members have the rest.
+ * @param {Overview} own
+ * @param {MemberReport[]} reports
+ * @param {import('./messages').Point[]} points
+ */
+function ofReplica(own, reports, points) {
+  const state = own.leader ? 'is current' : 'is cut off from its cluster, or behind';
+  return [
+    h('h1', {}, 'Cluster'),
+    h('p', { class: own.leader ? 'lead good' : 'lead bad' }, `This is the replica ${own.name}, which ${state}.`),
+    warnings(reports),
+    replicaTree(reports),
+    facts(own, reports),
+    budgets(reports),
+    h('h2', {}, `The last hour on ${own.name}`),
+    h('section', { class: 'curves', 'aria-label': 'The last hour on this replica' }, ...curves(points)),
+  ];
+}
+
+/**
+ * Each replica below its source, by its newest report.
+ * @param {MemberReport[]} members
+ */
+function replicaTree(members) {
+  const reports = members.flatMap(({ overview }) => overview?.replicas ?? []);
+  const oldestFirst = reports.toSorted((one, other) => (other.silence ?? 0) - (one.silence ?? 0));
+  const replicas = new Map(oldestFirst.map((replica) => [replica.id, replica]));
+  const sorted = [...replicas.values()].toSorted((one, other) => (one.name ?? '').localeCompare(other.name ?? ''));
+  const left = new Set(sorted);
+  /** @type {(replica: Replica, depth: number) => import('./messages').Child[][]} */
+  const branch = (replica, depth) => {
+    if (!left.delete(replica)) return [];
+    const source = replicas.get(replica.source_id ?? '') ?? members.find((member) => member.id === replica.source_id);
+    const row = [
+      h('span', { title: `ID ${id(replica.id)}` }, `${'\u2003'.repeat(depth)}${replica.name}`),
+      replica.is_current ? h('span', { class: 'follower' }, 'current') : h('span', { class: 'bad' }, 'not current'),
+      brief(replica.lag ?? 0),
+      source?.name ?? (replica.source_id ? id(replica.source_id) : 'none'),
+      count(replica.watchers),
+      h('code', {}, replica.client_urls?.join(' ') ?? ''),
+    ];
+    const followers = sorted.filter((other) => other.source_id === replica.id);
+    return [row, ...followers.flatMap((follower) => branch(follower, depth + 1))];
+  };
+  // Reports of different ages can form a circle, which has no root.
+  const roots = sorted.filter((replica) => !replicas.has(replica.source_id ?? ''));
+  const rows = [...roots, ...sorted].flatMap((replica) => branch(replica, 0));
+  return (
+    rows.length > 0 &&
+    table(
+      'Replicas',
+      [
+        ['Replica'],
+        ['State', 'word'],
+        ['Lag', 'number'],
+        ['Source', 'wide'],
+        ['Watchers', 'number wide'],
+        ['Client URLs', 'wide'],
+      ],
+      rows,
+    )
+  );
 }
 
 /**

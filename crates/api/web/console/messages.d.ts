@@ -44,6 +44,19 @@ export interface Overview {
   advice?: string[];
   clock?: string;
   budget?: MemoryBudget;
+  is_replica?: boolean;
+  replicas?: Replica[];
+}
+
+export interface Replica {
+  id: string;
+  name?: string;
+  client_urls?: string[];
+  source_id?: string;
+  lag?: number;
+  is_current?: boolean;
+  watchers?: string;
+  silence?: number;
 }
 
 export interface MemoryBudget {

@@ -59,7 +59,13 @@ pub(crate) async fn read(member: &Arc<Member>, serializable: bool) -> Result<(),
         if let Some(waited) = member.disk_silence() {
             return Err(format!("the disk of the write-ahead log has not answered for {waited:.1?}"));
         }
-        member.linearize().await.map_err(|error| error.to_string())?;
+        member
+            .linearize()
+            .await
+            .map_err(|error| server::replica_obstacle(member).unwrap_or_else(|| error.to_string()))?;
+        if member.cluster().lineage.fence.is_some() {
+            return Err(apply::Rejection::Fenced.to_string());
+        }
     }
     let mut query = RangeQuery::new(KeyRange::all());
     query.keys_only = true;

@@ -79,7 +79,7 @@ pub(super) fn scheme(given: &Given) -> &'static str {
 }
 
 /// Completes an address: `a` becomes `http://a:2380`.
-fn full(word: &str, scheme: &str) -> String {
+pub(super) fn full(word: &str, scheme: &str) -> String {
     let word = word.trim();
     if word.contains("://") {
         return word.to_owned();

@@ -52,17 +52,23 @@ pub(super) fn settle(
     for name in ZERO_IS_DEFAULT {
         settled.zero_is_default(name);
     }
-    if join.is_on() {
-        for name in ["auto-promote", "auto-replace"] {
-            if !given.has(name) {
-                settled.put(name, Value::Bool(true));
-            }
+    // Machines join a replica once it has been promoted.
+    let is_replica = !given.words("replica-of").is_empty();
+    for name in ["auto-promote", "auto-replace"] {
+        if (join.is_on() || is_replica) && !given.has(name) {
+            settled.put(name, Value::Bool(true));
         }
-        if !given.has("listen-peer-urls") {
-            // The other members are on other machines.
-            let url = format!("{}://0.0.0.0:2380", join::scheme(given));
-            settled.put("listen-peer-urls", Value::Urls(Url::parse_list(&url)?));
-        }
+    }
+    if join.is_on() && !given.has("listen-peer-urls") {
+        // The other members are on other machines.
+        let url = format!("{}://0.0.0.0:2380", join::scheme(given));
+        settled.put("listen-peer-urls", Value::Urls(Url::parse_list(&url)?));
+    }
+    let listened = given.urls("listen-peer-urls");
+    let is_named =
+        |url: &Url| url.is_fixed() && url.socket_addr().is_some_and(|address| !address.ip().is_unspecified());
+    if is_replica && !given.has("initial-advertise-peer-urls") && listened.iter().all(is_named) {
+        settled.put("initial-advertise-peer-urls", Value::Urls(listened));
     }
     if given.text("initial-cluster") == default_cluster() && !discovery.keeps_default_cluster(given, source) {
         settled.put("initial-cluster", Value::Text(String::new()));

@@ -9,6 +9,7 @@
 //! | `moment` | revisions and times in flags |
 //! | `sheet`, `shell` | prints tables, keys and sizes; prints commands for pasting |
 //! | `overview` | `status`: all members on one screen |
+//! | `replicas`, `promote` | the tree of replicas in `status`; `replica promote` |
 //! | `backup_now` | `backup now`: a full backup by the leader |
 //! | `top` | `top`: the busiest keys, clients and methods |
 //! | `budget` | the memory budgets, for `status` and `top` |
@@ -27,6 +28,8 @@ mod landmark;
 mod log;
 mod moment;
 mod overview;
+mod promote;
+mod replicas;
 pub(crate) mod sheet;
 mod shell;
 mod top;
@@ -126,6 +129,17 @@ const UNDO_EXAMPLE: &str = r#"  cairn undo /registry/configmaps/ --to "10 minute
   cairn undo /registry/configmaps/ --to 1234 --yes
   cairn undo /registry/configmaps/ --to yesterday --from-backup s3://bucket/path"#;
 
+const PROMOTE: &str = r#"Turns the replica at --endpoints into a new cluster of one member, which other machines can --join.
+
+With --planned, the source is first fenced against writes, for good. Nothing is lost, revisions stay, and watchers
+resume. If the command is interrupted, at most one side accepts writes: run it again, or use --revert.
+
+Without --planned, the source must be lost. Writes that had not reached the replica are gone, revisions are raised
+and marked as compacted, and locks do not survive."#;
+
+const PROMOTE_EXAMPLE: &str = r#"  cairn replica promote --planned --endpoints http://standby:2379
+  cairn replica promote --endpoints http://standby:2379"#;
+
 const CHECK_CLUSTER: &str = r#"Tests a running cluster, and says what to do about each failure:
 
   - all members respond, and reads through each of them see the newest write
@@ -146,6 +160,28 @@ static COMMANDS: &[Command] = &[
             short: "Tests reads, data, leases, disks, clocks and certificates",
             long: CHECK_CLUSTER,
             run: Some(|call| Box::pin(trial::cluster(call))),
+            ..Command::NONE
+        }],
+        ..Command::NONE
+    },
+    Command {
+        usage: "replica",
+        short: "Promotes a replica",
+        below: &[Command {
+            usage: "promote",
+            short: "Turns a replica into a new cluster of one member",
+            long: PROMOTE,
+            example: PROMOTE_EXAMPLE,
+            flags: &[
+                switch("planned", "fence the source first, so that nothing is lost"),
+                switch("fence-only", "with --planned: stop after the fence, which can still be reverted"),
+                switch(
+                    "revert",
+                    "lift the fence of an unfinished planned promotion; a member's endpoint works too",
+                ),
+                switch("force", "without --planned: promote even though another side accepts writes"),
+            ],
+            run: Some(|call| Box::pin(promote::promote(call))),
             ..Command::NONE
         }],
         ..Command::NONE

@@ -21,7 +21,9 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn leading_term(engine: &Engine) -> Option<u64> {
     // The clocks of leases start when the first entry of its term is applied.
     let raft = engine.status();
-    (raft.is_leader() && engine.shared().lessor.lock().is_primary()).then(|| raft.term())
+    // The promoted replica may write to the same bucket.
+    let has_handed_over = engine.shared().cluster.get().lineage.successor().is_some();
+    (raft.is_leader() && engine.shared().lessor.lock().is_primary() && !has_handed_over).then(|| raft.term())
 }
 
 /// The IDs of the other members that are connected.

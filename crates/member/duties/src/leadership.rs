@@ -82,6 +82,11 @@ impl LeaderState {
         *self.stalled.borrow()
     }
 
+    /// Sets [`LeaderState::is_stalled`], for a replica, which has no [`Ticker`].
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.stalled.send_if_modified(|was| std::mem::replace(was, is_stalled) != is_stalled);
+    }
+
     /// Waits until [`LeaderState::is_stalled`] returns `stalled`.
     pub async fn wait_for_stalled(&self, stalled: bool) {
         let _ = self.stalled.subscribe().wait_for(|now| *now == stalled).await;

@@ -149,6 +149,11 @@ impl Snapshots {
         Ok(())
     }
 
+    /// Keeps a state for [`Snapshots::install`], where there is no Raft to receive it.
+    pub fn accept(&self, index: Index, prepared: Prepared<'static>) {
+        self.accepted.lock().insert(index, Some(prepared));
+    }
+
     /// Replaces the state of `machine` with the received snapshot at `index`. The member must stop if it fails.
     pub fn install(
         &self,

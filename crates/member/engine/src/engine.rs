@@ -212,7 +212,8 @@ impl Engine {
         }
     }
 
-    pub(crate) fn post_read(&self, id: ReadId, result: Result<(), Error>) {
+    /// Ends a read round at once.
+    pub fn post_read(&self, id: ReadId, result: Result<(), Error>) {
         if let Some(mailbox) = self.mailboxes.get((id.0 & 0xff) as usize) {
             mailbox.post_read(id.0, result);
         }

@@ -34,6 +34,8 @@ pub struct Inputs {
     pub ticks: u64,
     /// Proposals of this member's clients, in order of arrival.
     pub proposals: Vec<Proposal>,
+    /// Proposals of replicas, whose clients do not wait here.
+    pub relayed: Vec<Entry>,
     /// The member that is to lead.
     pub transfer: Option<NodeId>,
     /// Read rounds of this member.
@@ -91,6 +93,21 @@ impl Inbox {
         }
         inner.proposal_bytes += proposals.iter().map(|proposal| proposal.data.len()).sum::<usize>();
         inner.inputs.proposals.append(proposals);
+        Ok(())
+    }
+
+    /// Adds the proposals of a replica, unless too many bytes wait already.
+    pub fn relay(&self, entries: Vec<Entry>) -> Result<(), Error> {
+        let inner = &mut *self.inner.lock();
+        if inner.stopped {
+            return Err(Error::Stopped);
+        }
+        if inner.proposal_bytes > self.max_bytes {
+            return Err(Error::TooManyRequests);
+        }
+        inner.is_due = true;
+        inner.proposal_bytes += entries.iter().map(Entry::size).sum::<usize>();
+        inner.inputs.relayed.extend(entries);
         Ok(())
     }
 

@@ -39,7 +39,11 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
         return;
     }
     let now = host.now();
-    let limit = revokes(engine.status.committed().saturating_sub(engine.status.applied()));
+    let limit = match engine.shared.cluster.get().lineage.fence {
+        // It would refuse the revocations.
+        Some(_) => 0,
+        None => revokes(engine.status.committed().saturating_sub(engine.status.applied())),
+    };
     // The end of a lease deletes its keys, whatever their permissions are.
     let caller = internal_caller(&engine.shared.auth);
     let may_checkpoint = may_checkpoint(host);

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raft::{Body, Config, Entry, Error, Index, Message, NodeId, PersistId, Proposal, Raft, Ready, Restored};
+use raft::{Body, Config, Entry, Error, Index, NodeId, PersistId, Proposal, Raft, Ready, Restored};
 
 use crate::inbox::Inputs;
 
@@ -54,6 +54,11 @@ struct Unconfirmed {
     proof: Index,
     /// The tick at which it was appended.
     since: u64,
+}
+
+/// A proposal for which no client of this member waits.
+fn unawaited(Entry { kind, data, .. }: Entry) -> Proposal {
+    Proposal { id: u64::MAX, kind, data, only_in: None }
 }
 
 impl Node {
@@ -152,7 +157,11 @@ impl Node {
         }
         for message in inputs.messages {
             match &message.body {
-                Body::Propose { entries } if !self.takes(entries) => self.hold(message, now),
+                Body::Propose { entries } if !self.takes(entries) => {
+                    if let Body::Propose { entries } = message.body {
+                        self.hold(entries, now);
+                    }
+                }
                 // Like a lost message: the leader sends it again.
                 Body::Append { entries, .. } if !entries.is_empty() && self.is_backlogged() => {}
                 _ => self.raft.step(message),
@@ -161,6 +170,12 @@ impl Node {
         inputs.calls.into_iter().for_each(|call| call(&mut self.raft));
         (0..inputs.ticks).for_each(|_| self.tick());
         self.propose_held(now);
+        if !inputs.relayed.is_empty() {
+            match self.takes(&inputs.relayed) {
+                true => self.raft.propose(inputs.relayed.into_iter().map(unawaited).collect()),
+                false => self.hold(inputs.relayed, now),
+            }
+        }
         if !inputs.proposals.is_empty() {
             self.raft.propose(inputs.proposals);
         }
@@ -194,8 +209,7 @@ impl Node {
 
     /// Holds proposals of another member. Raft would drop them, and their clients would wait in vain. A late message does
     /// no harm.
-    fn hold(&mut self, message: Message, now: Duration) {
-        let Body::Propose { entries } = message.body else { return };
+    fn hold(&mut self, entries: Vec<Entry>, now: Duration) {
         let most = MAX_HELD_BYTES.max(self.max_backlog.unwrap_or(0));
         for entry in entries {
             if self.held_bytes + entry.size() <= most {
@@ -222,8 +236,7 @@ impl Node {
             }
             self.held_bytes -= entry.size();
             if !is_late {
-                let Entry { kind, data, .. } = entry;
-                self.raft.propose(vec![Proposal { id: u64::MAX, kind, data, only_in: None }]);
+                self.raft.propose(vec![unawaited(entry)]);
             }
         }
     }

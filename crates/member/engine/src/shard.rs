@@ -361,6 +361,11 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
     }
 
+    /// Makes every stream that waits ask for its next frame.
+    pub fn wake_all_streams(&self) {
+        self.local.borrow_mut().stream_wakers.drain().for_each(|(_, waker)| waker.wake());
+    }
+
     /// Removes a stream and its watchers.
     pub fn close_stream<H: Host>(&self, host: &H, stream: StreamId) {
         let local = &mut *self.local.borrow_mut();

@@ -128,6 +128,11 @@ pub fn is_signed<B>(request: &Request<B>) -> bool {
     request.extensions().get::<signature::Signed>().is_some()
 }
 
+/// True if a request was signed, or came from a client with a certificate that the peer port has verified.
+pub fn has_credentials<B>(request: &Request<B>) -> bool {
+    is_signed(request) || request.extensions().get::<serve::Certified>().is_some()
+}
+
 /// A request to the peer port outside of `/raft`, and the channel for its answer.
 pub type Other = (Request<Bytes>, oneshot::Sender<Response<Bytes>>);
 

@@ -46,6 +46,10 @@ const UNSIGNED: &str = "the members of this cluster share a secret, which this m
                         ETCD_CLUSTER_SECRET";
 const FORGED: &str = "the signature is wrong";
 
+/// The extension of a request whose sender has presented a trusted certificate.
+#[derive(Clone, Copy)]
+pub(crate) struct Certified;
+
 /// The body of an answer.
 pub(crate) enum Reply {
     Stream(Box<StreamBody>),
@@ -110,10 +114,13 @@ fn accept_connection(hub: &Arc<Hub>, incoming: tls::Incoming, other: &mpsc::Send
 }
 
 async fn connection(hub: Arc<Hub>, stream: Stream, from: String, other: mpsc::Sender<Other>) {
-    let revoked = stream.revoked();
+    let (revoked, is_certified) = (stream.revoked(), stream.common_name().is_some());
     let stream = TokioIo::new(PeerStream::new(stream, hub.settings.write_timeout));
     let guest = Arc::new(Guest::default());
-    let service = service_fn(move |request: Request<Incoming>| {
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        if is_certified {
+            request.extensions_mut().insert(Certified);
+        }
         let (hub, guest, other) = (Arc::clone(&hub), Arc::clone(&guest), other.clone());
         async move {
             Ok::<PeerResponse, Infallible>(match admit(&hub, &guest, request) {

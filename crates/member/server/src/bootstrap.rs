@@ -37,7 +37,8 @@ use apply::{Machine, Member as Other, Quota, Shared};
 use backend::{Backend, Options, Storage, Target};
 use duties::startup::{self, DataDirectory, FirstLog, StartupError, StoredMember};
 use engine::Node;
-use raft::SnapshotMeta;
+use raft::{Entry, Index, SnapshotMeta, Term};
+use replica::wire::Position;
 use wal::{Disk, Guard, RealDisk, Wal, WalError};
 
 use crate::bootstrap::first_start::FirstStart;
@@ -118,6 +119,13 @@ impl fmt::Display for StartError {
 
 impl std::error::Error for StartError {}
 
+/// Where a process gets the order of its entries from.
+pub(crate) enum Ordering {
+    Raft(Box<Node>),
+    /// A replica's source. These entries of the WAL are not applied yet, and the last one on disk is at this position.
+    Source(Vec<Entry>, Position),
+}
+
 /// The parts of a member, read from disk.
 pub(crate) struct Parts {
     pub(crate) id: u64,
@@ -126,7 +134,7 @@ pub(crate) struct Parts {
     pub(crate) machine: Machine,
     pub(crate) shared: Shared,
     pub(crate) wal: Wal,
-    pub(crate) node: Node,
+    pub(crate) ordering: Ordering,
     pub(crate) directory_ids: directories::Ids,
     /// True at the first start of a member.
     pub(crate) new: bool,
@@ -170,7 +178,7 @@ pub(crate) fn disk(config: &Config) -> Arc<dyn Disk> {
 }
 
 /// Opens the data directory, and creates it if it is missing.
-pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
+pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts, StartError> {
     let (member_dir, wal_dir) = (config.data_dir.join("member"), config.wal_dir());
     let lock = claim_dirs(config, &member_dir, &wal_dir)?;
     outdated::check_start(config)?;
@@ -196,15 +204,38 @@ pub(crate) fn open(config: &Config, seed: u64) -> Result<Parts, StartError> {
     if config.force_new_cluster && !new {
         force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut log)?;
     }
-    let mut raft = startup::raft_config(&settings, id, seed);
-    raft.limits = crate::memory::raft_limits(config, raft.limits);
-    let node = startup::restore_node(raft, &machine, (log_start, log), &config.loss_record(), &settings);
-    let mut node = node.map_err(|error| OpenError::Startup(error).into_start_error(config))?;
-    node.limit_backlog(crate::memory::shares(config).log);
+    let ordering = if is_replica {
+        let position = last_position(&wal, log.entries.last(), log_start);
+        Ordering::Source(log.entries, position)
+    } else {
+        let mut raft = startup::raft_config(&settings, id, seed);
+        raft.limits = crate::memory::raft_limits(config, raft.limits);
+        let node = startup::restore_node(raft, &machine, (log_start, log), &config.loss_record(), &settings);
+        let mut node = node.map_err(|error| OpenError::Startup(error).into_start_error(config))?;
+        node.limit_backlog(crate::memory::shares(config).log);
+        Ordering::Raft(Box::new(node))
+    };
     let directory_ids = directories::Ids::open(config, new)
         .map_err(|error| StartError::Io(directories::path(config), error))?;
     let remotes = files.remotes;
-    Ok(Parts { id, cluster_id, backend, machine, shared, wal, node, directory_ids, new, remotes, lock })
+    Ok(Parts { id, cluster_id, backend, machine, shared, wal, ordering, directory_ids, new, remotes, lock })
+}
+
+/// The position of a replica: `last`, or else the entry that its store has applied.
+fn last_position(wal: &Wal, last: Option<&Entry>, (index, term): (Index, Term)) -> Position {
+    let stored = || wal.reader().read(Index(index.0.saturating_sub(1)), index, 0).ok().flatten()?.1.pop();
+    let position = last.cloned().or_else(stored).as_ref().map(Position::of);
+    position.unwrap_or(Position { index: index.0, term: term.0, checksum: None })
+}
+
+/// The state of a replica after all entries of its WAL, which are committed.
+pub(crate) fn replay(config: &Config, backend: &Backend) -> Result<Machine, StartError> {
+    let (member_dir, wal_dir) = (config.data_dir.join("member"), config.wal_dir());
+    let mut files = MemberFiles { config, disk: disk(config), member_dir, wal_dir, remotes: Vec::new() };
+    let stored = startup::recover(&mut files, &config.duty_settings(), backend, machine_options(config));
+    let StoredMember { mut machine, log, .. } = stored.map_err(|error| error.into_start_error(config))?;
+    force_new_cluster::apply_all(backend, &mut machine, &log.entries)?;
+    Ok(machine)
 }
 
 /// The data directory of a member that starts.
@@ -327,7 +358,7 @@ fn machine_options(config: &Config) -> apply::Options {
     }
 }
 
-fn backend_options(config: &Config) -> Options {
+pub(crate) fn backend_options(config: &Config) -> Options {
     let shares = crate::memory::shares(config);
     let flush_bytes = crate::flush_thread::FLUSH_BYTES.min(shares.write_buffer / 4);
     Options {

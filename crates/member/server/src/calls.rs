@@ -52,6 +52,10 @@ pub fn serve_peers(member: Arc<Member>, listeners: impl IntoIterator<Item = impl
 async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes> {
     let (path, method) = (request.uri().path(), request.method());
     match path {
+        replica::wire::PATH => crate::replicas::source::answer(member, &request).await,
+        _ if member.replication.is_replica() => {
+            error(StatusCode::SERVICE_UNAVAILABLE, "this is a replica, and not a member")
+        }
         reports::REPORT => reports::answer(member, &request).await,
         authors::AUTHORS if method != Method::POST => not_allowed(&Method::POST),
         authors::AUTHORS => authors::answer(member, request.body()),

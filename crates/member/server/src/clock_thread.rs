@@ -21,7 +21,10 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) {
             std::thread::park_timeout(member.config().heartbeat);
             continue;
         }
-        ticker.tick(member);
+        match member.replication.is_replica() {
+            true => ticker.tick_without_raft(member),
+            false => ticker.tick(member),
+        }
         moments.tick(member);
         peer_events::disconnect_removed(member);
         member.drive();

@@ -75,6 +75,14 @@ pub struct Config {
     /// The peer URLs of `--join`.
     #[serde(skip)]
     pub join: Vec<String>,
+    /// `--replica-of`: the peer URLs of a replica's sources, best first.
+    #[serde(skip)]
+    pub replica_of: Vec<String>,
+    /// `--replica-max-lag`: the time after which a replica that is cut off no longer counts as current.
+    #[default(Duration::from_secs(5))]
+    pub replica_max_lag: Duration,
+    /// `--learner-reads`: as a learner, serve watches and linearizable reads.
+    pub learner_reads: bool,
     /// `--auto-repair`: a member with damaged data sets them aside and comes back without them, and the leader lets it.
     pub auto_repair: bool,
     /// The secret that the members share: `ETCD_CLUSTER_SECRET`, or what `--cluster-secret-file` holds.
@@ -310,6 +318,11 @@ impl Config {
     /// The defaults of etcd's flags, with one thread for connections.
     pub fn new(data_dir: PathBuf) -> Self {
         Self { data_dir, ..Self::default() }
+    }
+
+    /// The settings without those that only a member may act on. A replica's quota must not raise an alarm in its cluster.
+    pub(crate) fn for_replica(self) -> Self {
+        Self { quota_bytes: -1, auto_repair: false, backup: None, ..self }
     }
 
     /// The directory of the WAL.

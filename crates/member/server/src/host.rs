@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use api::raft_request::Op;
 use apply::snapshot::Installed;
 use apply::{Failure, Machine, Rejection};
 use engine::{AppliedEntry, Engine, Error, Host, Leadership, Synced};
@@ -13,8 +14,8 @@ use crate::background;
 use crate::member::Member;
 use crate::membership::peer_events;
 use crate::metrics::op_counters;
-use crate::slow;
 use crate::snapshots::{remove_incoming, transfer};
+use crate::{replicas, slow};
 
 impl Host for Member {
     fn engine(&self) -> &Engine {
@@ -58,7 +59,8 @@ impl Host for Member {
     }
 
     fn is_connected(&self, id: NodeId) -> bool {
-        self.active_since(id.0).is_some()
+        // A former leader may still pass on what a replica has forwarded.
+        self.replication.is_replica() || self.active_since(id.0).is_some()
     }
 
     fn keeps_quorum(&self, change: &raft::ConfChange) -> bool {
@@ -91,7 +93,11 @@ impl Host for Member {
         self.moments().applied(index.0, installed.revision);
         // The received file is no longer needed, and neither are earlier ones.
         remove_incoming(&self.config().snapshot_dir(), index);
-        peer_events::replace(self, &before, &self.cluster());
+        if !self.replication.is_replica() {
+            peer_events::replace(self, &before, &self.cluster());
+        }
+        replicas::follow_lineage(self);
+        self.replication.feed.skip_to(index.0);
         self.auth_log.installed(self.auth().is_enabled());
         tracing::info!(
             "local-member-id" = format!("{:x}", self.id()),
@@ -140,10 +146,14 @@ impl Host for Member {
         if auth_log::concerns(applied.op) && applied.outcome.is_ok() {
             self.auth_log.changed(self.auth(), applied.op, &entry.data);
         }
-        if let Some(before) = before {
+        if let Some(before) = before.as_ref().filter(|_| !self.replication.is_replica()) {
             peer_events::follow(self, before, &self.cluster());
         }
         op_counters::applied(metrics, applied);
+        if applied.op == Op::Unknown {
+            replicas::follow_lineage(self);
+        }
+        self.replication.feed.push(entry, || self.now());
     }
 
     fn compaction_applied(&self) {
@@ -176,6 +186,15 @@ impl Host for Member {
     }
 
     fn timeout(&self, since: Duration) -> Error {
-        duties::leadership::explain_timeout(self, since)
+        match self.replication.is_replica() {
+            true => Error::Timeout,
+            false => duties::leadership::explain_timeout(self, since),
+        }
+    }
+
+    fn inputs_waiting(&self) {
+        if let Some(follower) = &self.replication.follower {
+            follower.take_inputs(self);
+        }
     }
 }

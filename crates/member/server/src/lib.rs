@@ -16,6 +16,7 @@
 //! | snapshots for other members, and backups | `snapshots` |
 //! | the compactor, defragmentation and free space | `compaction` |
 //! | the files of a repair | `repair` |
+//! | replicas, their sources, and promotion | `replicas` |
 //! | password hashing, the log of user changes | `access` |
 //! | who did what to which keys | `access_log`, `authors` |
 //! | metrics | `metrics` |
@@ -58,6 +59,7 @@ mod memory;
 mod metrics;
 mod moments;
 mod repair;
+mod replicas;
 mod requests;
 mod run;
 mod shard;
@@ -97,6 +99,9 @@ pub use metrics::{ETCD_VERSION, Metrics};
 pub use moments::revision_at;
 pub use peer::Secret;
 pub use repair::{begin_repair, is_repairing, rejoin, repair_advice};
+pub use replicas::directory::{Role, prepare_role};
+pub use replicas::promotion::{PromotionError, promote};
+pub use replicas::{Replication, is_superseded, replica_obstacle, replicas};
 pub use run::{Server, Serving, ThreadFailure};
 pub use service::AuthToken;
 pub use service::operations::{KeyOperation, OperationKind};

@@ -27,6 +27,7 @@ use crate::config::Config;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::moments::MomentsFile;
+use crate::replicas::Replication;
 use crate::snapshots::scheduled::ScheduledBackups;
 
 /// The bytes allowed for gRPC around a request (etcd's `grpcOverheadBytes`).
@@ -72,10 +73,12 @@ pub struct Member {
     pub(crate) service: service::Service,
     pub(crate) phases: Phases,
     pub(crate) repairs: Repairs,
+    /// This process as a source of replicas, and as a replica.
+    pub replication: Replication,
 }
 
 impl Member {
-    pub(crate) fn new(config: Config, engine: Engine, this: Weak<Member>) -> Self {
+    pub(crate) fn new(config: Config, engine: Engine, replication: Replication, this: Weak<Member>) -> Self {
         let memory = Memory::new(&config);
         Self {
             this,
@@ -103,6 +106,7 @@ impl Member {
             defragmentations: Defragmentations::default(),
             phases: Phases::default(),
             repairs: Repairs::new(crate::run::random()),
+            replication,
             duty_settings: config.duty_settings(),
             config,
         }

@@ -64,6 +64,10 @@ impl Member {
 
     /// Waits until all entries that were committed before this call are applied here (ReadIndex, thesis §6.4).
     pub async fn linearize(&self) -> Result<(), Error> {
+        if self.replication.upstream().is_some_and(|upstream| !upstream.is_current(self.now())) {
+            self.metrics().read_indexes_failed.inc();
+            return Err(Error::NoLeader);
+        }
         let began = Instant::now();
         let confirmed = Shard::with(Shard::read)?.await.unwrap_or(Err(Error::Stopped));
         if began.elapsed() > SLOW_READ {
@@ -111,6 +115,9 @@ impl Consensus for Member {
     }
 
     async fn renew_at_leader(&self, ids: &[i64], limit: Duration) -> Option<Vec<Renewed>> {
+        if let Some(follower) = &self.replication.follower {
+            return follower.renew(self, ids).await;
+        }
         let (leader, urls) = leader_urls(self);
         for url in urls {
             if let Ok(Some(renewed)) = ask_to_renew(self.credentials(), (leader, &url), ids, limit).await {
@@ -125,6 +132,9 @@ impl Consensus for Member {
         request: LeaseTimeToLiveRequest,
         limit: Duration,
     ) -> Result<Option<LeaseTimeToLiveResponse>, LeaseError> {
+        if let Some(follower) = &self.replication.follower {
+            return follower.time_to_live(self, request).await;
+        }
         let (leader, urls) = leader_urls(self);
         for url in urls {
             if let Some(response) =
@@ -160,6 +170,21 @@ impl ServiceHost for Member {
 
     fn is_learner(&self) -> bool {
         Member::is_learner(self)
+    }
+
+    fn serves_reads_as_learner(&self) -> bool {
+        self.config().learner_reads
+    }
+
+    fn as_replica(&self) -> Option<api::etcdserverpb::Member> {
+        let Config { name, peer_urls, client_urls, .. } = self.config();
+        self.replication.is_replica().then(|| api::etcdserverpb::Member {
+            id: self.id(),
+            name: name.clone(),
+            peer_ur_ls: peer_urls.clone(),
+            client_ur_ls: client_urls.clone(),
+            is_learner: false,
+        })
     }
 
     fn stopping(&self) -> impl Future<Output = ()> + Send {

@@ -31,6 +31,9 @@ use crate::membership::outdated;
 use crate::membership::peer_events;
 use crate::membership::shared_secret;
 use crate::moments;
+use crate::replicas::directory::{Role, prepare_role};
+use crate::replicas::follower::{self, Follower};
+use crate::replicas::{self, Replication};
 use crate::shard::Shard;
 use crate::snapshots::scheduled;
 
@@ -65,6 +68,7 @@ pub struct Server {
     /// The thread ends when the sender is dropped.
     scrub: Option<(std::sync::mpsc::Sender<Infallible>, JoinHandle<()>)>,
     backup: Option<JoinHandle<()>>,
+    follower: Option<JoinHandle<()>>,
     shards: Vec<JoinHandle<()>>,
     stop_flushing: Arc<AtomicBool>,
     stop_compacting: Arc<AtomicBool>,
@@ -81,8 +85,10 @@ pub(crate) fn random() -> u64 {
 impl Server {
     /// Opens the data directory and starts the threads, whose failures are sent to `failures`.
     pub fn start(config: Config, failures: mpsc::UnboundedSender<ThreadFailure>) -> Result<Self, StartError> {
-        let parts = bootstrap::open(&config, random())?;
-        let Parts { id, cluster_id, backend, machine, shared, mut wal, node, .. } = parts;
+        let role = wait(prepare_role(&config)).expect("the system can start a thread")?;
+        let config = if role == Role::Replica { config.for_replica() } else { config };
+        let parts = bootstrap::open(&config, role == Role::Replica, random())?;
+        let Parts { id, cluster_id, backend, machine, shared, mut wal, ordering, .. } = parts;
         tracing::info!(
             "local-member-id" = format!("{id:x}"),
             "cluster-id" = format!("{cluster_id:x}"),
@@ -94,18 +100,44 @@ impl Server {
         shared.store.set_record_cache(crate::memory::shares(&config).records);
         let (forced, applied) = (config.force_new_cluster, machine.applied().0);
         let (shards, settings) = (config.shards, crate::memory::engine_settings(&config));
-        let last = node.raft().status().last;
-        let engine = engine::Parts { id, cluster_id, backend, machine, shared, node, shards, settings };
-        let member = Arc::new_cyclic(|this| Member::new(config, Engine::new(engine), Weak::clone(this)));
+        let (engine, last, follower, unapplied) = match ordering {
+            bootstrap::Ordering::Raft(node) => {
+                let (last, node) = (node.raft().status().last.0, *node);
+                let engine =
+                    engine::Parts { id, cluster_id, backend, machine, shared, node, shards, settings };
+                (Engine::new(engine), last, None, Vec::new())
+            }
+            bootstrap::Ordering::Source(entries, position) => {
+                let engine =
+                    engine::Parts { id, cluster_id, backend, machine, shared, node: (), shards, settings };
+                let follower = Follower::new(&config, position);
+                (
+                    Engine::without_raft(engine, config.election_ticks()),
+                    position.index,
+                    Some(follower),
+                    entries,
+                )
+            }
+        };
+        let (is_replica, promotion) =
+            (follower.is_some(), if let Role::Member(promotion) = role { promotion } else { None });
+        let replication = Replication::new(follower, promotion, wal.reader());
+        let member = Arc::new_cyclic(|this| Member::new(config, engine, replication, Weak::clone(this)));
+        replicas::follow_lineage(&member);
         member.directories.load(parts.directory_ids);
         shared_secret::resume(member.config());
         member.moments().applied(applied.0, member.store().current_revision());
-        moments::resume(&member, last.0);
+        moments::resume(&member, last);
         let peers = peer_events::start(&member, failures.clone());
         let peers = peers.map_err(|error| StartError::Io("peers".into(), error))?;
         member.set_peers(peers);
-        duties::resume(&*member, parts.new);
-        if !forced {
+        if is_replica {
+            member.config().secret.demand();
+            member.replication.feed.activate_at(applied.0);
+        } else {
+            duties::resume(&*member, parts.new);
+        }
+        if !forced && !is_replica {
             peer_events::connect(&member, &member.cluster(), &parts.remotes);
         }
         member.memory().check_at_start();
@@ -121,6 +153,7 @@ impl Server {
             compactor: None,
             scrub: None,
             backup: None,
+            follower: None,
             shards: Vec::new(),
             stop_flushing: Arc::clone(&stop_flushing),
             stop_compacting: Arc::clone(&stop_compacting),
@@ -160,6 +193,10 @@ impl Server {
             clock_thread::run(&on, &stop_clock);
             Ok(())
         }));
+        if is_replica {
+            let on = shared();
+            server.follower = Some(server.spawn("replica", move || follower::run(&on, unapplied)));
+        }
         // Applies the entries in the log, and makes the only voter a leader, without waiting for the first tick.
         member.inbox().tick(1, false);
         member.drive();
@@ -224,6 +261,8 @@ impl Server {
         for shard in self.shards.drain(..) {
             join(Some(shard));
         }
+        member.replication.stop();
+        join(self.follower.take());
         scheduled::finish(&member);
         join(self.backup.take());
         member.inbox().stop();
@@ -315,6 +354,19 @@ fn panic_text(panic: &(dyn Any + Send)) -> String {
 
 /// Runs the member's tasks in its cluster, until it stops.
 async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<ThreadFailure>) {
+    if member.replication.is_replica() {
+        let tasks = async {
+            tokio::join!(
+                free_space::monitor(member),
+                moments::monitor(member),
+                member.memory().monitor(&**member)
+            )
+        };
+        tokio::select! {
+            _ = tasks => return,
+            () = member.stopping() => return,
+        }
+    }
     let fail = |failure: DutyFailure| {
         let thread = match failure {
             DutyFailure::InitialCheck(_) => "initial corruption check",

@@ -1,6 +1,6 @@
 //! The [`engine::Shard`] of each runtime thread, and the task that runs it.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -52,6 +52,8 @@ pub(crate) struct Shard {
     member: Arc<Member>,
     pipeline: engine::Shard<Task<Answer>, Task<Confirmed>>,
     watch_rights: RefCell<WatchRights>,
+    /// [`crate::is_superseded`] at the last sweep. Watch streams then end, so that their clients turn to the new cluster.
+    is_superseded: Cell<bool>,
 }
 
 impl Shard {
@@ -70,7 +72,12 @@ impl Shard {
         let revision = member.store().current_revision();
         let hub = Hub::with_options(revision, hub_options(&member, first_request));
         let pipeline = engine::Shard::new(number, first_request, hub, member.now());
-        let shard = Rc::new(Self { member, pipeline, watch_rights: RefCell::default() });
+        let shard = Rc::new(Self {
+            member,
+            pipeline,
+            watch_rights: RefCell::default(),
+            is_superseded: Cell::new(false),
+        });
         CURRENT.with(|current| *current.borrow_mut() = Some(Rc::clone(&shard)));
         let mut mail = Mail::default();
         let mut sweep = tokio::time::interval(SWEEP);
@@ -83,6 +90,10 @@ impl Shard {
             while !shard.pipeline.is_idle() && sweep.poll_tick(context).is_ready() {
                 shard.pipeline.sweep(&*shard.member, shard.member.config().request_timeout());
                 shard.watch_rights.borrow_mut().begin_round(shard.member.auth());
+                shard.is_superseded.set(crate::is_superseded(&shard.member));
+                if shard.is_superseded.get() {
+                    shard.pipeline.wake_all_streams();
+                }
             }
             if turn.poll_next_unpin(context) == Poll::Ready(Some(())) {
                 shard.pipeline.begin_turn();
@@ -130,6 +141,9 @@ impl Shard {
 
     /// Returns the next frame of a stream, or wakes `context` when there is one.
     pub(crate) fn poll_stream(&self, stream: StreamId, context: &mut Context<'_>) -> Poll<Option<Frame>> {
+        if self.is_superseded.get() && crate::is_superseded(&self.member) {
+            return Poll::Ready(None);
+        }
         if !self.may_send(stream, context.waker()) {
             return Poll::Pending;
         }

@@ -23,7 +23,9 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Refuses a method that a learner does not serve.
 pub fn check_learner(host: &impl ServiceHost, method: Method) -> Result<(), Error> {
-    if !method.is_served_by_learners() && host.is_learner() {
+    let is_read = || matches!(method, Method::Watch | Method::RangeStream | Method::Authenticate);
+    if !method.is_served_by_learners() && host.is_learner() && !(is_read() && host.serves_reads_as_learner())
+    {
         return Err(Etcd::NotSupportedForLearner.into());
     }
     Ok(())
@@ -155,6 +157,28 @@ pub async fn require_root(host: &impl ServiceHost, token: Option<&str>) -> Resul
     let credentials = Credentials { token: token.map(str::to_owned), common_name: None };
     await_token(host, &credentials).await;
     allow(host, &authenticate(host, &credentials)?, &[Need::Root])
+}
+
+/// Checks that the caller has the role `root`, by the users that this process has. A login needs a quorum, so the caller may
+/// send its password instead of a token.
+pub async fn require_root_locally(
+    host: &impl ServiceHost,
+    call: &Call,
+    user: &str,
+    password: String,
+) -> Result<(), Error> {
+    let auth = &host.shared().auth;
+    if user.is_empty() || !auth.is_enabled() {
+        return Ok(allow(host, &caller(host, call)?, &[Need::Root])?);
+    }
+    let (revision, hash) = auth.read(|store| (store.revision(), store.password_hash(user)));
+    let hash = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
+    let address = call.observer.as_ref().and_then(|observer| observer.address());
+    if !host.verify_password_in_turn(address, password, hash).await? {
+        return Err(auth::Error::AuthFailed.into());
+    }
+    call.record(|details| user.clone_into(&mut details.user));
+    Ok(allow(host, &Caller { user: user.to_owned(), revision }, &[Need::Root])?)
 }
 
 /// The caller of a read that does not go through the log. Create it after the read round, and check it again after reading.

@@ -72,6 +72,16 @@ pub async fn propose_change(
     }))
 }
 
+/// Runs the read round of a linearizable read of keys. A cluster that has handed over to a replica no longer has the newest ones.
+pub(crate) async fn read_keys(host: &impl ServiceHost) -> Result<(), Error> {
+    host.read_index().await?;
+    if has_handed_over(host) { Err(Rejection::Fenced.into()) } else { Ok(()) }
+}
+
+pub(crate) fn has_handed_over(host: &impl ServiceHost) -> bool {
+    host.shared().cluster.get().lineage.successor().is_some()
+}
+
 /// Executes a client's command through the log. Its permissions are checked where it is applied.
 pub(crate) async fn execute<C: Command>(
     host: &impl ServiceHost,

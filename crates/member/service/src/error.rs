@@ -61,6 +61,7 @@ impl Error {
                 ClientError::Etcd(error) => etcd(error),
                 ClientError::Unimplemented(text) => (Code::Unimplemented, text.into()),
                 ClientError::ResourceExhausted(text) => (Code::ResourceExhausted, text.into()),
+                ClientError::Unavailable(text) => (Code::Unavailable, text.into()),
                 ClientError::Unknown(text) => unknown(text),
             },
             Error::Member(error) => etcd(match error {

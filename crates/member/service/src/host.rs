@@ -80,6 +80,16 @@ pub trait ServiceHost: Consensus + Clock {
     /// Whether the restrictions of a learner apply.
     fn is_learner(&self) -> bool;
 
+    /// Whether a learner serves watches and linearizable reads, which etcd's learners refuse.
+    fn serves_reads_as_learner(&self) -> bool {
+        false
+    }
+
+    /// For a replica: itself, as the only entry of its member list. Clients that follow the list then stay here.
+    fn as_replica(&self) -> Option<api::etcdserverpb::Member> {
+        None
+    }
+
     /// Completes when the process begins to stop.
     fn stopping(&self) -> impl Future<Output = ()> + Send;
 

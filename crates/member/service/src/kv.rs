@@ -223,7 +223,7 @@ async fn read_txn(
 ) -> Result<KvReply, Error> {
     let mut steps = ReadSteps::at(host.now());
     if !apply::txn::is_serializable(request) {
-        host.read_index().await?;
+        crate::consensus::read_keys(host).await?;
         steps = ReadSteps { began: steps.began, ..ReadSteps::at(host.now()) };
     }
     let reply = read_txn_locally(host, call, request, count, &mut steps).await;

@@ -44,7 +44,7 @@ pub fn long_body(selected: Selected, header: Option<ResponseHeader>) -> LongBody
 /// `KV/Range`.
 pub async fn range(host: &impl ServiceHost, call: &Call, request: &RangeRequest) -> Result<Selection, Error> {
     call.record_operation(|| operations::range(request));
-    if !request.serializable && host.is_learner() {
+    if !request.serializable && host.is_learner() && !host.serves_reads_as_learner() {
         return Err(Etcd::NotSupportedForLearner.into());
     }
     apply::check::range(request)?;
@@ -79,7 +79,7 @@ async fn run_steps(
 ) -> Result<Selection, Error> {
     // Planted: range-without-round.
     if !request.serializable && !planted::is("range-without-round") {
-        let agreed = host.read_index().await;
+        let agreed = crate::consensus::read_keys(host).await;
         *steps = ReadSteps { began: steps.began, ..ReadSteps::at(host.now()) };
         agreed?;
     }
@@ -101,7 +101,7 @@ pub async fn begin_stream(
     apply::check::range_stream(request)?;
     let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
     if !request.serializable {
-        host.read_index().await?;
+        crate::consensus::read_keys(host).await?;
     }
     LongCall::of(host, call, Right::Read(request.key.clone(), request.range_end.clone()))
 }

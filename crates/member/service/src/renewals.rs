@@ -64,6 +64,9 @@ impl Renewed {
 
 /// Renews leases, here or at the leader. The results are in the order of `ids`. Checks no permissions.
 pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>, LeaseError> {
+    if crate::consensus::has_handed_over(host) {
+        return Err(LeaseError::NotPrimary);
+    }
     if host.status().is_leader() {
         match renew_as_leader(host, ids).await {
             // There is another leader by now.
@@ -100,6 +103,10 @@ pub async fn renew_as_leader(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec
         // Planted: renew-without-round.
         if primary_term.is_none() || !planted::is("renew-without-round") {
             host.read_index().await?;
+        }
+        // The promoted replica measures the time of leases now.
+        if crate::consensus::has_handed_over(host) {
+            return Err(LeaseError::NotPrimary);
         }
         let Some(primary_term) = primary_term else {
             // Just elected: the entry that read rounds wait for also starts the clocks of leases.

@@ -93,6 +93,7 @@ calls! {
     "cairnpb.Inspect" {
         "Overview" Repeatable OverviewRequest -> OverviewResponse;
         "BackUp" Once BackUpRequest -> BackUpResponse;
+        "PromoteReplica" Once PromoteReplicaRequest -> PromoteReplicaResponse;
         "Usage" Repeatable UsageRequest -> UsageResponse;
         "Largest" Repeatable LargestRequest -> UsageResponse;
         "Search" Repeatable SearchRequest -> UsageResponse;

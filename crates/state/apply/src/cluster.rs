@@ -11,6 +11,7 @@ use backend::{Table, TableOp};
 use raft::{ChangeKind, ConfChange, ConfState, MembershipError, NodeId};
 use serde::{Deserialize, Serialize};
 
+use crate::lineage::{self, Lineage};
 use crate::member::{ChangeContext, Downgrade, Member, from_json, to_json};
 use crate::rejection::{Failure, Rejection};
 use crate::repair::Repair;
@@ -36,6 +37,8 @@ pub struct Cluster {
     pub downgrade: Option<Downgrade>,
     /// The raft configuration.
     pub conf_state: ConfState,
+    /// The life and the fence. Like `repairs`, it must not be compared between members.
+    pub lineage: Lineage,
 }
 
 impl Cluster {
@@ -88,6 +91,12 @@ impl Cluster {
             match from_json(&downgrade) {
                 Some(value) => cluster.downgrade = Some(value),
                 None => damaged = Some(damage(Table::Cluster, DOWNGRADE)),
+            }
+        }
+        if let Some(row) = tables.get(Table::Cluster, lineage::ROW)? {
+            match from_json(&row) {
+                Some(value) => cluster.lineage = value,
+                None => damaged = Some(damage(Table::Cluster, lineage::ROW)),
             }
         }
         if let Some(json) = tables.position().conf_state {
@@ -253,6 +262,10 @@ impl Cluster {
     }
 
     fn added(&self, id: u64, kind: ChangeKind, new: Member) -> Result<Member, Refused> {
+        // It might not honour the fence.
+        if self.lineage.fence.is_some() {
+            return Err(Rejection::Fenced.into());
+        }
         if self.members.contains_key(&id) {
             return Err(Rejection::MemberExists.into());
         }

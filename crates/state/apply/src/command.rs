@@ -20,8 +20,10 @@ use api::membershippb::{ClusterMemberAttrSetRequest, ClusterVersionSetRequest, D
 use api::raft_request::{self, Op};
 use auth::Caller;
 use bytes::Bytes;
+use prost::Message as _;
 use prost::encoding::{self, DecodeContext};
 
+use crate::lineage::{ChangeFence, Extension, FenceAction, SetLife};
 use crate::{cluster, v2};
 
 /// One command. In etcd's `InternalRaftRequest` it is one of many optional fields.
@@ -39,6 +41,8 @@ pub(crate) enum Command {
     ClusterVersionSet(ClusterVersionSetRequest),
     ClusterMemberAttrSet(ClusterMemberAttrSetRequest),
     DowngradeInfoSet(DowngradeInfoSetRequest),
+    SetLife(SetLife),
+    ChangeFence(ChangeFence),
     /// Does nothing; etcd's own tests write it.
     DowngradeVersionTest,
     /// A command of etcd's that is not supported, with its name.
@@ -88,6 +92,33 @@ impl Command {
         }
     }
 
+    /// Whether a fence refuses the command: it changes what a promoted replica must have, or prepares older members.
+    pub(crate) fn is_stopped_by_fence(&self) -> bool {
+        use Authentication as A;
+        match self {
+            Self::Put(_)
+            | Self::DeleteRange(_)
+            | Self::Txn(_)
+            | Self::Compaction(_)
+            | Self::LeaseGrant(_)
+            | Self::LeaseRevoke(_) => true,
+            Self::DowngradeInfoSet(request) => request.enabled,
+            Self::Authentication(command) => !matches!(
+                command,
+                A::Authenticate(_) | A::Status | A::UserGet(_) | A::RoleGet(_) | A::UserList | A::RoleList
+            ),
+            Self::Range(_)
+            | Self::LeaseCheckpoint(_)
+            | Self::Alarm(_)
+            | Self::ClusterVersionSet(_)
+            | Self::ClusterMemberAttrSet(_)
+            | Self::SetLife(_)
+            | Self::ChangeFence(_)
+            | Self::DowngradeVersionTest
+            | Self::Unsupported(_) => false,
+        }
+    }
+
     /// The command's name in etcd's metrics, which have none for the status of authentication.
     pub(crate) fn op(&self) -> Op {
         match self {
@@ -98,13 +129,13 @@ impl Command {
             Self::Compaction(_) => Op::Compaction,
             Self::LeaseGrant(_) => Op::LeaseGrant,
             Self::LeaseRevoke(_) => Op::LeaseRevoke,
-            Self::LeaseCheckpoint(_) => Op::LeaseCheckpoint,
+            Self::LeaseCheckpoint(_) | Self::SetLife(_) => Op::LeaseCheckpoint,
             Self::Alarm(_) => Op::Alarm,
             Self::ClusterVersionSet(_) => Op::ClusterVersionSet,
             Self::ClusterMemberAttrSet(_) => Op::ClusterMemberAttrSet,
             Self::DowngradeInfoSet(_) => Op::DowngradeInfoSet,
             Self::DowngradeVersionTest => Op::DowngradeVersionTest,
-            Self::Unsupported(_) => Op::Unknown,
+            Self::Unsupported(_) | Self::ChangeFence(_) => Op::Unknown,
             Self::Authentication(command) => match command {
                 Authentication::Authenticate(_) => Op::Authenticate,
                 Authentication::Enable => Op::AuthEnable,
@@ -157,7 +188,12 @@ pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
     let header = request.header.take().unwrap_or_default();
     let id = if request.id == 0 { header.id } else { request.id };
     let caller = Caller { user: header.username, revision: header.auth_revision };
-    let command = first_of(request).ok_or_else(|| unknown(data))?;
+    let command = match first_of(request) {
+        Some(Command::LeaseCheckpoint(empty)) if empty.checkpoints.is_empty() => {
+            extension(data).unwrap_or(Command::LeaseCheckpoint(empty))
+        }
+        command => command.or_else(|| extension(data)).ok_or_else(|| unknown(data))?,
+    };
     if let Command::ClusterVersionSet(set) = &command {
         cluster::check_version(&set.ver)?;
     }
@@ -165,6 +201,13 @@ pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
         return Err(format!("{name} with a password that is not hashed, as etcd before 3.5 writes it"));
     }
     Ok(Request { id, caller, command })
+}
+
+/// The command in a request, if it is one of Cairn's own.
+fn extension(data: &[u8]) -> Option<Command> {
+    let Extension { life, fence } = Extension::decode(data).ok()?;
+    let fence = fence.filter(|change| FenceAction::try_from(change.action).is_ok());
+    fence.map(Command::ChangeFence).or(life.filter(|set| set.life != 0).map(Command::SetLife))
 }
 
 /// The command in a request. If several fields are set, the first in etcd's order counts.

@@ -57,6 +57,8 @@ pub(crate) fn of_command(command: &Command) -> Vec<Need<'_>> {
         | Command::ClusterVersionSet(_)
         | Command::ClusterMemberAttrSet(_)
         | Command::DowngradeInfoSet(_)
+        | Command::SetLife(_)
+        | Command::ChangeFence(_)
         | Command::DowngradeVersionTest
         | Command::Unsupported(_) => Vec::new(),
     }

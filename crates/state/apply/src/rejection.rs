@@ -33,6 +33,8 @@ pub enum Rejection {
     NoSpace,
     /// The members' data differ, so reads and writes are refused.
     Corrupt,
+    /// A replica is being promoted, or has been.
+    Fenced,
     /// There is no such lease.
     LeaseNotFound,
     /// The lease id is taken.
@@ -76,6 +78,8 @@ pub enum ClientError {
     Unimplemented(&'static str),
     /// The gRPC code `ResourceExhausted` with this text.
     ResourceExhausted(&'static str),
+    /// The gRPC code `Unavailable` with this text.
+    Unavailable(&'static str),
     /// The gRPC code `Unknown` with this text, which is not in etcd's table.
     Unknown(&'static str),
 }
@@ -106,6 +110,11 @@ impl Rejection {
             Rejection::MemberNotLearner => Error::MemberNotLearner,
             Rejection::TooManyLearners => Error::TooManyLearners,
             Rejection::NoVoters => Error::MemberNotEnoughStarted,
+            Rejection::Fenced => {
+                return ClientError::Unavailable(
+                    "etcdserver: the cluster is fenced for the promotion of a replica; see `cairn status`",
+                );
+            }
             Rejection::StreamOrder => {
                 return ClientError::Unimplemented("RangeStream does not support custom sort orders");
             }
@@ -140,6 +149,7 @@ impl fmt::Display for Rejection {
                 _,
                 ClientError::Unimplemented(text)
                 | ClientError::ResourceExhausted(text)
+                | ClientError::Unavailable(text)
                 | ClientError::Unknown(text),
             ) => f.write_str(text),
         }

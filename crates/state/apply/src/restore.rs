@@ -51,6 +51,10 @@ pub fn restore(
     for table in [Table::Members, Table::MembersRemoved] {
         incoming.scan_table(table, |key, _| ops.push(TableOp::delete(table, key.to_vec())))?;
     }
+    // A restored cluster is another life, and is not fenced.
+    if incoming.table_get(Table::Cluster, crate::lineage::ROW)?.is_some() {
+        ops.push(TableOp::delete(Table::Cluster, crate::lineage::ROW));
+    }
     let newest = incoming.newest_row().map_or(0, |key| mvcc::Revision::from_row_key(key).main);
     let compacted =
         mvcc::compact_revision(|name| incoming.table_get(Table::Meta, name)).map_err(Failure::Store)?;

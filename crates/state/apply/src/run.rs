@@ -48,15 +48,28 @@ impl Machine {
                 let op = self.cluster.set_downgrade(&request);
                 Ok(self.cluster_changed(Some(op)))
             }
+            Command::SetLife(command) => {
+                let op = self.cluster.lineage.set_life(&command).then(|| self.cluster.lineage.row());
+                Ok(self.cluster_changed(op))
+            }
+            Command::ChangeFence(command) => {
+                let members: Vec<u64> = self.cluster.members.keys().copied().collect();
+                let lineage = &mut self.cluster.lineage;
+                let op = lineage.change_fence(&command, &members).then(|| lineage.row());
+                Ok(self.cluster_changed(op))
+            }
             Command::DowngradeVersionTest => Ok((Body::Internal, None)),
             Command::Unsupported(name) => Err(Rejection::Unsupported(name).into()),
             Command::Authentication(command) => Ok((Body::Auth(self.authenticate(command, now)?), None)),
         }
     }
 
-    /// The rejection of a command by a raised alarm: CORRUPT refuses reads and writes, NOSPACE commands that
+    /// The rejection of a command by a fence or an alarm: CORRUPT refuses reads and writes, NOSPACE commands that
     /// need space.
     pub(crate) fn forbidden(&self, command: &Command) -> Option<Rejection> {
+        if self.cluster.lineage.fence.is_some() && command.is_stopped_by_fence() {
+            return Some(Rejection::Fenced);
+        }
         let touches_data = matches!(
             command,
             Command::Range(_)
@@ -191,7 +204,7 @@ fn lease_key(id: LeaseId) -> Bytes {
     Bytes::copy_from_slice(&id.0.to_be_bytes())
 }
 
-fn lease_row(Stored { id, ttl, remaining_ttl }: Stored) -> TableOp {
+pub(crate) fn lease_row(Stored { id, ttl, remaining_ttl }: Stored) -> TableOp {
     let record = api::leasepb::Lease { id: id.0, ttl, remaining_ttl };
     TableOp::put(Table::Lease, lease_key(id), record.encode_to_vec())
 }

@@ -104,7 +104,9 @@ impl Sums {
     /// Adds the rows of the next entry, and the checksum of the state after it.
     pub(crate) fn add(&self, index: Index, events: Option<&mvcc::Events>, ops: &[TableOp], state: u64) {
         let events = events.into_iter().flat_map(mvcc::Events::iter);
-        let rows = events.map(|event| event_checksum(&event)).chain(ops.iter().map(op_checksum));
+        let rows = events
+            .map(|event| event_checksum(&event))
+            .chain(ops.iter().filter(|op| !crate::lineage::is_row(op)).map(op_checksum));
         let written = (0u64..).zip(rows).fold(0u64, |sum, (place, checksum)| {
             sum.wrapping_add(mix(index.0, place << 32 | u64::from(checksum)))
         });

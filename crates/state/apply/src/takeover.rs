@@ -147,6 +147,10 @@ pub fn take_over(
     if downgrade.and_then(|json| from_json::<Downgrade>(&json)).is_some_and(|downgrade| !downgrade.enabled) {
         ops.push(TableOp::delete(Table::Cluster, DOWNGRADE.to_vec()));
     }
+    // etcd has carried the row along without maintaining it, perhaps through a restore.
+    if incoming.table_get(Table::Cluster, crate::lineage::ROW)?.is_some() {
+        ops.push(TableOp::delete(Table::Cluster, crate::lineage::ROW));
+    }
     incoming.amend(&ops)?;
     Cluster::load(&incoming)?;
     backend.install(incoming)?.publish();

@@ -49,6 +49,7 @@ pub mod hunt;
 pub mod linearizability;
 pub mod member;
 pub mod model;
+pub mod replicas;
 pub mod workload;
 
 pub use checker::{Check, History};

@@ -7,6 +7,7 @@
 //! sim hunt NAME [--seeds N] [--jobs J] [--seconds T]              many seeds of one scenario, until one fails
 //! sim only NAME SEED [SEEDS]                                      one scenario
 //! sim core ...                                                    `raft` and `engine::Node` alone
+//! sim replicas SEED [REPLICAS]                                    a tree of replicas, by default 1,000
 //! sim life SEED [COMMANDS]                                        one member, and every crash of its run
 //! ```
 
@@ -19,7 +20,7 @@ use sim::{Check, Plan};
 
 const USAGE: &str = "usage: sim SEED | run [--seeds N] [--from S] [--jobs J] [--seconds T] | \
                      planted [NAME] [--seconds T] | hunt NAME [--seeds N] [--jobs J] [--seconds T] | \
-                     only NAME SEED [SEEDS] | core ... | life SEED [COMMANDS]";
+                     only NAME SEED [SEEDS] | core ... | replicas SEED [REPLICAS] | life SEED [COMMANDS]";
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -33,6 +34,10 @@ fn main() -> ExitCode {
         ["only", name, seed, seeds] => {
             number(seed).zip(number(seeds)).map(|(seed, seeds)| only(name, seed, seeds))
         }
+        ["replicas", seed] => number(seed).map(|seed| replicas(seed, 1_000)),
+        ["replicas", seed, count] => number(seed)
+            .zip(number(count).filter(|count| *count > 0))
+            .map(|(seed, count)| replicas(seed, count)),
         ["life", seed] => number(seed).map(|seed| life(seed, 40)),
         ["life", seed, commands] => number(seed).zip(number(commands)).map(|(seed, n)| life(seed, n)),
         [seed] => number(seed).map(once),
@@ -132,6 +137,12 @@ fn only(name: &str, from: u64, seeds: u64) -> bool {
     }
     println!("{seeds} seeds, {failed} failed");
     failed == 0
+}
+
+fn replicas(seed: u64, count: u64) -> bool {
+    let result = sim::replicas::run(seed, count as usize);
+    println!("seed {seed}, {count} replicas: {result:#?}");
+    result.is_ok()
 }
 
 /// Runs one member, and tries every crash of that run.

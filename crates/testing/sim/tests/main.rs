@@ -8,3 +8,4 @@ mod crash_images;
 mod disk_errors;
 mod install;
 mod kills;
+mod replicas;

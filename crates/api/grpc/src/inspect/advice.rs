@@ -1,7 +1,7 @@
 //! What an operator should look at.
 
 use api::binary_size;
-use api::cairnpb::{CertificateExpiry, OverviewResponse, Peer};
+use api::cairnpb::{CertificateExpiry, Fence, OverviewResponse, Peer};
 use api::etcdserverpb::AlarmType;
 use api::limits::CERTIFICATE_NOTICE;
 use mvcc::KeyRange;
@@ -22,7 +22,10 @@ const OLD: u64 = 64 << 20;
 /// A sentence for each thing that is wrong, or will be: the worst first.
 pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String> {
     let mut advice = Vec::new();
-    if overview.leader == 0 {
+    advice.extend(overview.fence.as_ref().map(about_fence));
+    if let Some(obstacle) = server::replica_obstacle(member) {
+        advice.push(format!("Only serializable reads are served, because {obstacle}."));
+    } else if overview.leader == 0 {
         advice.push("There is no leader, so nothing can be written. More than half of the voting members must run and reach each other.".to_owned());
     }
     advice.extend(server::voting_obstacle(member));
@@ -84,6 +87,17 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         advice.push(format!("The last backup failed: {}", backup.error));
     }
     advice
+}
+
+fn about_fence(Fence { replica_name: name, is_final, .. }: &Fence) -> String {
+    match is_final {
+        true => format!(
+            "The cluster has handed over to replica {name}, and accepts no writes again. If that is still a replica, run `cairn replica promote --planned` there. Then restart the members with --replica-of and its peer URL."
+        ),
+        false => format!(
+            "Writes are refused for the promotion of replica {name}. Finish with `cairn replica promote --planned` there, or run `cairn replica promote --revert`."
+        ),
+    }
 }
 
 fn about_certificate(

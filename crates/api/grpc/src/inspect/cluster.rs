@@ -50,6 +50,19 @@ async fn fetch<R: Message + Default>(
 }
 
 pub(super) async fn members(member: &Member, extensions: &Extensions) -> MembersResponse {
+    if member.replication.is_replica() {
+        let (name, client_urls) = (member.config().name.clone(), member.config().client_urls.clone());
+        let overview = Some(overview::of(member));
+        let itself = MemberReport {
+            id: member.id(),
+            name,
+            client_urls,
+            overview,
+            is_reachable: true,
+            ..MemberReport::default()
+        };
+        return MembersResponse { header: Some(member.header(0)), members: vec![itself] };
+    }
     let cluster = member.cluster();
     let overview = async |id: u64| -> Result<OverviewResponse, ReportError> {
         if id == member.id() {
@@ -81,7 +94,8 @@ pub(super) async fn top(
     let mut reports = vec![top::top(member, load, each)?];
     let body = Bytes::from([vec![TOP], each.encode_to_vec()].concat());
     let cluster = member.cluster();
-    let peers: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != member.id()).collect();
+    let is_peer = |id: &u64| *id != member.id() && !member.replication.is_replica();
+    let peers: Vec<u64> = cluster.members.keys().copied().filter(is_peer).collect();
     let fetched =
         peers.clone().into_iter().map(|id| fetch::<TopResponse>(member, id, body.clone(), extensions));
     let mut missing = Vec::new();

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use api::cairnpb::{Backup, CertificateExpiry, Certificates, OverviewResponse, Peer};
+use api::cairnpb::{Backup, CertificateExpiry, Certificates, Fence, OverviewResponse, Peer};
 use api::etcdserverpb::AlarmType;
 use raft::NodeId;
 use server::{ETCD_VERSION, Member};
@@ -42,6 +42,13 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
         budget: Some(super::budget::of(member)),
         certificates: Some(certificates(member, signed(now.as_secs()))),
         is_damaged: member.damage().is_some(),
+        is_replica: member.replication.is_replica(),
+        replicas: server::replicas(member),
+        fence: member.cluster().lineage.fence.clone().map(|fence| Fence {
+            replica_id: fence.replica,
+            replica_name: fence.name,
+            is_final: fence.successor.is_some(),
+        }),
     };
     overview.advice = advice::about(member, &overview);
     overview
@@ -76,7 +83,7 @@ fn peers(member: &Member) -> Vec<Peer> {
     let matched =
         |id: u64| progress.iter().find(|peer| peer.id == NodeId(id)).map_or(0, |peer| peer.matched.0);
     let cluster = member.cluster();
-    let others = cluster.members.keys().filter(|id| **id != member.id());
+    let others = cluster.members.keys().filter(|id| **id != member.id() && !member.replication.is_replica());
     others
         .map(|&id| Peer { id, is_connected: member.active_since(id).is_some(), matched_index: matched(id) })
         .collect()

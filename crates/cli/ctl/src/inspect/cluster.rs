@@ -256,18 +256,7 @@ impl Cluster {
     }
 
     async fn connect_for(call: &mut Call, needs: Needs) -> Result<Cluster, Failure> {
-        let is_empty = |flag: &&str| call.flags.is_given(flag) && call.flags.text(flag).is_empty();
-        if let Some(flag) = GUARDS.into_iter().find(is_empty) {
-            return Err(Failure::args(format!("--{flag} is empty: give it a value, or leave it out")));
-        }
-        let wanted = match call.flags.text("cluster-id") {
-            "" => None,
-            text => Some(u64::from_str_radix(text, 16).map_err(|_| {
-                Failure::args(format!(
-                    "--cluster-id: {text:?} is not a hexadecimal ID; `cairn status` prints it"
-                ))
-            })?),
-        };
+        let wanted = wanted_cluster(call)?;
         // Before the environment is merged into the flags.
         let given = shell::connection_flags(&call.flags);
         let (settings, output) = call.settings().await?;
@@ -533,6 +522,20 @@ impl Cluster {
         let grace = |took| if self.has_explicit_timeout { 2 * self.timeout } else { MEMBER_GRACE + 3 * took };
         gather(requests, Result::is_ok, grace).await
     }
+}
+
+/// The cluster that `--cluster-id` names. Fails if a flag that limits the command is empty.
+pub(super) fn wanted_cluster(call: &Call) -> Result<Option<u64>, Failure> {
+    let is_empty = |flag: &&str| call.flags.is_given(flag) && call.flags.text(flag).is_empty();
+    if let Some(flag) = GUARDS.into_iter().find(is_empty) {
+        return Err(Failure::args(format!("--{flag} is empty: give it a value, or leave it out")));
+    }
+    Ok(match call.flags.text("cluster-id") {
+        "" => None,
+        text => Some(u64::from_str_radix(text, 16).map_err(|_| {
+            Failure::args(format!("--cluster-id: {text:?} is not a hexadecimal ID; `cairn status` prints it"))
+        })?),
+    })
 }
 
 struct Chosen {

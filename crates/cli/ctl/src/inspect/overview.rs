@@ -8,6 +8,7 @@ use when::Time;
 
 use super::budget::Budgets;
 use super::cluster::{Cluster, Reached, failure, reason};
+use super::replicas::Tree;
 use super::sheet::{self, Sheet};
 use super::twins;
 use crate::command::Call;
@@ -42,6 +43,10 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     } else {
         text(&head(&asked))?;
         table(&asked).show(&cluster.output, String::new)?;
+        if let Some(replicas) = Tree::new(answers(&asked)).table() {
+            text("\n")?;
+            replicas.show(&cluster.output, String::new)?;
+        }
         let budget = |one: &Asked| Some((one.name.clone(), one.said.as_ref().ok()?.budget.clone()?));
         let budgets = Budgets(asked.iter().filter_map(budget).collect());
         text(&(budgets.members() + &budgets.clients()))?;
@@ -69,6 +74,15 @@ async fn ask_all(cluster: &Cluster) -> Result<Vec<Asked>, Failure> {
 
 /// Why the cluster cannot serve reads and writes through the named endpoints; none if it can.
 async fn outage(cluster: &Cluster, first: &OverviewResponse, asked: &[Asked]) -> Option<String> {
+    if let Some(fence) = &first.fence {
+        return Some(format!(
+            "it is fenced for the promotion of replica {}",
+            sheet::name(&fence.replica_name)
+        ));
+    }
+    if !cluster.has_quorum() && first.is_replica {
+        return Some(format!("the replica {} is cut off from it, or behind", cluster.link().endpoint));
+    }
     if !cluster.has_quorum() {
         let why = if leader(asked).is_none() { "there is no leader, and " } else { "" };
         return Some(format!("{why}{} cannot reach a quorum", cluster.link().endpoint));
@@ -107,7 +121,11 @@ fn head(asked: &[Asked]) -> String {
     let newest = answers(asked).max_by_key(|one| (!is_etcd(one), one.applied_index));
     let Some(newest) = newest else { return String::new() };
     let header = newest.header.unwrap_or_default();
-    let all = sheet::count(asked.len(), "member", "members");
+    let all = if newest.is_replica {
+        "a replica".to_owned()
+    } else {
+        sheet::count(asked.len(), "member", "members")
+    };
     let silent = asked.iter().filter(|asked| asked.said.is_err()).count();
     let silent = if silent > 0 { format!(" ({silent} silent)") } else { String::new() };
     let leader = match leader(asked) {
@@ -159,6 +177,7 @@ fn row(asked: &Asked, newest: u64) -> Vec<String> {
     let role = match one {
         one if one.leader == id => "leader",
         one if one.is_learner => "learner",
+        one if one.is_replica => "replica",
         _ => "follower",
     };
     let behind = newest.saturating_sub(one.applied_index);
@@ -242,6 +261,9 @@ fn problems(asked: &[Asked], outage: Option<&str>) -> String {
             }
         }
     }
+    found.extend(
+        Tree::new(answers(asked)).problems().map(|(name, sentence)| (usize::MAX, sentence, vec![name])),
+    );
     if found.is_empty() && outage.is_none() {
         return "Nothing needs to be looked at.\n".to_owned();
     }

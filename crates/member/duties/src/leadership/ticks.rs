@@ -39,6 +39,13 @@ impl Ticker {
         (self.last + host.settings().heartbeat).saturating_sub(host.now())
     }
 
+    /// The tick of a replica, which ends the requests that a lost leader had.
+    pub fn tick_without_raft(&mut self, host: &(impl MembershipHost + engine::Host)) {
+        self.last = Clock::now(host);
+        engine::tick(host, false);
+        host.leadership().wal_wait.report(self.last, host.settings().election_timeout);
+    }
+
     /// Gives a tick to Raft and to the leases, and checks this member's fitness to lead. Call [`engine::drive`] afterwards.
     pub fn tick(&mut self, host: &(impl MembershipHost + engine::Host)) {
         let (now, settings) = (Clock::now(host), host.settings());

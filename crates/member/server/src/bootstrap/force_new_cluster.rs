@@ -42,15 +42,7 @@ pub(crate) fn alone(
     let dropped = removal.map_or(0, |at| recovered.entries.drain(at..).len());
     let committed = recovered.entries.last().map_or(known, |last| last.index.max(known));
     // The present members depend on the whole log, not only on the store.
-    let applied = machine.applied().0;
-    for entry in recovered.entries.iter().filter(|entry| entry.index > applied) {
-        machine.apply(entry, Duration::ZERO).map_err(StartError::Machine)?;
-        if backend.buffered_bytes() > FLUSH_BYTES {
-            machine.seal();
-            backend.flush_all().map_err(StartError::Backend)?;
-        }
-    }
-    machine.seal();
+    apply_all(backend, machine, &recovered.entries)?;
     let was_removed = machine.cancel_repair(id);
     let cluster = shared.cluster.get();
     check_forced_start(config, cluster.members.is_empty()).map_err(StartError::Cluster)?;
@@ -71,8 +63,12 @@ pub(crate) fn alone(
         let request = AlarmRequest { member_id, alarm, action: AlarmAction::Deactivate.into() };
         (EntryKind::Normal, api::raft_request::encode(0, &request))
     });
+    // Replicas may have entries that this log lacks.
+    let life = Some(cluster.lineage.life).filter(|life| *life != 0);
+    let life =
+        life.map(|life| (EntryKind::Normal, api::raft_request::encode(0, &crate::replicas::new_life(life))));
     let entries: Vec<Entry> = (committed.0 + 1..)
-        .zip(changes.chain(disarms))
+        .zip(changes.chain(disarms).chain(life))
         .map(|(index, (kind, data))| Entry { term, index: Index(index), kind, data: data.into() })
         .collect();
     let last = entries.last().map_or(committed, |entry| entry.index);
@@ -97,6 +93,24 @@ pub(crate) fn alone(
         "removed-members" = members.iter().filter(|other| other.id != id).count(),
         "forcing restart member"
     );
+    Ok(())
+}
+
+/// Applies those of `entries` that the machine has not applied.
+pub(super) fn apply_all(
+    backend: &Backend,
+    machine: &mut Machine,
+    entries: &[Entry],
+) -> Result<(), StartError> {
+    let applied = machine.applied().0;
+    for entry in entries.iter().filter(|entry| entry.index > applied) {
+        machine.apply(entry, Duration::ZERO).map_err(StartError::Machine)?;
+        if backend.buffered_bytes() > FLUSH_BYTES {
+            machine.seal();
+            backend.flush_all().map_err(StartError::Backend)?;
+        }
+    }
+    machine.seal();
     Ok(())
 }
 

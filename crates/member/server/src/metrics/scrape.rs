@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use admission::{Resource, Usage};
 use api::ETCD_VERSION;
+use api::cairnpb::Replica;
 use api::etcdserverpb::AlarmType;
 use duties::compaction::quota;
 use duties::repair::record::Stage;
@@ -108,6 +109,7 @@ fn current_values(member: &Member) -> Registry {
     store(member, &to);
     versions(member, &to);
     optional_features(member, &to);
+    replicas(member, &to);
     process::register(&to.0);
     peers::read(member, &to.0);
     to.0
@@ -254,6 +256,36 @@ fn optional_features(member: &Member, to: &Readings) {
             lines(&log.counts.lost),
         );
     }
+}
+
+/// The fence, and this replica and those that follow this process. A cluster that never had a replica has none of these.
+fn replicas(member: &Member, to: &Readings) {
+    let lineage = &member.cluster().lineage;
+    if lineage.life == 0 {
+        return;
+    }
+    let (is_replica, is_fenced) = (member.replication.is_replica(), lineage.fence.is_some());
+    to.gauge("cairn_server_is_replica", "Whether this process is a replica.", flag(is_replica));
+    to.gauge(
+        "cairn_server_fenced",
+        "Whether the promotion of a replica keeps the cluster from writing.",
+        flag(is_fenced),
+    );
+    let replicas = crate::replicas(member);
+    let gauge = |name: &str, help: &str, value: fn(&Replica) -> f64| {
+        let gauge = GaugeVec::new(Opts::new(name, help), &["replica", "replica_id", "source_id"])
+            .expect("a valid metric name");
+        for replica in &replicas {
+            let labels =
+                [replica.name.clone(), format!("{:x}", replica.id), format!("{:x}", replica.source_id)];
+            gauge.with_label_values(&labels).set(value(replica));
+        }
+        to.0.register(Box::new(gauge)).expect("a metric name used once");
+    };
+    gauge("cairn_replica_lag_seconds", "How far a replica is behind the cluster.", |replica| replica.lag);
+    gauge("cairn_replica_current", "Whether a replica is within its --replica-max-lag.", |replica| {
+        flag(replica.is_current)
+    });
 }
 
 fn backups(member: &Member, to: &Readings) {

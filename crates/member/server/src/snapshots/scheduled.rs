@@ -98,7 +98,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
 
 /// Writes an increment before the member gives up its leadership, since the other members may be stopping too.
 pub(crate) fn flush(member: &Member) {
-    if member.config().backup.is_none() || !member.raft().is_leader() {
+    if member.config().backup.is_none() || !member.raft().is_leader() || crate::is_superseded(member) {
         return;
     }
     let limit = if member.scheduled_backups.status().failures == 0 { LAST_UPLOAD } else { LAST_INCREMENT };
@@ -132,9 +132,9 @@ pub enum BackupHealth {
     Bad(String),
 }
 
-/// The state of the backups. None without `--backup-url`.
+/// The state of the backups. None without `--backup-url`, and after a handover.
 pub fn backup_health(member: &Member) -> Option<BackupHealth> {
-    member.config().backup.as_ref()?;
+    member.config().backup.as_ref().filter(|_| !crate::is_superseded(member))?;
     if !member.raft().is_leader() {
         return Some(match member.raft().leader() {
             0 => BackupHealth::Bad("there is no leader to write backups".to_owned()),
@@ -239,6 +239,12 @@ impl Source for ThisMember {
         upto: Index,
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
+        // A later increment would make this life look like a rival of the promoted replica's.
+        if crate::is_superseded(&self.member) {
+            return Err(
+                "the cluster has handed over to a promoted replica, which writes the backups now".to_owned()
+            );
+        }
         let reader = self.reader.clone();
         let reading = tokio::task::spawn_blocking(move || reader.read(after, upto, bytes));
         reading.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())

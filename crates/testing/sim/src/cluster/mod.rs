@@ -125,8 +125,9 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 16] = [
+const SCENARIOS: [(&str, Scenario); 17] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
+    ("replicas", |seed| crate::replicas::run(seed, 20).map(drop).map_err(checks::Violation)),
     ("lease-expiry", leader_changes::expire_a_lease),
     ("short-pauses", leader_changes::pause_an_idle_leader),
     ("late-snapshot", late_members::return_with_a_snapshot),
@@ -155,7 +156,8 @@ pub fn scenarios() -> impl Iterator<Item = &'static str> {
 /// A description of what was wrong.
 pub fn run(seed: u64) -> Result<Report, String> {
     let report = storm(seed)?;
-    let others = &SCENARIOS[1..];
+    // The cluster of the replicas is a model.
+    let others = &SCENARIOS[2..];
     run_scenario(others[(seed % others.len() as u64) as usize].0, seed).map(|()| report)
 }
 

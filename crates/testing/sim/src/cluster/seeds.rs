@@ -116,6 +116,8 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("sleep-counts", "storm", "leases lose the time in which their leader slept, or its clock jumped"),
     ("checkpoint-after-renewal", "storm", "a checkpoint on its way cuts a renewed lease short"),
     ("revoke-in-any-term", "deposed-leaders", "a deposed leader's revocation is passed on"),
+    ("replica-stale-read", "replicas", "a read at a replica joins a request that was sent before it arrived"),
+    ("source-behind", "replicas", "a replica installs the snapshot of a source that is behind it"),
     ("bootstrap-without-all", "join", "a machine without data bootstraps while an address does not answer"),
     ("lost-disk-keeps-its-id", "join", "a member that lost its disk returns under its id"),
     ("replace-the-living", "replacements", "a machine replaces a member that runs, by its name"),

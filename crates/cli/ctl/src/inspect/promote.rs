@@ -1,0 +1,154 @@
+//! `replica promote`: turns a replica into a cluster, and waits until that serves.
+
+use std::time::Duration;
+
+use api::cairnpb::promote_replica_request::Action;
+use api::cairnpb::{PromoteReplicaRequest, PromoteReplicaResponse, Promotion};
+use client::FailedAttempt;
+use tokio::time::{Instant, sleep};
+
+use super::cluster::{failure, wanted_cluster};
+use super::sheet;
+use crate::client::{Client, Error, Settings};
+use crate::command::Call;
+use crate::failure::{BAD_CONNECTION, ERROR, Failure};
+use crate::output;
+
+/// The time for the step, and for the restart that follows it, unless `--command-timeout` is given.
+const PATIENCE: Duration = Duration::from_secs(120);
+const POLL: Duration = Duration::from_millis(50);
+
+pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
+    let (action, force, wanted) = (action(&call)?, call.flags.is_set("force"), wanted_cluster(&call)?);
+    let (settings, output) = call.settings().await?;
+    let is_json = sheet::is_json(&output, "replica promote")?;
+    let endpoint = match &settings.endpoints[..] {
+        [endpoint] => endpoint.clone(),
+        [first, ..] if action == Action::Revert => first.clone(),
+        _ => return Err(Failure::args("--endpoints must name exactly one replica".to_owned())),
+    };
+    // A login needs a quorum, so the replica checks the password itself.
+    let (user, password) = (settings.user.clone(), settings.password.clone());
+    let report = |_: &FailedAttempt<'_>| {};
+    let settings = Settings {
+        user: String::new(),
+        password: String::new(),
+        report,
+        single_connection: true,
+        ..settings.at(&endpoint)
+    };
+    let request = |action: Action| PromoteReplicaRequest {
+        action: action.into(),
+        force,
+        user: user.clone(),
+        password: password.clone(),
+    };
+    let patience = if call.flags.is_given("command-timeout") { call.timeout() } else { PATIENCE };
+
+    if let Some(trouble) = client::explain(&settings, &endpoint).await {
+        return Err(Failure::new(BAD_CONNECTION, trouble));
+    }
+    let client = Client::connect(&settings).await.map_err(failure)?;
+    let before =
+        client.ask(request(Action::Get), Some(Instant::now() + call.timeout())).await.map_err(failure)?;
+    let header = before.header.unwrap_or_default();
+    if let Some(wanted) = wanted.filter(|wanted| *wanted != header.cluster_id) {
+        let found = header.cluster_id;
+        return Err(Failure::new(
+            ERROR,
+            format!("{endpoint} belongs to cluster {found:x}, but this command is for cluster {wanted:x}"),
+        ));
+    }
+    let mut response =
+        client.ask(request(action), Some(Instant::now() + patience)).await.map_err(|error| match error {
+            _ if error.is_unavailable() || matches!(error, Error::Late) => Failure::new(
+                ERROR,
+                format!(
+                    "the outcome is unknown ({error}). Run the command again; `cairn status` shows the state"
+                ),
+            ),
+            Error::Refused(status) => Failure::new(ERROR, status.message()),
+            error => failure(error),
+        })?;
+    drop(client);
+
+    let until = Instant::now() + patience;
+    while matches!(action, Action::Planned | Action::Unplanned) && response.promotion.is_none() {
+        if Instant::now() > until {
+            let advice = "Look at its log. It finishes the promotion at its next start; run the command again to see the result";
+            return Err(Failure::new(
+                ERROR,
+                format!("the promotion is decided, but {endpoint} does not serve yet. {advice}"),
+            ));
+        }
+        sleep(POLL).await;
+        let Ok(client) = Client::connect(&settings).await else { continue };
+        let now =
+            client.ask(request(Action::Get), Some(Instant::now() + 10 * POLL + call.timeout())).await.ok();
+        let is_same =
+            |now: &PromoteReplicaResponse| now.header.is_some_and(|now| now.member_id == header.member_id);
+        response.promotion = now.filter(is_same).and_then(|now| now.promotion);
+    }
+    output::line(&if is_json {
+        output::message("cairnpb.PromoteReplicaResponse", &response)
+    } else {
+        describe(action, &response)
+    })
+}
+
+fn action(call: &Call) -> Result<Action, Failure> {
+    if let Some(word) = call.args.first() {
+        return Err(Failure::args(format!(
+            "replica promote accepts no argument, but got {word:?}; name the replica in --endpoints"
+        )));
+    }
+    match ["planned", "fence-only", "revert", "force"].map(|flag| call.flags.is_set(flag)) {
+        [false, false, false, _] => Ok(Action::Unplanned),
+        [true, false, false, false] => Ok(Action::Planned),
+        [true, true, false, false] => Ok(Action::Fence),
+        [_, false, true, false] => Ok(Action::Revert),
+        [_, _, _, true] => Err(Failure::args(
+            "--force cannot be combined with --planned, --fence-only or --revert".to_owned(),
+        )),
+        _ => Err(Failure::args("--fence-only needs --planned, and excludes --revert".to_owned())),
+    }
+}
+
+fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
+    let (name, revision) = (sheet::name(&response.name), response.header.unwrap_or_default().revision);
+    let Promotion { is_planned, last_revision, age, first_revision, peer_urls } = match (
+        action,
+        &response.promotion,
+    ) {
+        (Action::Revert, _) if response.has_changed => {
+            return "The fence is lifted, and the cluster accepts writes again.".to_owned();
+        }
+        (Action::Revert, _) => return "The cluster is not fenced. Nothing was changed.".to_owned(),
+        (_, Some(promotion)) => promotion,
+        (_, None) => {
+            return format!(
+                "The cluster is fenced at revision {revision}, which {name} has.\n\
+                 Finish with `cairn replica promote --planned`, or allow writes again with `cairn replica promote --revert`."
+            );
+        }
+    };
+    let urls = peer_urls.join(",");
+    let head = match response.has_changed {
+        true => format!("Promoted {name}. It is a new cluster of one member, with the peer URL {urls}."),
+        false => format!("{name} has been promoted before. Its peer URL is {urls}."),
+    };
+    let age =
+        if *age < 0 { "of unknown age".to_owned() } else { format!("current {age} s before the promotion") };
+    let result = match is_planned {
+        true => format!(
+            "The last revision of the source is {last_revision}, {age}. Nothing was lost, and revisions continue.\n\
+             The old members stay fenced. To make them replicas, restart them with --replica-of {urls}"
+        ),
+        false => format!(
+            "The last revision from the source is {last_revision}, {age}. Later writes of the source are lost.\n\
+             Revisions continue at {first_revision}, and earlier ones are compacted. Locks have not survived.\n\
+             The old members are not fenced: keep them from serving clients."
+        ),
+    };
+    format!("{head}\n{result}\nLeases have their whole time again. Other machines can now --join this one.")
+}

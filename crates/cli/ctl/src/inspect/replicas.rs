@@ -1,0 +1,115 @@
+//! The tree of replicas in `status`.
+
+use std::collections::BTreeMap;
+
+use api::cairnpb::{OverviewResponse, Replica};
+
+use super::sheet::{self, Sheet};
+
+/// All replicas that the overviews name, each by its newest report.
+pub(super) struct Tree<'a> {
+    replicas: BTreeMap<u64, &'a Replica>,
+    /// The names of the members.
+    members: BTreeMap<u64, &'a str>,
+}
+
+impl<'a> Tree<'a> {
+    pub(super) fn new(overviews: impl Iterator<Item = &'a OverviewResponse>) -> Tree<'a> {
+        let mut tree = Tree { replicas: BTreeMap::new(), members: BTreeMap::new() };
+        for overview in overviews {
+            tree.members.insert(overview.header.unwrap_or_default().member_id, &overview.name);
+            for replica in &overview.replicas {
+                let known = tree.replicas.entry(replica.id).or_insert(replica);
+                *known = if replica.silence < known.silence { replica } else { known };
+            }
+        }
+        tree
+    }
+
+    /// Each replica with its depth, below its source.
+    fn ordered(&self) -> Vec<(usize, &'a Replica)> {
+        let mut left: Vec<&Replica> = self.replicas.values().copied().collect();
+        left.sort_by(|one, other| other.name.cmp(&one.name));
+        let is_root = |replica: &mut &Replica| !self.replicas.contains_key(&replica.source_id);
+        let mut stack: Vec<(usize, &Replica)> = left.extract_if(.., is_root).map(|root| (0, root)).collect();
+        let mut ordered = Vec::new();
+        // Reports of different ages can form a circle, which has no root.
+        while let Some((depth, replica)) = stack.pop().or_else(|| Some((0, left.pop()?))) {
+            stack.extend(
+                left.extract_if(.., |child| child.source_id == replica.id).map(|child| (depth + 1, child)),
+            );
+            ordered.push((depth, replica));
+        }
+        ordered
+    }
+
+    /// None if there are no replicas.
+    pub(super) fn table(&self) -> Option<Sheet> {
+        let mut table = Sheet::new(&[" replica", " address", " source", "lag", "watchers", " state"]);
+        for (depth, replica) in self.ordered() {
+            let of_replica = self.replicas.get(&replica.source_id).map(|source| source.name.as_str());
+            let source = match of_replica.or(self.members.get(&replica.source_id).copied()) {
+                Some(name) => sheet::name(name),
+                None if replica.source_id == 0 => "none".to_owned(),
+                None => format!("{:x}", replica.source_id),
+            };
+            table.rows.push(vec![
+                "  ".repeat(depth) + &sheet::name(&replica.name),
+                sheet::name(replica.client_urls.first().map_or("", String::as_str)),
+                source,
+                lag(replica),
+                sheet::number(replica.watchers),
+                if replica.is_current { "current" } else { "not current" }.to_owned(),
+            ]);
+        }
+        Some(table).filter(|table| !table.rows.is_empty())
+    }
+
+    /// The names of the replicas that are not current and have not reported themselves, each with a sentence.
+    pub(super) fn problems(&self) -> impl Iterator<Item = (&'a str, String)> {
+        let late = self
+            .replicas
+            .values()
+            .filter(|replica| !replica.is_current && !self.members.contains_key(&replica.id));
+        late.map(|replica| {
+            (
+                replica.name.as_str(),
+                format!("This replica is stopped, cut off or behind, by {}.", lag(replica)),
+            )
+        })
+    }
+}
+
+fn lag(replica: &Replica) -> String {
+    if replica.lag < 1.0 { format!("{:.0} ms", replica.lag * 1e3) } else { format!("{:.1} s", replica.lag) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_replica_is_listed_once_below_its_newest_source() {
+        let replica = |id: u64, source_id, silence| Replica {
+            id,
+            name: format!("r{id}"),
+            source_id,
+            silence,
+            ..Replica::default()
+        };
+        let replicas = vec![
+            replica(1, 9, 0.0),
+            replica(2, 9, 0.0),
+            replica(3, 2, 5.0),
+            replica(3, 1, 0.0),
+            replica(4, 5, 0.0),
+            replica(5, 4, 0.0),
+        ];
+        let overview = OverviewResponse { replicas, ..OverviewResponse::default() };
+        let table = Tree::new([&overview].into_iter()).table().expect("there are replicas");
+        assert_eq!(
+            table.rows.iter().map(|row| row[0].as_str()).collect::<Vec<_>>(),
+            ["r1", "  r3", "r2", "r4", "  r5"]
+        );
+    }
+}

@@ -1,0 +1,177 @@
+//! What a source keeps for its replicas: the last applied entries, and their reports.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use api::cairnpb::Replica;
+use parking_lot::Mutex;
+use raft::Entry;
+use tokio::sync::watch;
+
+use crate::wire::Position;
+
+/// The bytes of entries in memory. A replica that is further behind is served from the log on disk.
+const TAIL_BYTES: usize = 4 << 20;
+/// The time after which a silent replica is forgotten.
+const FORGET: Duration = Duration::from_secs(60);
+/// The interval of reports. An older report counts as lag.
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The most replicas that are listed.
+const MAX_REPORTS: usize = 10_000;
+
+/// The recent entries and the known replicas of a source. On a member without replicas it stays empty.
+#[derive(Default)]
+pub struct Feed {
+    is_active: AtomicBool,
+    tail: Mutex<Tail>,
+    /// The last index that was pushed or skipped to.
+    last: watch::Sender<u64>,
+    /// By the replica that has sent them, with the time of their arrival.
+    reports: Mutex<BTreeMap<u64, (Duration, Vec<Replica>)>>,
+}
+
+#[derive(Default)]
+struct Tail {
+    entries: VecDeque<Entry>,
+    bytes: usize,
+    active_until: Duration,
+}
+
+impl Feed {
+    /// Adds an entry that was applied. `now` is called only if there are replicas.
+    pub fn push(&self, entry: &Entry, now: impl FnOnce() -> Duration) {
+        if !self.is_active.load(Ordering::Acquire) {
+            return;
+        }
+        let mut tail = self.tail.lock();
+        if now() > tail.active_until {
+            *tail = Tail::default();
+            return self.is_active.store(false, Ordering::Release);
+        }
+        if tail.entries.back().is_some_and(|last| last.index.next() != entry.index) {
+            (tail.entries, tail.bytes) = (VecDeque::new(), 0);
+        }
+        tail.bytes += entry.size();
+        tail.entries.push_back(entry.clone());
+        while tail.bytes > TAIL_BYTES
+            && let Some(oldest) = tail.entries.pop_front()
+        {
+            tail.bytes -= oldest.size();
+        }
+        drop(tail);
+        self.last.send_replace(entry.index.0);
+    }
+
+    /// Notes that a snapshot at `index` is installed.
+    pub fn skip_to(&self, index: u64) {
+        let mut tail = self.tail.lock();
+        (tail.entries, tail.bytes) = (VecDeque::new(), 0);
+        drop(tail);
+        self.last.send_replace(index);
+    }
+
+    /// Makes the feed follow all entries after `applied` for good, as a replica needs it.
+    pub fn activate_at(&self, applied: u64) {
+        self.activate_until(Duration::MAX);
+        self.last.send_replace(applied);
+    }
+
+    /// Notes a request of a replica.
+    pub(crate) fn activate(&self, now: Duration) {
+        self.activate_until(now + FORGET);
+    }
+
+    fn activate_until(&self, time: Duration) {
+        let mut tail = self.tail.lock();
+        tail.active_until = tail.active_until.max(time);
+        self.is_active.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn last(&self) -> u64 {
+        *self.last.borrow()
+    }
+
+    /// Waits until the entry `index` is applied. The feed must be active.
+    pub async fn wait_for(&self, index: u64) {
+        // The sender lives as long as `self`.
+        let _ = self.last.subscribe().wait_for(|last| *last >= index).await;
+    }
+
+    /// The entry `after`, and up to `count` that follow it within `bytes`. None if it is not in memory.
+    pub(crate) fn read(&self, after: u64, count: usize, bytes: usize) -> Option<(Position, Vec<Entry>)> {
+        let tail = self.tail.lock();
+        let at = usize::try_from(after.checked_sub(tail.entries.front()?.index.0)?).ok()?;
+        let base = tail.entries.get(at)?.clone();
+        let mut taken = 0;
+        let fits = |entry: &&Entry| {
+            let is_first = taken == 0;
+            taken += entry.size();
+            is_first || taken <= bytes
+        };
+        let entries = tail.entries.range(at + 1..).take(count).take_while(fits).cloned().collect();
+        drop(tail);
+        Some((Position::of(&base), entries))
+    }
+
+    pub(crate) fn note_reports(&self, from: u64, mut replicas: Vec<Replica>, now: Duration) {
+        let mut reports = self.reports.lock();
+        reports.retain(|id, (at, _)| *id != from && now.saturating_sub(*at) < FORGET);
+        replicas.truncate(MAX_REPORTS.saturating_sub(reports.values().map(|(_, known)| known.len()).sum()));
+        reports.insert(from, (now, replicas));
+    }
+
+    /// The replicas that follow this process, directly or not, by ID. One that has changed its source is listed once.
+    pub fn replicas(&self, now: Duration) -> Vec<Replica> {
+        let mut newest: BTreeMap<u64, Replica> = BTreeMap::new();
+        for (at, replicas) in self.reports.lock().values() {
+            let age = now.saturating_sub(*at);
+            let overdue = age.saturating_sub(3 * REPORT_INTERVAL);
+            for replica in replicas {
+                let silence = replica.silence + age.as_secs_f64();
+                if silence < FORGET.as_secs_f64()
+                    && newest.get(&replica.id).is_none_or(|known| silence < known.silence)
+                {
+                    let lag = if overdue.is_zero() { replica.lag } else { replica.lag + age.as_secs_f64() };
+                    let is_current = replica.is_current && overdue.is_zero();
+                    newest.insert(replica.id, Replica { silence, lag, is_current, ..replica.clone() });
+                }
+            }
+        }
+        newest.into_values().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::{EntryKind, Index, Term};
+
+    use super::*;
+
+    fn entry(index: u64) -> Entry {
+        Entry { term: Term(1), index: Index(index), kind: EntryKind::Normal, data: vec![0; 1 << 20].into() }
+    }
+
+    #[test]
+    fn entries_are_kept_only_while_a_replica_asks_and_only_the_last() {
+        let (feed, start) = (Feed::default(), Duration::ZERO);
+        feed.push(&entry(1), || unreachable!("no replica has asked"));
+        feed.activate(start);
+        (2..=9).for_each(|index| feed.push(&entry(index), || start));
+        assert!(feed.read(6, 10, usize::MAX).is_none());
+        assert_eq!(feed.read(7, 10, usize::MAX).map(|(_, entries)| entries.len()), Some(2));
+        assert_eq!(feed.read(7, 10, 1).map(|(_, entries)| entries.len()), Some(1));
+        feed.push(&entry(10), || 2 * FORGET);
+        assert!(feed.read(9, 10, usize::MAX).is_none());
+    }
+
+    #[test]
+    fn a_silent_replica_lags_and_is_then_forgotten() {
+        let feed = Feed::default();
+        feed.note_reports(1, vec![Replica { id: 1, is_current: true, ..Replica::default() }], Duration::ZERO);
+        let at = |seconds| {
+            feed.replicas(Duration::from_secs(seconds)).first().map(|one| (one.is_current, one.lag))
+        };
+        assert_eq!([at(1), at(10), at(61)], [Some((true, 0.0)), Some((false, 10.0)), None]);
+    }
+}

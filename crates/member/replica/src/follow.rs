@@ -1,0 +1,285 @@
+//! The tasks of a replica: it follows the log, forwards reads and writes, measures its lag, and chooses its source.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raft::Entry;
+
+use crate::feed::REPORT_INTERVAL;
+use crate::host::{Error, ReplicaHost};
+use crate::upstream::{Forwarded, LONGEST_LIMIT, SHORTEST_LIMIT, Upstream, call};
+use crate::wire::{Call, Commands, Position, Reason, Refusal, Reports, Response};
+
+/// The pause after all sources have failed, and the longest one, for sources that refuse.
+const RETRY: Duration = Duration::from_millis(100);
+const RETRY_REFUSED: Duration = Duration::from_secs(1);
+/// The pause after a snapshot could not be stored. Each attempt makes the source read its whole database.
+const RETRY_DISK: Duration = Duration::from_secs(10);
+/// The shortest time between two requests for entries under load, so that the source responds to few of them.
+const PACE: Duration = Duration::from_millis(3);
+/// The interval at which a replica tries to return to a source that comes earlier in its list.
+const RETURN_INTERVAL: Duration = Duration::from_secs(10);
+/// The bytes of commands in one request.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Runs a replica until the future is dropped.
+pub async fn run(host: &impl ReplicaHost, upstream: &Upstream) {
+    tokio::join!(
+        biased;
+        follow(host, upstream),
+        forward_reads(host, upstream),
+        forward_writes(host, upstream),
+        probe(host, upstream),
+        publish_when_late(host, upstream),
+        prefer(host, upstream),
+    );
+}
+
+/// Follows one source after the other.
+async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
+    let (mut failures, mut was_slow) = (0, false);
+    loop {
+        let (at, before) = (*upstream.wanted.borrow(), upstream.position());
+        let error = follow_source(host, upstream, at).await;
+        upstream.attached.send_replace(None);
+        upstream.state.lock().source = None;
+        if error.reason() == Some(Reason::Diverged) {
+            upstream.state.lock().diverged.insert(at);
+        }
+        if *upstream.wanted.borrow() == at {
+            upstream.give_up(at, &error);
+        }
+        failures = if upstream.position() == before { failures + 1 } else { 1 };
+        was_slow |= error == Error::TimedOut;
+        if matches!(error, Error::Disk(_)) {
+            host.sleep(RETRY_DISK).await;
+        } else if failures >= upstream.urls.len() {
+            if std::mem::take(&mut was_slow) {
+                let limit = &mut upstream.state.lock().limit;
+                *limit = (2 * *limit).min(LONGEST_LIMIT);
+            }
+            failures = 0;
+            let is_lasting = matches!(error.reason(), Some(Reason::Incompatible | Reason::Diverged));
+            host.sleep(if is_lasting { RETRY_REFUSED } else { RETRY }).await;
+        }
+    }
+}
+
+/// Follows the source `at` until it fails.
+async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, at: usize) -> Error {
+    let mut reported: Option<Duration> = None;
+    loop {
+        let began = host.now();
+        let is_due = reported.is_none_or(|reported| began >= reported + REPORT_INTERVAL);
+        reported = if is_due { Some(began) } else { reported };
+        let replicas = if is_due { upstream.reports(host) } else { Vec::new() };
+        let needed = upstream.state.lock().read_index;
+        let request = upstream.request(host, Some(Call::Feed(Reports { replicas })));
+        let before = request.position;
+
+        let response = match upstream.send(host, at, request).await {
+            Ok(response) => response,
+            Err(error) if error.reason() == Some(Reason::NeedsSnapshot) => {
+                match install(host, upstream, at).await {
+                    Ok(()) => {
+                        reported = None;
+                        continue;
+                    }
+                    Err(error) => return error,
+                }
+            }
+            Err(error) => return error,
+        };
+        let Some(entries) = decode(&response, before) else {
+            return Error::Failed("its entries do not continue this replica's log".to_owned());
+        };
+        let (count, is_stuck) =
+            (entries.len(), !is_due && response.source.applied <= before.index && needed > before.index);
+        attach(upstream, at, response, host.now() - began);
+        publish(host, upstream);
+        if let Some(last) = entries.last().map(Position::of) {
+            host.append(entries).await;
+            upstream.state.lock().position = last;
+            // One response is fetched while the previous one is applied.
+            host.feed().wait_for(before.index).await;
+        }
+        if is_stuck {
+            return Error::Refused(Refusal::new(Reason::Unavailable, "is behind the cluster"));
+        }
+        if count != 1 {
+            host.sleep((began + PACE).saturating_sub(host.now())).await;
+        }
+    }
+}
+
+/// The entries of a response, if they continue the log after `position`.
+fn decode(response: &Response, position: Position) -> Option<Vec<Entry>> {
+    let (mut index, mut term) = (position.index, position.term);
+    let next = |bytes: &bytes::Bytes| {
+        let entry =
+            Entry::decode(bytes).ok().filter(|entry| entry.index.0 == index + 1 && entry.term.0 >= term)?;
+        (index, term) = (entry.index.0, entry.term.0);
+        Some(entry)
+    };
+    response.entries.iter().map(next).collect()
+}
+
+/// Notes a response of the source `at` that has taken so long.
+fn attach(upstream: &Upstream, at: usize, Response { source, .. }: Response, took: Duration) {
+    let mut state = upstream.state.lock();
+    if source.term >= state.term && source.leader != 0 {
+        (state.term, state.leader) = (source.term, source.leader);
+    }
+    if source.leader != 0 {
+        state.problems[at] = None;
+    }
+    if took < state.limit / 8 {
+        state.limit = (state.limit / 2).max(SHORTEST_LIMIT);
+    }
+    state.source = Some(source);
+    state.diverged.remove(&at);
+    drop(state);
+    if upstream.attached.send_if_modified(|attached| attached.replace(at) != Some(at)) {
+        tracing::info!(source = upstream.urls[at], "following a source");
+    }
+}
+
+async fn install(host: &impl ReplicaHost, upstream: &Upstream, at: usize) -> Result<(), Error> {
+    upstream.attached.send_replace(None);
+    if upstream.state.lock().diverged.contains(&at) {
+        let text = "has shown another history. To follow it, start this replica with an empty data directory";
+        return Err(Error::Refused(Refusal::new(Reason::Diverged, text)));
+    }
+    let position = host.install(&upstream.urls[at], upstream.request(host, None)).await?;
+    let mut state = upstream.state.lock();
+    (state.position, state.term) = (position, state.term.max(position.term));
+    Ok(())
+}
+
+/// Sends one request for all reads that wait. A read that arrives meanwhile waits for the next one.
+async fn forward_reads(host: &impl ReplicaHost, upstream: &Upstream) {
+    loop {
+        upstream.has_readers.notified().await;
+        let source = upstream.source(host).await;
+        let mut readers = std::mem::take(&mut *upstream.readers.lock());
+        let mut index = None;
+        if let Ok(at) = source
+            && !readers.is_empty()
+        {
+            match upstream.send(host, at, upstream.request(host, Some(Call::ReadIndex(())))).await {
+                Ok(response) => index = Some(response.read_index),
+                Err(error) if *upstream.wanted.borrow() == at => upstream.give_up(at, &error),
+                Err(_) => {}
+            }
+        }
+        // Planted: replica-stale-read.
+        if planted::is("replica-stale-read") {
+            readers.append(&mut upstream.readers.lock());
+        }
+        if let Some(index) = index {
+            let known = &mut upstream.state.lock().read_index;
+            *known = index.max(*known);
+        }
+        readers.into_iter().for_each(|reader| reader(index));
+    }
+}
+
+/// Sends the commands that wait, one request at a time, so that they keep their order.
+async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
+    loop {
+        let (data, writers): (Vec<_>, Vec<_>) = {
+            let (queue, queued_bytes) = &mut *upstream.writers.lock();
+            let (mut count, mut bytes) = (0, 0);
+            while let Some((data, _)) = queue.get(count).filter(|_| bytes < BATCH_BYTES) {
+                (count, bytes) = (count + 1, bytes + data.len());
+            }
+            *queued_bytes -= bytes;
+            queue.drain(..count).unzip()
+        };
+        if data.is_empty() {
+            upstream.has_writers.notified().await;
+            continue;
+        }
+        let result = call(host, upstream, Call::Propose(Commands { data })).await;
+        for (at, writer) in (0..).zip(writers) {
+            writer(match &result {
+                Ok(response) if response.too_large.contains(&at) => Forwarded::TooLarge,
+                Ok(_) | Err(Error::TimedOut) => Forwarded::Sent,
+                Err(Error::Unreachable(_)) => Forwarded::NotSent,
+                Err(error) => match error.reason() {
+                    // A response without a valid signature counts as incompatible, too.
+                    None | Some(Reason::Unknown | Reason::Incompatible) => Forwarded::Interrupted,
+                    Some(Reason::Busy) => Forwarded::Busy,
+                    Some(_) => Forwarded::NotSent,
+                },
+            });
+        }
+    }
+}
+
+/// Makes a linearizable read at each interval. Only a round trip to a quorum shows that no entries are missing.
+async fn probe(host: &impl ReplicaHost, upstream: &Upstream) {
+    loop {
+        // The sender lives as long as `upstream`.
+        let _ = upstream.attached.subscribe().wait_for(Option::is_some).await;
+        let began = host.now();
+        let Some(index) = upstream.read_index().await else {
+            host.sleep(RETRY).await;
+            continue;
+        };
+        host.feed().wait_for(index).await;
+        upstream.state.lock().current_at = Some((began, host.now() - began));
+        publish(host, upstream);
+        host.sleep((began + upstream.probe_interval()).saturating_sub(host.now())).await;
+    }
+}
+
+/// Withdraws the leader at the moment when the replica is no longer current.
+async fn publish_when_late(host: &impl ReplicaHost, upstream: &Upstream) {
+    loop {
+        publish(host, upstream);
+        let left =
+            upstream.current_at().and_then(|at| at.saturating_add(upstream.max_lag).checked_sub(host.now()));
+        host.sleep(left.filter(|left| !left.is_zero()).unwrap_or(upstream.probe_interval())).await;
+    }
+}
+
+fn publish(host: &impl ReplicaHost, upstream: &Upstream) {
+    let is_current = upstream.is_current(host.now());
+    let state = upstream.state.lock();
+    let (term, leader) = (state.term, if is_current { state.leader } else { 0 });
+    drop(state);
+    host.publish(term, leader);
+}
+
+/// Returns to a better source once it works again, so that failures do not flatten the tree for good. If the cluster has handed
+/// over, its successor is the better source.
+async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
+    let mut tried = host.now();
+    loop {
+        host.sleep(REPORT_INTERVAL).await;
+        let (lineage, Some(at)) = (host.lineage(), *upstream.attached.borrow()) else { continue };
+        let candidates = match lineage.successor() {
+            Some(_) => &upstream.urls[..],
+            None if host.now() >= tried + RETURN_INTERVAL => &upstream.urls[..at],
+            None => continue,
+        };
+        tried = host.now();
+        let (cluster_id, id) = host.ids();
+        let mut greetings = Vec::new();
+        for url in candidates {
+            greetings.push(host.send(url, upstream.request(host, None), SHORTEST_LIMIT));
+        }
+        let is_better = |response: &Result<Response, Error>| {
+            let Ok(Response { source, refusal: None, .. }) = response else { return false };
+            let life = lineage.successor().unwrap_or(lineage.life);
+            (source.cluster_id, source.life) == (cluster_id, life)
+                && source.leader != 0
+                && !source.path.contains(&id)
+        };
+        let better = join_all(greetings).await.iter().position(is_better);
+        if let Some(better) = better.filter(|better| !upstream.state.lock().diverged.contains(better)) {
+            upstream.wanted.send_replace(better);
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! What sources and replicas need from the process that runs them.
+
+use std::time::Duration;
+
+use api::cairnpb::Replica;
+use apply::Lineage;
+use clock::Clock;
+use raft::{Entry, Term};
+
+use crate::wire::{Call, NextPiece, Piece, Position, Reason, Refusal, Request, Response};
+use crate::{Feed, Upstream};
+
+/// Why a request to a source has failed. The text follows the URL of the source.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum Error {
+    /// The source has responded.
+    #[error("{}", .0.text)]
+    Refused(Refusal),
+    /// The request was not sent.
+    #[error("cannot be reached: {0}")]
+    Unreachable(String),
+    /// The connection broke, or the response makes no sense.
+    #[error("has failed: {0}")]
+    Failed(String),
+    /// There was no response in time.
+    #[error("does not respond")]
+    TimedOut,
+    /// This machine cannot store what the source has sent.
+    #[error("has sent a snapshot that cannot be stored here: {0}")]
+    Disk(String),
+}
+
+impl Error {
+    /// The reason, if the source has refused.
+    pub fn reason(&self) -> Option<Reason> {
+        if let Error::Refused(refusal) = self { Some(refusal.reason()) } else { None }
+    }
+}
+
+/// Sends requests to peer URLs.
+pub trait Link: Clock {
+    /// Sends a request, and waits at most for `limit`. The response may hold a refusal.
+    fn send(
+        &self,
+        url: &str,
+        request: Request,
+        limit: Duration,
+    ) -> impl Future<Output = Result<Response, Error>>;
+}
+
+/// A member or a replica, as a source.
+pub trait Host: Link {
+    /// The ID of the cluster, and that of this process.
+    fn ids(&self) -> (u64, u64);
+
+    /// The lineage, as it is applied here.
+    fn lineage(&self) -> Lineage;
+
+    /// The applied index.
+    fn applied(&self) -> u64;
+
+    /// The term and its leader. The leader is 0 if there is none, or if this process does not keep up with it.
+    fn leadership(&self) -> (u64, u64);
+
+    /// The recent entries and the known replicas.
+    fn feed(&self) -> &Feed;
+
+    /// None for a member.
+    fn upstream(&self) -> Option<&Upstream>;
+
+    /// The term of the entry `after` and the committed entries that follow it on disk: as many as fit into `bytes`, and at least
+    /// one if there is one. None if the log begins later.
+    fn read_log(
+        &self,
+        after: u64,
+        bytes: usize,
+    ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, Refusal>>;
+
+    /// The next piece of a snapshot for `replica`. Before the first one, the cluster gets a life if it has none.
+    fn read_snapshot(&self, replica: u64, next: NextPiece) -> impl Future<Output = Result<Piece, Refusal>>;
+
+    /// Only for a member: serves a call that needs Raft or the leader.
+    fn serve_as_member(&self, call: Call) -> impl Future<Output = Result<Response, Refusal>>;
+}
+
+/// A replica. [`crate::run`] calls these methods, so they never run in parallel.
+pub trait ReplicaHost: Host {
+    /// Makes entries durable, and then has them applied. Each applied entry must reach [`Feed::push`].
+    fn append(&self, entries: Vec<Entry>) -> impl Future<Output = ()>;
+
+    /// Replaces the state by a snapshot that it fetches with [`crate::download`], and calls [`Feed::skip_to`].
+    fn install(&self, url: &str, request: Request) -> impl Future<Output = Result<Position, Error>>;
+
+    /// Shows clients the term and its leader, which is 0 while the replica is not current.
+    fn publish(&self, term: u64, leader: u64);
+
+    /// The name, the client URLs and the number of watchers of this replica.
+    fn details(&self) -> Replica;
+}

@@ -1,0 +1,54 @@
+//! Replicas: processes that apply a cluster's committed entries without being members.
+//!
+//! # Problem
+//!
+//! Each member of a Raft cluster costs the leader work, and a distant one delays elections. Readers and a standby need the
+//! data, and no vote.
+//!
+//! # Idea
+//!
+//! A replica *pulls*. It asks its *source*, a member or another replica, for the entries after its last one, and the source
+//! holds the request until there are some. The source keeps nothing for a replica that does not ask, so a slow one costs it
+//! nothing. A replica that has fallen behind the source's log fetches a snapshot.
+//!
+//! ```text
+//!   member ◀── Feed, Snapshot ──── replica ◀── Feed, Snapshot ──── replica
+//!          ◀── ReadIndex, Propose ─┘ relays ◀── ReadIndex, Propose ─┘
+//! ```
+//!
+//! A write is an encoded log entry with its user's name, as a follower forwards it. The replica responds when that entry comes
+//! back through the feed. A linearizable read gets a read index from a member, and waits until it is applied here. The replica
+//! makes one such read every second: it is *current* while the last successful one began within `--replica-max-lag`.
+//!
+//! # What a source checks
+//!
+//! | the request has | the source refuses |
+//! |---|---|
+//! | the cluster ID and the life ([`apply::Lineage`]) | another cluster, or a restored, forced or promoted one |
+//! | the index, term and checksum of the replica's last entry | if it has not reached that entry, or has another one there |
+//! | the replica's ID | if that replica is among its own sources |
+//!
+//! The crate has no clock, files or sockets. They come from a [`Host`], which is `server` or `sim`.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`wire`] | requests, responses and their compression |
+//! | `feed`, `source` | the recent entries and the known replicas of a source, and its responses |
+//! | `upstream` | what a replica knows about its sources, and the requests that wait for one |
+//! | `follow` | the tasks of a replica |
+//! | `download` | fetches a snapshot |
+
+mod download;
+mod feed;
+mod follow;
+mod host;
+mod source;
+mod upstream;
+pub mod wire;
+
+pub use download::download;
+pub use feed::Feed;
+pub use follow::run;
+pub use host::{Error, Host, Link, ReplicaHost};
+pub use source::{describe, respond};
+pub use upstream::{Forwarded, Upstream, call};

@@ -1,0 +1,188 @@
+//! How a member or a replica responds to the requests of replicas.
+
+use std::time::Duration;
+
+use crate::host::{Error, Host};
+use crate::upstream::relay;
+use crate::wire::{Call, Position, Reason, Refusal, Reports, Request, Response, Source};
+
+/// How long a request for entries is held if there are none.
+pub(crate) const HOLD: Duration = Duration::from_millis(500);
+/// The limits of the entries in one response. A replica refuses writes while 5,000 entries wait to be applied.
+const MAX_ENTRIES: usize = 2_000;
+const MAX_BYTES: usize = 1 << 20;
+/// The most relays of a request. It can pass through a circle before the replicas in it have noticed that.
+const MAX_HOPS: u32 = 64;
+
+/// Responds to a request whose sender has a peer's credentials.
+pub async fn respond(host: &impl Host, request: Request) -> Response {
+    let response = match serve(host, request).await {
+        Ok(response) => response,
+        Err(refusal) => Response { refusal: Some(refusal), ..Response::default() },
+    };
+    Response { source: describe(host), ..response }
+}
+
+/// This process, as a source.
+pub fn describe(host: &impl Host) -> Source {
+    let ((cluster_id, id), (term, leader), lineage) = (host.ids(), host.leadership(), host.lineage());
+    Source {
+        id,
+        cluster_id,
+        life: lineage.life,
+        predecessor: lineage.predecessor,
+        is_continuous: lineage.is_continuous,
+        path: host.upstream().map(|upstream| [upstream.path(), vec![id]].concat()).unwrap_or_default(),
+        term,
+        leader,
+        applied: applied(host),
+    }
+}
+
+fn applied(host: &impl Host) -> u64 {
+    host.applied().max(host.feed().last())
+}
+
+async fn serve(host: &impl Host, mut request: Request) -> Result<Response, Refusal> {
+    let Some(call) = request.call.take() else { return Ok(Response::default()) };
+    check(&describe(host), &request, &call)?;
+    match (call, host.upstream()) {
+        (Call::Feed(reports), _) => feed(host, &request, reports).await,
+        (Call::Snapshot(next), _) => Ok(Response {
+            piece: Some(host.read_snapshot(request.replica, next).await?),
+            ..Response::default()
+        }),
+        (Call::ReadIndex(()), Some(upstream)) => {
+            let read_index = upstream.read_index().await.ok_or_else(cut_off)?;
+            Ok(Response { read_index, ..Response::default() })
+        }
+        (call, Some(upstream)) => {
+            relay(host, upstream, call, request.hops + 1).await.map_err(|error| match error {
+                Error::Refused(refusal) => refusal,
+                Error::Unreachable(_) => cut_off(),
+                error => Refusal::new(Reason::Unknown, format!("has a source that {error}")),
+            })
+        }
+        (call @ Call::ReadIndex(()), None) => {
+            let response = host.serve_as_member(call).await?;
+            // The replica has only committed entries, and had them before this round began.
+            if response.read_index < request.position.index {
+                return Err(diverged(request.position));
+            }
+            Ok(response)
+        }
+        (call, None) => host.serve_as_member(call).await,
+    }
+}
+
+fn cut_off() -> Refusal {
+    Refusal::new(Reason::Unavailable, "is a replica that cannot reach a leader")
+}
+
+fn diverged(position: Position) -> Refusal {
+    let text = format!(
+        "has another history: it lacks entry {} of this replica, so its data was put back to an older state. To follow it, start \
+         this replica with an empty data directory",
+        position.index
+    );
+    Refusal::new(Reason::Diverged, text)
+}
+
+/// Refuses a replica that this source must not serve.
+fn check(own: &Source, request: &Request, call: &Call) -> Result<(), Refusal> {
+    let incompatible = |text: String| Err(Refusal::new(Reason::Incompatible, text));
+    if own.path.contains(&request.replica) || request.hops > MAX_HOPS {
+        return incompatible(
+            "is this replica, a copy of its data directory, or one of its followers: replicas must not form a circle".to_owned(),
+        );
+    }
+    let is_snapshot = matches!(call, Call::Snapshot(_));
+    if request.cluster_id == 0 && is_snapshot {
+        return Ok(());
+    }
+    if request.cluster_id != own.cluster_id {
+        return incompatible(format!(
+            "belongs to cluster {:x}, and this replica to cluster {:x}. Correct --replica-of, or start with an empty data directory",
+            own.cluster_id, request.cluster_id
+        ));
+    }
+    if request.life == own.life || own.continues(request.life) && is_snapshot {
+        Ok(())
+    } else if own.continues(request.life) {
+        Err(Refusal::new(Reason::NeedsSnapshot, "has been promoted"))
+    } else if own.life == 0 && own.leader == 0 {
+        Err(Refusal::new(Reason::Unavailable, "has no leader"))
+    } else {
+        incompatible(
+            "belongs to another life of the cluster: one of the two sides was restored, recreated, promoted or started with \
+             --force-new-cluster. To follow it, start this replica with an empty data directory"
+                .to_owned(),
+        )
+    }
+}
+
+async fn feed(
+    host: &impl Host,
+    request: &Request,
+    Reports { replicas }: Reports,
+) -> Result<Response, Refusal> {
+    let (feed, position) = (host.feed(), request.position);
+    feed.activate(host.now());
+    // A replica's first request has its report. It is not held, so that the replica can use this source at once.
+    let is_held = replicas.is_empty() || applied(host) < position.index;
+    if is_held && applied(host) <= position.index {
+        let awaited = (applied(host) + 1).max(position.index);
+        clock::timeout(host, HOLD, feed.wait_for(awaited)).await;
+    }
+    if applied(host) < position.index {
+        // Planted: source-behind.
+        if planted::is("source-behind") {
+            return Err(Refusal::new(Reason::NeedsSnapshot, "has another position"));
+        }
+        if host.upstream().is_none() && host.leadership().1 != 0 {
+            let confirmed = clock::timeout(host, HOLD, host.serve_as_member(Call::ReadIndex(()))).await;
+            if confirmed
+                .is_some_and(|response| response.is_ok_and(|response| response.read_index < position.index))
+            {
+                return Err(diverged(position));
+            }
+        }
+        return Err(Refusal::new(Reason::Unavailable, "is behind this replica"));
+    }
+    let is_level = applied(host) == position.index;
+    let found = match feed.read(position.index, MAX_ENTRIES, MAX_BYTES) {
+        Some(found) => Some(found),
+        None => read_log(host, position.index).await?,
+    };
+    // A snapshot of the next life may have been installed meanwhile.
+    check(&describe(host), request, &Call::ReadIndex(()))?;
+    let entries = match found {
+        Some((own, entries)) if own.matches(position) => entries,
+        Some(_) => return Err(diverged(position)),
+        None if is_level => Vec::new(),
+        None => {
+            return Err(Refusal::new(
+                Reason::NeedsSnapshot,
+                "no longer has the entries that this replica needs",
+            ));
+        }
+    };
+    if !replicas.is_empty() {
+        let mut replicas = replicas;
+        replicas[0].source_id = host.ids().1;
+        feed.note_reports(request.replica, replicas, host.now());
+    }
+    Ok(Response {
+        entries: entries.iter().map(|entry| entry.encode().into()).collect(),
+        ..Response::default()
+    })
+}
+
+/// The entry `after` and those that follow it, from the disk.
+async fn read_log(host: &impl Host, after: u64) -> Result<Option<(Position, Vec<raft::Entry>)>, Refusal> {
+    let Some((term, mut entries)) = host.read_log(after, MAX_BYTES).await? else { return Ok(None) };
+    entries.truncate(MAX_ENTRIES);
+    let base = host.read_log(after.saturating_sub(1), 0).await?;
+    let base = base.and_then(|(_, found)| found.first().map(Position::of)).filter(|base| base.index == after);
+    Ok(Some((base.unwrap_or(Position { index: after, term: term.0, checksum: None }), entries)))
+}

@@ -1,0 +1,246 @@
+//! What a replica knows about its sources, and the reads and writes that wait for one.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use api::cairnpb::Replica;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot, watch};
+
+use crate::host::{Error, Host, ReplicaHost};
+use crate::wire::{Call, Position, Request, Response, Source};
+
+/// The first time limit of a request, and the longest. It doubles whenever all sources have been too slow.
+pub(crate) const SHORTEST_LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const LONGEST_LIMIT: Duration = Duration::from_secs(32);
+/// The bytes of commands that may wait for the source.
+const MAX_QUEUED_BYTES: usize = 32 << 20;
+
+/// Gets the read index, or none if there is no leader to be reached.
+pub(crate) type Reader = Box<dyn FnOnce(Option<u64>) + Send>;
+/// Gets the result of forwarding a command.
+pub(crate) type Writer = Box<dyn FnOnce(Forwarded) + Send>;
+
+/// The result of forwarding a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Forwarded {
+    /// A member has it, or may have. Its entry brings the outcome.
+    Sent,
+    /// The connection broke, and it may be in the log.
+    Interrupted,
+    /// It is in no log, and may be forwarded again.
+    NotSent,
+    /// It is in no log, because too many wait.
+    Busy,
+    /// It exceeds the member's `--max-request-bytes`.
+    TooLarge,
+}
+
+/// The state of a replica's connection to its cluster.
+pub struct Upstream {
+    pub(crate) urls: Vec<String>,
+    pub(crate) max_lag: Duration,
+    pub(crate) state: Mutex<State>,
+    /// The place in `urls` of the source in use. It has confirmed the replica's last entry.
+    pub(crate) attached: watch::Sender<Option<usize>>,
+    /// The place in `urls` of the source to be used.
+    pub(crate) wanted: watch::Sender<usize>,
+    pub(crate) readers: Mutex<Vec<Reader>>,
+    pub(crate) has_readers: Notify,
+    /// The commands and their bytes.
+    pub(crate) writers: Mutex<(VecDeque<(Bytes, Writer)>, usize)>,
+    pub(crate) has_writers: Notify,
+}
+
+pub(crate) struct State {
+    /// The last entry on this replica's disk.
+    pub(crate) position: Position,
+    /// The last response of the source in use.
+    pub(crate) source: Option<Source>,
+    pub(crate) term: u64,
+    pub(crate) leader: u64,
+    /// The highest read index so far.
+    pub(crate) read_index: u64,
+    /// The replica has applied all that was committed at this time, and needed so long to find that out.
+    pub(crate) current_at: Option<(Duration, Duration)>,
+    /// The last failure of each source, until it serves the replica again.
+    pub(crate) problems: Vec<Option<String>>,
+    /// The places of sources that have shown other entries. Their snapshots would replace the replica's history unnoticed.
+    pub(crate) diverged: BTreeSet<usize>,
+    pub(crate) limit: Duration,
+}
+
+impl Upstream {
+    /// A replica whose last entry is `position`. `urls` are the peer URLs of its sources, best first.
+    pub fn new(urls: Vec<String>, max_lag: Duration, position: Position) -> Upstream {
+        assert!(!urls.is_empty(), "a replica has a source");
+        let state = State {
+            position,
+            source: None,
+            term: position.term,
+            leader: 0,
+            read_index: 0,
+            current_at: None,
+            problems: vec![None; urls.len()],
+            diverged: BTreeSet::new(),
+            limit: SHORTEST_LIMIT,
+        };
+        Upstream {
+            urls,
+            max_lag,
+            state: Mutex::new(state),
+            attached: watch::Sender::new(None),
+            wanted: watch::Sender::new(0),
+            readers: Mutex::default(),
+            has_readers: Notify::new(),
+            writers: Mutex::default(),
+            has_writers: Notify::new(),
+        }
+    }
+
+    /// The last entry on this replica's disk.
+    pub fn position(&self) -> Position {
+        self.state.lock().position
+    }
+
+    /// The last time up to which this process is known to have applied all entries.
+    pub fn current_at(&self) -> Option<Duration> {
+        self.state.lock().current_at.map(|(at, _)| at)
+    }
+
+    /// Whether that was within `--replica-max-lag`.
+    pub fn is_current(&self, now: Duration) -> bool {
+        self.current_at().is_some_and(|at| now.saturating_sub(at) < self.max_lag)
+    }
+
+    /// The interval of the reads that show the replica to be current.
+    pub(crate) fn probe_interval(&self) -> Duration {
+        (self.max_lag / 5).min(Duration::from_secs(1))
+    }
+
+    /// How far the data is behind: the duration of the last read, or its age once the next one is overdue.
+    pub fn lag(&self, now: Duration) -> Duration {
+        let Some((at, took)) = self.state.lock().current_at else { return now };
+        let age = now.saturating_sub(at);
+        if age > took + 2 * self.probe_interval() { age } else { took }
+    }
+
+    /// The URL of the source in use.
+    pub fn source_url(&self) -> Option<&str> {
+        self.attached.borrow().map(|at| self.urls[at].as_str())
+    }
+
+    /// The last failure of each source that has one, as sentences without a full stop.
+    pub fn problems(&self) -> Vec<String> {
+        let state = self.state.lock();
+        let problems = self.urls.iter().zip(&state.problems);
+        problems.filter_map(|(url, problem)| Some(format!("{url} {}", problem.as_ref()?))).collect()
+    }
+
+    /// The IDs of the replicas between the cluster and this one.
+    pub(crate) fn path(&self) -> Vec<u64> {
+        self.state.lock().source.as_ref().map(|source| source.path.clone()).unwrap_or_default()
+    }
+
+    /// This replica, and then those that follow it.
+    pub fn reports(&self, host: &impl ReplicaHost) -> Vec<Replica> {
+        let (now, id) = (host.now(), host.ids().1);
+        let source_id = self.state.lock().source.as_ref().map_or(0, |source| source.id);
+        let (lag, is_current) = (self.lag(now).as_secs_f64(), self.is_current(now));
+        let own = Replica { id, source_id, applied_index: host.applied(), lag, is_current, ..host.details() };
+        [own]
+            .into_iter()
+            .chain(host.feed().replicas(now).into_iter().filter(|other| other.id != id))
+            .collect()
+    }
+
+    /// Joins the next request for a read index. All reads that wait share it.
+    pub fn read(&self, reader: impl FnOnce(Option<u64>) + Send + 'static) {
+        self.readers.lock().push(Box::new(reader));
+        self.has_readers.notify_one();
+    }
+
+    /// An index that covers all entries which were committed before this call. None if no leader can be reached.
+    pub async fn read_index(&self) -> Option<u64> {
+        let (sender, index) = oneshot::channel();
+        self.read(move |index| _ = sender.send(index));
+        index.await.ok().flatten()
+    }
+
+    /// Forwards a command. Commands enter the log in the order of these calls.
+    pub fn write(&self, data: Bytes, writer: impl FnOnce(Forwarded) + Send + 'static) {
+        let mut writers = self.writers.lock();
+        if writers.1 > MAX_QUEUED_BYTES {
+            drop(writers);
+            return writer(Forwarded::Busy);
+        }
+        writers.1 += data.len();
+        writers.0.push_back((data, Box::new(writer)));
+        self.has_writers.notify_one();
+    }
+
+    pub(crate) fn request(&self, host: &impl Host, call: Option<Call>) -> Request {
+        let (cluster_id, replica) = host.ids();
+        Request {
+            cluster_id,
+            life: host.lineage().life,
+            replica,
+            position: self.position(),
+            call,
+            ..Request::default()
+        }
+    }
+
+    /// Notes the failure of a source, and turns to the next one.
+    pub(crate) fn give_up(&self, at: usize, error: &Error) {
+        let problem = error.to_string();
+        if self.state.lock().problems[at].replace(problem.clone()).as_ref() != Some(&problem) {
+            tracing::warn!(error = format!("{} {problem}", self.urls[at]), "cannot follow a source");
+        }
+        let next = (at + 1) % self.urls.len();
+        self.wanted.send_if_modified(|wanted| *wanted == at && std::mem::replace(wanted, next) != next);
+    }
+
+    /// Waits for a source, for the time limit of a request at most.
+    pub(crate) async fn source(&self, host: &impl Host) -> Result<usize, Error> {
+        let mut attached = self.attached.subscribe();
+        let waiting = async { attached.wait_for(Option::is_some).await.ok().and_then(|at| *at) };
+        let at = clock::timeout(host, SHORTEST_LIMIT / 2, waiting).await.flatten();
+        at.ok_or_else(|| Error::Unreachable("this replica has no source".to_owned()))
+    }
+
+    /// Sends a request to the source `at`, and ends it if the replica turns to another one.
+    pub(crate) async fn send(
+        &self,
+        host: &impl Host,
+        at: usize,
+        request: Request,
+    ) -> Result<Response, Error> {
+        let (limit, mut wanted) = (self.state.lock().limit, self.wanted.subscribe());
+        let abandoned = async {
+            let _ = wanted.wait_for(|wanted| *wanted != at).await;
+            Err(Error::TimedOut)
+        };
+        let mut response = clock::race(host.send(&self.urls[at], request, limit), abandoned).await?;
+        response.refusal.take().map_or(Ok(response), |refusal| Err(Error::Refused(refusal)))
+    }
+}
+
+/// Sends a call to the source in use, which passes it on to a member.
+///
+/// # Errors
+/// There is no source, or it has failed or refused.
+pub async fn call(host: &impl Host, upstream: &Upstream, call: Call) -> Result<Response, Error> {
+    relay(host, upstream, call, 0).await
+}
+
+pub(crate) async fn relay(
+    host: &impl Host,
+    upstream: &Upstream,
+    call: Call,
+    hops: u32,
+) -> Result<Response, Error> {
+    let at = upstream.source(host).await?;
+    upstream.send(host, at, Request { hops, ..upstream.request(host, Some(call)) }).await
+}

@@ -1,0 +1,318 @@
+//! The requests of replicas and the responses of their sources. Both are protobuf, behind a byte that names the compression.
+
+use std::io::{Read as _, Write as _};
+
+use api::cairnpb::Replica;
+use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::read::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+use prost::{Enumeration, Message, Oneof};
+use raft::Entry;
+
+/// The path of all requests on the peer port.
+pub const PATH: &str = "/replicas/feed";
+
+const PLAIN: u8 = 0;
+const DEFLATE: u8 = 1;
+/// Shorter messages are not compressed.
+const SHORT: usize = 1 << 10;
+/// The longest message after decompression.
+const LONGEST: u64 = 64 << 20;
+
+/// Encodes and compresses a message.
+pub fn encode(message: &impl Message) -> Bytes {
+    let mut plain = vec![PLAIN];
+    plain.extend(message.encode_to_vec());
+    if plain.len() < SHORT {
+        return plain.into();
+    }
+    let mut encoder = DeflateEncoder::new(vec![DEFLATE], Compression::fast());
+    let compressed = encoder.write_all(&plain[1..]).and_then(|()| encoder.finish());
+    compressed.ok().filter(|compressed| compressed.len() < plain.len()).unwrap_or(plain).into()
+}
+
+/// The inverse of [`encode`]. None if the bytes are malformed.
+pub fn decode<M: Message + Default>(bytes: &Bytes) -> Option<M> {
+    match *bytes.first()? {
+        PLAIN => M::decode(bytes.slice(1..)).ok(),
+        DEFLATE => {
+            let mut plain = Vec::new();
+            DeflateDecoder::new(&bytes[1..]).take(LONGEST + 1).read_to_end(&mut plain).ok()?;
+            (plain.len() as u64 <= LONGEST).then(|| M::decode(Bytes::from(plain)).ok())?
+        }
+        _ => None,
+    }
+}
+
+/// A request of a replica.
+#[derive(Clone, PartialEq, Message)]
+pub struct Request {
+    /// The replica's cluster; 0 if it has no data.
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    /// The life of that cluster.
+    #[prost(fixed64, tag = "2")]
+    pub life: u64,
+    /// The replica's ID.
+    #[prost(fixed64, tag = "3")]
+    pub replica: u64,
+    /// Its last entry.
+    #[prost(message, required, tag = "4")]
+    pub position: Position,
+    /// The number of replicas that have relayed the request.
+    #[prost(uint32, tag = "5")]
+    pub hops: u32,
+    /// Without a call: the name of the replica, which is about to be promoted without a fence.
+    #[prost(string, optional, tag = "6")]
+    pub promoted: Option<String>,
+    /// None only asks for [`Response::source`].
+    #[prost(oneof = "Call", tags = "10, 11, 12, 13, 14, 15, 16")]
+    pub call: Option<Call>,
+}
+
+/// An entry of the log.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Position {
+    /// Its index.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// Its term.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// The checksum of its data; none if it is known only from a snapshot.
+    #[prost(fixed32, optional, tag = "3")]
+    pub checksum: Option<u32>,
+}
+
+impl Position {
+    /// The position of `entry`.
+    pub fn of(entry: &Entry) -> Position {
+        Position { index: entry.index.0, term: entry.term.0, checksum: Some(crc32c::crc32c(&entry.data)) }
+    }
+
+    /// Whether these can be the same entry. Terms alone repeat in a cluster that was put back to an older disk.
+    pub(crate) fn matches(self, other: Position) -> bool {
+        let checksums = self.checksum.zip(other.checksum);
+        (self.index, self.term) == (other.index, other.term)
+            && checksums.is_none_or(|(one, other)| one == other)
+    }
+}
+
+/// What a replica asks for.
+#[derive(Clone, PartialEq, Oneof)]
+pub enum Call {
+    /// The entries after the position.
+    #[prost(message, tag = "10")]
+    Feed(Reports),
+    /// The next piece of a snapshot.
+    #[prost(message, tag = "11")]
+    Snapshot(NextPiece),
+    /// The commit index, confirmed by a quorum.
+    #[prost(message, tag = "12")]
+    ReadIndex(()),
+    /// Proposes commands, in this order.
+    #[prost(message, tag = "13")]
+    Propose(Commands),
+    /// Renews leases.
+    #[prost(message, tag = "14")]
+    Renew(Leases),
+    /// The remaining time of a lease.
+    #[prost(message, tag = "15")]
+    TimeToLive(LeaseTimeToLiveRequest),
+    /// The IDs of the members, if all of them would honour a fence.
+    #[prost(message, tag = "16")]
+    CheckMembers(()),
+}
+
+/// A replica and those that follow it. Empty in most requests.
+#[derive(Clone, PartialEq, Message)]
+pub struct Reports {
+    /// The sender comes first.
+    #[prost(message, repeated, tag = "1")]
+    pub replicas: Vec<Replica>,
+}
+
+/// A place in a snapshot.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct NextPiece {
+    /// The transfer; 0 begins one.
+    #[prost(fixed64, tag = "1")]
+    pub transfer: u64,
+    /// The bytes that have arrived.
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+}
+
+/// Commands for the log.
+#[derive(Clone, PartialEq, Message)]
+pub struct Commands {
+    /// The data of their entries.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub data: Vec<Bytes>,
+}
+
+/// Leases.
+#[derive(Clone, PartialEq, Message)]
+pub struct Leases {
+    /// Their IDs.
+    #[prost(int64, repeated, tag = "1")]
+    pub ids: Vec<i64>,
+}
+
+/// The response of a source. It has a refusal, or the fields for its call.
+#[derive(Clone, PartialEq, Message)]
+pub struct Response {
+    /// The process that responds.
+    #[prost(message, required, tag = "1")]
+    pub source: Source,
+    /// Why the call was not served.
+    #[prost(message, optional, tag = "2")]
+    pub refusal: Option<Refusal>,
+    /// Encoded entries.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub entries: Vec<Bytes>,
+    /// A piece of a snapshot.
+    #[prost(message, optional, tag = "4")]
+    pub piece: Option<Piece>,
+    /// The read index.
+    #[prost(uint64, tag = "5")]
+    pub read_index: u64,
+    /// The places of the commands that were too large to be proposed.
+    #[prost(uint32, repeated, tag = "6")]
+    pub too_large: Vec<u32>,
+    /// The new time of each lease, as the leader reports it to members.
+    #[prost(int64, repeated, tag = "7")]
+    pub ttls: Vec<i64>,
+    /// The remaining time; none if there is no such lease.
+    #[prost(message, optional, tag = "8")]
+    pub time_to_live: Option<LeaseTimeToLiveResponse>,
+    /// The IDs of the members.
+    #[prost(fixed64, repeated, tag = "9")]
+    pub members: Vec<u64>,
+}
+
+/// A member or a replica, as it describes itself.
+#[derive(Clone, PartialEq, Message)]
+pub struct Source {
+    /// Its ID.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// Its cluster.
+    #[prost(fixed64, tag = "2")]
+    pub cluster_id: u64,
+    /// [`apply::Lineage::life`].
+    #[prost(fixed64, tag = "3")]
+    pub life: u64,
+    /// [`apply::Lineage::predecessor`].
+    #[prost(fixed64, tag = "4")]
+    pub predecessor: u64,
+    /// [`apply::Lineage::is_continuous`].
+    #[prost(bool, tag = "5")]
+    pub is_continuous: bool,
+    /// The IDs of the replicas through which it gets entries, and its own if it is one.
+    #[prost(fixed64, repeated, tag = "6")]
+    pub path: Vec<u64>,
+    /// The newest term that it knows.
+    #[prost(uint64, tag = "7")]
+    pub term: u64,
+    /// The leader; 0 if it has none, or is cut off.
+    #[prost(fixed64, tag = "8")]
+    pub leader: u64,
+    /// Its applied index.
+    #[prost(uint64, tag = "9")]
+    pub applied: u64,
+}
+
+impl Source {
+    /// Whether this source has all revisions of `life`, after a planned promotion.
+    pub fn continues(&self, life: u64) -> bool {
+        self.is_continuous && self.predecessor == life
+    }
+}
+
+/// A piece of a snapshot: etcd's database file and its SHA-256.
+#[derive(Clone, PartialEq, Message)]
+pub struct Piece {
+    /// The transfer.
+    #[prost(fixed64, tag = "1")]
+    pub transfer: u64,
+    /// The encoded [`raft::SnapshotMeta`]. Empty while the source prepares the snapshot.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub meta: Bytes,
+    /// The revision of the snapshot.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// The length of all pieces.
+    #[prost(uint64, tag = "4")]
+    pub length: u64,
+    /// The bytes at the requested offset.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub bytes: Bytes,
+}
+
+/// Why a source does not serve a call.
+#[derive(Clone, PartialEq, Message)]
+pub struct Refusal {
+    /// A [`Reason`].
+    #[prost(enumeration = "Reason", tag = "1")]
+    pub reason: i32,
+    /// The explanation for operators. It follows the URL of the source.
+    #[prost(string, tag = "2")]
+    pub text: String,
+}
+
+impl Refusal {
+    /// A refusal with its explanation.
+    pub fn new(reason: Reason, text: impl Into<String>) -> Refusal {
+        Refusal { reason: reason.into(), text: text.into() }
+    }
+}
+
+/// The kinds of refusals. Except after the first, the call has had no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+#[repr(i32)]
+pub enum Reason {
+    /// The outcome is unknown.
+    Unknown = 0,
+    /// The source cannot serve the call at the moment.
+    Unavailable = 1,
+    /// It has too much work.
+    Busy = 2,
+    /// Its log begins after the replica's position.
+    NeedsSnapshot = 3,
+    /// It has the replica's life and other entries.
+    Diverged = 4,
+    /// It never will, unless an operator changes something.
+    Incompatible = 5,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_messages_are_compressed() {
+        let response =
+            Response { entries: vec![Bytes::from("registry/pods/"); 1_000], ..Response::default() };
+        let encoded = encode(&response);
+        assert!(encoded.len() < response.encoded_len() / 10, "{} bytes", encoded.len());
+        assert_eq!(decode(&encoded), Some(response));
+        assert_eq!(decode::<Response>(&Bytes::from_static(b"404 page not found")), None);
+    }
+
+    #[test]
+    fn a_request_of_the_first_release_is_read() {
+        let bytes = b"\0\x09\x01\0\0\0\0\0\0\0\x11\x02\0\0\0\0\0\0\0\x22\x04\x08\x05\x10\x03\x62\0";
+        let position = Position { index: 5, term: 3, checksum: None };
+        let request = Request {
+            cluster_id: 1,
+            life: 2,
+            position,
+            call: Some(Call::ReadIndex(())),
+            ..Request::default()
+        };
+        assert_eq!(decode(&Bytes::from_static(bytes)), Some(request));
+    }
+}

@@ -1,0 +1,147 @@
+//! This process as a source of replicas, and as a replica. [`replica`] has the design.
+//!
+//! A replica is a [`Member`] without Raft and without peers. It has the same files, threads and services.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `link` | requests to sources, over the peer protocol |
+//! | `source` | responses to replicas |
+//! | `transfers` | snapshots for replicas |
+//! | `follower` | connects the pipeline of a replica to its source |
+//! | `record`, `directory` | the role of a data directory, and its changes at a start |
+//! | `promotion` | the steps of `cairn replica promote` |
+
+pub(crate) mod directory;
+pub(crate) mod follower;
+mod link;
+pub(crate) mod promotion;
+mod record;
+pub(crate) mod source;
+mod transfers;
+
+use std::time::Duration;
+
+use api::cairnpb::{Promotion, Replica};
+use duties::Latch;
+use parking_lot::Mutex;
+use replica::{Feed, Upstream};
+use tokio::sync::Semaphore;
+use wal::LogReader;
+
+use self::follower::Follower;
+use self::transfers::Transfers;
+use crate::member::Member;
+
+/// What a process needs as a source of replicas, and as a replica.
+pub struct Replication {
+    pub(crate) feed: Feed,
+    /// None on a member.
+    pub(crate) follower: Option<Follower>,
+    /// How this member came from a replica, if it did.
+    promotion: Option<Promotion>,
+    transfers: Transfers,
+    /// None once the process stops.
+    log: Mutex<Option<LogReader>>,
+    /// Replicas read the log on disk one at a time.
+    log_turn: Semaphore,
+    /// When this process learned that its cluster has handed over.
+    handed_over: Mutex<Option<Duration>>,
+    /// This replica becomes a member at its next start.
+    promoted: Latch,
+}
+
+impl Replication {
+    pub(crate) fn new(
+        follower: Option<Follower>,
+        promotion: Option<Promotion>,
+        log: LogReader,
+    ) -> Replication {
+        Replication {
+            feed: Feed::default(),
+            follower,
+            promotion,
+            transfers: Transfers::default(),
+            log: Mutex::new(Some(log)),
+            log_turn: Semaphore::new(1),
+            handed_over: Mutex::new(None),
+            promoted: Latch::default(),
+        }
+    }
+
+    /// Whether this process is a replica.
+    pub fn is_replica(&self) -> bool {
+        self.follower.is_some()
+    }
+
+    /// Waits until this replica has been promoted. The caller must stop it and start it again, and it is then a member.
+    pub async fn promoted(&self) {
+        self.promoted.wait().await;
+    }
+
+    pub(crate) fn upstream(&self) -> Option<&Upstream> {
+        self.follower.as_ref().map(|follower| &follower.upstream)
+    }
+
+    /// Ends the tasks of a replica, and releases the files.
+    pub(crate) fn stop(&self) {
+        if let Some(follower) = &self.follower {
+            follower.stop.set();
+        }
+        self.transfers.clear();
+        *self.log.lock() = None;
+    }
+}
+
+/// This replica, if it is one, and the replicas that follow this process.
+pub fn replicas(member: &Member) -> Vec<Replica> {
+    match member.replication.upstream() {
+        Some(upstream) => upstream.reports(member),
+        None => member.replication.feed.replicas(member.now()),
+    }
+}
+
+/// Why this replica is not current. None if it is, and for a member.
+pub fn replica_obstacle(member: &Member) -> Option<String> {
+    let upstream = member.replication.upstream().filter(|upstream| !upstream.is_current(member.now()))?;
+    let problems = match (upstream.problems(), upstream.source_url()) {
+        (problems, Some(url)) if problems.is_empty() => format!("it is waiting for entries from {url}"),
+        (problems, None) if problems.is_empty() => "it is connecting, or fetching a snapshot".to_owned(),
+        (problems, _) => problems.join("; "),
+    };
+    Some(format!("this replica is not current: {problems}"))
+}
+
+/// Whether the cluster has handed over, so that watches would be silent for ever. A replica first gets `--replica-max-lag` to
+/// become the successor, or to find it.
+pub fn is_superseded(member: &Member) -> bool {
+    let grace =
+        if member.replication.is_replica() { member.config().replica_max_lag } else { Duration::ZERO };
+    member.replication.handed_over.lock().is_some_and(|since| member.now().saturating_sub(since) >= grace)
+}
+
+/// Follows a possible change of the lineage. A member notes a handover on disk, for a later start with `--replica-of`.
+pub(crate) fn follow_lineage(member: &Member) {
+    let successor = member.cluster().lineage.successor();
+    let has_changed = {
+        let since = &mut *member.replication.handed_over.lock();
+        let before = *since;
+        *since = successor.map(|_| before.unwrap_or(member.now()));
+        before != *since
+    };
+    if let Some(successor) = successor.filter(|_| has_changed && !member.replication.is_replica()) {
+        tracing::warn!("the cluster has handed over to a promoted replica, and will accept no writes again");
+        if let Err(error) = record::write_successor(member.config(), successor) {
+            tracing::warn!(%error, "cannot note the handover; as a replica, this member will need an empty data directory");
+        }
+    }
+}
+
+/// A random number that is not 0.
+fn random_id() -> u64 {
+    getrandom::u64().unwrap_or_else(|_| crate::run::random()).max(1)
+}
+
+/// The command that gives a cluster a new life in place of `replaces`.
+pub(crate) fn new_life(replaces: u64) -> apply::SetLife {
+    apply::SetLife { life: random_id(), replaces }
+}

@@ -1,0 +1,350 @@
+//! Decides at a start whether a data directory is a member's or a replica's, and makes the changes between the two.
+//!
+//! | directory | without `--replica-of` | with `--replica-of` |
+//! |---|---|---|
+//! | empty | a new member | fetches a snapshot |
+//! | a replica's | refused | follows |
+//! | a member's | a member | refused, since the source may lack its writes |
+//! | a promoted replica's | a member | a member if the flag is unchanged, else refused |
+//! | a member's that has handed over | a fenced member | is set aside once the successor's snapshot is here |
+//!
+//! Every change can be interrupted, and the next start repeats it.
+
+use std::fs;
+use std::io::{self, BufReader};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use api::cairnpb::Promotion;
+use api::etcdserverpb::Metadata;
+use apply::{Machine, Shared};
+use backend::{Backend, Storage, Target};
+use backup::Origin;
+use futures_util::future::join_all;
+use prost::Message as _;
+use raft::{HardState, SnapshotMeta};
+use replica::wire::{Reason, Request, Source};
+use replica::{Error, Link as _};
+use wal::{Disk as _, Guard, RealDisk, Wal};
+
+use super::record::{self, Record, Stage, member_dir};
+use super::{follower, link, random_id};
+use crate::bootstrap::{self, StartError};
+use crate::config::Config;
+
+/// The directory in which a new replica is built.
+const STAGING: &str = "member.fetching";
+/// The time limit of a greeting, and the pause between two attempts to fetch the first snapshot.
+const GREETING: Duration = Duration::from_secs(5);
+const RETRY: Duration = Duration::from_millis(250);
+/// A failure that lasts is logged again after so many attempts.
+const LOG_EVERY: u64 = 100;
+/// By how much a promotion without a handover raises revisions, as a restore does by default.
+pub(super) const BUMP: u64 = 1_000_000_000;
+
+/// The role of a data directory.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Role {
+    /// A member, with the promotion that has made it one.
+    Member(Option<Promotion>),
+    /// A replica.
+    Replica,
+}
+
+fn io_error(path: &Path) -> impl Fn(io::Error) -> StartError {
+    move |error| StartError::Io(path.to_owned(), error)
+}
+
+/// Brings the data directory into the role that it has with these settings. A new replica waits here for a source.
+///
+/// # Errors
+/// The directory does not fit the settings, all sources refuse, or the disk has failed.
+pub async fn prepare_role(config: &Config) -> Result<Role, StartError> {
+    let refusal = |what: &str| Err(StartError::NotOurs(config.data_dir.clone(), what.to_owned()));
+    let (dir, successor_path) = (member_dir(config), record::successor_path(config));
+    let (path, has_flag) = (dir.join(record::FILE), !config.replica_of.is_empty());
+    loop {
+        let found: Option<Record> = record::read(&path).map_err(io_error(&path))?;
+        let successor = match has_flag {
+            true => record::read(&successor_path).map_err(io_error(&successor_path))?,
+            false => None,
+        };
+        let Some(found) = found.filter(|_| successor.is_none()) else {
+            if !has_flag {
+                return Ok(Role::Member(None));
+            }
+            if successor.is_none() && (has_files(&dir) || config.holds_member()) {
+                return refusal(MEMBERS_DIRECTORY);
+            }
+            create(config, successor).await?;
+            continue;
+        };
+        match found.stage.clone() {
+            Stage::Fetched | Stage::Following { .. } if !has_flag || config.force_new_cluster => {
+                return refusal(
+                    "this is the data directory of a replica. Start it with --replica-of and without --force-new-cluster; \
+                     `cairn replica promote` then turns it into a cluster, also while its sources are down",
+                );
+            }
+            Stage::Following { .. } => return Ok(Role::Replica),
+            Stage::Fetched => {
+                let _lock = lock(config, &dir)?;
+                begin_log(config, &found, &open_store(config, &dir)?)?;
+                Record { stage: Stage::Following { claim: None }, ..found }
+                    .write(&dir)
+                    .map_err(io_error(&path))?;
+            }
+            Stage::Promoting { life, age } => promote(config, found, life, age)?,
+            Stage::Promoted { sources, .. } if !config.replica_of.iter().all(|url| sources.contains(url)) => {
+                return refusal(MEMBERS_DIRECTORY);
+            }
+            Stage::Promoted { is_planned, last_revision, first_revision, age, .. } => {
+                let peer_urls = config.peer_urls.clone();
+                return Ok(Role::Member(Some(Promotion {
+                    is_planned,
+                    last_revision,
+                    age,
+                    first_revision,
+                    peer_urls,
+                })));
+            }
+        }
+    }
+}
+
+const MEMBERS_DIRECTORY: &str = "this is the data directory of a member, and it may have writes that the sources in --replica-of \
+    lack. Nothing was changed. To run the member, remove --replica-of. To run a replica, move the directory away, or name another \
+    --data-dir (and --wal-dir, if it is set)";
+
+fn has_files(dir: &Path) -> bool {
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+fn lock(config: &Config, dir: &Path) -> Result<Box<dyn Guard>, StartError> {
+    RealDisk.lock(dir).map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => StartError::InUse(config.data_dir.clone()),
+        _ => StartError::Io(dir.to_owned(), error),
+    })
+}
+
+fn open_store(config: &Config, dir: &Path) -> Result<Backend, StartError> {
+    Backend::open(Storage::File(dir.join("cairn.redb")), bootstrap::backend_options(config))
+        .map_err(StartError::Backend)
+}
+
+fn open_machine(backend: &Backend) -> Result<(Machine, Shared), StartError> {
+    Machine::open(backend.clone(), apply::Options::default()).map_err(StartError::Machine)
+}
+
+/// The files of the WAL.
+fn segments(config: &Config) -> impl Iterator<Item = PathBuf> {
+    let files = fs::read_dir(config.wal_dir()).into_iter().flatten().flatten().map(|entry| entry.path());
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "wal"))
+}
+
+/// Replaces the WAL by one that begins after the state of the store.
+fn begin_log(config: &Config, record: &Record, backend: &Backend) -> Result<(), StartError> {
+    let (dir, meta) =
+        (config.wal_dir(), apply::snapshot::take(backend).map_err(StartError::Machine)?.meta().clone());
+    segments(config).try_for_each(fs::remove_file).map_err(io_error(&dir))?;
+    dir.parent().map_or(Ok(()), fs::create_dir_all).map_err(io_error(&dir))?;
+    let metadata = Metadata { node_id: Some(record.id), cluster_id: Some(record.cluster_id) }.encode_to_vec();
+    let mut wal =
+        Wal::bootstrap(bootstrap::disk(config), &dir, &metadata, wal::Options::default(), None, &[])
+            .map_err(StartError::Wal)?;
+    let state = HardState { term: meta.term, vote: None, commit: meta.index };
+    wal.append_install(&meta, &state).and_then(|()| wal.sync()).map_err(StartError::Wal)
+}
+
+/// Creates a replica from a snapshot. With `successor`, it replaces a member that has handed over to that life.
+async fn create(config: &Config, successor: Option<u64>) -> Result<(), StartError> {
+    config.secret.demand();
+    let (id, mut last_problems) = (random_id(), Vec::new());
+    let mut attempt = 0;
+    loop {
+        let mut problems = Vec::new();
+        for (url, greeting) in greet(config, successor).await? {
+            let error = match greeting {
+                Ok(source) => match create_from(config, id, (url, &source), successor).await? {
+                    Ok(()) => return Ok(()),
+                    Err(error) => error,
+                },
+                Err(error) => error,
+            };
+            problems.push((error.reason() == Some(Reason::Incompatible), format!("{url} {error}")));
+        }
+        let text = problems.iter().map(|(_, problem)| problem.as_str()).collect::<Vec<_>>().join("; ");
+        if problems.iter().all(|(is_lasting, _)| *is_lasting) {
+            return Err(StartError::Cluster(format!("--replica-of: {text}")));
+        }
+        if problems != last_problems || attempt % LOG_EVERY == 0 {
+            tracing::warn!(error = text, "waiting for a source of --replica-of that has data");
+        }
+        (last_problems, attempt) = (problems, attempt + 1);
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Asks all sources who they are. Those of a life that another source has replaced count as failed.
+async fn greet(
+    config: &Config,
+    successor: Option<u64>,
+) -> Result<Vec<(&str, Result<Source, Error>)>, StartError> {
+    let link = link::of(config);
+    let mut greetings = Vec::new();
+    for url in &config.replica_of {
+        greetings.push(link.send(url, Request::default(), GREETING));
+    }
+    let sources =
+        join_all(greetings).await.into_iter().map(|response| response.map(|response| response.source));
+    let mut found: Vec<(&str, Result<Source, Error>)> =
+        config.replica_of.iter().map(String::as_str).zip(sources).collect();
+    let continued: Vec<u64> = found
+        .iter()
+        .flat_map(|(_, source)| source)
+        .filter(|source| source.is_continuous)
+        .map(|source| source.predecessor)
+        .collect();
+    for (_, greeting) in &mut found {
+        let Ok(source) = greeting else { continue };
+        if successor.is_some_and(|life| source.life != life && !source.continues(life)) {
+            let why = "it is not the promoted replica to which this member's cluster has handed over, nor one of its followers. \
+                Finish `cairn replica promote --planned`, or start with an empty data directory";
+            *greeting = Err(Error::Failed(why.to_owned()));
+        } else if continued.contains(&source.life) {
+            *greeting = Err(Error::Failed("it has handed over".to_owned()));
+        }
+    }
+    let sources: Vec<(&str, &Source)> =
+        found.iter().filter_map(|(url, source)| Some((*url, source.as_ref().ok()?))).collect();
+    for (url, one) in &sources {
+        // A member that is behind may not know of a life that has just begun.
+        let differs = |other: &Source| {
+            one.cluster_id != other.cluster_id || one.life != other.life && one.life.min(other.life) != 0
+        };
+        if let Some((other, _)) = sources.iter().find(|(_, other)| differs(other)) {
+            let text = format!(
+                "--replica-of: {url} and {other} belong to different clusters, or different lives of one; name one"
+            );
+            return Err(StartError::Cluster(text));
+        }
+    }
+    Ok(found)
+}
+
+/// Removes the staging directory when it is dropped, and the data directory if that was created for it and is still empty.
+struct Staging {
+    path: PathBuf,
+    is_data_dir_new: bool,
+    _lock: Box<dyn Guard>,
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.path);
+        if let Some(data_dir) = self.path.parent().filter(|_| self.is_data_dir_new) {
+            let _ = fs::remove_dir(data_dir);
+        }
+    }
+}
+
+/// One attempt at one source. The outer error is this machine's, and the inner one the source's.
+async fn create_from(
+    config: &Config,
+    id: u64,
+    (url, source): (&str, &Source),
+    successor: Option<u64>,
+) -> Result<Result<(), Error>, StartError> {
+    let (dir, path, is_data_dir_new) =
+        (member_dir(config), config.data_dir.join(STAGING), !config.data_dir.exists());
+    bootstrap::make_data_dir(&config.data_dir)?;
+    let staging = Staging { path, is_data_dir_new, _lock: lock(config, &config.data_dir)? };
+    let _member_lock = successor.map(|_| lock(config, &dir)).transpose()?;
+    let _ = fs::remove_dir_all(&staging.path);
+    RealDisk.create_dir(&staging.path).map_err(io_error(&staging.path))?;
+
+    let file = staging.path.join("fetched");
+    let request = Request { replica: id, ..Request::default() };
+    let meta: SnapshotMeta = match follower::fetch(&link::of(config), url, (request, 0), &file).await {
+        Ok(meta) => meta,
+        Err(error @ Error::Disk(_)) => return Err(StartError::Cluster(format!("{url} {error}"))),
+        Err(error) => return Ok(Err(error)),
+    };
+    let life = {
+        let (backend, body) =
+            (open_store(config, &staging.path)?, fs::File::open(&file).map_err(io_error(&file))?);
+        apply::snapshot::finish(&backend, BufReader::new(body), &meta, Target::Beside)
+            .map_err(StartError::Machine)?;
+        open_machine(&backend)?.1.cluster.get().lineage.life
+    };
+    if life == 0 || source.life != 0 && source.life != life {
+        return Ok(Err(Error::Failed("it has changed during the transfer".to_owned())));
+    }
+    fs::remove_file(&file).map_err(io_error(&file))?;
+    Record { id, cluster_id: source.cluster_id, stage: Stage::Fetched }
+        .write(&staging.path)
+        .map_err(io_error(&staging.path))?;
+    if let Some(successor) = successor {
+        set_aside(config, successor).map_err(io_error(&dir))?;
+    }
+    fs::rename(&staging.path, &dir)
+        .and_then(|()| RealDisk.sync_dir(&config.data_dir))
+        .map_err(io_error(&dir))?;
+    tracing::info!(source = url, "snapshot-index" = meta.index.0, "created a replica from a snapshot");
+    Ok(Ok(()))
+}
+
+/// Moves the files of a member that has handed over out of the way.
+fn set_aside(config: &Config, successor: u64) -> io::Result<()> {
+    let (dir, wal_dir, name) =
+        (member_dir(config), config.wal_dir(), format!("handed-over-{successor:016x}"));
+    if !wal_dir.starts_with(&dir) {
+        // The directory itself may be a mount point.
+        fs::create_dir_all(wal_dir.join(&name))?;
+        for segment in segments(config) {
+            fs::rename(&segment, wal_dir.join(&name).join(segment.file_name().unwrap_or_default()))?;
+        }
+        RealDisk.sync_dir(&wal_dir)?;
+    }
+    let aside = config.data_dir.join(format!("member.{name}"));
+    fs::rename(&dir, &aside)?;
+    tracing::warn!(path = %aside.display(), "moved the member's files aside; the source has all of their data, so they can be deleted");
+    Ok(())
+}
+
+/// Makes a member of the replica: first its store, in one transaction, then its WAL, and the record last.
+fn promote(config: &Config, record: Record, life: u64, age: i64) -> Result<(), StartError> {
+    let dir = member_dir(config);
+    let _lock = lock(config, &dir)?;
+    let backend = open_store(config, &dir)?;
+    if open_machine(&backend)?.1.cluster.get().lineage.life != life {
+        let (name, peer_urls, client_urls) =
+            (config.name.clone(), config.peer_urls.clone(), config.client_urls.clone());
+        let member = apply::Member { id: record.id, name, peer_urls, client_urls, is_learner: false };
+        bootstrap::replay(config, &backend)?.promote(&member, life, BUMP).map_err(StartError::Machine)?;
+    }
+    let (_, shared) = open_machine(&backend)?;
+    begin_log(config, &record, &backend)?;
+    let (is_planned, first_revision) =
+        (shared.cluster.get().lineage.is_continuous, shared.store.current_revision());
+    let last_revision =
+        if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(BUMP) };
+    let origin =
+        Origin { state: Some(format!("{life:016x}")), revision: first_revision, ..Origin::default() };
+    origin.write(&dir).map_err(io_error(&dir))?;
+    let stage = Stage::Promoted {
+        sources: config.replica_of.clone(),
+        is_planned,
+        last_revision,
+        first_revision,
+        age,
+    };
+    Record { stage, ..record }.write(&dir).map_err(io_error(&dir))?;
+    tracing::warn!(
+        planned = is_planned,
+        "last-revision" = last_revision,
+        "first-revision" = first_revision,
+        "promoted the replica"
+    );
+    Ok(())
+}

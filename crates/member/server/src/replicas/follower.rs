@@ -1,0 +1,267 @@
+//! Connects the pipeline of a replica to its source: entries and snapshots come in, proposals and read rounds go out.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use api::cairnpb::Replica;
+use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
+use backend::Target;
+use bytes::Bytes;
+use duties::Latch;
+use engine::{Answer, Leadership, LogJob, RequestId};
+use parking_lot::Mutex;
+use raft::{Entry, EntryKind, HardState, Index, Persist, PersistId, Proposal, Snapshot, SnapshotMeta, Term};
+use replica::wire::{Call, Leases, Position, Request};
+use replica::{Error, Forwarded, Link, ReplicaHost, Upstream};
+use service::leases::LeaseError;
+use service::renewals::Renewed;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use super::record;
+use crate::config::Config;
+use crate::member::Member;
+use crate::snapshots::incoming_path;
+
+/// The interval at which a replica notes on disk when it was current, and checks for damage.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state of a replica.
+pub(crate) struct Follower {
+    pub(super) upstream: Upstream,
+    /// The last write that was given to the WAL, and the last durable one.
+    written: AtomicU64,
+    persisted: watch::Sender<u64>,
+    /// Held while inputs move to `upstream`, which keeps their order.
+    moving: Mutex<()>,
+    /// Held during the steps of a promotion.
+    pub(super) promoting: tokio::sync::Mutex<()>,
+    pub(super) stop: Latch,
+}
+
+impl Follower {
+    /// A replica whose last entry is `position`.
+    pub(crate) fn new(config: &Config, position: Position) -> Follower {
+        Follower {
+            upstream: Upstream::new(config.replica_of.clone(), config.replica_max_lag, position),
+            written: AtomicU64::new(0),
+            persisted: watch::Sender::new(0),
+            moving: Mutex::new(()),
+            promoting: tokio::sync::Mutex::new(()),
+            stop: Latch::default(),
+        }
+    }
+
+    /// Takes the inputs that a member would give to Raft.
+    pub(crate) fn take_inputs(&self, member: &Member) {
+        let Some(this) = member.this().as_ref().map(Arc::downgrade) else { return };
+        let _moving = self.moving.lock();
+        let inputs = member.inbox().take();
+        if let Some(PersistId(id)) = inputs.persisted {
+            self.persisted.send_replace(id);
+        }
+        for id in inputs.reads {
+            let this = this.clone();
+            self.upstream.read(move |index| match (this.upgrade(), index) {
+                (Some(member), Some(index)) => member.engine().confirm_read(id, Index(index)),
+                (Some(member), None) => member.engine().post_read(id, Err(engine::Error::NoLeader)),
+                (None, _) => {}
+            });
+        }
+        for Proposal { id, kind, data, .. } in inputs.proposals {
+            if kind != EntryKind::Normal || !self.upstream.is_current(member.now()) {
+                member.engine().post_answer(RequestId(id), Answer::Failed(engine::Error::NoLeader));
+                continue;
+            }
+            let this = this.clone();
+            self.upstream.write(Bytes::from_owner(data), move |forwarded| {
+                let answer = match forwarded {
+                    Forwarded::Sent => return,
+                    Forwarded::NotSent => Answer::Postponed,
+                    Forwarded::Interrupted => Answer::Failed(engine::Error::TimeoutConnectionLost),
+                    Forwarded::Busy => Answer::Failed(engine::Error::TooManyRequests),
+                    Forwarded::TooLarge => Answer::Failed(engine::Error::RequestTooLarge),
+                };
+                if let Some(member) = this.upgrade() {
+                    member.engine().post_answer(RequestId(id), answer);
+                }
+            });
+        }
+    }
+
+    /// Writes to the WAL, whose last entry is then `(commit, term)`, and waits for the sync.
+    async fn persist(
+        &self,
+        member: &Member,
+        (commit, term): (Index, Term),
+        entries: Vec<Entry>,
+        snapshot: Option<Snapshot>,
+    ) {
+        let id = self.written.fetch_add(1, Ordering::Relaxed) + 1;
+        let hard_state = Some(HardState { term, vote: None, commit });
+        let persist = Persist { id: PersistId(id), hard_state, entries, snapshot, must_sync: true };
+        member.engine().log_queue().push(LogJob::Persist(persist));
+        // The sender lives as long as `self`.
+        let _ = self.persisted.subscribe().wait_for(|persisted| *persisted >= id).await;
+    }
+
+    /// Has the source renew leases. None if it should be retried.
+    pub(crate) async fn renew(&self, member: &Member, ids: &[i64]) -> Option<Vec<Renewed>> {
+        let response =
+            replica::call(member, &self.upstream, Call::Renew(Leases { ids: ids.to_vec() })).await.ok()?;
+        (response.ttls.len() == ids.len()).then(|| response.ttls.into_iter().map(Renewed::from_ttl).collect())
+    }
+
+    /// Asks the source for the remaining time of a lease. `Ok(None)` if it should be retried.
+    pub(crate) async fn time_to_live(
+        &self,
+        member: &Member,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<Option<LeaseTimeToLiveResponse>, LeaseError> {
+        let response = replica::call(member, &self.upstream, Call::TimeToLive(request)).await.ok();
+        response.map(|response| response.time_to_live.ok_or(LeaseError::NotFound)).transpose()
+    }
+}
+
+fn follower(member: &Member) -> &Follower {
+    member.replication.follower.as_ref().expect("only a replica follows a source")
+}
+
+/// Runs the thread of a replica until it is stopped. `entries` are those in the WAL that the store has not applied.
+///
+/// # Errors
+/// The replica's data are damaged.
+pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| error.to_string())?;
+    let Follower { upstream, stop, .. } = follower(member);
+    let follow = async {
+        engine::commit(member, entries);
+        member.drive();
+        // Clients must not read an older state than before the restart.
+        member.replication.feed.wait_for(upstream.position().index).await;
+        member.phases.checked.set();
+        replica::run(member, upstream).await;
+    };
+    let ended = runtime.block_on(async {
+        tokio::select! {
+            () = stop.wait() => Ok(()),
+            () = follow => Ok(()),
+            damage = monitor(member, upstream) => {
+                Err(format!("the replica's data are damaged; start it with an empty data directory: {damage}"))
+            }
+        }
+    });
+    runtime.shutdown_background();
+    ended
+}
+
+/// Notes when the replica was current, for a promotion after a restart. Ends with the damage, if there is some.
+async fn monitor(member: &Member, upstream: &Upstream) -> String {
+    let mut noted = None;
+    loop {
+        duties::sleep_until_aligned_tick(member, INTERVAL).await;
+        if let Some(damage) = member.damage() {
+            return damage;
+        }
+        if let Some(at) = upstream.current_at().filter(|at| noted.replace(*at) != Some(*at)) {
+            let time = backup::unix_time().saturating_sub_unsigned(member.now().saturating_sub(at).as_secs());
+            let path = record::current_at_path(member.config());
+            // Without the note, the age is reported as older or as unknown.
+            let _ = spawn_blocking(move || record::write_current_at(&path, time)).await;
+        }
+    }
+}
+
+/// Fetches a snapshot into the file `path`, which is durable and verified afterwards, or removed.
+pub(super) async fn fetch(
+    link: &impl Link,
+    url: &str,
+    replica: (Request, i64),
+    path: &Path,
+) -> Result<SnapshotMeta, Error> {
+    let disk = |error: io::Error| Error::Disk(format!("{}: {}", path.display(), go::system_words(&error)));
+    let file = File::options().read(true).write(true).create(true).truncate(true).open(path);
+    let file = Arc::new(file.map_err(disk)?);
+    wal::own_as_directory(&file, path);
+    let store = |bytes: Bytes| {
+        let file = Arc::clone(&file);
+        async move { spawn_blocking(move || (&*file).write_all(&bytes)).await? }
+    };
+    let fetched = async {
+        let meta = replica::download(link, url, replica, store).await?;
+        let file = Arc::clone(&file);
+        let verifying = spawn_blocking(move || file.sync_all().map(|()| bolt::digest::verify(&mut &*file)));
+        let verified = verifying.await.map_err(|error| disk(error.into()))?.map_err(disk)?;
+        verified.map_err(|error| Error::Failed(format!("its snapshot is damaged: {error}")))?;
+        Ok(meta)
+    };
+    fetched.await.inspect_err(|_| drop(fs::remove_file(path)))
+}
+
+/// Makes a state of the fetched file, ready to be installed.
+fn prepare(member: &Member, fetched: &Path, meta: &SnapshotMeta) -> Result<(), String> {
+    let dir = member.config().snapshot_dir();
+    let path = incoming_path(&dir, meta.index);
+    let named = fs::rename(fetched, &path)
+        .and_then(|()| File::open(&dir)?.sync_all())
+        .and_then(|()| File::open(&path));
+    let prepared = named.map_err(|error| error.to_string()).and_then(|body| {
+        apply::snapshot::prepare(member.backend(), BufReader::new(body), meta, Target::Beside)
+            .map_err(|error| error.to_string())
+    });
+    member.snapshots.accept(meta.index, prepared.inspect_err(|_| drop(fs::remove_file(&path)))?);
+    Ok(())
+}
+
+impl ReplicaHost for Member {
+    async fn append(&self, entries: Vec<Entry>) {
+        let Some(last) = entries.last().map(|last| (last.index, last.term)) else { return };
+        follower(self).persist(self, last, entries.clone(), None).await;
+        engine::commit(self, entries);
+        self.drive();
+    }
+
+    async fn install(&self, url: &str, request: Request) -> Result<Position, Error> {
+        tracing::info!(source = url, "applied-index" = request.position.index, "fetching a snapshot");
+        self.replication.feed.wait_for(request.position.index).await;
+        let path = self.config().snapshot_dir().join("tmp.fetched");
+        let meta = fetch(self, url, (request, self.store().current_revision()), &path).await?;
+        let (member, fetched) = (self.this().expect("a member lives as long as its threads"), meta.clone());
+        let prepared = spawn_blocking(move || prepare(&member, &path, &fetched)).await;
+        prepared.map_err(|error| error.to_string()).flatten().map_err(Error::Disk)?;
+
+        let (index, term) = (meta.index, meta.term);
+        let snapshot = Snapshot { meta, data: Arc::default() };
+        follower(self).persist(self, (index, term), Vec::new(), Some(snapshot.clone())).await;
+        engine::commit_snapshot(self, snapshot);
+        self.drive();
+        self.replication.feed.wait_for(index.0).await;
+        Ok(Position { index: index.0, term: term.0, checksum: None })
+    }
+
+    fn publish(&self, term: u64, leader: u64) {
+        let was_current = self.raft().leader() != 0;
+        if (term, leader) != (self.raft().term(), self.raft().leader()) {
+            engine::set_leadership(self, Leadership { term, leader, leads: false });
+        }
+        self.leadership.set_stalled(leader == 0);
+        if let Some(obstacle) = super::replica_obstacle(self).filter(|_| was_current && leader == 0) {
+            tracing::warn!("{obstacle}");
+        }
+        if leader != 0 && self.phases.published.set() {
+            self.moments().catch_up(backup::unix_time());
+        }
+    }
+
+    fn details(&self) -> Replica {
+        let (name, client_urls) = (self.config().name.clone(), self.config().client_urls.clone());
+        Replica { name, client_urls, watchers: self.metrics().watchers.get(), ..Replica::default() }
+    }
+}

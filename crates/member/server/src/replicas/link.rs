@@ -1,0 +1,100 @@
+//! Sends the requests of replicas over the peer protocol, and explains their failures.
+
+use std::io;
+use std::time::Duration;
+
+use duties::Signing;
+use http::StatusCode;
+use peer::client::{self, ClientError};
+use replica::wire::{self, PATH, Reason, Refusal, Request, Response};
+use replica::{Error, Link};
+
+use crate::config::Config;
+use crate::duty_host::PeerClient;
+use crate::member::Member;
+
+pub(super) const CONTENT_TYPE: &str = "application/octet-stream";
+
+/// The header by which a member names the sender of a refused request in its log.
+const FROM: http::HeaderName = http::HeaderName::from_static("x-server-from");
+
+const NO_FEED: &str =
+    "cannot be a source: it runs etcd or an earlier release of Cairn, or this is not its peer URL";
+const NO_CREDENTIALS: &str = "does not accept this replica's credentials: both need the same cluster secret \
+    (ETCD_CLUSTER_SECRET or --cluster-secret-file), or peer certificates with --peer-client-cert-auth";
+
+pub(super) fn of(config: &Config) -> PeerClient<'_> {
+    PeerClient::new(&config.peer_tls, &config.secret)
+}
+
+/// Whether the process is etcd or an earlier release.
+pub(super) fn is_too_old(error: &Error) -> bool {
+    matches!(error, Error::Refused(refusal) if refusal.text == NO_FEED)
+}
+
+/// The error for a status that no request will get past.
+fn incompatibility(status: StatusCode) -> Option<Error> {
+    let text = match status {
+        StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => NO_FEED,
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => NO_CREDENTIALS,
+        _ => return None,
+    };
+    Some(Error::Refused(Refusal::new(Reason::Incompatible, text)))
+}
+
+/// An error with its causes, such as the alert of a TLS handshake.
+fn explain(error: &io::Error) -> String {
+    let mut text = go::system_words(error);
+    let mut cause = std::error::Error::source(error);
+    while let Some(next) = cause {
+        text = format!("{text}: {next}");
+        cause = next.source();
+    }
+    text
+}
+
+impl Link for PeerClient<'_> {
+    async fn send(&self, url: &str, request: Request, limit: Duration) -> Result<Response, Error> {
+        let post = |request: &Request| {
+            let mut post = client::post(PATH, CONTENT_TYPE, wire::encode(request));
+            post.headers_mut().insert(FROM, duties::calls::hex(request.replica));
+            post
+        };
+        let sent = duties::Transport::send(self, url, post(&request), Signing::Signed, limit).await;
+        let response = match sent {
+            Ok(response) => response,
+            Err(ClientError::TimedOut) => return Err(Error::TimedOut),
+            // It has not proved the secret. Its response to an unsigned request shows why.
+            Err(ClientError::Io(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
+                let unsigned =
+                    duties::Transport::send(self, url, post(&Request::default()), Signing::Unsigned, limit)
+                        .await;
+                let status = unsigned.map(|response| match response.status() {
+                    StatusCode::OK => StatusCode::FORBIDDEN,
+                    status => status,
+                });
+                return Err(status
+                    .ok()
+                    .and_then(incompatibility)
+                    .unwrap_or_else(|| Error::Failed(explain(&error))));
+            }
+            // Errors of an open connection have no kind.
+            Err(ClientError::Io(error)) if error.kind() != io::ErrorKind::Other => {
+                return Err(Error::Unreachable(explain(&error)));
+            }
+            Err(ClientError::Io(error)) => return Err(Error::Failed(explain(&error))),
+            Err(error) => return Err(Error::Failed(error.to_string())),
+        };
+        let status = response.status();
+        let decoded = Some(response.body()).filter(|_| status == StatusCode::OK).and_then(wire::decode);
+        decoded.ok_or_else(|| {
+            incompatibility(status).unwrap_or_else(|| Error::Failed(format!("unexpected response: {status}")))
+        })
+    }
+}
+
+impl Link for Member {
+    async fn send(&self, url: &str, request: Request, limit: Duration) -> Result<Response, Error> {
+        Link::send(&of(self.config()), url, request, limit).await
+    }
+}

@@ -1,0 +1,246 @@
+//! This process as the source of replicas.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::etcdserverpb::AlarmType;
+use apply::Lineage;
+use bytes::Bytes;
+use engine::{Error, MAX_GAP};
+use futures_util::future::join_all;
+use go::page::{error, not_allowed, reply};
+use http::{Method, StatusCode};
+use prost::Message as _;
+use raft::{Entry, EntryKind, Index, Term};
+use replica::wire::{self, Call, Commands, Leases, NextPiece, Piece, Reason, Refusal, Request, Response};
+use replica::{Feed, Link as _, Upstream};
+use service::leases::{LeaseError, leaders_time_to_live};
+use service::renewals::{MAX_FORWARDED, Renewed, renew};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::link::{self, CONTENT_TYPE};
+use crate::member::Member;
+
+/// Longer responses are compressed on a thread that serves no clients.
+const SHORT: usize = 16 << 10;
+/// How long a request waits for a leader, and for another member. Replicas wait twice as long.
+const WAIT: Duration = Duration::from_secs(1);
+
+/// Responds to a request at [`wire::PATH`].
+pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>) -> http::Response<Bytes> {
+    if request.method() != Method::POST {
+        return not_allowed(&Method::POST);
+    }
+    if !peer::has_credentials(request) {
+        return error(StatusCode::FORBIDDEN, "a replica needs the cluster secret or a peer certificate");
+    }
+    let Some(request) = wire::decode::<Request>(request.body()) else {
+        return error(StatusCode::BAD_REQUEST, "the request is malformed");
+    };
+    let refusal = match request.call {
+        Some(_) => obstacle(member),
+        None => super::promotion::note_rival(member, &request).await.err(),
+    };
+    let response = match refusal {
+        Some(refusal) => {
+            Response { source: replica::describe(&**member), refusal: Some(refusal), ..Response::default() }
+        }
+        None => replica::respond(&**member, request).await,
+    };
+    let body = match response.encoded_len() {
+        ..SHORT => Ok(wire::encode(&response)),
+        _ => spawn_blocking(move || wire::encode(&response)).await,
+    };
+    match body {
+        Ok(body) => reply(StatusCode::OK, CONTENT_TYPE, body),
+        Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, "server stopped"),
+    }
+}
+
+pub(super) fn unavailable(text: impl Into<String>) -> Refusal {
+    Refusal::new(Reason::Unavailable, text)
+}
+
+/// Why this process must not be a source at the moment.
+fn obstacle(member: &Member) -> Option<Refusal> {
+    // Until then a member may not have applied the entry that begins its life.
+    let phase =
+        if member.replication.is_replica() { &member.phases.checked } else { &member.phases.published };
+    if !phase.is_set() {
+        return Some(unavailable("is starting, or has no leader"));
+    }
+    let is_corrupt =
+        member.alarms().get(AlarmType::Corrupt.into()).any(|alarm| alarm.member_id == member.id());
+    (is_corrupt || member.damage().is_some()).then(|| unavailable("has damaged data"))
+}
+
+impl replica::Host for Member {
+    fn ids(&self) -> (u64, u64) {
+        (self.cluster_id(), self.id())
+    }
+
+    fn lineage(&self) -> Lineage {
+        self.cluster().lineage.clone()
+    }
+
+    fn applied(&self) -> u64 {
+        self.raft().applied()
+    }
+
+    fn leadership(&self) -> (u64, u64) {
+        (self.raft().term(), if self.leadership.is_stalled() { 0 } else { self.raft().leader() })
+    }
+
+    fn feed(&self) -> &Feed {
+        &self.replication.feed
+    }
+
+    fn upstream(&self) -> Option<&Upstream> {
+        self.replication.upstream()
+    }
+
+    async fn read_log(&self, after: u64, bytes: usize) -> Result<Option<(Term, Vec<Entry>)>, Refusal> {
+        let _turn = self.replication.log_turn.acquire().await;
+        let reader = self.replication.log.lock().clone();
+        let (member, reader) = self.this().zip(reader).ok_or_else(|| unavailable("is stopping"))?;
+        let reading = spawn_blocking(move || {
+            // Beyond the stable index the disk may still have entries that a later leader has replaced.
+            let committed = Index(member.raft().committed());
+            let upto = committed.min(member.raft_status().stable);
+            if upto.0 < after {
+                return Err(unavailable("has not written that entry yet"));
+            }
+            reader
+                .read(Index(after), upto, bytes)
+                .map_err(|error| unavailable(format!("cannot read its log: {error}")))
+        });
+        reading.await.map_err(|_| unavailable("is stopping"))?
+    }
+
+    async fn read_snapshot(&self, replica: u64, next: NextPiece) -> Result<Piece, Refusal> {
+        if self.cluster().lineage.life == 0 {
+            begin_life(self).await?;
+        }
+        self.replication.transfers.read(self, replica, next).await
+    }
+
+    async fn serve_as_member(&self, call: Call) -> Result<Response, Refusal> {
+        timeout(WAIT, self.leadership.wait_for_leader()).await.map_err(|_| no_leader(Error::NoLeader))?;
+        let failed = |error: LeaseError| {
+            unavailable(format!("cannot reach the leader: {}", service::Error::from(error)))
+        };
+        let nothing = Response::default();
+        match call {
+            Call::ReadIndex(()) => {
+                self.linearize().await.map_err(no_leader)?;
+                Ok(Response { read_index: self.raft().committed(), ..nothing })
+            }
+            Call::Propose(Commands { data }) => Ok(Response { too_large: propose(self, data)?, ..nothing }),
+            Call::Renew(Leases { ids }) if ids.len() <= MAX_FORWARDED => {
+                let renewed = renew(self, &ids).await.map_err(failed)?;
+                Ok(Response { ttls: renewed.into_iter().map(Renewed::ttl).collect(), ..nothing })
+            }
+            Call::TimeToLive(request) => match leaders_time_to_live(self, request).await {
+                Err(LeaseError::NotFound) => Ok(nothing),
+                response => Ok(Response { time_to_live: Some(response.map_err(failed)?), ..nothing }),
+            },
+            Call::CheckMembers(()) => {
+                self.linearize().await.map_err(no_leader)?;
+                let members = greet_members(self).await.into_iter().map(|(id, name, greeting)| match greeting {
+                    Ok(()) => Ok(id),
+                    Err(replica::Error::Refused(refusal)) => Err(refusal),
+                    Err(error) if link::is_too_old(&error) => Err(too_old(&name, "would not honour a fence")),
+                    Err(error) => Err(unavailable(format!(
+                        "cannot verify that member {name} would honour a fence: it {error}. Start it, or remove it from the cluster"
+                    ))),
+                });
+                Ok(Response { members: members.collect::<Result<_, _>>()?, ..nothing })
+            }
+            Call::Feed(_) | Call::Snapshot(_) | Call::Renew(_) => {
+                Err(unavailable("cannot serve this request"))
+            }
+        }
+    }
+}
+
+fn no_leader(error: Error) -> Refusal {
+    unavailable(format!("cannot reach a quorum: {error}"))
+}
+
+fn too_old(name: &str, consequence: &str) -> Refusal {
+    let text = format!(
+        "has a member {name} that runs etcd or an earlier release of Cairn, and {consequence}. Upgrade it first"
+    );
+    Refusal::new(Reason::Incompatible, text)
+}
+
+/// Proposes the commands of a replica's clients. Returns the places of those that are too large.
+fn propose(member: &Member, commands: Vec<Bytes>) -> Result<Vec<u32>, Refusal> {
+    let busy = || Refusal::new(Reason::Busy, "has too many requests");
+    if member.raft().committed().saturating_sub(member.raft().applied()) > MAX_GAP {
+        return Err(busy());
+    }
+    let (cluster, mut entries, mut too_large) = (member.cluster(), Vec::new(), Vec::new());
+    for (at, data) in (0..).zip(commands) {
+        if data.len() > member.config().max_request_bytes {
+            too_large.push(at);
+            continue;
+        }
+        let entry = Entry { term: Term(0), index: Index(0), kind: EntryKind::Normal, data: data[..].into() };
+        apply::admit(&entry, &cluster)
+            .map_err(|what| Refusal::new(Reason::Incompatible, format!("does not know {what}")))?;
+        entries.push(entry);
+    }
+    match member.inbox().relay(entries) {
+        Ok(()) => member.drive(),
+        Err(Error::TooManyRequests) => return Err(busy()),
+        Err(_) => return Err(unavailable("is stopping")),
+    }
+    Ok(too_large)
+}
+
+/// The ID and the name of each member, and whether it knows replicas.
+async fn greet_members(member: &Member) -> Vec<(u64, String, Result<(), replica::Error>)> {
+    let cluster = member.cluster();
+    let mut greetings = Vec::new();
+    for other in cluster.members.values() {
+        greetings.push(greet(member, other));
+    }
+    join_all(greetings).await
+}
+
+async fn greet(member: &Member, other: &apply::Member) -> (u64, String, Result<(), replica::Error>) {
+    let name = if other.name.is_empty() { format!("{:x}", other.id) } else { other.name.clone() };
+    let mut greeting = Ok(());
+    for url in duties::membership::urls_of(member, other).into_iter().filter(|_| other.id != member.id()) {
+        greeting = match member.send(&url, Request::default(), WAIT).await {
+            Ok(Response { source, .. }) if source.id == other.id => {
+                let is_alike = source.life == member.cluster().lineage.life;
+                let text = format!(
+                    "has a member {name} that has lost track of fences while it ran etcd or an earlier release. Replace it first"
+                );
+                let unlike = replica::Error::Refused(Refusal::new(Reason::Incompatible, text));
+                return (other.id, name, if is_alike { Ok(()) } else { Err(unlike) });
+            }
+            Ok(_) => Err(replica::Error::Unreachable("another process has its peer URL".to_owned())),
+            Err(error) => Err(error),
+        };
+    }
+    (other.id, name, greeting)
+}
+
+/// Gives the cluster a life, for its first replica.
+async fn begin_life(member: &Member) -> Result<(), Refusal> {
+    member.linearize().await.map_err(no_leader)?;
+    if member.cluster().lineage.life != 0 {
+        return Ok(());
+    }
+    for (_, name, greeting) in greet_members(member).await {
+        if greeting.is_err_and(|error| link::is_too_old(&error)) {
+            return Err(too_old(&name, "cannot keep the identity by which replicas know the cluster"));
+        }
+    }
+    let outcome = member.propose(super::new_life(0)).await.map_err(no_leader)?;
+    outcome.map(drop).map_err(|rejection| unavailable(format!("cannot begin: {rejection}")))
+}

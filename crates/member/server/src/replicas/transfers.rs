@@ -1,0 +1,113 @@
+//! The snapshots that replicas are fetching from this process. Each is a backup that is read at the pace of its replica.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admission::Permit;
+use parking_lot::Mutex;
+use replica::wire::{NextPiece, Piece, Reason, Refusal};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::source::unavailable;
+use crate::member::Member;
+use crate::snapshots::backup::{Backup, BackupError, Begun, begin_backup};
+
+/// The most transfers at a time. Each has a thread, and holds disk space.
+const MAX_TRANSFERS: usize = 2;
+/// The time after which a transfer without requests gives way to another one.
+const IDLE: Duration = Duration::from_secs(20);
+/// The bytes of a response, and the longest time to collect them.
+const PIECE_BYTES: usize = 2 << 20;
+const PIECE_TIME: Duration = Duration::from_secs(1);
+
+/// The transfers by the ID of their replica, each with the time of its last request.
+#[derive(Default)]
+pub(super) struct Transfers(Mutex<BTreeMap<u64, (Instant, SharedTransfer)>>);
+
+type SharedTransfer = Arc<tokio::sync::Mutex<Transfer>>;
+
+struct Transfer {
+    /// What all pieces have in common. It lacks the metadata until `begun` has arrived.
+    outline: Piece,
+    begun: oneshot::Receiver<Begun>,
+    backup: Backup,
+    offset: u64,
+}
+
+impl Transfers {
+    pub(super) fn clear(&self) {
+        self.0.lock().clear();
+    }
+
+    /// The next piece for `replica`. It is empty if the snapshot is not ready.
+    pub(super) async fn read(
+        &self,
+        member: &Member,
+        replica: u64,
+        next: NextPiece,
+    ) -> Result<Piece, Refusal> {
+        let transfer = self.find(member, replica, next)?;
+        let mut transfer = transfer.lock().await;
+        if next.transfer != 0 && (next.transfer, next.offset) != (transfer.outline.transfer, transfer.offset)
+        {
+            return Err(given_up());
+        }
+        let piece = transfer.read().await;
+        if !piece.as_ref().is_ok_and(|piece| piece.meta.is_empty() || transfer.offset < piece.length) {
+            self.0.lock().remove(&replica);
+        }
+        piece
+    }
+
+    fn find(&self, member: &Member, replica: u64, next: NextPiece) -> Result<SharedTransfer, Refusal> {
+        let mut transfers = self.0.lock();
+        if next.transfer == 0 {
+            transfers.retain(|id, (used, _)| *id != replica && used.elapsed() < IDLE);
+            if transfers.len() >= MAX_TRANSFERS {
+                return Err(Refusal::new(Reason::Busy, "is sending snapshots to other replicas"));
+            }
+            let member = member.this().filter(|member| !member.phases.stopping.is_set());
+            let (member, (begin, begun)) =
+                (member.ok_or_else(|| unavailable("is stopping"))?, oneshot::channel());
+            let backup =
+                begin_backup(&member, Permit::default(), |begun| drop(begin.send(begun))).map_err(failed)?;
+            let outline = Piece { transfer: super::random_id(), ..Piece::default() };
+            let transfer = Transfer { outline, begun, backup, offset: 0 };
+            transfers.insert(replica, (Instant::now(), Arc::new(transfer.into())));
+        }
+        let (used, transfer) = transfers.get_mut(&replica).ok_or_else(given_up)?;
+        *used = Instant::now();
+        Ok(Arc::clone(transfer))
+    }
+}
+
+impl Transfer {
+    async fn read(&mut self) -> Result<Piece, Refusal> {
+        let (until, mut bytes) = (Instant::now() + PIECE_TIME, Vec::new());
+        while bytes.len() < PIECE_BYTES
+            && let Ok(piece) = timeout_at(until, self.backup.recv()).await
+        {
+            match piece {
+                Some(piece) => bytes.extend_from_slice(&piece.map_err(failed)?.bytes),
+                None if bytes.is_empty() => return Err(given_up()),
+                None => break,
+            }
+        }
+        // It is sent before the first bytes.
+        if let Ok(Begun { meta, revision, bytes: length }) = self.begun.try_recv() {
+            self.outline = Piece { meta: meta.encode().into(), revision, length, ..self.outline.clone() };
+        }
+        self.offset += bytes.len() as u64;
+        Ok(Piece { bytes: bytes.into(), ..self.outline.clone() })
+    }
+}
+
+fn given_up() -> Refusal {
+    unavailable("has given up the transfer of its snapshot")
+}
+
+fn failed(BackupError::Failed(why): BackupError) -> Refusal {
+    unavailable(format!("cannot take a snapshot: {why}"))
+}

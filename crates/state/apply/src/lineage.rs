@@ -1,0 +1,220 @@
+//! The life of a cluster, and the fence of a planned promotion.
+//!
+//! A cluster ID follows from flags, so a restored, forced or recreated cluster has the ID of the original and another log. The
+//! *life* is a random number in the replicated state that tells them apart. A cluster gets one for its first replica. A restore
+//! and a takeover drop it, and `--force-new-cluster` and a promotion replace it.
+//!
+//! ```text
+//!             Raise                    HandOver
+//!   writable ───────▶ fenced for one ───────────▶ handed over, for good
+//!            ◀─────── replica
+//!              Lift
+//! ```
+//!
+//! A replica keeps the revisions of its source only after it has applied the `HandOver` that names its new life. The log orders
+//! that entry against every `Lift` and against the entries of other replicas, so at most one side accepts writes. Each change
+//! names the fence that it is meant for, so a delayed one has no effect on a later fence.
+
+use api::etcdserverpb::LeaseCheckpointRequest;
+use api::raft_request::{Command, Op};
+use backend::{Table, TableOp};
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::member::to_json;
+
+/// The key of the row in the table of the cluster.
+pub(crate) const ROW: &[u8] = b"cairnLineage";
+
+/// The life of a cluster, its origin and its fence.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineage {
+    /// The life; 0 before the first replica.
+    pub life: u64,
+    /// The life of the cluster whose replica was promoted to this one, or 0.
+    pub predecessor: u64,
+    /// Whether the predecessor has handed over, so that this life has all of its revisions.
+    pub is_continuous: bool,
+    /// The number of the present fence, or of the next one.
+    pub fence_number: u64,
+    /// Set while writes are refused.
+    pub fence: Option<Fence>,
+}
+
+/// The reason why a cluster refuses writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fence {
+    /// The ID of the replica that is being promoted.
+    pub replica: u64,
+    /// Its name.
+    pub name: String,
+    /// The life to which the cluster has handed over.
+    pub successor: Option<u64>,
+}
+
+/// Replaces the life. To etcd and earlier releases it is an empty checkpoint of leases.
+#[derive(Clone, PartialEq, Message)]
+pub struct SetLife {
+    /// The new life.
+    #[prost(fixed64, tag = "2000")]
+    pub life: u64,
+    /// The life that it replaces. The command has no effect on another one.
+    #[prost(fixed64, tag = "2001")]
+    pub replaces: u64,
+}
+
+impl Command for SetLife {
+    const FIELD: u32 = LeaseCheckpointRequest::FIELD;
+    const OP: Op = Op::LeaseCheckpoint;
+}
+
+/// Changes the fence. A member that does not know this command stops at it, and so accepts no writes either.
+#[derive(Clone, PartialEq, Message)]
+pub struct ChangeFence {
+    /// A [`FenceAction`].
+    #[prost(enumeration = "FenceAction", tag = "1")]
+    pub action: i32,
+    /// [`Lineage::fence_number`].
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    /// To raise and to hand over: the ID of the replica.
+    #[prost(fixed64, tag = "3")]
+    pub replica: u64,
+    /// To raise: its name.
+    #[prost(string, tag = "4")]
+    pub name: String,
+    /// To raise: the IDs of the members, in order, which have all shown that they know this command.
+    #[prost(fixed64, repeated, tag = "5")]
+    pub members: Vec<u64>,
+    /// To hand over: the new life.
+    #[prost(fixed64, tag = "6")]
+    pub successor: u64,
+}
+
+impl Command for ChangeFence {
+    const FIELD: u32 = 2000;
+    const OP: Op = Op::Unknown;
+}
+
+/// The steps of a planned promotion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum FenceAction {
+    /// Stops writes.
+    Raise = 0,
+    /// Allows them again, unless the cluster has handed over.
+    Lift = 1,
+    /// Makes the fence final.
+    HandOver = 2,
+}
+
+/// The fields of a request in the log that etcd's message lacks.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Extension {
+    #[prost(message, optional, tag = "11")]
+    pub(crate) life: Option<SetLife>,
+    #[prost(message, optional, tag = "2000")]
+    pub(crate) fence: Option<ChangeFence>,
+}
+
+impl Lineage {
+    /// The life to which this cluster has handed over.
+    pub fn successor(&self) -> Option<u64> {
+        self.fence.as_ref()?.successor
+    }
+
+    /// Returns false if the command has no effect.
+    pub(crate) fn set_life(&mut self, command: &SetLife) -> bool {
+        let is_meant = self.life == command.replaces;
+        if is_meant {
+            *self = Lineage { life: command.life, predecessor: 0, is_continuous: false, ..self.clone() };
+        }
+        is_meant
+    }
+
+    /// Applies a command to a cluster of `members`. Returns false if it has no effect.
+    pub(crate) fn change_fence(&mut self, command: &ChangeFence, members: &[u64]) -> bool {
+        if command.number != self.fence_number || self.successor().is_some() {
+            return false;
+        }
+        match (FenceAction::try_from(command.action), &mut self.fence) {
+            (Ok(FenceAction::Raise), None) if command.members == members => {
+                self.fence =
+                    Some(Fence { replica: command.replica, name: command.name.clone(), successor: None });
+            }
+            (Ok(FenceAction::Lift), _) => (self.fence, self.fence_number) = (None, self.fence_number + 1),
+            (Ok(FenceAction::HandOver), Some(fence)) if fence.replica == command.replica => {
+                fence.successor = Some(command.successor);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    pub(crate) fn row(&self) -> TableOp {
+        TableOp::put(Table::Cluster, ROW, to_json(self))
+    }
+}
+
+/// Whether `op` writes the lineage. Members that ran etcd or an earlier release at the time do not, so it is not compared.
+pub(crate) fn is_row(op: &TableOp) -> bool {
+    op.table == Table::Cluster && op.key == ROW
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::member::from_json;
+
+    const MEMBERS: [u64; 2] = [7, 8];
+
+    fn change(action: FenceAction, number: u64, replica: u64, successor: u64) -> ChangeFence {
+        let (name, members) = (String::new(), MEMBERS.to_vec());
+        ChangeFence { action: action.into(), number, replica, name, members, successor }
+    }
+
+    /// Two replicas, a clone of the first, and an operator who reverts. Their entries may be late, repeated or lost.
+    #[test]
+    fn no_order_of_entries_leaves_two_writable_sides() {
+        use FenceAction::{HandOver, Lift, Raise};
+        let commands = [
+            change(Raise, 0, 1, 0),
+            change(Raise, 0, 2, 0),
+            change(Raise, 1, 2, 0),
+            change(HandOver, 0, 1, 10),
+            change(HandOver, 0, 1, 11),
+            change(HandOver, 1, 2, 20),
+            change(Lift, 0, 0, 0),
+            change(Lift, 1, 0, 0),
+        ];
+        let mut winners = std::collections::BTreeSet::new();
+        for mut order in 0..commands.len().pow(5) {
+            let (mut lineage, mut promoted) = (Lineage::default(), None);
+            for _ in 0..5 {
+                lineage.change_fence(&commands[order % commands.len()], &MEMBERS);
+                order /= commands.len();
+                promoted = promoted.or(lineage.successor());
+                assert_eq!(lineage.successor(), promoted, "a handover is final");
+            }
+            winners.extend(promoted);
+        }
+        assert_eq!(winners, [10, 11, 20].into());
+    }
+
+    #[test]
+    fn a_late_entry_does_not_fence_a_reverted_cluster() {
+        let mut lineage = Lineage::default();
+        assert!(lineage.change_fence(&change(FenceAction::Lift, 0, 0, 0), &MEMBERS));
+        assert!(!lineage.change_fence(&change(FenceAction::Raise, 0, 1, 0), &MEMBERS));
+        assert!(!lineage.change_fence(&change(FenceAction::Raise, 1, 1, 0), &[7, 8, 9]), "9 was not asked");
+        assert!(lineage.change_fence(&change(FenceAction::Raise, 1, 1, 0), &MEMBERS));
+    }
+
+    #[test]
+    fn the_stored_row_is_read() {
+        let row = br#"{"life":5,"predecessor":4,"is_continuous":true,"fence_number":1,"fence":{"replica":9,"name":"r","successor":6}}"#;
+        let lineage: Lineage = from_json(row).expect("a valid row");
+        assert_eq!((lineage.life, lineage.successor()), (5, Some(6)));
+        assert_eq!(lineage.row().value.as_deref(), Some(&row[..]));
+    }
+}

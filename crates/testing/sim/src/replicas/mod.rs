@@ -1,0 +1,285 @@
+//! Simulates a tree of replicas: the crate `replica` as it ships, on a simulated clock and network.
+//!
+//! The cluster is a model: one committed log, which three members apply with delays. [`crate::cluster`] simulates how that log
+//! comes about. Replicas list their parent first, and then any other process: members, their own followers, and a member of
+//! another life. They are killed, isolated, and lose their disks for a while. Then all faults end.
+//!
+//! | invariant | planted bug that breaks it |
+//! |---|---|
+//! | a read sees all entries that were committed before it began | `replica-stale-read` |
+//! | a replica has the cluster's entries, in order, and never goes back | `source-behind` |
+//! | a replica that counts as current has all that was committed `--replica-max-lag` ago | |
+//! | a write enters the log at most once, and not at all if it was reported as not sent | |
+//! | after the faults, all replicas are current and have the whole log | |
+
+mod executor;
+mod process;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clock::Clock as _;
+use duties::Latch;
+use raft::{Entry, EntryKind, Index, Term};
+use replica::wire::Position;
+use replica::{Feed, Forwarded, Upstream};
+use testkit::Random;
+use tokio::sync::oneshot;
+
+use self::executor::Executor;
+use self::process::{Machine, Process};
+
+/// The numbers of the machines: the members, a member of another life, and then the replicas.
+const MEMBERS: usize = 3;
+const IMPOSTOR: usize = MEMBERS;
+/// The followers of each replica in the tree.
+const FAN_OUT: usize = 4;
+const MAX_LAG: Duration = Duration::from_secs(5);
+/// The time with faults, and the time in which all replicas must recover from them.
+const FAULTS: Duration = Duration::from_secs(20);
+const RECOVERY: Duration = Duration::from_secs(90);
+
+/// What a run has done.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// Linearizable reads at replicas that have succeeded.
+    pub reads: u64,
+    /// Writes through replicas that were committed.
+    pub writes: u64,
+    /// Snapshots that replicas have installed.
+    pub snapshots: u64,
+    /// Kills, isolations and stalled disks.
+    pub faults: u64,
+    /// The time from the end of the faults until all replicas were current.
+    pub recovery: Duration,
+}
+
+struct World {
+    executor: Executor,
+    random: RefCell<Random>,
+    machines: Vec<Machine>,
+    processes: RefCell<Vec<Option<Rc<Process>>>>,
+    /// The committed entries, each with the time of its commit.
+    log: RefCell<Vec<(Duration, Entry)>>,
+    /// The commands that are in the log, or were reported as not sent.
+    settled: RefCell<BTreeSet<Bytes>>,
+    report: RefCell<Report>,
+    failure: RefCell<Option<String>>,
+}
+
+/// Runs one seed with so many replicas.
+///
+/// # Errors
+/// The first invariant that was broken.
+pub fn run(seed: u64, replicas: usize) -> Result<Report, String> {
+    let world = Rc::new(World::new(seed, replicas));
+    world.commit(&Bytes::from_static(b"first"));
+    (0..world.machines.len()).for_each(|number| world.start(number));
+    world.executor.spawn(Rc::clone(&world).break_things());
+    world.executor.spawn(Rc::clone(&world).serve_clients());
+    world.executor.run_until(FAULTS);
+    // The last faults last a while.
+    let is_done = |process: &Option<Rc<Process>>| {
+        let Some(process) = process else { return false };
+        let is_current =
+            process.upstream.as_ref().is_none_or(|upstream| upstream.current_at() > Some(FAULTS));
+        is_current && process.applied.get() == world.committed()
+    };
+    while !world.processes.borrow().iter().all(is_done) && world.failure.borrow().is_none() {
+        world.executor.run_until(world.executor.now() + Duration::from_secs(1));
+        world.require(world.executor.now() < FAULTS + RECOVERY, || {
+            let late = world.processes.borrow().iter().position(|process| !is_done(process));
+            format!("process {late:?} does not recover")
+        });
+    }
+    world.executor.clear();
+    world.processes.take();
+    let report = Report { recovery: world.executor.now() - FAULTS, ..world.report.take() };
+    world.failure.take().map_or(Ok(report), Err)
+}
+
+impl World {
+    fn new(seed: u64, replicas: usize) -> World {
+        let (mut random, count) = (Random::new(seed), IMPOSTOR + 1 + replicas);
+        let machine = |number: usize| {
+            let sources = match number.checked_sub(IMPOSTOR + 1) {
+                None => Vec::new(),
+                Some(at) if at < MEMBERS => vec![at, random.below(count), (at + 1) % MEMBERS],
+                Some(at) => {
+                    vec![IMPOSTOR + 1 + (at - MEMBERS) / FAN_OUT, random.below(count), random.below(number)]
+                }
+            };
+            Machine {
+                sources,
+                last: Cell::new(1),
+                begin: Cell::new(1),
+                is_isolated: Cell::new(false),
+                is_stalled: Cell::new(false),
+            }
+        };
+        World {
+            executor: Executor::default(),
+            machines: (0..count).map(machine).collect(),
+            random: RefCell::new(random),
+            processes: RefCell::new(vec![None; count]),
+            log: RefCell::default(),
+            settled: RefCell::default(),
+            report: RefCell::default(),
+            failure: RefCell::default(),
+        }
+    }
+
+    fn require(&self, holds: bool, what: impl FnOnce() -> String) {
+        if !holds && self.failure.borrow().is_none() {
+            self.failure.replace(Some(format!("at {:?}: {}", self.executor.now(), what())));
+        }
+    }
+
+    fn below(&self, bound: usize) -> usize {
+        self.random.borrow_mut().below(bound)
+    }
+
+    /// A random time between two numbers of microseconds.
+    fn between(&self, least: u64, most: u64) -> Duration {
+        Duration::from_micros(least + self.random.borrow_mut().below(most - least))
+    }
+
+    fn process(&self, number: usize) -> Option<Rc<Process>> {
+        self.processes.borrow()[number].clone()
+    }
+
+    fn committed(&self) -> u64 {
+        self.log.borrow().len() as u64
+    }
+
+    fn entry(&self, index: u64) -> Entry {
+        self.log.borrow()[index as usize - 1].1.clone()
+    }
+
+    fn commit(&self, data: &Bytes) {
+        let is_new = self.settled.borrow_mut().insert(data.clone());
+        self.require(is_new, || {
+            format!("{data:?} enters the log twice, or after it was reported as not sent")
+        });
+        let entry = Entry {
+            term: Term(1),
+            index: Index(self.committed() + 1),
+            kind: EntryKind::Normal,
+            data: data[..].into(),
+        };
+        self.log.borrow_mut().push((self.executor.now(), entry));
+    }
+
+    /// Waits while a message travels, and for ever if it is lost.
+    async fn travel(&self, from: usize, to: usize) {
+        self.executor.sleep(self.between(100, 20_000)).await;
+        if self.machines[from].is_isolated.get() || self.machines[to].is_isolated.get() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    fn start(self: &Rc<Self>, number: usize) {
+        let machine = &self.machines[number];
+        let (last, urls) = (machine.last.get(), machine.sources.iter().map(usize::to_string).collect());
+        let process = Rc::new(Process {
+            world: Rc::clone(self),
+            number,
+            feed: Feed::default(),
+            upstream: (number > IMPOSTOR)
+                .then(|| Upstream::new(urls, MAX_LAG, Position::of(&self.entry(last)))),
+            applied: Cell::new(last),
+            leader: Cell::new(0),
+            killed: Latch::default(),
+        });
+        process.spawn(async |process| match &process.upstream {
+            Some(upstream) => {
+                process.feed.activate_at(process.applied.get());
+                replica::run(&*process, upstream).await;
+            }
+            None => loop {
+                process.sleep(process.world.between(1_000, 100_000)).await;
+                if !process.machine().is_isolated.get() && !process.machine().is_stalled.get() {
+                    process.store(process.world.committed());
+                }
+            },
+        });
+        self.processes.borrow_mut()[number] = Some(process);
+    }
+
+    /// Begins a fault about twice a second for every twenty machines. Half of them hit the top of the tree.
+    async fn break_things(self: Rc<Self>) {
+        let count = self.machines.len();
+        while self.executor.now() < FAULTS {
+            self.executor.sleep(self.between(0, 20_000_000 / count as u64)).await;
+            let number = self.below(if self.below(2) == 0 { count } else { count.div_ceil(FAN_OUT) });
+            let (kind, lasts, world) = (self.below(3), self.between(100_000, 8_000_000), Rc::clone(&self));
+            let lasts = lasts.min(FAULTS.saturating_sub(self.executor.now()));
+            self.report.borrow_mut().faults += 1;
+            self.executor.spawn(async move {
+                let machine = &world.machines[number];
+                if kind > 0 {
+                    let fault = if kind == 1 { &machine.is_isolated } else { &machine.is_stalled };
+                    fault.set(true);
+                    world.executor.sleep(lasts).await;
+                    return fault.set(false);
+                }
+                let Some(process) = world.processes.borrow_mut()[number].take() else { return };
+                process.killed.set();
+                world.executor.sleep(lasts).await;
+                world.start(number);
+            });
+        }
+    }
+
+    /// Starts reads and writes at random replicas, and writes at the members. A large tree gets fewer entries.
+    async fn serve_clients(self: Rc<Self>) {
+        let replicas = self.machines.len() - IMPOSTOR - 1;
+        let reads_per_write = 2 + replicas / 20;
+        for count in 0u64.. {
+            self.executor.sleep(self.between(0, 20_000)).await;
+            if self.executor.now() >= FAULTS {
+                return;
+            }
+            let Some(process) = self.process(IMPOSTOR + 1 + self.below(replicas)) else { continue };
+            let data = Bytes::from(count.to_string());
+            match self.below(2 * reads_per_write) {
+                0 => self.commit(&data),
+                1 => process.spawn(async move |process| write(&process, data).await),
+                _ => process.spawn(async |process| read(&process).await),
+            }
+        }
+    }
+}
+
+async fn read(process: &Process) {
+    let (world, Some(upstream)) = (&process.world, &process.upstream) else { return };
+    let (number, committed) = (process.number, world.committed());
+    if upstream.is_current(process.now()) {
+        let due = world.log.borrow().partition_point(|(time, _)| *time + MAX_LAG < process.now()) as u64;
+        world.require(process.applied.get() >= due, || {
+            format!("replica {number} counts as current without entry {due}")
+        });
+    }
+    let Some(index) = upstream.read_index().await else { return };
+    world.require(index >= committed, || {
+        format!("a read at replica {number} gets index {index}, and {committed} was committed")
+    });
+    process.feed.wait_for(index).await;
+    world.report.borrow_mut().reads += 1;
+}
+
+async fn write(process: &Process, data: Bytes) {
+    let (world, Some(upstream)) = (&process.world, &process.upstream) else { return };
+    let (sender, forwarded) = oneshot::channel();
+    upstream.write(data.clone(), |result| _ = sender.send(result));
+    match forwarded.await {
+        Ok(Forwarded::NotSent | Forwarded::Busy) => {
+            let is_new = world.settled.borrow_mut().insert(data.clone());
+            world.require(is_new, || format!("{data:?} is in the log, and is reported as not sent"));
+        }
+        _ => world.report.borrow_mut().writes += u64::from(world.settled.borrow().contains(&data)),
+    }
+}

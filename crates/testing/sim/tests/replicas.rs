@@ -1,0 +1,23 @@
+//! Simulated trees of replicas under faults.
+
+use sim::replicas::run;
+
+#[test]
+fn replicas_follow_their_cluster_under_faults() {
+    testkit::seeds::each(1..5, |seed| {
+        let report = run(seed, 20).unwrap();
+        assert!(report.reads > 100 && report.writes > 20 && report.snapshots > 0, "{report:?}");
+    });
+}
+
+/// `scripts/soak` runs a thousand.
+#[test]
+fn a_tree_of_four_levels_follows_three_members() {
+    let report = run(1, 120).unwrap();
+    assert!(report.reads > 100 && report.snapshots > 0, "{report:?}");
+}
+
+#[test]
+fn the_same_seed_is_the_same_run() {
+    assert_eq!(run(3, 10).unwrap(), run(3, 10).unwrap());
+}

@@ -1,0 +1,274 @@
+//! `cairn replica promote`: with a lost source, and planned, where at most one side may accept writes.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use etcd_client::{GetOptions, PutOptions, WatchOptions};
+use tests::support::refusal;
+use tests::{Cluster, Plan, Server, System, wait_for};
+
+use crate::replicas::{cairn, page, refuses_to_start, until_unready, value};
+
+/// Runs `cairn replica promote` with flags, and checks its result and a part of its output.
+fn promote(cluster: &Cluster, at: usize, flags: &str, (succeeds, words): (bool, &str)) -> Result<()> {
+    let (is_ok, text) = cairn(cluster, at, format!("replica promote {flags}").trim())?;
+    ensure!(
+        is_ok == succeeds && text.contains(words),
+        "promote {flags} at {at}: {text}\n{}",
+        cluster.log_tails()
+    );
+    Ok(())
+}
+
+async fn is_fenced(cluster: &Cluster, at: usize) -> Result<bool> {
+    match cluster.client(&[at]).await?.put("probe", "", None).await {
+        Err(error) if error.to_string().contains("the cluster is fenced") => Ok(true),
+        written => Ok(written.map(|_| false)?),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1).flags(&["--replica-max-lag=1s"])).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    let lower = cluster.add_replica(&[standby]).await?;
+    let mut client = cluster.client(&[standby]).await?;
+    let lease = client.lease_grant(600, None).await?.id();
+    client.put("key", "1", Some(PutOptions::new().with_lease(lease))).await?;
+    promote(&cluster, standby, "", (false, "two clusters would accept writes"))?;
+    promote(&cluster, 0, "", (false, "this is a member"))?;
+    promote(&cluster, standby, "--force --cluster-id=1", (false, "this command is for cluster 1"))?;
+
+    cluster.kill(0)?;
+    promote(&cluster, standby, "--planned", (false, "nothing was changed"))?;
+    promote(&cluster, standby, "", (true, "The last revision from the source is 2, current"))?;
+    promote(&cluster, standby, "", (true, "has been promoted before"))?;
+    promote(&cluster, standby, "--planned", (false, "promoted without --planned"))?;
+    let mut client = cluster.client(&[standby]).await?;
+    assert_eq!(client.put("new", "1", None).await?.header().unwrap().revision(), 1_000_000_003);
+    assert!(
+        refusal(client.get("key", Some(GetOptions::new().with_revision(2))).await).1.contains("compacted")
+    );
+    assert!(client.lease_time_to_live(lease, None).await?.ttl() > 590);
+    assert_eq!(value(&cluster, standby, "key").await?.as_deref(), Some("1"));
+    until_unready(&cluster, lower, "another life").await?;
+    promote(&cluster, lower, "", (false, "has been promoted from this one"))?;
+
+    // Its old flags keep it a member; other sources must not look like a way back.
+    cluster.kill(standby)?;
+    cluster.set_sources(standby, &[lower]);
+    refuses_to_start(&mut cluster, standby, "the data directory of a member").await?;
+    cluster.set_sources(standby, &[0]);
+    cluster.start_member(standby)?;
+    assert_eq!(value(&cluster, standby, "new").await?.as_deref(), Some("1"));
+    // The old member may have writes that the standby lacks.
+    cluster.set_sources(0, &[standby]);
+    refuses_to_start(&mut cluster, 0, "the data directory of a member").await?;
+
+    let (directory, secret) =
+        (cluster.directory().join("joiner"), cluster.flags_mut().last().unwrap().clone());
+    let joiner = Server::start_configured(&directory, |client, peer| {
+        let flags = [
+            format!("--name=joiner --data-dir={} {secret}", directory.display()),
+            format!("--listen-client-urls={client} --advertise-client-urls={client}"),
+            format!("--listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"),
+            format!("--join={},{peer}", cluster.advertised_peer(standby)),
+        ];
+        (flags.join(" ").split(' ').map(str::to_owned).collect(), Vec::new())
+    })?;
+    wait_for("it votes", async || joiner.client().await.ok()?.put("joined", "1", None).await.ok()).await?;
+    tests::wait_for_same_data(&[joiner.endpoint(), cluster.endpoint(standby)]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(3).calm()).await?;
+    let standby = cluster.add_replica(&[0, 1, 2]).await?;
+    let lower = cluster.add_replica(&[standby]).await?;
+    let mut watch =
+        cluster.client(&[lower]).await?.watch("key/", Some(WatchOptions::new().with_prefix())).await?;
+    watch.message().await?;
+    let mut client = cluster.client(&[1]).await?;
+    let lease = client.lease_grant(600, None).await?.id();
+    let mut at_old_member = client.watch("none", None).await?;
+    at_old_member.message().await?;
+    let writer = tokio::spawn(async move {
+        let mut last = 1;
+        while let Ok(written) = client.put(format!("key/{last}"), "", None).await {
+            last = written.header().unwrap().revision();
+        }
+        last
+    });
+    let mut seen = watch.message().await?.unwrap().events().last().unwrap().kv().unwrap().mod_revision();
+
+    promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
+    let (last, mut client) = (writer.await?, cluster.client(&[standby]).await?);
+    assert_eq!(client.put("key/new", "1", None).await?.header().unwrap().revision(), last + 1);
+    assert_eq!(client.get("key/1", Some(GetOptions::new().with_revision(2))).await?.kvs().len(), 1);
+    while seen <= last {
+        for event in watch.message().await?.unwrap().events() {
+            seen += 1;
+            assert_eq!(event.kv().unwrap().mod_revision(), seen);
+        }
+    }
+
+    // The old members serve nothing that could be out of date, also after a restart.
+    assert_eq!(refusal(at_old_member.message().await).0, 14, "clients retry after Unavailable");
+    cluster.kill(0)?;
+    cluster.start_member(0)?;
+    until_unready(&cluster, 0, "fenced").await?;
+    let mut old = cluster.client(&[0]).await?;
+    assert!(is_fenced(&cluster, 0).await? && refusal(old.get("key/new", None).await).1.contains("fenced"));
+    assert!(refusal(old.lease_revoke(lease).await).1.contains("fenced"));
+    promote(&cluster, 0, "--revert", (false, "cannot be reverted"))?;
+    promote(&cluster, standby, "--revert", (false, "cannot be reverted"))?;
+    let (is_ok, status) = cairn(&cluster, 0, "status")?;
+    assert!(!is_ok && status.contains("has handed over to replica m3"), "{status}");
+
+    cluster.kill(0)?;
+    cluster.set_sources(0, &[1, standby]);
+    cluster.start_member(0)?;
+    assert_eq!(value(&cluster, 0, "key/new").await?.as_deref(), Some("1"));
+    cluster.wait_for_same_data(&[standby, lower, 0]).await?;
+
+    // And back again.
+    promote(&cluster, 0, "--planned", (true, "Nothing was lost"))?;
+    assert!(is_fenced(&cluster, standby).await? && !is_fenced(&cluster, 0).await?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fence_holds_across_restarts_and_stops_expiry_until_it_is_reverted() -> Result<()> {
+    let mut cluster =
+        Cluster::start_with_secret(Plan::of(1).flags(&["--heartbeat-interval=20", "--election-timeout=200"]))
+            .await?;
+    let (one, other) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
+    let mut client = cluster.client(&[0]).await?;
+    let (lease, longer) = (client.lease_grant(4, None).await?.id(), client.lease_grant(6, None).await?.id());
+    client.put("leased", "1", Some(PutOptions::new().with_lease(lease))).await?;
+    promote(&cluster, one, "--planned --fence-only", (true, "fenced at revision 2"))?;
+    promote(&cluster, other, "--planned", (false, "fenced for the promotion of replica m1"))?;
+    promote(&cluster, other, "", (false, "fenced for the promotion of replica m1"))?;
+
+    cluster.kill(0)?;
+    cluster.kill(one)?;
+    cluster.restart(0).await?;
+    let late = cluster.add_replica(&[0]).await?;
+    assert!(is_fenced(&cluster, 0).await? && is_fenced(&cluster, late).await?);
+    assert!(
+        page(&cluster, late, "/metrics").unwrap().1.contains("cairn_server_fenced 1"),
+        "a snapshot has the fence"
+    );
+    let mut client = cluster.client(&[0]).await?;
+    assert!(refusal(client.role_add("role").await).1.contains("fenced"));
+    let learner = Some(etcd_client::MemberAddOptions::new().with_is_learner());
+    assert!(refusal(client.member_add(["http://127.0.0.1:1"], learner).await).1.contains("fenced"));
+    wait_for("the time of both leases is over", async || {
+        client.lease_time_to_live(longer, None).await.ok().filter(|left| left.ttl() == 0)
+    })
+    .await?;
+    assert_eq!(value(&cluster, 0, "leased").await?.as_deref(), Some("1"));
+
+    promote(&cluster, 0, "--revert", (true, "The fence is lifted"))?;
+    promote(&cluster, other, "--revert", (true, "not fenced"))?;
+    assert!(!is_fenced(&cluster, 0).await?);
+    wait_for("the lease expires", async || {
+        client.get("leased", None).await.ok().filter(|read| read.count() == 0)
+    })
+    .await
+    .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_replicas_and_a_copy_that_are_promoted_at_once_one_wins() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1).calm()).await?;
+    let (one, other) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
+    cluster.terminate(one).await?;
+    let copy = cluster.expect_replica(&[0])?;
+    Command::new("cp")
+        .arg("-a")
+        .args([cluster.data_directory(one), cluster.data_directory(copy)])
+        .status()?;
+    cluster.start_member(one)?;
+    cluster.restart(copy).await?;
+
+    let promoted = tests::support::with_each(vec![one, other, copy], 3, |at| {
+        Ok((at, cairn(&cluster, at, "replica promote --planned")?))
+    })?;
+    assert_eq!(promoted.iter().filter(|(_, (is_ok, _))| *is_ok).count(), 1, "{promoted:?}");
+    assert!(is_fenced(&cluster, 0).await?);
+    for (at, (is_ok, text)) in promoted {
+        assert_eq!(is_fenced(&cluster, at).await?, !is_ok, "{text}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_source_and_the_sibling_of_a_promoted_replica_refuse_a_second_promotion() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let upper = cluster.add_replica(&[0]).await?;
+    let (lower, sibling) = (cluster.add_replica(&[upper]).await?, cluster.add_replica(&[upper]).await?);
+    cluster.kill(0)?;
+    promote(&cluster, lower, "", (true, "The last revision from the source"))?;
+    for at in [upper, sibling] {
+        promote(&cluster, at, "", (false, &format!("replica m{lower} has announced its promotion")))?;
+    }
+    promote(&cluster, upper, "--force", (true, "The last revision from the source"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_fence_is_raised_while_a_member_might_not_honour_it() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(3).calm()).await?;
+    let leader = cluster.leader().await?;
+    let standby = cluster.add_replica(&[leader]).await?;
+    let down = (leader + 1) % 3;
+    cluster.kill(down)?;
+    promote(
+        &cluster,
+        standby,
+        "--planned",
+        (false, &format!("cannot verify that member m{down} would honour a fence")),
+    )?;
+    assert!(!is_fenced(&cluster, leader).await?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_continue_in_a_new_life_that_has_no_rival() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let url = format!("file://{}", folder.path().display());
+    let mut cluster =
+        Cluster::start_with_secret(Plan::of(1).flags(&[&format!("--backup-url={url}")])).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    assert!(cairn(&cluster, 0, "backup now")?.0);
+    cluster.client(&[0]).await?.put("key", "1", None).await?;
+    promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
+    assert!(cairn(&cluster, standby, "backup now")?.0);
+    cluster.terminate(0).await?;
+
+    let listed = Command::new(tests::binary()).args(["backup", "list", "--url", &url]).output()?;
+    let listed = String::from_utf8(listed.stdout)?;
+    assert!(listed.contains("(earlier)") && listed.contains("(latest)"), "{listed}");
+    let restored = cluster.directory().join("restored");
+    let restore =
+        Command::new(tests::binary()).args(["restore", &url, "--data-dir"]).arg(restored).output()?;
+    assert!(restore.status.success(), "{}", String::from_utf8_lossy(&restore.stderr));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_of_a_fenced_cluster_is_restored_without_the_fence() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
+    let path = cluster.directory().join("fenced.db");
+    let snapshot = crate::backup::save(&mut cluster.client(&[0]).await?, path).await?;
+    for tool in [System::Cairn].into_iter().chain(tests::etcd_directory().map(|_| System::Etcd)) {
+        let mut restored = Cluster::prepare(Plan { systems: vec![tool], ..Plan::of(0) })?;
+        restored.restore(0, &snapshot, &[])?;
+        restored.set_system(0, System::Cairn);
+        restored.restart(0).await?;
+        assert!(!is_fenced(&restored, 0).await?, "{tool:?}");
+    }
+    Ok(())
+}
