@@ -71,8 +71,12 @@ async fn run() -> Result<()> {
         let deleted = run.access.ask_any(delete).await;
         return deleted.map(drop).with_context(|| format!("keys below {} are left", run.prefix));
     }
-    let mut cluster = Cluster::start(Plan::of(3).links()).await?;
-    let access = Access::plain(cluster.endpoints(&[0, 1, 2]));
+    let mut cluster = match options.replicas {
+        true => with_replicas().await?,
+        false => Cluster::start(Plan::of(3).links()).await?,
+    };
+    let served: Vec<usize> = cluster.indexes().skip(if options.replicas { 3 } else { 0 }).collect();
+    let access = Access::plain(cluster.endpoints(&served));
     let mut failed = Ok(());
     let faults = async {
         // It ends in the middle of a fault, which no client is told.
@@ -81,7 +85,35 @@ async fn run() -> Result<()> {
         }
     };
     record(&options, access, faults).await?;
-    failed
+    failed?;
+    if options.replicas {
+        compare_data(&mut cluster).await?;
+    }
+    Ok(())
+}
+
+/// Three members, and six replicas in three levels. Each replica can turn to either one of the level above.
+async fn with_replicas() -> Result<Cluster> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(3).links()).await?;
+    for sources in [&[0, 1, 2][..], &[1, 2, 0], &[3, 4], &[4, 3], &[5, 6], &[6, 5]] {
+        cluster.add_replica(sources).await?;
+    }
+    Ok(cluster)
+}
+
+/// Ends the last fault, and checks that all members and replicas have the same hash.
+async fn compare_data(cluster: &mut Cluster) -> Result<()> {
+    cluster.links().heal();
+    let all: Vec<usize> = cluster.indexes().collect();
+    for &index in &all {
+        if cluster.resume(index).is_err() {
+            cluster.start_member(index)?;
+        }
+    }
+    cluster.ready().await?;
+    let revision = cluster.wait_for_same_data(&all).await?;
+    println!("the hashes of {} processes agree at revision {revision}", all.len());
+    Ok(())
 }
 
 /// Kills, pauses and cuts off one member after the other, and compacts the history.
@@ -89,7 +121,7 @@ async fn break_things(cluster: &mut Cluster) -> Result<()> {
     // With this seed two members are cut off first, which is when reads that ask no leader are old.
     let mut rng = Rng(247);
     loop {
-        let member = rng.below(3) as usize;
+        let member = rng.below(cluster.size() as u64) as usize;
         let pause = Duration::from_millis(300 + rng.below(2_000));
         // Some watchers that come back are too late then, and others just in time.
         compact(cluster.client_within(&[member], LIMIT).await?, rng.below(200).cast_signed()).await;
@@ -105,7 +137,7 @@ async fn break_things(cluster: &mut Cluster) -> Result<()> {
                 cluster.resume(member)?;
             }
             2 => {
-                cluster.links().set_around(member, 3, Link::Stalled);
+                cluster.links().set_around(member, cluster.size(), Link::Stalled);
                 tokio::time::sleep(pause).await;
                 cluster.links().heal();
             }

@@ -7,7 +7,8 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::access::Access;
 
-const USAGE: &str = "usage: history DIR [--seconds N] [--serializable] [--unguarded] [--from-now]
+const USAGE: &str =
+    "usage: history DIR [--seconds N] [--replicas] [--serializable] [--unguarded] [--from-now]
        [--endpoints URL,URL [--cacert FILE] [--cert FILE --key FILE] [--insecure-skip-tls-verify]
         [--user NAME[:PASSWORD]] [--password PASSWORD]]";
 
@@ -17,6 +18,8 @@ const ETCDCTL: [&str; 6] = ["endpoints", "cacert", "cert", "key", "user", "passw
 pub(crate) struct Options {
     pub(crate) directory: PathBuf,
     pub(crate) seconds: u64,
+    /// Whether the clients use six replicas instead of the members.
+    pub(crate) replicas: bool,
     pub(crate) planted: Planted,
     /// The caller's cluster. Without one, three members are started.
     pub(crate) access: Option<Access>,
@@ -40,7 +43,7 @@ impl Options {
     /// They are not understood, or a file is invalid.
     pub(crate) fn read() -> Result<Self> {
         let (mut directory, mut seconds, mut planted) = (None, 30, Planted::default());
-        let (mut etcdctl, mut skip_verify) = (BTreeMap::new(), false);
+        let (mut etcdctl, mut skip_verify, mut replicas) = (BTreeMap::new(), false, false);
         let mut words = std::env::args().skip(1);
         while let Some(word) = words.next() {
             let Some(flag) = word.strip_prefix("--") else {
@@ -56,6 +59,7 @@ impl Options {
             let mut value = || value.clone().or_else(|| words.next()).context(USAGE);
             match name {
                 "seconds" => seconds = value()?.parse().context("--seconds takes a number")?,
+                "replicas" => replicas = true,
                 "serializable" => planted.stale_reads = true,
                 "unguarded" => planted.unguarded_writes = true,
                 "from-now" => planted.forgetful_watchers = true,
@@ -73,7 +77,7 @@ impl Options {
             false if etcdctl.is_empty() => None,
             false => bail!("name your cluster with --endpoints\n{USAGE}"),
         };
-        Ok(Self { directory, seconds, planted, access })
+        Ok(Self { directory, seconds, replicas, planted, access })
     }
 }
 
