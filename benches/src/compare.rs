@@ -255,7 +255,15 @@ mod tests {
         };
         assert_eq!(takers(&bare), ["put-1000", "put-rate", "get-serializable-1000"]);
         let single = ROWS.iter().filter(|row| row.members.include(1)).count();
-        let starting = ["first-put", "start-2k", "many-keys", "put-backup"];
+        let starting = [
+            "first-put",
+            "start-2k",
+            "many-keys",
+            "put-backup",
+            "replica-tree",
+            "replica-lag",
+            "replica-watchers",
+        ];
         assert_eq!(takers(&running).len(), single - starting.len());
         assert!(!takers(&running).iter().any(|name| starting.contains(name)));
     }

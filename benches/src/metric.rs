@@ -113,6 +113,12 @@ metrics! {
     Whole: "whole_list_seconds", "whole", time;
     /// The share of a core that servers take while nobody asks them for anything.
     Idle: "idle_core_share", "of a core, all members together", hundredths;
+    /// The leader's CPU time per put with six replicas, over that with one.
+    LeaderCost: "leader_cpu_six_replicas_over_one", "leader's CPU per put, six replicas / one", number;
+    /// The median time that each level of replicas adds to an event.
+    LagP50: "lag_per_level_p50_seconds", "p50 lag per level", time;
+    /// The same for the 99th percentile.
+    LagP99: "lag_per_level_p99_seconds", "p99 lag per level", time;
     /// The share of the machine's CPU time that its host used for others. The kernel counts it for the running
     /// process.
     Stolen: "cpu_share_stolen", "CPU taken by the host (should be near 0)", percent;

@@ -191,6 +191,16 @@ impl Server {
         self.members[member].client
     }
 
+    /// The peer address of a member.
+    pub(crate) fn peer_address(&self, member: usize) -> SocketAddr {
+        self.members[member].peer
+    }
+
+    /// The binary and its flags.
+    pub(crate) fn program(&self) -> &Program {
+        &self.program
+    }
+
     /// The number of members.
     pub(crate) fn size(&self) -> usize {
         self.members.len()
@@ -479,7 +489,7 @@ async fn status(address: SocketAddr) -> Result<(u64, u64, u64)> {
 }
 
 /// Sends the first request, with a timeout of a second.
-async fn ask(address: SocketAddr, first: First) -> Result<()> {
+pub(crate) async fn ask(address: SocketAddr, first: First) -> Result<()> {
     let asking = async {
         let mut kv = Connection::open(address).await?.kv();
         let key = bytes::Bytes::from_static(b"benches/first");

@@ -6,6 +6,7 @@ pub(crate) mod kv;
 mod lease;
 mod members;
 mod pause;
+mod replicas;
 mod sizes;
 mod subject;
 mod upkeep;
@@ -113,8 +114,11 @@ const CROWD: Row =
 const SOONER_AND_SMALLER: &[Target] =
     &[Target { metric: Metric::WorkTime, bound: Bound::TimesAtMost(1.0) }, SMALLER];
 
+/// Replicas below the leader, which only Cairn has.
+const REPLICAS: Row = Row { starts_server: true, sized: true, long: true, targets: &[], ..PLAIN };
+
 /// All rows, in the order of the table.
-pub(crate) static ROWS: [Row; 50] = [
+pub(crate) static ROWS: [Row; 53] = [
     Row { name: "put-1", title: "put, 1 client", run: kv::put_one, ..PLAIN },
     Row {
         name: "put-1000",
@@ -484,6 +488,26 @@ pub(crate) static ROWS: [Row; 50] = [
         targets: &[UNDISTURBED],
         run: members::put_rate,
         ..PLAIN
+    },
+    Row {
+        name: "replica-tree",
+        title: "put, 5,000/s offered, with one replica and then with six in a tree (Cairn alone)",
+        targets: &[Target { metric: Metric::LeaderCost, bound: Bound::AtMost(1.1) }],
+        run: replicas::tree,
+        ..REPLICAS
+    },
+    Row {
+        name: "replica-lag",
+        title: "events three levels of replicas down, 5,000 puts/s offered (Cairn alone)",
+        targets: &[Target { metric: Metric::LagP99, bound: Bound::AtMost(0.02) }],
+        run: replicas::lag,
+        ..REPLICAS
+    },
+    Row {
+        name: "replica-watchers",
+        title: "events to 100,000 watchers of 1,000 keys at one replica, 1,000 puts/s offered (Cairn alone)",
+        run: replicas::watchers,
+        ..REPLICAS
     },
 ];
 

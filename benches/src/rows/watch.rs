@@ -6,6 +6,7 @@
 
 use std::cell::RefCell;
 use std::marker::PhantomData;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -137,7 +138,47 @@ pub(super) fn node_leases(subject: &mut Subject<'_>, settings: &Settings) -> Res
     )
 }
 
+/// One watcher of all keys at `watched`.
+pub(super) fn all_keys_at(
+    subject: &mut Subject<'_>,
+    settings: &Settings,
+    watched: SocketAddr,
+    rate: f64,
+) -> Result<Sample> {
+    let shape = Shape {
+        watchers: 1,
+        streams: 1,
+        keys: 10_000,
+        each: Each::AllKeys,
+        pace: Pace::PerSecond(rate),
+        length: VALUE,
+    };
+    fan_out_at(subject, settings, shape, Some(watched))
+}
+
+/// 100,000 watchers at `watched`, a hundred for each key.
+pub(super) fn crowd_at(
+    subject: &mut Subject<'_>,
+    settings: &Settings,
+    watched: SocketAddr,
+) -> Result<Sample> {
+    let (watchers, pace) = (settings.sized(100_000) as usize, Pace::PerSecond(1_000.0));
+    let shape =
+        Shape { watchers, streams: CONNECTIONS, keys: 1_000, each: Each::OneKey, pace, length: VALUE };
+    fan_out_at(subject, settings, shape, Some(watched))
+}
+
 fn fan_out(subject: &mut Subject<'_>, settings: &Settings, shape: Shape) -> Result<Sample> {
+    fan_out_at(subject, settings, shape, None)
+}
+
+/// Without `watched`, the watchers are spread over the members.
+fn fan_out_at(
+    subject: &mut Subject<'_>,
+    settings: &Settings,
+    shape: Shape,
+    watched: Option<SocketAddr>,
+) -> Result<Sample> {
     LazyLock::force(&EPOCH);
     subject.probe.reset_peak();
     let plan = subject.plan(settings);
@@ -145,7 +186,10 @@ fn fan_out(subject: &mut Subject<'_>, settings: &Settings, shape: Shape) -> Resu
     let (usage, parts) = measure(&plan, &subject.probe, async |shard: Shard<'_>| {
         let mut streams = Vec::new();
         for (number, stream) in shard.share(shape.streams).enumerate() {
-            streams.push(watch(&Connection::open(shard.address(number)).await?, shape, stream).await?);
+            streams.push(
+                watch(&Connection::open(watched.unwrap_or(shard.address(number))).await?, shape, stream)
+                    .await?,
+            );
         }
         let connection = Connection::open(shard.address(0)).await?;
         let window = shard.ready()?;
