@@ -5,6 +5,10 @@
 # the cluster before their pods stop.
 replicaCount: 3
 
+# The number of read replicas. They serve all clients behind the Service NAME-replicas, and have no vote. They get the
+# members' settings, and keep no volume: a new pod fetches the data again.
+readReplicas: 0
+
 image:
   registry: ""
   repository: cairn

@@ -12,6 +12,7 @@ auth:
   peer: {commonName: ""}
 backup: {keyNames: [key]}
 serviceAccount: {name: ""}
+readReplicas: 0
 {{- end -}}
 
 {{/* A value as a text. Whole numbers keep all their digits: YAML's come here as 1.2345678e+07. */}}
@@ -54,8 +55,18 @@ app.kubernetes.io/name: {{ include "cairn.text" (default .Chart.Name .Values.nam
 app.kubernetes.io/instance: {{ include "cairn.text" .Release.Name }}
 {{- end -}}
 
+{{/* Another name, so that the Services and the disruption budget of the members do not select the read replicas. */}}
+{{- define "cairn.replicaSelector" -}}
+app.kubernetes.io/name: {{ printf "%s-replica" (toString (default .Chart.Name .Values.nameOverride) | trunc 55) | toJson }}
+app.kubernetes.io/instance: {{ include "cairn.text" .Release.Name }}
+{{- end -}}
+
 {{- define "cairn.labels" -}}
 {{ include "cairn.selector" . }}
+{{ include "cairn.versionLabels" . }}
+{{- end -}}
+
+{{- define "cairn.versionLabels" -}}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}

@@ -25,6 +25,12 @@ spec:
     - {{ $name }}.{{ $root.Release.Namespace }}.svc
     - {{ $name }}.{{ $root.Release.Namespace }}.svc.{{ $root.Values.clusterDomain }}
     - "*.{{ include "cairn.domain" $root }}"
+    {{- if and $root.Values.readReplicas (eq $kind "client") }}
+    - {{ $name }}-replicas
+    - {{ $name }}-replicas.{{ $root.Release.Namespace }}
+    - {{ $name }}-replicas.{{ $root.Release.Namespace }}.svc
+    - {{ $name }}-replicas.{{ $root.Release.Namespace }}.svc.{{ $root.Values.clusterDomain }}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

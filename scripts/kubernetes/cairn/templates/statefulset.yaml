@@ -45,23 +45,7 @@ spec:
       annotations: {{- include "cairn.texts" . | nindent 8 }}
       {{- end }}
     spec:
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{ toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.serviceAccount.name }}
-      serviceAccountName: {{ include "cairn.text" . }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      securityContext: {{ toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- include "cairn.texts" . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{ toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "cairn.podSettings" . | trim | nindent 6 }}
       {{- with .Values.topologySpreadConstraints }}
       topologySpreadConstraints: {{ toYaml . | nindent 8 }}
       {{- end }}
@@ -95,27 +79,7 @@ spec:
             - --listen-client-urls={{ $clients }}://0.0.0.0:{{ $ports.client }}
             - --advertise-client-urls={{ $clients }}://$(POD_NAME).{{ $domain }}:{{ $ports.client }}
             - --listen-metrics-urls=http://0.0.0.0:{{ $ports.metrics }}
-            {{- if $client }}
-            {{- with .Values.auth.client }}
-            - --cert-file=/certs/client/{{ .certFilename }}
-            - --key-file=/certs/client/{{ .certKeyFilename }}
-            - --trusted-ca-file=/certs/client/{{ .caFilename }}
-            - --client-cert-auth={{ .enableAuthentication }}
-            {{- end }}
-            {{- end }}
-            {{- if $peer }}
-            {{- with .Values.auth.peer }}
-            - --peer-cert-file=/certs/peer/{{ .certFilename }}
-            - --peer-key-file=/certs/peer/{{ .certKeyFilename }}
-            - --peer-trusted-ca-file=/certs/peer/{{ .caFilename }}
-            - --peer-client-cert-auth=true
-            {{- with include "cairn.peerName" $ }}
-            - --peer-cert-allowed-cn={{ . }}
-            {{- end }}
-            # Pods change their addresses, so the certificate alone identifies a member.
-            - --peer-skip-client-san-verification=true
-            {{- end }}
-            {{- end }}
+            {{- with include "cairn.tlsFlags" . | trim }}{{ . | nindent 12 }}{{ end }}
             {{- if $backup.existingClaim }}
             - --backup-url=file:///backups
             {{- end }}
@@ -133,29 +97,12 @@ spec:
             - secretRef: {name: {{ include "cairn.text" . }}}
           {{- end }}
           env:
-            - name: POD_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            # Members need it to join, and sign their peer requests with it.
-            - name: MEMBERS_SECRET
-              valueFrom:
-                secretKeyRef:
-                  name: {{ include "cairn.membersSecret" . }}
-                  key: {{ .Values.auth.members.existingSecretKey }}
-            - name: ETCD_CLUSTER_SECRET
-              value: $(MEMBERS_SECRET){{ if .Values.auth.members.acceptUnsigned }},unsigned{{ end }}
+            {{- include "cairn.identityVariables" . | trim | nindent 12 }}
             {{- if $backup.caSecret }}
             # Trusted in addition to the public CAs in the image.
             - {name: SSL_CERT_FILE, value: /certs/backup/ca.crt}
             {{- end }}
-            {{- range .Values.extraEnvVars }}
-            {{- $variable := . }}
-            {{- if hasKey . "value" }}
-            {{- $variable = merge (dict "value" (include "cairn.plain" .value)) . }}
-            {{- end }}
-            - {{ toJson $variable }}
-            {{- end }}
+            {{- with include "cairn.extraVariables" . | trim }}{{ . | nindent 12 }}{{ end }}
           ports:
             - {name: client, containerPort: {{ $ports.client }}}
             - {name: peer, containerPort: {{ $ports.peer }}}
