@@ -73,6 +73,7 @@ const PAGES: &[(&[&str], bool)] = &[
     (&["docs/dev.md"], false),
     (&["docs/getting-started.md"], false),
     (&["docs/http.md"], true),
+    (&["docs/replicas.md"], false),
     (&["docs/inside.md"], true),
     (&["docs/moving.md"], false),
     (&["docs/operations.md"], false),
