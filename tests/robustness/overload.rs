@@ -662,7 +662,7 @@ async fn json_watchers_that_do_not_read_hold_little_text() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_budget_shrinks_by_the_memory_of_the_index() -> Result<()> {
+async fn a_large_index_shrinks_the_budget_and_is_reported_at_the_next_start() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=128MiB"])?;
     assert_eq!(responses(&server, "withheld"), 0.0);
@@ -673,5 +673,8 @@ async fn the_budget_shrinks_by_the_memory_of_the_index() -> Result<()> {
     let is_smallest = || responses(&server, "withheld") == 0.75 * responses(&server, "capacity");
     wait_for("a quarter is left", async || is_smallest().then_some(())).await?;
     assert_eq!(client.get(vec![7; 1_000_000], None).await?.kvs().len(), 1);
-    Ok(())
+    let is_reported = |server: &Server| server.log().iter().any(|line| line.contains("needed-limit"));
+    assert!(!is_reported(&server));
+    let server = server.terminate()?.0.start()?;
+    wait_for("the limit is reported", async || is_reported(&server).then_some(())).await
 }
