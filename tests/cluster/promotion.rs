@@ -41,11 +41,13 @@ async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
 
     cluster.kill(0)?;
     promote(&cluster, standby, "--planned", (false, "nothing was changed"))?;
+    promote(&cluster, standby, "--dry-run", (true, "has revision 2. Nothing was changed"))?;
     promote(&cluster, standby, "", (true, "The last revision from the source is 2, current"))?;
     promote(&cluster, standby, "", (true, "has been promoted before"))?;
     promote(&cluster, standby, "--planned", (false, "promoted without --planned"))?;
     let mut client = cluster.client(&[standby]).await?;
-    assert_eq!(client.put("new", "1", None).await?.header().unwrap().revision(), 1_000_000_003);
+    let revision = client.put("new", "1", None).await?.header().unwrap().revision();
+    assert!(revision > 10_000_000_000 && revision % 1_000_000 == 3, "{revision}");
     assert!(
         refusal(client.get("key", Some(GetOptions::new().with_revision(2))).await).1.contains("compacted")
     );
@@ -59,6 +61,11 @@ async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
     cluster.set_sources(standby, &[lower]);
     refuses_to_start(&mut cluster, standby, "the data directory of a member").await?;
     cluster.set_sources(standby, &[0]);
+    cluster.start_member(standby)?;
+    assert_eq!(value(&cluster, standby, "new").await?.as_deref(), Some("1"));
+    // Machines can join without the flag too.
+    cluster.kill(standby)?;
+    cluster.set_sources(standby, &[]);
     cluster.start_member(standby)?;
     assert_eq!(value(&cluster, standby, "new").await?.as_deref(), Some("1"));
     // The old member may have writes that the standby lacks.
@@ -214,6 +221,17 @@ async fn the_source_and_the_sibling_of_a_promoted_replica_refuse_a_second_promot
         promote(&cluster, at, "", (false, &format!("replica m{lower} has announced its promotion")))?;
     }
     promote(&cluster, upper, "--force", (true, "The last revision from the source"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_that_refuses_the_secret_does_not_count_as_lost() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    cluster.kill(0)?;
+    std::fs::write(cluster.directory().join("secret"), "the-next-secret-of-this-cluster")?;
+    cluster.start_member(0)?;
+    cluster.leader_of(&[0]).await?;
+    promote(&cluster, standby, "", (false, "a source is running"))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -76,6 +76,12 @@ pub(crate) struct Config {
     /// `--join`, which replaces the flags above.
     #[serde(skip)]
     pub join: Join,
+    /// Whether `--auto-promote` is given. If not, a promoted replica has it.
+    #[serde(skip)]
+    pub is_auto_promote_given: bool,
+    /// The same for `--auto-replace`.
+    #[serde(skip)]
+    pub is_auto_replace_given: bool,
     /// The file with the secret that members share. What it holds is in `member`.
     pub cluster_secret_file: Option<PathBuf>,
 
@@ -160,6 +166,8 @@ impl Config {
         checks::ports(given)?;
 
         let replica_of = replica::sources(given)?;
+        let (is_auto_promote_given, is_auto_replace_given) =
+            (given.has("auto-promote"), given.has("auto-replace"));
         let given = settled::settle(given, source, system, &join, &discovery, notes)?;
         checks::directories(&given)?;
         let gates = given.text("feature-gates");
@@ -180,7 +188,19 @@ impl Config {
             ..config.member
         };
         let note = starting(&given, &discovery);
-        Ok((Config { member, security, discovery, join, log, ..config }, note))
+        Ok((
+            Config {
+                member,
+                security,
+                discovery,
+                join,
+                log,
+                is_auto_promote_given,
+                is_auto_replace_given,
+                ..config
+            },
+            note,
+        ))
     }
 }
 

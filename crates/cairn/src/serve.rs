@@ -200,6 +200,11 @@ fn member_config(
         },
         ..config.member.clone()
     };
+    if server::is_promoted(&settings) {
+        // Machines join it, also once --replica-of is removed.
+        settings.auto_promote |= !config.is_auto_promote_given;
+        settings.auto_replace |= !config.is_auto_replace_given;
+    }
     if rejoined.is_some() {
         // It was promoted before its repair.
         settings.replica_of.clear();

@@ -87,7 +87,9 @@ function replicaTree(members) {
   const reports = members.flatMap(({ overview }) => overview?.replicas ?? []);
   const oldestFirst = reports.toSorted((one, other) => (other.silence ?? 0) - (one.silence ?? 0));
   const replicas = new Map(oldestFirst.map((replica) => [replica.id, replica]));
-  const sorted = [...replicas.values()].toSorted((one, other) => (one.name ?? '').localeCompare(other.name ?? ''));
+  // Copies of a data directory share an ID.
+  const distinct = new Map(oldestFirst.map((replica) => [`${replica.id} ${replica.name}`, replica]));
+  const sorted = [...distinct.values()].toSorted((one, other) => (one.name ?? '').localeCompare(other.name ?? ''));
   const left = new Set(sorted);
   /** @type {(replica: Replica, depth: number) => import('./messages').Child[][]} */
   const branch = (replica, depth) => {

@@ -179,6 +179,7 @@ static COMMANDS: &[Command] = &[
                     "revert",
                     "lift the fence of an unfinished planned promotion; a member's endpoint works too",
                 ),
+                switch("dry-run", "only print the last revision that the replica has; needs no quorum"),
                 switch("force", "without --planned: promote even though another side accepts writes"),
             ],
             run: Some(|call| Box::pin(promote::promote(call))),

@@ -28,8 +28,11 @@ pub struct Feed {
     /// The last index that was pushed or skipped to.
     last: watch::Sender<u64>,
     /// By the replica that has sent them, with the time of their arrival.
-    reports: Mutex<BTreeMap<u64, (Duration, Vec<Replica>)>>,
+    reports: Mutex<BTreeMap<Identity, (Duration, Vec<Replica>)>>,
 }
+
+/// The ID and the name of a replica. Copies of a data directory share an ID.
+type Identity = (u64, String);
 
 #[derive(Default)]
 struct Tail {
@@ -115,6 +118,7 @@ impl Feed {
     }
 
     pub(crate) fn note_reports(&self, from: u64, mut replicas: Vec<Replica>, now: Duration) {
+        let from = (from, replicas.first().map(|sender| sender.name.clone()).unwrap_or_default());
         let mut reports = self.reports.lock();
         reports.retain(|id, (at, _)| *id != from && now.saturating_sub(*at) < FORGET);
         replicas.truncate(MAX_REPORTS.saturating_sub(reports.values().map(|(_, known)| known.len()).sum()));
@@ -123,18 +127,19 @@ impl Feed {
 
     /// The replicas that follow this process, directly or not, by ID. One that has changed its source is listed once.
     pub fn replicas(&self, now: Duration) -> Vec<Replica> {
-        let mut newest: BTreeMap<u64, Replica> = BTreeMap::new();
+        let mut newest: BTreeMap<Identity, Replica> = BTreeMap::new();
         for (at, replicas) in self.reports.lock().values() {
             let age = now.saturating_sub(*at);
             let overdue = age.saturating_sub(3 * REPORT_INTERVAL);
             for replica in replicas {
-                let silence = replica.silence + age.as_secs_f64();
+                let (silence, identity) =
+                    (replica.silence + age.as_secs_f64(), (replica.id, replica.name.clone()));
                 if silence < FORGET.as_secs_f64()
-                    && newest.get(&replica.id).is_none_or(|known| silence < known.silence)
+                    && newest.get(&identity).is_none_or(|known| silence < known.silence)
                 {
                     let lag = if overdue.is_zero() { replica.lag } else { replica.lag + age.as_secs_f64() };
                     let is_current = replica.is_current && overdue.is_zero();
-                    newest.insert(replica.id, Replica { silence, lag, is_current, ..replica.clone() });
+                    newest.insert(identity, Replica { silence, lag, is_current, ..replica.clone() });
                 }
             }
         }
@@ -163,6 +168,19 @@ mod tests {
         assert_eq!(feed.read(7, 10, 1).map(|(_, entries)| entries.len()), Some(1));
         feed.push(&entry(10), || 2 * FORGET);
         assert!(feed.read(9, 10, usize::MAX).is_none());
+    }
+
+    #[test]
+    fn copies_of_a_data_directory_are_listed_apart() {
+        let feed = Feed::default();
+        for name in ["original", "copy", "original"] {
+            feed.note_reports(
+                1,
+                vec![Replica { id: 1, name: name.into(), ..Replica::default() }],
+                Duration::ZERO,
+            );
+        }
+        assert_eq!(feed.replicas(Duration::ZERO).len(), 2);
     }
 
     #[test]

@@ -41,6 +41,8 @@ pub enum Forwarded {
 pub struct Upstream {
     pub(crate) urls: Vec<String>,
     pub(crate) max_lag: Duration,
+    /// For how long the replica had not been current when this process started.
+    age_at_start: Duration,
     pub(crate) state: Mutex<State>,
     /// The place in `urls` of the source in use. It has confirmed the replica's last entry.
     pub(crate) attached: watch::Sender<Option<usize>>,
@@ -89,6 +91,7 @@ impl Upstream {
         Upstream {
             urls,
             max_lag,
+            age_at_start: Duration::ZERO,
             state: Mutex::new(state),
             attached: watch::Sender::new(None),
             wanted: watch::Sender::new(0),
@@ -97,6 +100,12 @@ impl Upstream {
             writers: Mutex::default(),
             has_writers: Notify::new(),
         }
+    }
+
+    /// The same, for a replica that was last current `age` before this process started.
+    #[must_use]
+    pub fn aged(self, age: Duration) -> Upstream {
+        Upstream { age_at_start: age, ..self }
     }
 
     /// The last entry on this replica's disk.
@@ -121,7 +130,9 @@ impl Upstream {
 
     /// How far the data is behind: the duration of the last read, or its age once the next one is overdue.
     pub fn lag(&self, now: Duration) -> Duration {
-        let Some((at, took)) = self.state.lock().current_at else { return now };
+        let Some((at, took)) = self.state.lock().current_at else {
+            return now.saturating_add(self.age_at_start);
+        };
         let age = now.saturating_sub(at);
         if age > took + 2 * self.probe_interval() { age } else { took }
     }

@@ -30,7 +30,14 @@ async fn now(mut call: Call) -> Result<(), Failure> {
     let cluster = Cluster::connect(&mut call).await?;
     cluster.require_quorum()?;
     let is_json = sheet::is_json(&cluster.output, "backup now")?;
-    let leader = cluster.link().overview().await.map_err(failure)?.leader;
+    let overview = cluster.link().overview().await.map_err(failure)?;
+    if overview.is_replica {
+        return Err(Failure::new(
+            ERROR,
+            "this is a replica, which writes no backups: name a member in --endpoints",
+        ));
+    }
+    let leader = overview.leader;
     let mut links = cluster.reach_all().await?.into_iter().filter_map(|member| member.link.ok());
     let link = links.find(|link| link.header().member_id == leader);
     let link = link.ok_or_else(|| Failure::new(ERROR, format!("cannot reach the leader {leader:x}")))?;

@@ -103,6 +103,10 @@ fn action(call: &Call) -> Result<Action, Failure> {
         )));
     }
     match ["planned", "fence-only", "revert", "force"].map(|flag| call.flags.is_set(flag)) {
+        [false, false, false, false] if call.flags.is_set("dry-run") => Ok(Action::Get),
+        _ if call.flags.is_set("dry-run") => {
+            Err(Failure::args("--dry-run excludes --planned, --fence-only, --revert and --force".to_owned()))
+        }
         [false, false, false, _] => Ok(Action::Unplanned),
         [true, false, false, false] => Ok(Action::Planned),
         [true, true, false, false] => Ok(Action::Fence),
@@ -120,6 +124,7 @@ fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
         action,
         &response.promotion,
     ) {
+        (Action::Get, _) => return format!("{name} has revision {revision}. Nothing was changed."),
         (Action::Revert, _) if response.has_changed => {
             return "The fence is lifted, and the cluster accepts writes again.".to_owned();
         }

@@ -8,7 +8,8 @@ use super::sheet::{self, Sheet};
 
 /// All replicas that the overviews name, each by its newest report.
 pub(super) struct Tree<'a> {
-    replicas: BTreeMap<u64, &'a Replica>,
+    /// By ID and name, since copies of a data directory share an ID.
+    replicas: BTreeMap<(u64, &'a str), &'a Replica>,
     /// The names of the members.
     members: BTreeMap<u64, &'a str>,
 }
@@ -19,18 +20,22 @@ impl<'a> Tree<'a> {
         for overview in overviews {
             tree.members.insert(overview.header.unwrap_or_default().member_id, &overview.name);
             for replica in &overview.replicas {
-                let known = tree.replicas.entry(replica.id).or_insert(replica);
+                let known = tree.replicas.entry((replica.id, &replica.name)).or_insert(replica);
                 *known = if replica.silence < known.silence { replica } else { known };
             }
         }
         tree
     }
 
+    fn find(&self, id: u64) -> Option<&'a Replica> {
+        self.replicas.range((id, "")..).next().map(|(_, replica)| *replica).filter(|replica| replica.id == id)
+    }
+
     /// Each replica with its depth, below its source.
     fn ordered(&self) -> Vec<(usize, &'a Replica)> {
         let mut left: Vec<&Replica> = self.replicas.values().copied().collect();
         left.sort_by(|one, other| other.name.cmp(&one.name));
-        let is_root = |replica: &mut &Replica| !self.replicas.contains_key(&replica.source_id);
+        let is_root = |replica: &mut &Replica| self.find(replica.source_id).is_none();
         let mut stack: Vec<(usize, &Replica)> = left.extract_if(.., is_root).map(|root| (0, root)).collect();
         let mut ordered = Vec::new();
         // Reports of different ages can form a circle, which has no root.
@@ -47,7 +52,7 @@ impl<'a> Tree<'a> {
     pub(super) fn table(&self) -> Option<Sheet> {
         let mut table = Sheet::new(&[" replica", " address", " source", "lag", "watchers", " state"]);
         for (depth, replica) in self.ordered() {
-            let of_replica = self.replicas.get(&replica.source_id).map(|source| source.name.as_str());
+            let of_replica = self.find(replica.source_id).map(|source| source.name.as_str());
             let source = match of_replica.or(self.members.get(&replica.source_id).copied()) {
                 Some(name) => sheet::name(name),
                 None if replica.source_id == 0 => "none".to_owned(),

@@ -39,8 +39,6 @@ const GREETING: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(250);
 /// A failure that lasts is logged again after so many attempts.
 const LOG_EVERY: u64 = 100;
-/// By how much a promotion without a handover raises revisions, as a restore does by default.
-pub(super) const BUMP: u64 = 1_000_000_000;
 
 /// The role of a data directory.
 #[derive(Clone, Debug, PartialEq)]
@@ -110,6 +108,12 @@ pub async fn prepare_role(config: &Config) -> Result<Role, StartError> {
             }
         }
     }
+}
+
+/// Whether the member in the data directory has been a replica, or is about to stop being one.
+pub fn is_promoted(config: &Config) -> bool {
+    let found = record::read::<Record>(&member_dir(config).join(record::FILE)).ok().flatten();
+    found.is_some_and(|found| matches!(found.stage, Stage::Promoting { .. } | Stage::Promoted { .. }))
 }
 
 const MEMBERS_DIRECTORY: &str = "this is the data directory of a member, and it may have writes that the sources in --replica-of \
@@ -312,6 +316,12 @@ fn set_aside(config: &Config, successor: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// By how much a promotion without a handover raises the revisions of a replica that was current `age` seconds ago. Clients may have
+/// seen those of a restore, which adds a billion, or of a replica that was promoted earlier.
+fn bump(age: i64) -> u64 {
+    10_000_000_000 + 1_000_000 * age.clamp(0, 1_000_000_000).unsigned_abs()
+}
+
 /// Makes a member of the replica: first its store, in one transaction, then its WAL, and the record last.
 fn promote(config: &Config, record: Record, life: u64, age: i64) -> Result<(), StartError> {
     let dir = member_dir(config);
@@ -321,14 +331,16 @@ fn promote(config: &Config, record: Record, life: u64, age: i64) -> Result<(), S
         let (name, peer_urls, client_urls) =
             (config.name.clone(), config.peer_urls.clone(), config.client_urls.clone());
         let member = apply::Member { id: record.id, name, peer_urls, client_urls, is_learner: false };
-        bootstrap::replay(config, &backend)?.promote(&member, life, BUMP).map_err(StartError::Machine)?;
+        bootstrap::replay(config, &backend)?
+            .promote(&member, life, bump(age))
+            .map_err(StartError::Machine)?;
     }
     let (_, shared) = open_machine(&backend)?;
     begin_log(config, &record, &backend)?;
     let (is_planned, first_revision) =
         (shared.cluster.get().lineage.is_continuous, shared.store.current_revision());
     let last_revision =
-        if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(BUMP) };
+        if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(bump(age)) };
     let origin =
         Origin { state: Some(format!("{life:016x}")), revision: first_revision, ..Origin::default() };
     origin.write(&dir).map_err(io_error(&dir))?;

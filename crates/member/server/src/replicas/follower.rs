@@ -46,8 +46,9 @@ pub(crate) struct Follower {
 impl Follower {
     /// A replica whose last entry is `position`.
     pub(crate) fn new(config: &Config, position: Position) -> Follower {
+        let age = Duration::from_secs(record::read_age(config).unwrap_or(0).unsigned_abs());
         Follower {
-            upstream: Upstream::new(config.replica_of.clone(), config.replica_max_lag, position),
+            upstream: Upstream::new(config.replica_of.clone(), config.replica_max_lag, position).aged(age),
             written: AtomicU64::new(0),
             persisted: watch::Sender::new(0),
             moving: Mutex::new(()),

@@ -73,6 +73,10 @@ pub enum PromotionError {
          independent cluster"
     )]
     SourceIsAlive(String),
+    #[error(
+        "nothing was changed: a source is running, and may accept writes. {0}. Correct that, or use --force"
+    )]
+    SourceRefuses(String),
 }
 
 /// Takes a step of a promotion. It runs to its end even if the caller goes away.
@@ -182,8 +186,7 @@ fn age(member: &Member, follower: &Follower) -> i64 {
         .upstream
         .current_at()
         .and_then(|at| i64::try_from(member.now().saturating_sub(at).as_secs()).ok());
-    let stored = || record::read::<i64>(&record::current_at_path(member.config())).ok().flatten();
-    running.or_else(|| backup::unix_time().checked_sub(stored()?)).filter(|age| *age >= 0).unwrap_or(-1)
+    running.or_else(|| record::read_age(member.config())).unwrap_or(-1)
 }
 
 /// Refuses an unplanned promotion while another side is known to accept writes, or to be about to.
@@ -210,7 +213,13 @@ async fn check_alone(member: &Member, follower: &Follower) -> Result<(), Promoti
         return alive(format!("replica {} has announced its promotion", rival.name));
     }
     for (url, source) in member.config().replica_of.iter().zip(greetings) {
-        let Some(source) = source.ok().map(|response| response.source) else { continue };
+        let source = match source {
+            Ok(response) => response.source,
+            Err(error @ replica::Error::Refused(_)) => {
+                return Err(PromotionError::SourceRefuses(format!("{url} {error}")));
+            }
+            Err(_) => continue,
+        };
         if source.predecessor == life {
             return alive(format!("{url} belongs to a cluster that has been promoted from this one"));
         }

@@ -122,6 +122,11 @@ pub(super) fn current_at_path(config: &Config) -> PathBuf {
     member_dir(config).join("replica-current-at")
 }
 
+/// The seconds since the noted time at which the replica was current.
+pub(super) fn read_age(config: &Config) -> Option<i64> {
+    backup::unix_time().checked_sub(read(&current_at_path(config)).ok()??).filter(|age| *age >= 0)
+}
+
 /// `time` is in seconds since 1970.
 pub(super) fn write_current_at(path: &Path, time: i64) -> io::Result<()> {
     replace(path, &time, false)
