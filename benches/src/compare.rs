@@ -141,7 +141,9 @@ impl Outcome {
         let Some(cairn) = self.of(CAIRN) else { return Vec::new() };
         let whole = |result: &SystemResult| result.failure.is_none();
         let etcd = self.of(ETCD).filter(|result| whole(result));
-        let for_any = self.row.members == Members::Any && !self.row.shares_store;
+        // etcd has no replicas, so their rows keep their own targets.
+        let is_compared = !self.row.shares_store && !self.row.name.starts_with("replica-");
+        let for_any = self.row.members == Members::Any && is_compared;
         let targets = if self.several && for_any { OF_SEVERAL } else { self.row.targets };
         targets
             .iter()
