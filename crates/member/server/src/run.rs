@@ -86,6 +86,7 @@ impl Server {
     /// Opens the data directory and starts the threads, whose failures are sent to `failures`.
     pub fn start(config: Config, failures: mpsc::UnboundedSender<ThreadFailure>) -> Result<Self, StartError> {
         let role = wait(prepare_role(&config)).expect("the system can start a thread")?;
+        let quota = apply::Quota::from_flag(config.quota_bytes);
         let config = if role == Role::Replica { config.for_replica() } else { config };
         let parts = bootstrap::open(&config, role == Role::Replica, random())?;
         let Parts { id, cluster_id, backend, machine, shared, mut wal, ordering, .. } = parts;
@@ -110,7 +111,7 @@ impl Server {
             bootstrap::Ordering::Source(entries, position) => {
                 let engine =
                     engine::Parts { id, cluster_id, backend, machine, shared, node: (), shards, settings };
-                let follower = Follower::new(&config, position);
+                let follower = Follower::new(&config, position, quota);
                 (
                     Engine::without_raft(engine, config.election_ticks()),
                     position.index,

@@ -40,12 +40,14 @@ pub(crate) struct Follower {
     moving: Mutex<()>,
     /// Held during the steps of a promotion.
     pub(super) promoting: tokio::sync::Mutex<()>,
+    /// The quota that applies after a promotion.
+    pub(super) quota: apply::Quota,
     pub(super) stop: Latch,
 }
 
 impl Follower {
     /// A replica whose last entry is `position`.
-    pub(crate) fn new(config: &Config, position: Position) -> Follower {
+    pub(crate) fn new(config: &Config, position: Position, quota: apply::Quota) -> Follower {
         let age = Duration::from_secs(record::read_age(config).unwrap_or(0).unsigned_abs());
         Follower {
             upstream: Upstream::new(config.replica_of.clone(), config.replica_max_lag, position).aged(age),
@@ -53,6 +55,7 @@ impl Follower {
             persisted: watch::Sender::new(0),
             moving: Mutex::new(()),
             promoting: tokio::sync::Mutex::new(()),
+            quota,
             stop: Latch::default(),
         }
     }

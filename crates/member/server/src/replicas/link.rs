@@ -53,6 +53,14 @@ fn explain(error: &io::Error) -> String {
     text
 }
 
+/// Whether one side of a TLS handshake has rejected the other's certificate. The HTTP client keeps only the text of such an error.
+fn is_about_certificates(error: &str) -> bool {
+    let alert = error.split_once("received fatal alert: ").map_or("", |(_, alert)| alert);
+    alert.contains("Certificate")
+        || alert.starts_with("UnknownCA")
+        || error.contains("invalid peer certificate")
+}
+
 impl Link for PeerClient<'_> {
     async fn send(&self, url: &str, request: Request, limit: Duration) -> Result<Response, Error> {
         let post = |request: &Request| {
@@ -64,6 +72,10 @@ impl Link for PeerClient<'_> {
         let response = match sent {
             Ok(response) => response,
             Err(ClientError::TimedOut) => return Err(Error::TimedOut),
+            Err(ClientError::Io(error)) if is_about_certificates(&explain(&error)) => {
+                let text = format!("{NO_CREDENTIALS} that each side trusts ({})", explain(&error));
+                return Err(Error::Refused(Refusal::new(Reason::Incompatible, text)));
+            }
             // It has not proved the secret. Its response to an unsigned request shows why.
             Err(ClientError::Io(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
                 let unsigned =

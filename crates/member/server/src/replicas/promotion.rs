@@ -51,7 +51,8 @@ pub enum PromotionError {
     FencedForOther(String),
     #[error(
         "the cluster has handed over to replica {0}, which cannot be reverted. Finish with `cairn replica promote --planned` there. \
-         Only if that replica is lost for good, promote another one with --force, or restore a snapshot of this cluster"
+         A replica of that name with a new or an older data directory does not count. Only if that replica is lost for good, \
+         promote another one with --force, or restore a snapshot of this cluster"
     )]
     HandedOver(String),
     #[error(
@@ -128,7 +129,7 @@ async fn take_step(member: &Member, action: Action, force: bool) -> Result<bool,
         Some(_) if action == Action::Fence => return Ok(false),
         Some((_, life)) => Stage::Promoting { life, age: 0 },
         None => {
-            check_fitness(member)?;
+            check_fitness(member, follower)?;
             store(member, &record, record.stage.clone()).await.map_err(unfit)?;
             if action == Action::Unplanned {
                 if !force {
@@ -167,9 +168,16 @@ async fn store(member: &Member, record: &Record, stage: Stage) -> io::Result<()>
     spawn_blocking(move || record.write(&dir)).await?
 }
 
-fn check_fitness(member: &Member) -> Result<(), PromotionError> {
+fn check_fitness(member: &Member, follower: &Follower) -> Result<(), PromotionError> {
     if let Some(damage) = member.damage() {
         return Err(PromotionError::Unfit(format!("its data are damaged: {damage}")));
+    }
+    let used = member.backend().size_in_use();
+    if let Some(quota) = follower.quota.limit().filter(|quota| used >= *quota) {
+        let (used, quota) = (api::binary_size(used), api::binary_size(quota));
+        return Err(PromotionError::Unfit(format!(
+            "it has {used} of data and a quota of {quota}. Restart it with a higher --quota-backend-bytes"
+        )));
     }
     match crate::disk_free(member).filter(|free| *free < SPARE) {
         Some(free) => {
