@@ -235,6 +235,20 @@ async fn a_source_that_refuses_the_secret_does_not_count_as_lost() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_fence_is_raised_for_a_replica_that_could_not_serve() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let damaged = cluster.add_replica(&[0]).await?;
+    std::fs::remove_file(cluster.data_directory(damaged).join("member/cairn.redb"))?;
+    promote(&cluster, damaged, "--planned", (false, "the check of its files has failed"))?;
+    cluster.kill(damaged)?;
+    cluster.flags_mut().push("--quota-backend-bytes=1".to_owned());
+    let small = cluster.add_replica(&[0]).await?;
+    promote(&cluster, small, "--planned", (false, "a higher --quota-backend-bytes"))?;
+    assert!(!is_fenced(&cluster, 0).await?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn no_fence_is_raised_while_a_member_might_not_honour_it() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(3).calm()).await?;
     let leader = cluster.leader().await?;

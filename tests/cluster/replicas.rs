@@ -337,6 +337,16 @@ async fn a_peer_certificate_is_enough_and_an_open_peer_port_is_not() -> Result<(
     let replica = cluster.add_replica(&[0]).await?;
     cluster.client(&[replica]).await?.put("key", "1", None).await?;
 
+    // The certificates of another CA are a refusal, and not a source that is down.
+    let other = tempfile::tempdir()?;
+    crate::tls::certificates(other.path());
+    let mut foreign = Cluster::prepare(Plan::of(0).security(other.path().to_owned()))?;
+    foreign.flags_mut().push(format!("--replica-of={}", cluster.advertised_peer(0)));
+    let replica = foreign.expect_replica(&[])?;
+    foreign.start_member(replica)?;
+    assert!(!foreign.ended(replica).await?.success());
+    assert!(foreign.log(replica).contains("that each side trusts"), "{}", foreign.log(replica));
+
     // Self-signed certificates prove nothing.
     let mut cluster = Cluster::start(Plan::of(1).auto_tls()).await?;
     let replica = cluster.expect_replica(&[0])?;

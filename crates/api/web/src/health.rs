@@ -63,7 +63,7 @@ pub(crate) async fn read(member: &Arc<Member>, serializable: bool) -> Result<(),
             .linearize()
             .await
             .map_err(|error| server::replica_obstacle(member).unwrap_or_else(|| error.to_string()))?;
-        if member.cluster().lineage.fence.is_some() {
+        if member.cluster().lineage.successor().is_some() {
             return Err(apply::Rejection::Fenced.to_string());
         }
     }

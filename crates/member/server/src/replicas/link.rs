@@ -58,7 +58,7 @@ fn is_about_certificates(error: &str) -> bool {
     let alert = error.split_once("received fatal alert: ").map_or("", |(_, alert)| alert);
     alert.contains("Certificate")
         || alert.starts_with("UnknownCA")
-        || error.contains("invalid peer certificate")
+        || error.contains("failed to verify certificate")
 }
 
 impl Link for PeerClient<'_> {

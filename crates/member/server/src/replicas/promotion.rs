@@ -11,6 +11,7 @@ use std::time::Duration;
 use api::cairnpb::promote_replica_request::Action;
 use api::cairnpb::{PromoteReplicaResponse, Promotion};
 use apply::{ChangeFence, Fence, FenceAction};
+use duties::scrub::Scrubber;
 use futures_util::future::join_all;
 use replica::Link as _;
 use replica::wire::{Call, Reason, Refusal, Request};
@@ -143,6 +144,9 @@ async fn take_step(member: &Member, action: Action, force: bool) -> Result<bool,
                 }
                 Stage::Promoting { life: random_id(), age: age(member, follower) }
             } else {
+                if fence(member).is_none() {
+                    check_files(member).await?;
+                }
                 let has_changed = raise_fence(member, follower, claim).await?;
                 if action == Action::Fence {
                     return Ok(has_changed);
@@ -186,6 +190,16 @@ fn check_fitness(member: &Member, follower: &Follower) -> Result<(), PromotionEr
         }
         None => Ok(()),
     }
+}
+
+/// Reads the store and the WAL before writes are stopped, since the cluster must not hand over to a replica that cannot start.
+async fn check_files(member: &Member) -> Result<(), PromotionError> {
+    let log = member.replication.log.lock().clone();
+    let (member, log) =
+        member.this().zip(log).ok_or_else(|| PromotionError::Unfit("it is stopping".to_owned()))?;
+    let checked = spawn_blocking(move || Scrubber::new(log, Duration::MAX).check_all(&*member)).await;
+    let checked = checked.map_err(|error| PromotionError::Unfit(error.to_string()))?;
+    checked.map_err(|error| PromotionError::Unfit(format!("the check of its files has failed: {error}")))
 }
 
 /// The seconds since the replica was last known to be current, or -1.
