@@ -16,7 +16,6 @@ mod curves;
 mod heaviest;
 
 use std::cell::Cell;
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,6 +29,9 @@ pub(crate) use curves::Point;
 use curves::{Curves, Times};
 use heaviest::Heaviest;
 pub(crate) use heaviest::Row;
+
+/// A table with a fast hash function, since every call looks up its names. Each has a few thousand rows at most.
+type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
 
 /// How long the heaviest are counted before this begins anew.
 pub(crate) const SLICE: Duration = Duration::from_secs(5);

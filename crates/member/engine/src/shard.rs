@@ -9,7 +9,6 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -38,7 +37,7 @@ const LATE_LOOK: Duration = Duration::from_secs(1);
 /// How long a request may wait whose late result still matters. One that a change of leader has lost has none.
 const LONGEST_WAIT: Duration = Duration::from_secs(60 * 60);
 
-type Table<K, V> = HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
+type Table<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
 /// The waiting requests of one thread's clients: `A` waits for the answer to a proposal, `R` for a read round.
 pub struct Shard<A, R> {

@@ -6,9 +6,7 @@
 //! - a name with more than N / 1,000 calls has a row;
 //! - the calls of a row have all happened, and at most N / 1,000 are missing, which its error tells.
 
-use std::collections::HashMap;
-
-use super::Counts;
+use super::{Counts, HashMap};
 
 /// Rows that are kept when there are too many.
 const ROWS: usize = 1_000;
@@ -56,7 +54,7 @@ impl Heaviest {
 /// The rows of several of these, the heaviest first, and the calls that a name without a row may have had.
 pub(super) fn merged(all: &[&Heaviest]) -> (Vec<(Vec<u8>, Row)>, u64) {
     let missed = all.iter().map(|one| one.missed).sum();
-    let mut rows: HashMap<&[u8], Row> = HashMap::new();
+    let mut rows: HashMap<&[u8], Row> = HashMap::default();
     for one in all {
         for (name, (row, _)) in &one.rows {
             // As if it had no row anywhere else, until one is found.
@@ -87,7 +85,7 @@ mod tests {
             (random >> 33) % below
         };
         let (mut all, mut total) = ([Heaviest::default(), Heaviest::default()], [0; 2]);
-        let mut truth: HashMap<Vec<u8>, u64> = HashMap::new();
+        let mut truth: HashMap<Vec<u8>, u64> = HashMap::default();
         for round in 0..400_000_u64 {
             // A tenth of the calls have one of 50 names, the others one of 100,000 that move on.
             let name = if next(10) == 0 { next(50) } else { 1_000 + round / 10 + next(100_000) };
