@@ -37,3 +37,29 @@ async fn thousands_of_streams_with_a_watcher_each() -> Result<()> {
     assert!(each < EACH, "a stream costs {each} bytes");
     Ok(())
 }
+
+#[test]
+fn idle_http_1_connections_do_not_keep_the_buffers_of_long_messages() -> Result<()> {
+    use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+    const OPEN: u64 = 100;
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
+    let body = format!(r#"{{"key":"aw=="{}}}"#, " ".repeat(500_000));
+    let request =
+        format!("POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let connect = || {
+        let mut stream = BufReader::new(std::net::TcpStream::connect(("127.0.0.1", server.client_port()))?);
+        stream.get_mut().write_all(request.as_bytes())?;
+        let lines = stream.by_ref().lines().map_while(Result::ok);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        ensure!(head[0] == "HTTP/1.1 200 OK" && !head.contains(&"connection: close".to_owned()), "{head:?}");
+        Ok(stream)
+    };
+    let _warm: Vec<_> = (0..10).map(|_| connect()).collect::<Result<_>>()?;
+    let before = resident_bytes(server.pid())?;
+    let _open: Vec<_> = (0..OPEN).map(|_| connect()).collect::<Result<_>>()?;
+    let each = resident_bytes(server.pid())?.saturating_sub(before) / OPEN;
+    println!("{each} bytes each");
+    assert!(each < 128 << 10, "a connection costs {each} bytes");
+    Ok(())
+}

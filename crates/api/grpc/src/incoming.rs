@@ -7,12 +7,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use admission::{Overloaded, Permit, Resource, StreamBuffer};
-use api::Method;
-use bytes::Bytes;
-use http::Extensions;
+use admission::{Connection, Overloaded, Permit, Resource, StreamBuffer};
+use api::{Method, MethodKind};
+use bytes::{Buf as _, Bytes};
 use http_body::{Body as _, Frame};
-use hyper::body::Incoming;
 use ports::http_limits::STREAM_WINDOW;
 use server::Member;
 use service::Call;
@@ -39,7 +37,7 @@ pub(crate) struct RequestBody {
     /// The first bytes, and what followed them if that was no data.
     head: Bytes,
     after_head: Option<Box<Next>>,
-    rest: Incoming,
+    rest: ports::RequestBody,
     timeout: Option<(Pin<Box<Sleep>>, Flow)>,
     stream: Option<Box<Messages>>,
 }
@@ -75,8 +73,14 @@ impl Messages {
 }
 
 impl RequestBody {
-    pub(crate) fn new(rest: Incoming) -> RequestBody {
+    pub(crate) fn new(rest: ports::RequestBody) -> RequestBody {
         RequestBody { head: Bytes::new(), after_head: None, rest, timeout: None, stream: None }
+    }
+
+    /// Takes the only message, if all of the request was read with its length, and it has at most `limit` bytes.
+    pub(crate) fn take_whole(&mut self, limit: usize) -> Option<Bytes> {
+        (self.rest.is_end_stream() && is_one_message(&self.head, limit))
+            .then(|| unframed(std::mem::take(&mut self.head)))
     }
 
     /// The length of the first message, which is `limit` for a compressed one. None if there is no message.
@@ -101,6 +105,25 @@ impl RequestBody {
         let [is_compressed, length @ ..] = *self.head.first_chunk::<PREFIX>()?;
         Some(if is_compressed == 0 { u32::from_be_bytes(length) as usize } else { limit })
     }
+}
+
+/// Whether these bytes are exactly one uncompressed message of at most `limit` bytes.
+fn is_one_message(bytes: &[u8], limit: usize) -> bool {
+    matches!(bytes.split_first_chunk::<PREFIX>(), Some((&[0, length @ ..], message))
+        if u32::from_be_bytes(length) as usize == message.len() && message.len() <= limit)
+}
+
+fn unframed(mut framed: Bytes) -> Bytes {
+    framed.advance(PREFIX);
+    framed
+}
+
+/// Takes the only request of a call, if it has arrived completely and needs no reservation.
+pub(crate) fn take_short(method: Method, body: &mut ports::RequestBody) -> Option<Bytes> {
+    if method.kind() == MethodKind::BidiStream || waits_long(method) {
+        return None;
+    }
+    body.take_whole_if(|bytes| is_one_message(bytes, SHORT - 1)).map(unframed)
 }
 
 /// Waits until there is memory for the one message of a request, of at most `limit` bytes. Hold the permit until the request
@@ -135,8 +158,8 @@ pub(crate) struct Admitted {
     _buffer: Option<Box<StreamBuffer>>,
 }
 
-fn stream_buffer(member: &Member, extensions: &Extensions) -> StreamBuffer {
-    StreamBuffer::new(member.memory().budget(), extensions.get())
+fn stream_buffer(member: &Member, connection: &Connection) -> StreamBuffer {
+    StreamBuffer::new(member.memory().budget(), Some(connection))
 }
 
 /// Whether a request may wait for days. It must not delay other requests meanwhile, so it counts like a stream.
@@ -144,8 +167,8 @@ fn waits_long(method: Method) -> bool {
     matches!(method, Method::Lock | Method::Campaign)
 }
 
-fn admit_waiting(member: &Member, extensions: &Extensions, length: usize) -> Result<Admitted, Status> {
-    let mut buffer = stream_buffer(member, extensions);
+fn admit_waiting(member: &Member, connection: &Connection, length: usize) -> Result<Admitted, Status> {
+    let mut buffer = stream_buffer(member, connection);
     buffer.fit(length).map_err(overloaded)?;
     Ok(Admitted { _buffer: Some(Box::new(buffer)), ..Admitted::default() })
 }
@@ -154,13 +177,13 @@ fn admit_waiting(member: &Member, extensions: &Extensions, length: usize) -> Res
 pub(crate) async fn admit(
     member: &Member,
     call: &mut Call,
-    extensions: &Extensions,
+    connection: &Connection,
     body: &mut RequestBody,
     limit: usize,
 ) -> Result<Admitted, Status> {
     if waits_long(call.method) {
         let length = body.message_length(limit).await.filter(|&length| length <= limit);
-        return admit_waiting(member, extensions, length.unwrap_or(0));
+        return admit_waiting(member, connection, length.unwrap_or(0));
     }
     let permit = admit_one(|| Flow::of(member, call, b""), body, limit).await?;
     if !permit.is_shared() {
@@ -181,14 +204,14 @@ fn hold(call: &mut Call, memory: Option<RequestMemory>) -> Admitted {
 pub(crate) fn admit_received(
     member: &Member,
     call: &mut Call,
-    extensions: &mut Extensions,
+    connection: &Connection,
+    memory: Option<RequestMemory>,
     length: usize,
 ) -> Result<Admitted, Status> {
-    let memory = extensions.remove::<RequestMemory>();
     if !waits_long(call.method) {
         return Ok(hold(call, memory));
     }
-    let admitted = admit_waiting(member, extensions, length)?;
+    let admitted = admit_waiting(member, connection, length)?;
     if let Some(RequestMemory(of_gateway)) = memory {
         *of_gateway.lock() = Permit::default();
     }
@@ -200,11 +223,11 @@ pub(crate) fn admit_received(
 pub(crate) fn admit_stream(
     member: &Member,
     method: Method,
-    extensions: &Extensions,
+    connection: &Connection,
     body: &mut RequestBody,
     limit: usize,
 ) -> Result<(), Status> {
-    let buffer = stream_buffer(member, extensions);
+    let buffer = stream_buffer(member, connection);
     let buffer = if method == Method::Watch { buffer } else { buffer.with_priority() };
     let buffer = buffer.with_stream().map_err(overloaded)?;
     body.stream = Some(Box::new(Messages { buffer, limit, prefix: Vec::new(), left: 0 }));

@@ -31,9 +31,8 @@ pub(crate) async fn range(
     record: &CallRecord,
     request: RangeRequest,
 ) -> Result<RpcOutput, Status> {
-    let began = member.now();
     let selection = range::range(&**member, call, &request).await.map_err(|error| {
-        record.set_stats(began, || Some(stats::of_range(&request, None)));
+        record.set_stats(|| Some(stats::of_range(&request, None)));
         status::of(error)
     })?;
     let Selected { revision, count, more, .. } = selection.selected;
@@ -57,7 +56,7 @@ pub(crate) async fn range(
             tail.encode_raw(buffer);
         })
     };
-    record.set_stats(began, || Some(stats::of_range(&request, Some((count, length)))));
+    record.set_stats(|| Some(stats::of_range(&request, Some((count, length)))));
     output
 }
 
@@ -79,7 +78,7 @@ async fn long_range(
             server::slow_range(&reader, &request, Ok(extent), took);
         }
     }));
-    Ok(RpcOutput::body(response.into_body(member)?))
+    Ok(RpcOutput::Body(response.into_body(member)?))
 }
 
 /// The response to a put, a deletion or a transaction.
@@ -102,5 +101,5 @@ pub(crate) async fn respond(
     // A write has taken effect, so its response is not refused.
     let flow = Flow::of(&**member, call, b"").started();
     let response = Box::pin(LongResponse::admit(segments, flow, permit)).await?;
-    Ok(RpcOutput::body(response.into_body(member)?))
+    Ok(RpcOutput::Body(response.into_body(member)?))
 }

@@ -38,7 +38,7 @@ pub(crate) async fn is_there(member: &Member) -> bool {
         member.leadership.wait_for_stalled(false).await;
         member.leadership.wait_for_leader().await;
     };
-    tokio::time::timeout(member.config().election_timeout, follows).await.is_ok()
+    Box::pin(tokio::time::timeout(member.config().election_timeout, follows)).await.is_ok()
 }
 
 /// Ends streams that require a leader when there is none for too long.

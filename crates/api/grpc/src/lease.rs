@@ -25,7 +25,7 @@ pub(crate) async fn respond(
 ) -> Result<RpcOutput, Status> {
     let Listed { response, long } = listed.map_err(status::of)?;
     let Some(LongList { flow, permit, length }) = long else { return RpcOutput::message(&response) };
-    Ok(RpcOutput::body(long_response::encoded(member, flow, response, permit, length).await?))
+    Ok(RpcOutput::Body(long_response::encoded(member, flow, response, permit, length).await?))
 }
 
 /// The responses to the renewals in `requests`.

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `services`, `rpcs` | the steps that every call takes, and the function of each RPC |
 //! | `messages`, `codec` | gRPC's framing and compression, and protobuf that is written by hand |
-//! | `access`, `leader` | the credentials and `hasleader` in a call's metadata |
+//! | `caller`, `access`, `leader` | a call's metadata: its client, its credentials and `hasleader` |
 //! | `cancel` | work that continues when its call is canceled |
 //! | `status` | errors as gRPC statuses |
 //! | `kv`, `stream_range`, `segments`, `long_response` | responses that are written from stored records, piece by piece |
@@ -19,6 +19,7 @@
 //! | `trace`, `otlp` | traces, and their export to a collector |
 
 mod access;
+mod caller;
 mod cancel;
 mod cluster;
 mod codec;

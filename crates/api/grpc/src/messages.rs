@@ -4,18 +4,16 @@ use api::codec::buffers;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
-use http::HeaderMap;
-use http_body::Frame;
-use http_body_util::StreamBody;
+use http::{HeaderMap, HeaderValue};
+use http_body_util::{BodyExt as _, Full};
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::{BufferSettings, CompressionEncoding, DecodeBuf, Decoder, EncodeBody};
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::MetadataValue;
 use tonic::{Response, Status, Streaming};
 use tonic_prost::ProstEncoder;
 
 use crate::incoming::RequestBody;
-use crate::outgoing;
 use crate::segments::{PREFIX, prefix};
 
 /// The requests of a call as protobuf, without framing.
@@ -68,11 +66,11 @@ pub(crate) fn check_length(message: Bytes, limit: usize) -> Result<Bytes, Status
 
 /// Removes the framing and the compression from a gRPC request. gzip is the only compression that Go's library has by default.
 pub(crate) fn unframe(
-    headers: &HeaderMap,
+    encoding: Option<&HeaderValue>,
     body: RequestBody,
     limit: usize,
 ) -> Result<Streaming<Bytes>, Status> {
-    let encoding = match headers.get("grpc-encoding").map(http::HeaderValue::as_bytes) {
+    let encoding = match encoding.map(HeaderValue::as_bytes) {
         None | Some(b"identity") => None,
         Some(b"gzip") => Some(CompressionEncoding::Gzip),
         Some(other) => {
@@ -103,12 +101,12 @@ impl Decoder for RawDecoder {
 
 /// What the function of an RPC has produced. Responses are not compressed: clients announce that they can read compressed ones
 /// whether or not they want them.
-pub(crate) struct RpcOutput {
-    pub(crate) metadata: MetadataMap,
+pub(crate) enum RpcOutput {
     /// A whole response. Its first [`PREFIX`] bytes are gRPC's framing, so that neither transport copies it.
-    pub(crate) message: Option<Bytes>,
-    /// Empty if there is a `message`.
-    pub(crate) body: Body,
+    Message(Bytes),
+    WithMetadata(Bytes, Box<HeaderMap>),
+    /// Responses that are framed already.
+    Body(Body),
 }
 
 impl RpcOutput {
@@ -119,7 +117,7 @@ impl RpcOutput {
         framed.put_slice(&prefix);
         write(&mut framed);
         assert_eq!(framed.len(), PREFIX + length, "a response has the length that it announces");
-        Ok(Self { message: Some(framed.freeze()), ..Self::body(Body::empty()) })
+        Ok(Self::Message(framed.freeze()))
     }
 
     pub(crate) fn message(message: &impl Message) -> Result<Self, Status> {
@@ -129,24 +127,31 @@ impl RpcOutput {
     /// The response of a generated service.
     pub(crate) fn response(response: Response<impl Message>) -> Result<Self, Status> {
         let (metadata, message, _) = response.into_parts();
-        Ok(Self { metadata, ..Self::message(&message)? })
+        Ok(match Self::message(&message)? {
+            Self::Message(framed) if !metadata.is_empty() => {
+                Self::WithMetadata(framed, Box::new(metadata.into_headers()))
+            }
+            output => output,
+        })
     }
 
     pub(crate) fn stream<M: Message + 'static>(
         messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
     ) -> Self {
-        let encoder = ProstEncoder::<M>::new(buffers());
-        Self::body(Body::new(EncodeBody::new_server(encoder, messages, None, Default::default(), None)))
+        Self::Body(stream_body(messages))
     }
+}
 
-    /// Responses that are framed already.
-    pub(crate) fn body(body: Body) -> Self {
-        Self { metadata: MetadataMap::new(), message: None, body }
-    }
+/// The gRPC body of a stream of responses.
+pub(crate) fn stream_body<M: Message + 'static>(
+    messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
+) -> Body {
+    let encoder = ProstEncoder::<M>::new(buffers());
+    Body::new(EncodeBody::new_server(encoder, messages, None, Default::default(), None))
 }
 
 /// The gRPC body of a successful call with one framed response.
 pub(crate) fn unary_body(framed: Bytes) -> Body {
-    let frames = [Ok(Frame::data(framed)), outgoing::trailers(&Status::ok(""))];
-    Body::new(StreamBody::new(futures_util::stream::iter(frames)))
+    let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
+    Body::new(Full::new(framed).with_trailers(std::future::ready(Some(Ok(trailers)))))
 }

@@ -4,7 +4,7 @@
 //! encoded pieces. Each piece owns a part of a
 //! reservation, which HTTP/2 releases by dropping the piece.
 //!
-//! hyper does not poll a body while its client does not read. So a task watches each [`Window`], and frees the memory of a
+//! A body is not polled while its client does not read. So a task watches each [`Window`], and frees the memory of a
 //! client that has stopped reading, with as little harm as possible:
 //!
 //! 1. If the socket itself is blocked, nothing on the connection works any more, and it is closed.
@@ -25,6 +25,7 @@ use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use parking_lot::Mutex;
+use ports::StreamHandle;
 use server::Member;
 use service::flow::Flow;
 use tokio::task::AbortHandle;
@@ -71,7 +72,7 @@ impl<R> AsRef<[u8]> for Charged<R> {
     }
 }
 
-/// A body that can be dropped while hyper does not poll it.
+/// A body that can be dropped while it is not polled.
 struct Slot {
     /// None once it was dropped.
     body: Option<Body>,
@@ -183,7 +184,7 @@ struct Watchdog {
     /// What other requests may wait for.
     resource: Resource,
     meter: Weak<Meter>,
-    stream: Option<AbortHandle>,
+    stream: Option<StreamHandle>,
 }
 
 impl Watchdog {
@@ -198,7 +199,7 @@ impl Watchdog {
         if !is_blocked {
             drop(body);
             self.stall(CHECK_INTERVAL, Duration::MAX).await;
-            self.stream.iter().for_each(AbortHandle::abort);
+            self.stream.iter().for_each(StreamHandle::abort);
             self.stall(CONTENDED_TIMEOUT, Duration::MAX).await;
         }
         connection.close();

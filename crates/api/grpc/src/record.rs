@@ -12,10 +12,9 @@ use admission::Connection;
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{TxnResponse, WatchCreateRequest};
 use api::raft_request::Op;
-use api::{Method, MethodKind, loggable};
+use api::{MethodKind, loggable};
 use apply::{Body, Reply};
-use http::header::USER_AGENT;
-use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderValue};
 use parking_lot::{Mutex, MutexGuard};
 use ports::calls::{Observer, Stats, code_name};
 use server::{AccessEntry, AccessLevel, AccessLog, Member, Writer};
@@ -23,13 +22,10 @@ use service::operations::{KeyOperation, OperationKind};
 use service::{CallDetails, CallObserver, RequestEvent};
 use tonic::{Code, Status};
 
-use crate::access::{ClientAddress, ClientCertificate};
+use crate::caller::Caller;
 use crate::load::{Counts, Load, Who};
 use crate::stats;
 use crate::trace::Trace;
-
-/// The header in which a proxy names its client.
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// Where the records of all calls go.
 pub(crate) struct Observers {
@@ -38,20 +34,15 @@ pub(crate) struct Observers {
 }
 
 pub(crate) struct CallRecord {
-    member: Arc<Member>,
-    observers: Arc<Observers>,
-    method: Method,
-    connection: Connection,
-    remote: Option<SocketAddr>,
-    user_agent: Option<HeaderValue>,
-    forwarded_for: Option<HeaderValue>,
-    common_name: Option<String>,
+    caller: Arc<Caller>,
+    /// When the call arrived, on the member's clock.
+    began: Duration,
     pub(crate) trace: Option<Trace>,
     details: Mutex<CallDetails>,
     /// Set only if the server log needs them.
-    pub(crate) stats: OnceLock<Box<Stats>>,
+    stats: OnceLock<Box<Stats>>,
     /// Set when the call ends, if there is an access log.
-    end: OnceLock<CallEnd>,
+    end: OnceLock<Box<CallEnd>>,
 }
 
 struct CallEnd {
@@ -61,33 +52,22 @@ struct CallEnd {
 }
 
 impl CallRecord {
-    pub(crate) fn new(
-        member: &Arc<Member>,
-        observers: &Arc<Observers>,
-        method: Method,
-        headers: &HeaderMap,
-        extensions: &Extensions,
-        trace: Option<Trace>,
-    ) -> Self {
-        Self {
-            member: Arc::clone(member),
-            observers: Arc::clone(observers),
-            method,
-            connection: extensions.get().cloned().unwrap_or_else(|| Connection::new(String::new())),
-            remote: extensions.get::<ClientAddress>().map(|client| client.0),
-            user_agent: headers.get(USER_AGENT).cloned(),
-            forwarded_for: headers.get(FORWARDED_FOR).filter(|_| observers.log.is_some()).cloned(),
-            common_name: extensions.get().map(|client: &ClientCertificate| client.common_name.clone()),
-            trace,
-            details: Mutex::default(),
-            stats: OnceLock::new(),
-            end: OnceLock::new(),
-        }
+    pub(crate) fn new(caller: Arc<Caller>, began: Duration, trace: Option<Trace>) -> Self {
+        Self { caller, began, trace, details: Mutex::default(), stats: OnceLock::new(), end: OnceLock::new() }
     }
 
-    /// Keeps the statistics of a request that started at `began`, if it is slow or the log has the level debug.
-    pub(crate) fn set_stats(&self, began: Duration, stats: impl FnOnce() -> Option<Stats>) {
-        let is_slow = || self.member.now() - began > self.member.config().warning_request;
+    fn member(&self) -> &Member {
+        &self.caller.handlers.member
+    }
+
+    fn observers(&self) -> &Observers {
+        &self.caller.handlers.observers
+    }
+
+    /// Keeps the statistics of the request, if the call is slow or the log has the level debug.
+    pub(crate) fn set_stats(&self, stats: impl FnOnce() -> Option<Stats>) {
+        let is_slow =
+            || self.member().now().saturating_sub(self.began) > self.member().config().warning_request;
         if (tracing::enabled!(tracing::Level::DEBUG) || is_slow())
             && let Some(stats) = stats()
         {
@@ -103,7 +83,7 @@ impl CallRecord {
             Body::Txn(response) if has_changed_keys(response) => self.wrote(reply.revision),
             Body::LeaseRevoke(_) => {
                 let details = self.details();
-                self.member.authors.revoked(reply.revision, details.lease, self.writer(&details.user));
+                self.member().authors.revoked(reply.revision, details.lease, self.writer(&details.user));
             }
             _ => {}
         }
@@ -111,7 +91,7 @@ impl CallRecord {
 
     /// Logs a watcher at once, since its stream may stay open for months. `refusal` says why it was not created.
     pub(crate) fn watcher(&self, create: &WatchCreateRequest, refusal: Option<&str>) {
-        let Some(log) = self.observers.log.as_ref().filter(|log| log.level == AccessLevel::All) else {
+        let Some(log) = self.observers().log.as_ref().filter(|log| log.level == AccessLevel::All) else {
             return;
         };
         let operation = KeyOperation {
@@ -125,21 +105,27 @@ impl CallRecord {
             user: &user,
             code: if refusal.is_some() { "PermissionDenied" } else { "OK" },
             error: refusal.unwrap_or_default(),
-            ..self.caller()
+            ..self.entry()
         });
     }
 
     /// Counts what a stream did since the last time, in the folder of its keys.
     pub(crate) fn count(&self, folder: Option<&[u8]>, counts: Counts) {
         let user = self.details.lock().user.clone();
-        self.observers.load.slot(|slot| slot.add(self.who(&user), folder, counts));
+        self.observers().load.slot(|slot| slot.add(self.who(&user), folder, counts));
     }
 
     /// Who calls, as the counts have it.
     fn who<'a>(&'a self, user: &'a str) -> Who<'a> {
-        let agent = self.user_agent.as_ref().map_or(&[][..], HeaderValue::as_bytes);
-        let user = if user.is_empty() { self.common_name.as_deref().unwrap_or_default() } else { user };
-        Who { number: self.method as usize, address: self.remote.map(|remote| remote.ip()), agent, user }
+        let agent = self.caller.user_agent.as_ref().map_or(&[][..], HeaderValue::as_bytes);
+        let user =
+            if user.is_empty() { self.caller.common_name.as_deref().unwrap_or_default() } else { user };
+        Who {
+            number: self.caller.method as usize,
+            address: self.caller.remote.map(|remote| remote.ip()),
+            agent,
+            user,
+        }
     }
 
     fn writer<'a>(&'a self, user: &'a str) -> Writer<'a> {
@@ -148,13 +134,13 @@ impl CallRecord {
     }
 
     /// An entry of the log that says who calls, and how.
-    fn caller(&self) -> AccessEntry<'_> {
+    fn entry(&self) -> AccessEntry<'_> {
         AccessEntry {
-            method: self.method.path(),
-            remote: self.remote,
-            user_agent: text(&self.user_agent),
-            forwarded_for: text(&self.forwarded_for),
-            common_name: self.common_name.as_deref().unwrap_or_default(),
+            method: self.caller.method.path(),
+            remote: self.caller.remote,
+            user_agent: text(&self.caller.user_agent),
+            forwarded_for: text(&self.caller.forwarded_for),
+            common_name: self.caller.common_name.as_deref().unwrap_or_default(),
             ..AccessEntry::default()
         }
     }
@@ -162,7 +148,7 @@ impl CallRecord {
     fn is_wanted(&self, level: AccessLevel, details: &CallDetails) -> bool {
         level == AccessLevel::All
             || match &details.operations[..] {
-                [] => self.method.writes() && !details.only_read,
+                [] => self.caller.method.writes() && !details.only_read,
                 operations => operations.iter().any(KeyOperation::is_write),
             }
     }
@@ -189,28 +175,28 @@ impl CallObserver for CallRecord {
     }
 
     fn is_logged(&self) -> bool {
-        self.observers.log.is_some()
+        self.observers().log.is_some()
     }
 
     fn client(&self) -> (Connection, String) {
-        (self.connection.clone(), self.who(&self.details().user).user.to_owned())
+        (self.caller.connection.clone(), self.who(&self.details().user).user.to_owned())
     }
 
     fn address(&self) -> Option<SocketAddr> {
-        self.remote
+        self.caller.remote
     }
 
     fn wrote(&self, revision: i64) {
-        self.member.authors.wrote(revision, self.writer(&self.details().user));
+        self.member().authors.wrote(revision, self.writer(&self.details().user));
     }
 
     fn observe(&self, event: &RequestEvent<'_>, is_nested: bool) {
         if let Some(trace) = &self.trace {
-            trace.add_step(event, Instant::now() - self.member.now());
+            trace.add_step(event, Instant::now() - self.member().now());
         }
         match *event {
             _ if is_nested => {}
-            RequestEvent::Executed { op, entry, began, reply } => {
+            RequestEvent::Executed { op, entry, reply, .. } => {
                 let mut details = self.details();
                 details.bytes += entry.len();
                 details.revision = reply.map_or(0, |reply| reply.revision);
@@ -222,10 +208,10 @@ impl CallObserver for CallRecord {
                 if let Ok(reply) = reply {
                     self.record_author(reply);
                 }
-                self.set_stats(began, || stats::of_entry(entry, reply.ok().map(|reply| &reply.body)));
+                self.set_stats(|| stats::of_entry(entry, reply.ok().map(|reply| &reply.body)));
             }
-            RequestEvent::ReadTxn { request, steps, outcome } => {
-                self.set_stats(steps.began, || Some(stats::of_txn(request, outcome.ok())));
+            RequestEvent::ReadTxn { request, outcome, .. } => {
+                self.set_stats(|| Some(stats::of_txn(request, outcome.ok())));
             }
             RequestEvent::RenewalsReceived(count) => {
                 self.count(None, Counts { reads: count as u64, ..Counts::default() })
@@ -238,23 +224,34 @@ impl CallObserver for CallRecord {
 impl Observer for CallRecord {
     fn ended(&self, code: Code, headers: Option<&HeaderMap>, took: Duration) {
         let details = self.details.lock();
-        let is_unary = self.method.kind() == MethodKind::Unary;
-        self.observers.load.slot(|slot| {
+        let is_unary = self.caller.method.kind() == MethodKind::Unary;
+        if let Some(trace) = self.trace.as_ref().filter(|_| is_unary) {
+            trace.end(code as i64);
+        }
+        self.observers().load.slot(|slot| {
             let who = self.who(&details.user);
             if details.operations.is_empty() {
-                slot.add(who, None, Counts::of(self.method.writes() && !details.only_read, details.bytes));
+                slot.add(
+                    who,
+                    None,
+                    Counts::of(self.caller.method.writes() && !details.only_read, details.bytes),
+                );
             } else {
                 slot.add_operations(who, &details.operations, details.bytes);
             }
-            if is_unary && !self.method.blocks() {
+            if is_unary && !self.caller.method.blocks() {
                 slot.took(took);
             }
         });
-        if self.observers.log.is_some() {
+        if self.observers().log.is_some() {
             let status = headers.filter(|_| code != Code::Ok).and_then(Status::from_header_map);
             let error = status.map(|status| status.message().to_owned()).unwrap_or_default();
-            let _ = self.end.set(CallEnd { code, error, took });
+            let _ = self.end.set(Box::new(CallEnd { code, error, took }));
         }
+    }
+
+    fn stats(&self) -> Option<&Stats> {
+        self.stats.get().map(|stats| &**stats)
     }
 }
 
@@ -262,7 +259,7 @@ impl Drop for CallRecord {
     /// Writes the line of the access log.
     fn drop(&mut self) {
         let details = std::mem::take(self.details.get_mut());
-        let (Some(log), Some(end)) = (&self.observers.log, self.end.get()) else { return };
+        let (Some(log), Some(end)) = (&self.observers().log, self.end.get()) else { return };
         if self.is_wanted(log.level, &details) {
             (log.write)(&AccessEntry {
                 took: end.took,
@@ -273,7 +270,7 @@ impl Drop for CallRecord {
                 request: &details.request,
                 code: code_name(end.code),
                 error: &end.error,
-                ..self.caller()
+                ..self.entry()
             });
         }
     }

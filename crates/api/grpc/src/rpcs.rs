@@ -1,4 +1,4 @@
-//! The function of each RPC. The match has no wildcard, so an RPC without a function does not compile.
+//! The function of each RPC.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use futures_util::TryStreamExt as _;
 use prost::Message;
 use service::flow::Flow;
 use service::locks::{self, election};
-use service::{Call, CallObserver as _, leases, users};
+use service::{Call, CallObserver as _, cost, leases, users};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
-use crate::messages::{RequestMessages, RpcOutput};
+use crate::messages::{RequestMessages, RpcOutput, stream_body};
 use crate::record::CallRecord;
 use crate::services::Handlers;
 use crate::{cancel, kv, lease, outgoing, status, stream_range, watch, watch_body};
@@ -23,10 +23,57 @@ use crate::{cancel, kv, lease, outgoing, status, stream_range, watch, watch_body
 /// The memory of a `Diff` while it is sent: a response as it is read, decoded and encoded, and the one before it.
 const DIFF_WINDOW: usize = 4 << 20;
 
+/// Calls a function of `service` that continues after its call is canceled, if it says that it must finish.
+macro_rules! to_the_end {
+    ($member:expr, $call:expr, $record:expr, $function:path, $request:expr) => {{
+        let (member, call, request) = (Arc::clone($member), $call.clone(), $request);
+        let work = Box::pin(async move { $function(&*member, &call, request).await });
+        cancel::to_the_end(work, || $record.details().must_finish).await
+    }};
+}
+
 /// Decodes the requests of an admitted call, and calls its function.
 ///
-/// Ranges, short puts, grants and revocations run inside this future. The others are boxed, so that they do not add to the size of every call.
+/// Ranges, short writes, grants and revocations run inside this future. The others are boxed, so that they do not add to the size of
+/// every call.
 pub(crate) async fn call(
+    handlers: &Handlers,
+    call: &Call,
+    record: &Arc<CallRecord>,
+    requests: RequestMessages,
+) -> Result<RpcOutput, Status> {
+    let (shared, member) = (&handlers.member, &*handlers.member);
+    // A write that holds no turn and no memory may simply be dropped when it is canceled.
+    macro_rules! kv_write {
+        ($function:path, $is_short:expr) => {{
+            let request = requests.into_one()?;
+            let reply = match call.memory.is_none() && $is_short(&request) {
+                true => $function(member, call, request).await,
+                false => to_the_end!(shared, call, record, $function, request),
+            };
+            kv::respond(shared, call, reply).await
+        }};
+    }
+    match call.method {
+        Method::Range => kv::range(shared, call, record, requests.into_one()?).await,
+        Method::Put => kv_write!(service::kv::put, |_| true),
+        Method::DeleteRange => kv_write!(service::kv::delete_range, cost::is_free_delete),
+        Method::Txn => {
+            let encoded = requests.into_one()?;
+            let reply = match call.memory.is_none().then(|| cost::free_txn(&encoded)).flatten() {
+                Some(request) => service::kv::decoded_txn(member, call, request).await,
+                None => to_the_end!(shared, call, record, service::kv::txn, encoded),
+            };
+            kv::respond(shared, call, reply).await
+        }
+        Method::LeaseGrant => message(leases::grant(member, call, requests.into_one()?).await),
+        Method::LeaseRevoke => message(leases::revoke(member, call, requests.into_one()?).await),
+        _ => Box::pin(call_other(handlers, call, record, requests)).await,
+    }
+}
+
+/// The match has no wildcard, so an RPC without a function does not compile.
+async fn call_other(
     handlers: &Handlers,
     call: &Call,
     record: &Arc<CallRecord>,
@@ -43,38 +90,33 @@ pub(crate) async fn call(
             RpcOutput::response(handlers.$service.$function(request(call, requests)?).await?)
         };
     }
-    macro_rules! to_the_end {
-        ($function:path) => {{
-            let (member, call, request) = (Arc::clone(shared), call.clone(), requests.into_one()?);
-            let work = Box::pin(async move { $function(&*member, &call, request).await });
-            cancel::to_the_end(work, || record.details().must_finish).await
-        }};
-    }
     match call.method {
-        Method::Range => kv::range(shared, call, record, requests.into_one()?).await,
-        Method::Put if call.memory.is_none() => {
-            kv::respond(shared, call, service::kv::put(member, call, requests.into_one()?).await).await
+        Method::Range
+        | Method::Put
+        | Method::DeleteRange
+        | Method::Txn
+        | Method::LeaseGrant
+        | Method::LeaseRevoke => {
+            unreachable!("`call` serves {:?}", call.method)
         }
-        Method::Put => kv::respond(shared, call, to_the_end!(service::kv::put)).await,
-        Method::DeleteRange => kv::respond(shared, call, to_the_end!(service::kv::delete_range)).await,
-        Method::Txn => kv::respond(shared, call, to_the_end!(service::kv::txn)).await,
         Method::Compact => unary!(member, service::kv::compact),
         Method::RangeStream => {
             let request = requests.into_one()?;
             let caller = service::range::begin_stream(member, call, &request).await.map_err(status::of)?;
-            Ok(RpcOutput::body(stream_range::chunks(Arc::clone(shared), caller, call.clone(), request)))
+            Ok(RpcOutput::Body(stream_range::chunks(Arc::clone(shared), caller, call.clone(), request)))
         }
         Method::Watch => {
             let (requests, messages) =
                 (requests.into_stream(), handlers.metrics.messages(call.method.path()));
             let frames =
                 watch::frames(Arc::clone(shared), call.clone(), Arc::clone(record), requests, messages);
-            Ok(RpcOutput::body(watch_body::body(shared, frames)))
+            Ok(RpcOutput::Body(watch_body::body(shared, frames)))
         }
 
-        Method::LeaseGrant => message(leases::grant(member, call, requests.into_one()?).await),
-        Method::LeaseRevoke => message(leases::revoke(member, call, requests.into_one()?).await),
-        Method::LeaseTimeToLive => Box::pin(lease::respond(shared, to_the_end!(leases::time_to_live))).await,
+        Method::LeaseTimeToLive => {
+            let listed = to_the_end!(shared, call, record, leases::time_to_live, requests.into_one()?);
+            Box::pin(lease::respond(shared, listed)).await
+        }
         Method::LeaseLeases => {
             let listed = Box::pin(leases::list(member, call, requests.into_one()?)).await;
             Box::pin(lease::respond(shared, listed)).await
@@ -170,15 +212,15 @@ fn request<M: Message + Default>(call: &Call, requests: RequestMessages) -> Resu
 async fn diff(handlers: &Handlers, call: &Call, requests: RequestMessages) -> Result<RpcOutput, Status> {
     let flow = Flow::of(&*handlers.member, call, b"");
     let permit = flow.reserve(Resource::Responses, DIFF_WINDOW, 0).await?;
-    let body = RpcOutput::stream(handlers.inspect.diff(request(call, requests)?).await?.into_inner()).body;
-    Ok(RpcOutput::body(outgoing::within(&handlers.member, &flow, Resource::Responses, permit, body)))
+    let body = stream_body(handlers.inspect.diff(request(call, requests)?).await?.into_inner());
+    Ok(RpcOutput::Body(outgoing::within(&handlers.member, &flow, Resource::Responses, permit, body)))
 }
 
 /// Serves a snapshot, which loses its turn if its client stops reading.
 async fn snapshot(handlers: &Handlers, call: &Call, requests: RequestMessages) -> Result<RpcOutput, Status> {
     let pieces = handlers.maintenance.snapshot(request(call, requests)?).await?.into_inner();
-    let (flow, body) = (Flow::of(&*handlers.member, call, b""), RpcOutput::stream(pieces).body);
-    Ok(RpcOutput::body(outgoing::within(
+    let (flow, body) = (Flow::of(&*handlers.member, call, b""), stream_body(pieces));
+    Ok(RpcOutput::Body(outgoing::within(
         &handlers.member,
         &flow,
         Resource::Snapshots,

@@ -1,23 +1,23 @@
 //! The steps that every call takes, whether it arrives as gRPC or through the JSON gateway.
 
-use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use admission::Resource;
 use api::error::Error as Etcd;
 use api::{Method, MethodKind};
-use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http::header::CONTENT_TYPE;
 use http::{Extensions, HeaderMap, HeaderValue};
-use hyper::body::Incoming;
 use ports::calls::{self, RpcMetrics, code_in, deadline, refused, unknown};
+use ports::{GrpcRequest, Reply};
 use server::{Member, REQUEST_OVERHEAD};
 use service::Call;
+use service::flow::{Flow, RequestMemory};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
+use crate::caller::Caller;
 use crate::cluster::ClusterService;
 use crate::health::Health;
 use crate::incoming::{self, Admitted, RequestBody};
@@ -30,7 +30,7 @@ use crate::record::{CallRecord, Observers};
 use crate::reflection::{self, Reflection};
 use crate::segments::PREFIX;
 use crate::trace::Tracer;
-use crate::{access, rpcs, status};
+use crate::{rpcs, status};
 
 /// All services of a member. Clones share them.
 #[derive(Clone)]
@@ -44,25 +44,26 @@ pub(crate) struct Handlers {
     pub(crate) inspect: InspectService,
     pub(crate) health: Health,
     tracer: Option<Tracer>,
-    observers: Arc<Observers>,
+    pub(crate) observers: Arc<Observers>,
     leader: LeaderWatch,
     reflection: Reflection,
 }
 
 /// A call whose requests have not been read.
-struct IncomingRpc {
-    method: Method,
-    headers: HeaderMap,
-    extensions: Extensions,
-    remote: Option<SocketAddr>,
-    timeout: Option<Duration>,
+struct IncomingRpc<'a> {
+    caller: &'a Arc<Caller>,
+    headers: &'a HeaderMap,
+    began: Instant,
+    deadline: Option<Instant>,
+    is_backlogged: bool,
     /// None once it is being read.
     input: Option<RpcInput>,
 }
 
 enum RpcInput {
-    Grpc(RequestBody),
-    Messages(RequestMessages),
+    Grpc(ports::RequestBody),
+    /// With the memory that the JSON gateway has reserved.
+    Messages(RequestMessages, Option<RequestMemory>),
 }
 
 impl Services {
@@ -91,41 +92,34 @@ impl Services {
         &self,
         method: Method,
         headers: HeaderMap,
-        extensions: Extensions,
+        mut extensions: Extensions,
         requests: RequestMessages,
     ) -> Result<ResponseMessages, Status> {
-        let input = Some(RpcInput::Messages(requests));
-        let mut rpc = IncomingRpc { method, headers, extensions, remote: None, timeout: None, input };
-        let (response, message) = self.0.serve(&mut rpc).await;
-        match (Status::from_header_map(response.headers()), message) {
-            (Some(status), _) if status.code() != Code::Ok => Err(status),
-            (_, Some(framed)) => Ok(ResponseMessages::One(framed.slice(PREFIX..))),
-            (_, None) => Ok(ResponseMessages::Stream(response.into_body())),
+        let input = Some(RpcInput::Messages(requests, extensions.remove()));
+        let caller = &Arc::new(Caller::new(&self.0, method, &headers, &extensions));
+        let (headers, began) = (&headers, Instant::now());
+        let mut rpc = IncomingRpc { caller, headers, began, deadline: None, is_backlogged: false, input };
+        match self.0.serve(&mut rpc).await {
+            Reply::Message(framed) => Ok(ResponseMessages::One(framed.slice(PREFIX..))),
+            Reply::Response(response) => match Status::from_header_map(response.headers()) {
+                Some(status) if status.code() != Code::Ok => Err(status),
+                _ => Ok(ResponseMessages::Stream(response.into_body())),
+            },
         }
     }
 
-    /// Serves a gRPC request.
-    pub async fn call_from(
+    /// Serves a gRPC call. `connection` describes the client's connection, and runs only for new metadata.
+    pub fn call_grpc(
         &self,
-        remote: Option<SocketAddr>,
-        request: http::Request<Incoming>,
-    ) -> http::Response<Body> {
-        let timeout = match deadline::of(request.headers()) {
-            Ok(timeout) => timeout,
-            Err(why) => return deadline::refuse(why),
-        };
-        let Some(method) = Method::from_path(request.uri().path()) else {
-            return Box::pin(self.0.serve_unlisted(request, timeout)).await;
-        };
-        let mut rpc = {
-            let (http::request::Parts { headers, extensions, .. }, body) = request.into_parts();
-            let input = Some(RpcInput::Grpc(RequestBody::new(body)));
-            IncomingRpc { method, headers, extensions, remote, timeout, input }
-        };
-        match self.0.serve(&mut rpc).await {
-            (response, Some(framed)) => response.map(|_| messages::unary_body(framed)),
-            (response, None) => response,
-        }
+        request: GrpcRequest,
+        connection: &dyn Fn() -> Extensions,
+    ) -> impl Future<Output = Reply> + Send + 'static + use<> {
+        let http::request::Parts { uri, headers, .. } = &request.head.parts;
+        request.head.derived(|| match Method::from_path(uri.path()) {
+            Some(method) => Route::Listed(Arc::new(Caller::new(&self.0, method, headers, &connection()))),
+            None => Route::Unlisted(Arc::clone(&self.0)),
+        });
+        serve_grpc(request)
     }
 
     /// Ends streams that require a leader when there is none for too long. Runs until the member stops.
@@ -146,54 +140,77 @@ impl Services {
     }
 }
 
+/// What the head of a gRPC request leads to.
+enum Route {
+    Listed(Arc<Caller>),
+    Unlisted(Arc<Handlers>),
+}
+
+async fn serve_grpc(GrpcRequest { head, body, began, deadline, is_backlogged }: GrpcRequest) -> Reply {
+    match head.derived(|| -> Route { unreachable!("`Services::call_grpc` has found the route") }) {
+        Route::Listed(caller) => {
+            let (headers, input) = (&head.parts.headers, Some(RpcInput::Grpc(body)));
+            caller
+                .handlers
+                .serve(&mut IncomingRpc { caller, headers, began, deadline, is_backlogged, input })
+                .await
+        }
+        Route::Unlisted(handlers) => {
+            Box::pin(handlers.serve_unlisted(http::Request::from_parts(head.parts.clone(), body)))
+                .await
+                .into()
+        }
+    }
+}
+
 impl Handlers {
-    /// Counts, traces and records a call, and enforces its deadline. A whole response is returned beside its headers, framed.
-    async fn serve(&self, rpc: &mut IncomingRpc) -> (http::Response<Body>, Option<Bytes>) {
-        let (member, method, timeout) = (&self.member, rpc.method, rpc.timeout);
-        let mut counted = self.metrics.start(method.path(), &rpc.headers);
-        let trace = self.tracer.as_ref().and_then(|tracer| tracer.begin(method.path(), &rpc.headers));
-        let record =
-            Arc::new(CallRecord::new(member, &self.observers, method, &rpc.headers, &rpc.extensions, trace));
-        (counted.remote, counted.observer) = (rpc.remote, Some(Arc::clone(&record) as _));
-        let mut call = Call::new(method, access::credentials(&rpc.headers, &rpc.extensions));
-        call.deadline = timeout.map(|timeout| member.now().saturating_add(timeout));
+    /// Counts, traces and records a call.
+    async fn serve(&self, rpc: &mut IncomingRpc<'_>) -> Reply {
+        let (caller, method) = (rpc.caller, rpc.caller.method);
+        let is_grpc = matches!(rpc.input, Some(RpcInput::Grpc(_)));
+        let mut counted = caller.counters.start(rpc.began, rpc.deadline);
+        let trace = self.tracer.as_ref().and_then(|tracer| tracer.begin(method.path(), rpc.headers));
+        let record = Arc::new(CallRecord::new(Arc::clone(caller), self.member.time_of(rpc.began), trace));
+        counted.observer = Some(Arc::clone(&record) as _);
+        let mut call = Call::new(method, caller.credentials.clone());
+        call.deadline = rpc.deadline.map(|deadline| self.member.time_of(deadline));
         call.observer = Some(Arc::clone(&record) as _);
 
-        let mut message = None;
-        let respond = async {
-            match self.dispatch(rpc, &mut call, &record).await {
-                Ok(output) => {
-                    message = output.message;
-                    let mut response = http::Response::new(output.body);
-                    *response.headers_mut() = output.metadata.into_headers();
-                    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-                    response
-                }
-                Err(status) => refused(status.into_http()),
-            }
+        let output = match counted.is_expired() {
+            true => Err(deadline::exceeded()),
+            false => self.dispatch(rpc, &mut call, &record).await,
         };
-        let mut response = deadline::keep(timeout, pin!(respond)).await;
-        if let Some(stats) = record.stats.get() {
-            response.extensions_mut().insert((**stats).clone());
-        }
-        let mut response = counted.finish(response, member.config().warning_request);
-        if let Some(trace) = &record.trace {
+        let response = match output {
+            Ok(RpcOutput::Message(framed)) => {
+                counted.succeed();
+                return Reply::Message(framed);
+            }
+            Ok(RpcOutput::WithMetadata(framed, _)) if !is_grpc => {
+                counted.succeed();
+                return Reply::Message(framed);
+            }
+            Ok(RpcOutput::WithMetadata(framed, metadata)) => success(*metadata, messages::unary_body(framed)),
+            Ok(RpcOutput::Body(body)) if caller.requires_leader && method.kind() != MethodKind::Unary => {
+                self.leader.bind(success(HeaderMap::new(), body))
+            }
+            Ok(RpcOutput::Body(body)) => success(HeaderMap::new(), body),
+            Err(status) => refused(status.into_http()),
+        };
+        // The span of a unary call ends with its record.
+        if let Some(trace) = record.trace.as_ref().filter(|_| method.kind() != MethodKind::Unary) {
             trace.end(code_in(response.headers()) as i64);
         }
-        if let Some(deadline) = call.deadline.filter(|_| method.kind() != MethodKind::Unary) {
-            response = deadline::bind(response, deadline.saturating_sub(member.now()));
-        }
-        (response, message)
+        counted.finish(response).into()
     }
 
     /// Checks that a call may start, receives its request, and calls its function.
     async fn dispatch(
         &self,
-        rpc: &mut IncomingRpc,
+        rpc: &mut IncomingRpc<'_>,
         call: &mut Call,
         record: &Arc<CallRecord>,
     ) -> Result<RpcOutput, Status> {
-        let member = &*self.member;
+        let (member, caller) = (&*self.member, &**rpc.caller);
         service::access::check_learner(member, call.method).map_err(status::of)?;
         if member.replication.is_replica() && call.method.needs_member() {
             return Err(Status::failed_precondition(
@@ -203,50 +220,65 @@ impl Handlers {
         if matches!(call.method, Method::Watch | Method::Observe) && server::is_superseded(member) {
             return Err(status::of(apply::Rejection::Fenced));
         }
-        if !calls::version_is_text(&rpc.headers) {
+        if !caller.has_valid_version {
             return Err(Etcd::InvalidClientApiVersion.into());
         }
-        let requires_leader = leader::is_required(&rpc.headers);
-        if requires_leader && !leader::is_there(member).await {
+        if rpc.is_backlogged && call.method.kind() == MethodKind::Unary {
+            Flow::of(member, call, b"").count_refusal(Resource::Calls);
+            return Err(Etcd::RequestTooManyRequests.into());
+        }
+        if caller.requires_leader && !leader::is_there(member).await {
             return Err(Etcd::NoLeader.into());
         }
         service::access::admit(member, call).await.map_err(status::of)?;
-        let (requests, _memory) = self.receive(rpc, call).await?;
-        let mut output = rpcs::call(self, call, record, requests).await?;
-        if requires_leader && call.method.kind() != MethodKind::Unary {
-            output.body = self.leader.bind(http::Response::new(output.body)).into_body();
-        }
-        Ok(output)
+        let mut input = rpc.input.take().expect("a call is dispatched once");
+        let short = match &mut input {
+            RpcInput::Grpc(body) if caller.encoding.is_none() => incoming::take_short(call.method, body),
+            _ => None,
+        };
+        let (requests, _memory) = match short {
+            Some(message) => (RequestMessages::One(message), None),
+            None => Box::pin(self.receive(caller, input, call))
+                .await
+                .map(|(requests, memory)| (requests, Some(memory)))?,
+        };
+        rpcs::call(self, call, record, requests).await
     }
 
     /// Receives the only request of a call, once there is memory for it. A stream of requests is not read here.
     async fn receive(
         &self,
-        rpc: &mut IncomingRpc,
+        caller: &Caller,
+        input: RpcInput,
         call: &mut Call,
     ) -> Result<(RequestMessages, Admitted), Status> {
-        let limit = self.member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD);
-        let stream = match rpc.input.take().expect("a call is dispatched once") {
-            RpcInput::Grpc(mut body) if call.method.kind() == MethodKind::BidiStream => {
-                incoming::admit_stream(&self.member, call.method, &rpc.extensions, &mut body, limit)?;
-                messages::unframe(&rpc.headers, body, limit)?.boxed()
+        let (member, connection, encoding) = (&*self.member, &caller.connection, caller.encoding.as_ref());
+        let limit = member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD);
+        let stream = match input {
+            RpcInput::Grpc(body) if call.method.kind() == MethodKind::BidiStream => {
+                let mut body = RequestBody::new(body);
+                incoming::admit_stream(member, call.method, connection, &mut body, limit)?;
+                messages::unframe(encoding, body, limit)?.boxed()
             }
             // The JSON gateway has a buffer of its own.
-            RpcInput::Messages(RequestMessages::Stream(stream)) => {
+            RpcInput::Messages(RequestMessages::Stream(stream), _) => {
                 stream.map(move |message| messages::check_length(message?, limit)).boxed()
             }
-            RpcInput::Grpc(mut body) => {
-                let admitted = incoming::admit(&self.member, call, &rpc.extensions, &mut body, limit).await?;
-                let mut stream = messages::unframe(&rpc.headers, body, limit)?;
+            RpcInput::Grpc(body) => {
+                let mut body = RequestBody::new(body);
+                let admitted = incoming::admit(member, call, connection, &mut body, limit).await?;
+                if let Some(message) = encoding.is_none().then(|| body.take_whole(limit)).flatten() {
+                    return Ok((RequestMessages::One(message), admitted));
+                }
+                let mut stream = messages::unframe(encoding, body, limit)?;
                 let message =
                     stream.message().await?.ok_or_else(|| Status::internal("Missing request message."))?;
                 stream.trailers().await?;
                 return Ok((RequestMessages::One(message), admitted));
             }
-            RpcInput::Messages(RequestMessages::One(message)) => {
+            RpcInput::Messages(RequestMessages::One(message), memory) => {
                 let message = messages::check_length(message, limit)?;
-                let admitted =
-                    incoming::admit_received(&self.member, call, &mut rpc.extensions, message.len())?;
+                let admitted = incoming::admit_received(member, call, connection, memory, message.len())?;
                 return Ok((RequestMessages::One(message), admitted));
             }
         };
@@ -254,13 +286,9 @@ impl Handlers {
     }
 
     /// Serves reflection, and refuses all other paths that are not in the method table. These calls are not counted.
-    async fn serve_unlisted(
-        &self,
-        request: http::Request<Incoming>,
-        timeout: Option<Duration>,
-    ) -> http::Response<Body> {
+    async fn serve_unlisted(&self, request: http::Request<ports::RequestBody>) -> http::Response<Body> {
         let path = request.uri().path().to_owned();
-        let uncounted = self.metrics.start(&path, request.headers());
+        let uncounted = self.metrics.of(&path, request.headers());
         let respond = async {
             let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.rsplit_once('/'))
             else {
@@ -274,6 +302,13 @@ impl Handlers {
             }
             self.reflection.call(service, request.map(Body::new)).await
         };
-        uncounted.finish(refused(deadline::keep(timeout, pin!(respond)).await), Duration::MAX)
+        uncounted.start(Instant::now(), None).finish(refused(respond.await))
     }
+}
+
+fn success(mut headers: HeaderMap, body: Body) -> http::Response<Body> {
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(calls::CONTENT_TYPE));
+    let mut response = http::Response::new(body);
+    *response.headers_mut() = headers;
+    response
 }

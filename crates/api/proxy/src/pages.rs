@@ -8,14 +8,12 @@ use api::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use bytes::Bytes;
 use client::calls::Question as _;
 use client::{Settings, web};
-use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use go::page::{TEXT, error, not_allowed, not_found, reply, to_clean_path};
 use http::uri::PathAndQuery;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
-use hyper::body::Incoming;
-use ports::{Http2, RequestHandler, profile};
+use ports::{GrpcRequest, Http2, Reply, RequestBody, RequestHandler, profile};
 use prost::Message as _;
 use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
@@ -157,16 +155,16 @@ impl RequestHandler for MetricsPort {
     fn call(
         &self,
         _: &ports::Client,
-        _: http::Request<Incoming>,
-    ) -> BoxFuture<'static, http::Response<Body>> {
-        Box::pin(async { Status::unimplemented("--metrics-addr does not serve gRPC").into_http() })
+        _: GrpcRequest,
+    ) -> impl Future<Output = Reply> + Send + 'static + use<> {
+        std::future::ready(Status::unimplemented("--metrics-addr does not serve gRPC").into_http().into())
     }
 
     async fn page(
         &self,
         _: &ports::Client,
         request: &mut http::Request<()>,
-        _: &mut Option<Incoming>,
+        _: &mut Option<RequestBody>,
     ) -> http::Response<Body> {
         self.0.answer(request, false).await.map(|text| Body::new(Full::new(text)))
     }

@@ -4,9 +4,7 @@
 //! proxy has to change are listed in [`Services::answer`] and [`Services::stream`].
 
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use api::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest, PutResponse, RangeRequest,
@@ -19,13 +17,11 @@ use api::v3electionpb::{
 use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use bytes::Bytes;
 use client::Raw;
-use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::uri::PathAndQuery;
 use http_body_util::Full;
-use hyper::body::Incoming;
 use ports::calls::{Call, Messages, RpcMetrics, deadline, refused, unknown};
-use ports::{Client, RequestHandler};
+use ports::{Client, GrpcRequest, Reply, RequestBody, RequestHandler};
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataMap;
@@ -76,17 +72,17 @@ impl RequestHandler for Services {
     fn call(
         &self,
         client: &Client,
-        request: http::Request<Incoming>,
-    ) -> BoxFuture<'static, http::Response<Body>> {
+        request: GrpcRequest,
+    ) -> impl Future<Output = Reply> + Send + 'static + use<> {
         let (services, remote) = (self.clone(), client.remote);
-        Box::pin(async move { services.serve(remote, request).await })
+        async move { services.serve(remote, request).await.into() }
     }
 
     async fn page(
         &self,
         _: &Client,
         request: &mut http::Request<()>,
-        _: &mut Option<Incoming>,
+        _: &mut Option<RequestBody>,
     ) -> http::Response<Body> {
         self.0.pages.answer(request, true).await.map(|text| Body::new(Full::new(text)))
     }
@@ -96,27 +92,21 @@ impl Services {
     async fn serve(
         &self,
         remote: Option<SocketAddr>,
-        request: http::Request<Incoming>,
+        GrpcRequest { head, body, began, deadline, .. }: GrpcRequest,
     ) -> http::Response<Body> {
-        let limit = match deadline::of(request.headers()) {
-            Ok(limit) => limit,
-            Err(why) => return deadline::refuse(why),
+        let counters = head.derived(|| self.0.calls.of(head.parts.uri.path(), &head.parts.headers));
+        let call = counters.start(began, deadline);
+        let response = match call.is_expired() {
+            true => deadline::exceeded().into_http(),
+            false => self.dispatch(remote, http::Request::from_parts(head.parts.clone(), body), &call).await,
         };
-        let began = Instant::now();
-        let call = self.0.calls.start(request.uri().path(), request.headers());
-        let is_unary = call.is_unary();
-        let response = deadline::keep(limit, pin!(self.dispatch(remote, request, &call))).await;
-        let response = call.finish(refused(response), Duration::MAX);
-        match limit {
-            Some(limit) if !is_unary => deadline::bind(response, limit.saturating_sub(began.elapsed())),
-            _ => response,
-        }
+        call.finish(refused(response))
     }
 
     async fn dispatch(
         &self,
         remote: Option<SocketAddr>,
-        request: http::Request<Incoming>,
+        request: http::Request<RequestBody>,
         call: &Call<'_>,
     ) -> http::Response<Body> {
         let Some(path) = request.uri().path_and_query().cloned() else {

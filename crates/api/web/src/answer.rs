@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
+use admission::Budget;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use go::page;
 use grpc::{ClientAddress, ClientCertificate, Services};
-use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http::{Extensions, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
-use hyper::body::Incoming;
-use ports::{Client, OpenRequest, RequestHandler};
+use ports::{Client, GrpcRequest, OpenRequest, Reply, RequestBody, RequestHandler};
 use server::{Member, REQUEST_OVERHEAD};
 use tonic::body::Body;
 
@@ -73,7 +72,7 @@ impl MemberAnswer {
     async fn answer_http(
         &self,
         request: &mut Request<()>,
-        body: &mut Option<Incoming>,
+        body: &mut Option<RequestBody>,
         client: &Client,
     ) -> Response<Body> {
         let access = &self.0.access;
@@ -162,19 +161,29 @@ impl MemberAnswer {
 }
 
 impl RequestHandler for MemberAnswer {
-    fn call(&self, client: &Client, mut request: Request<Incoming>) -> BoxFuture<'static, Response<Body>> {
-        note_client(&mut request, client);
-        let (answer, remote) = (Arc::clone(&self.0), client.remote);
-        Box::pin(async move { answer.services.call_from(remote, request).await })
+    fn call(
+        &self,
+        client: &Client,
+        request: GrpcRequest,
+    ) -> impl Future<Output = Reply> + Send + 'static + use<> {
+        self.0.services.call_grpc(request, &|| describe(client))
+    }
+
+    fn budget(&self) -> Option<Budget> {
+        Some(self.0.member.memory().budget().clone())
+    }
+
+    fn count_stalled_reader(&self) {
+        self.0.member.memory().count_stalled_reader();
     }
 
     async fn page(
         &self,
         client: &Client,
         request: &mut Request<()>,
-        body: &mut Option<Incoming>,
+        body: &mut Option<RequestBody>,
     ) -> Response<Body> {
-        note_client(request, client);
+        request.extensions_mut().extend(describe(client));
         match self.1 {
             Pages::All => self.answer_http(request, body, client).await,
             Pages::Monitoring => match page::to_clean_path(request) {
@@ -186,12 +195,14 @@ impl RequestHandler for MemberAnswer {
 }
 
 /// Tells the services who sends a request, and from where. Outside the console, the certificate of a JSON request is only logged.
-fn note_client<B>(request: &mut Request<B>, client: &Client) {
-    request.extensions_mut().insert(client.connection.clone());
+fn describe(client: &Client) -> Extensions {
+    let mut extensions = Extensions::new();
+    extensions.insert(client.connection.clone());
     if let Some(remote) = client.remote {
-        request.extensions_mut().insert(ClientAddress(remote));
+        extensions.insert(ClientAddress(remote));
     }
     if let Some(common_name) = client.common_name.clone() {
-        request.extensions_mut().insert(ClientCertificate { common_name });
+        extensions.insert(ClientCertificate { common_name });
     }
+    extensions
 }

@@ -201,6 +201,11 @@ impl Member {
         self.started.elapsed()
     }
 
+    /// An instant as a time of [`Member::now`].
+    pub fn time_of(&self, instant: Instant) -> Duration {
+        instant.saturating_duration_since(self.started)
+    }
+
     pub(crate) fn inbox(&self) -> &Inbox {
         self.engine.inbox()
     }

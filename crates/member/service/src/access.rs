@@ -34,7 +34,7 @@ pub fn check_learner(host: &impl ServiceHost, method: Method) -> Result<(), Erro
 /// Checks that a call may start. A transport calls this before it reads the first request.
 pub async fn admit(host: &impl ServiceHost, call: &Call) -> Result<(), Error> {
     if needs_current_users(host, call.method) {
-        await_users(host).await?;
+        Box::pin(await_users(host)).await?;
     } else {
         await_token(host, &call.credentials).await;
     }

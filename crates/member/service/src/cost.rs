@@ -5,6 +5,8 @@ use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use mvcc::{Cost, KeyRange, RangeQuery, Store};
 
+use crate::EncodedTxn;
+
 /// Deleting a key or reading its value takes about as long as visiting so many in the index.
 const STORED_KEY: usize = 10;
 
@@ -90,6 +92,31 @@ pub(crate) fn count_operations(request: &TxnRequest) -> usize {
 pub(crate) fn operations(count: usize) -> Cost {
     let memory = if count > FEW_OPERATIONS { count * OPERATION_BYTES } else { 0 };
     Cost { keys: count * OPERATION_KEYS, memory, ..Cost::default() }
+}
+
+/// Whether a deletion costs nothing, whatever the store holds. It then needs no turn and no reservation.
+pub fn is_free_delete(request: &DeleteRangeRequest) -> bool {
+    request.range_end.is_empty()
+}
+
+/// The most comparisons and operations of a transaction that never needs a turn.
+const FREE_TXN_OPERATIONS: usize = 5;
+const _: () = assert!(FREE_TXN_OPERATIONS * OPERATION_KEYS <= crate::flow::CROWDED_WRITE_KEYS);
+
+/// Decodes a transaction if the same is true of it: it has few operations on single keys, and copies no stored value.
+pub fn free_txn(encoded: &EncodedTxn) -> Option<TxnRequest> {
+    if encoded.operations(FREE_TXN_OPERATIONS) > FREE_TXN_OPERATIONS {
+        return None;
+    }
+    let request = encoded.clone().decode().ok()?;
+    let is_free = |op: &RequestOp| match &op.request {
+        Some(Request::RequestRange(range)) => range.range_end.is_empty(),
+        Some(Request::RequestPut(put)) => !put.ignore_value,
+        Some(Request::RequestDeleteRange(delete)) => is_free_delete(delete),
+        Some(Request::RequestTxn(_)) | None => false,
+    };
+    let has_single_keys = request.compare.iter().all(|compare| compare.range_end.is_empty());
+    (has_single_keys && request.success.iter().chain(&request.failure).all(is_free)).then_some(request)
 }
 
 /// The first key that a transaction names, which decides its class.

@@ -27,7 +27,7 @@ pub const LONG_READ_KEYS: usize = 2_048;
 const LONG_WRITE_KEYS: usize = 1_000;
 
 /// The same while many calls are in flight, since thousands of shorter writes would fill the log too.
-const CROWDED_WRITE_KEYS: usize = 150;
+pub(crate) const CROWDED_WRITE_KEYS: usize = 150;
 
 /// How long a large write waits for a flush before it is proposed all the same, and how often it checks.
 const MAX_FLUSH_WAIT: Duration = Duration::from_secs(1);
@@ -96,7 +96,7 @@ impl Flow {
     }
 
     /// Records that the call was refused for lack of a resource, so that operators see its client.
-    pub(crate) fn count_refusal(&self, resource: Resource) {
+    pub fn count_refusal(&self, resource: Resource) {
         self.budget.count_refusal(resource, &self.client);
     }
 

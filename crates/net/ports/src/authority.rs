@@ -6,8 +6,8 @@
 //! such an authority is overwritten with another of the same length.
 //!
 //! A setting of h2's would do instead. `h2-authority.patch`, beside `src`, adds it to h2 0.4.20 in 35 lines: `server::Builder` gets
-//! `ignore_invalid_authority`, which leaves such an authority out of the request. hyper then has to pass the setting on. Once both
-//! have it, this module and `huffman` go.
+//! `ignore_invalid_authority`, which leaves such an authority out of the request. Once h2
+//! has it, this module and `huffman` go.
 //!
 //! Its length is the same both on the wire, so that no other byte moves, and after decoding: both sides of a connection
 //! manage the table of fields by their sizes (RFC 7541, section 4), and the tables would differ otherwise.

@@ -1,25 +1,22 @@
 //! Connections: accepted on one thread, served on all, closed when the process stops.
 
-use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use http::{Request, Response, StatusCode, Version};
-use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
-use hyper_util::server::graceful::GracefulShutdown;
 use tls::{Listener, Stream};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
-use tonic::body::Body;
 
 use crate::authority::CorrectedAuthority;
 use crate::coalesce::Coalesced;
-use crate::drain_body;
-use crate::head_timeout::{self, HeadTimeout, InFlight};
-use crate::http_limits::{Builders, Http2};
+use crate::frames::PREFACE;
+use crate::handler::{Client, Protocols, RequestHandler};
+use crate::head_timeout::{HeadTimeout, InFlight};
+use crate::http_limits::Http2;
+use crate::http1::{self, Resumed};
+use crate::http2;
 use crate::keepalive_limits::PingLimited;
 use crate::traffic::{Counted, TrafficCounters};
 
@@ -28,44 +25,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// etcd's words for a failed handshake.
 const REJECTED: &str = "rejected connection on client endpoint";
-
-/// Answers the requests of a port.
-pub trait RequestHandler: Clone + Send + Sync + 'static {
-    /// Answers a gRPC call. Boxed, since hyper and tokio would move the large future several times.
-    fn call(&self, client: &Client, request: Request<Incoming>) -> BoxFuture<'static, Response<Body>>;
-
-    /// Answers any other request. Takes the body if the path needs it.
-    fn page(
-        &self,
-        client: &Client,
-        request: &mut Request<()>,
-        body: &mut Option<Incoming>,
-    ) -> impl Future<Output = Response<Body>> + Send;
-}
-
-/// The client of a connection.
-#[derive(Clone, Debug)]
-pub struct Client {
-    /// Its address; none on a Unix socket.
-    pub remote: Option<SocketAddr>,
-    /// Whether the connection has TLS.
-    pub is_secure: bool,
-    /// The common name in its certificate, empty if it has none. None without a certificate.
-    pub common_name: Option<String>,
-    /// Its account in a memory budget.
-    pub connection: admission::Connection,
-}
-
-/// The requests that a port serves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocols {
-    /// All, over HTTP/1.1 and HTTP/2.
-    All,
-    /// gRPC alone.
-    Grpc,
-    /// HTTP without gRPC. As in etcd, HTTP/2 takes TLS there.
-    Http,
-}
 
 /// A port that does not listen yet.
 pub struct Port<A> {
@@ -123,23 +82,15 @@ impl<A: RequestHandler> Dealer<A> {
 /// Serves connections on the current runtime.
 pub struct Connections {
     http2: Http2,
-    builders: Builders,
     counters: TrafficCounters,
-    open: GracefulShutdown,
-    /// Ends when the connections are to be closed.
-    closing: (watch::Sender<()>, watch::Receiver<()>),
+    /// Becomes true when the connections are to be closed. Each has a receiver until it has ended.
+    closing: watch::Sender<bool>,
 }
 
 impl Connections {
     /// `counters` count the bytes of all connections.
     pub fn new(http2: Http2, counters: TrafficCounters) -> Connections {
-        Connections {
-            builders: Builders::new(&http2),
-            http2,
-            counters,
-            open: GracefulShutdown::new(),
-            closing: watch::channel(()),
-        }
+        Connections { http2, counters, closing: watch::Sender::new(false) }
     }
 
     /// Serves the connections of a queue until it ends, and then until they have ended.
@@ -166,11 +117,9 @@ impl Connections {
                 Some((stream, protocols, answer)) = secured.recv() => self.connect(stream, protocols, answer),
             }
         }
-        drop(self.closing);
-        tokio::select! {
-            () = self.open.shutdown() => {}
-            () = tokio::time::sleep(CLOSE_TIMEOUT) => {}
-        }
+        self.closing.send_replace(true);
+        // Connections that remain are dropped with the runtime.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.closing.closed()).await;
     }
 
     /// Serves a connection in a task of its own.
@@ -183,114 +132,65 @@ impl Connections {
                 stream.remote().map(|remote| remote.to_string()).unwrap_or_default(),
             ),
         });
-        let is_secure = client.is_secure;
-        let (in_flight, peer, revoked) = (InFlight::default(), Arc::clone(&client), stream.revoked());
-        let stream = self.layered(stream, protocols, in_flight.clone(), client.connection.clone());
-        let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
-            let in_flight = in_flight.begin_http1(&mut request);
-            let response = respond(&answer, &client, protocols, request);
-            async move { Ok::<_, Infallible>(head_timeout::hold(response.await, in_flight)) }
-        });
-        match protocols {
-            Protocols::Grpc => {
-                let connection = self.builders.http2.serve_connection(stream, service);
-                serve_to_the_end(self.open.watch(connection.into_owned()), peer, revoked);
-            }
-            Protocols::Http if !is_secure => {
-                let connection = self.builders.http1.serve_connection(stream, service).with_upgrades();
-                // hyper-util cannot shut these connections down. It waits until `_watched` is dropped.
-                let (mut closing, watched) = (self.closing.1.clone(), self.open.watcher());
-                let connection = async move {
-                    let _watched = watched;
-                    let mut connection = std::pin::pin!(connection);
-                    tokio::select! {
-                        end = connection.as_mut() => return end,
-                        // An error means that the sender was dropped.
-                        _ = closing.changed() => connection.as_mut().graceful_shutdown(),
-                    }
-                    connection.await
-                };
-                serve_to_the_end(connection, peer, revoked);
-            }
-            Protocols::All | Protocols::Http => {
-                let connection = self.builders.either.serve_connection_with_upgrades(stream, service);
-                serve_to_the_end(self.open.watch(connection.into_owned()), peer, revoked);
-            }
-        }
-    }
-
-    /// Puts all layers on a connection.
-    fn layered(
-        &self,
-        stream: Stream,
-        protocols: Protocols,
-        in_flight: InFlight,
-        account: admission::Connection,
-    ) -> Layered {
+        let mut settings = self.http2.clone();
         // As in etcd, where another server of Go has the connections with TLS and does not limit pings.
-        let has_ping_limit = !stream.is_secure() || protocols == Protocols::Grpc;
-        let ping_interval = if has_ping_limit { self.http2.keepalive_min_time } else { Duration::ZERO };
-        let inner = HeadTimeout::new(CorrectedAuthority::new(stream), in_flight);
-        let counted = Counted::new(inner, self.counters.clone(), account);
-        TokioIo::new(PingLimited::new(Coalesced::new(counted), ping_interval))
-    }
-}
-
-/// A connection with all layers, for hyper.
-type Layered = TokioIo<PingLimited<Coalesced<Counted<HeadTimeout<CorrectedAuthority<Stream>>>>>>;
-
-/// Serves a connection until it ends, its certificate is revoked, or the memory budget closes it.
-fn serve_to_the_end<E: std::fmt::Display>(
-    connection: impl Future<Output = Result<(), E>> + Send + 'static,
-    client: Arc<Client>,
-    revoked: impl Future<Output = ()> + Send + 'static,
-) {
-    tokio::spawn(async move {
-        tokio::select! {
-            biased;
-            ended = connection => if let Err(error) = ended {
-                tracing::debug!(%error, "connection ended");
-            },
-            () = client.connection.closed() => {}
-            () = revoked => {
-                let remote = client.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
-                tracing::warn!("remote-addr" = remote, "closed a connection whose certificate was revoked");
-            }
+        if client.is_secure && protocols != Protocols::Grpc {
+            settings.keepalive_min_time = Duration::ZERO;
         }
-    });
-}
-
-/// Answers a request. All requests of all ports pass here.
-fn respond<A: RequestHandler>(
-    answer: &A,
-    client: &Arc<Client>,
-    protocols: Protocols,
-    request: Request<Incoming>,
-) -> BoxFuture<'static, Response<Body>> {
-    let kind = request.headers().get(http::header::CONTENT_TYPE);
-    let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-    if is_grpc && request.version() == Version::HTTP_2 && protocols != Protocols::Http {
-        return answer.call(client, request);
+        let (revoked, closing) = (stream.revoked(), self.closing.subscribe());
+        let socket = Counted::new(stream, self.counters.clone(), client.connection.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                ended = serve(socket, settings, answer, Arc::clone(&client), protocols, closing) => if let Err(error) = ended {
+                    tracing::debug!(%error, "connection ended");
+                },
+                () = client.connection.closed() => {}
+                () = revoked => {
+                    let remote = client.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
+                    tracing::warn!("remote-addr" = remote, "closed a connection whose certificate was revoked");
+                }
+            }
+        });
     }
-    let (answer, client) = (answer.clone(), Arc::clone(client));
-    Box::pin(async move {
-        let (mut request, mut body) = drain_body::split(request);
-        let response = if protocols == Protocols::Grpc && !is_grpc {
-            not_grpc(&request)
-        } else {
-            answer.page(&client, &mut request, &mut body).await
-        };
-        drain_body::drain(&request, body).await;
-        response
-    })
 }
 
-/// The answer of a port for gRPC alone to other requests.
-fn not_grpc<B>(request: &Request<B>) -> Response<Body> {
-    let kind = request.headers().get(http::header::CONTENT_TYPE).map(http::HeaderValue::as_bytes);
-    let kind = String::from_utf8_lossy(kind.unwrap_or_default());
-    let status = tonic::Status::invalid_argument(format!("invalid gRPC request content-type {kind:?}"));
-    let mut response = status.into_http();
-    *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-    response
+/// Serves a connection with the version of HTTP that its first bytes show.
+async fn serve(
+    socket: Counted<Stream>,
+    settings: Http2,
+    answer: impl RequestHandler,
+    client: Arc<Client>,
+    protocols: Protocols,
+    mut closing: watch::Receiver<bool>,
+) -> io::Result<()> {
+    // An error means that the thread serves no more connections either.
+    let mut closing = std::pin::pin!(async { _ = closing.wait_for(|is_closing| *is_closing).await });
+    let in_flight = InFlight::default();
+    let mut socket = HeadTimeout::new(socket, in_flight.clone());
+    let first = tokio::select! {
+        first = read_preface(&mut socket) => first?,
+        () = &mut closing => return Ok(()),
+    };
+    if first == PREFACE && (client.is_secure || protocols != Protocols::Http) {
+        let socket = CorrectedAuthority::new(Resumed { first, socket: socket.into_inner() });
+        let socket = PingLimited::new(Coalesced::new(socket), settings.keepalive_min_time);
+        Box::pin(http2::serve(socket, settings, answer, client, protocols, closing)).await
+    } else if protocols == Protocols::Grpc {
+        Err(io::Error::new(io::ErrorKind::InvalidData, "the client does not speak HTTP/2"))
+    } else {
+        Box::pin(http1::serve(Resumed { first, socket }, in_flight, answer, client, closing)).await
+    }
+}
+
+/// Reads HTTP/2's preface, or until the bytes differ from it.
+async fn read_preface(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let (mut first, mut length) = ([0; PREFACE.len()], 0);
+    while length < first.len() && PREFACE.starts_with(&first[..length]) {
+        match socket.read(&mut first[length..]).await? {
+            0 => break,
+            read => length += read,
+        }
+    }
+    Ok(first[..length].to_vec())
 }

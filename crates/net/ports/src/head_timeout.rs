@@ -1,6 +1,6 @@
 //! Closes connections whose requests do not arrive in time.
 //!
-//! The first bytes show which version of HTTP a client speaks, and hyper waits for them without a limit. Its limit for the
+//! The first bytes show which version of HTTP a client speaks, and need a limit. hyper's limit for the
 //! head of a request over HTTP/1.1 includes the time between two requests, so that clients with a request every minute would
 //! have to reconnect each time. Both are measured here instead: a client has [`LIMIT`] for its first bytes, and again for
 //! each head after its first byte. As in etcd, a connection may be idle between requests for any time. TCP's keep-alive
@@ -21,8 +21,6 @@ use hyper::body::{Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use tonic::body::Body;
-
-use crate::frames::PREFACE;
 
 /// The time for the first bytes, and for the head of each request over HTTP/1.1.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -45,11 +43,11 @@ impl InFlight {
         OpenRequest(self.clone())
     }
 
-    /// Counts a request over HTTP/1.1, also in its extensions. HTTP/2 needs no count.
-    pub(crate) fn begin_http1<B>(&self, request: &mut http::Request<B>) -> Option<Arc<OpenRequest>> {
-        let in_flight = (request.version() < http::Version::HTTP_2).then(|| Arc::new(self.begin()))?;
+    /// Counts a request, also in its extensions.
+    pub(crate) fn begin_request<B>(&self, request: &mut http::Request<B>) -> Arc<OpenRequest> {
+        let in_flight = Arc::new(self.begin());
         request.extensions_mut().insert(Arc::clone(&in_flight));
-        Some(in_flight)
+        in_flight
     }
 
     fn is_none(&self) -> bool {
@@ -64,14 +62,8 @@ impl Drop for OpenRequest {
 }
 
 /// Counts a request until the body of its answer is sent.
-pub(crate) fn hold(
-    response: http::Response<Body>,
-    request: Option<Arc<OpenRequest>>,
-) -> http::Response<Body> {
-    match request {
-        Some(request) => response.map(|body| Body::new(ResponseBody { body, request })),
-        None => response,
-    }
+pub(crate) fn hold(response: http::Response<Body>, request: Arc<OpenRequest>) -> http::Response<Body> {
+    response.map(|body| Body::new(ResponseBody { body, request }))
 }
 
 /// The body of an answer, with its request.
@@ -109,29 +101,20 @@ pub(crate) struct HeadTimeout<T> {
     timer: Option<Pin<Box<Sleep>>>,
     /// Runs once the client has closed its side.
     grace: Option<Pin<Box<Sleep>>>,
-    /// Bytes of HTTP/2's preface that have arrived; none if the client speaks HTTP/1.1.
-    greeted: Option<usize>,
 }
 
 impl<T> HeadTimeout<T> {
     pub(crate) fn new(inner: T, in_flight: InFlight) -> Self {
-        Self { inner, in_flight, timer: Some(Box::pin(sleep(LIMIT))), grace: None, greeted: Some(0) }
+        Self { inner, in_flight, timer: Some(Box::pin(sleep(LIMIT))), grace: None }
     }
 
-    /// Whether the client speaks HTTP/2, which has its own keep-alive.
-    fn is_http2(&self) -> bool {
-        self.greeted == Some(PREFACE.len())
+    /// The connection without any limit, for HTTP/2, which has its own keep-alive.
+    pub(crate) fn into_inner(self) -> T {
+        self.inner
     }
 
     fn received(&mut self, bytes: &[u8]) {
-        if let Some(greeted) = self.greeted {
-            let expected = &PREFACE[greeted..];
-            let common = expected.len().min(bytes.len());
-            self.greeted = (bytes[..common] == expected[..common]).then_some(greeted + common);
-        }
-        if self.is_http2() {
-            self.timer = None;
-        } else if self.timer.is_none() && !bytes.is_empty() && self.in_flight.is_none() {
+        if self.timer.is_none() && !bytes.is_empty() && self.in_flight.is_none() {
             self.timer = Some(Box::pin(sleep(LIMIT)));
         }
     }
@@ -152,9 +135,6 @@ impl<T: AsyncRead + Unpin> AsyncRead for HeadTimeout<T> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.inner).poll_read(context, buffer);
-        if self.is_http2() {
-            return read;
-        }
         if !self.in_flight.is_none() {
             self.timer = None;
             let is_end = matches!(read, Poll::Ready(Ok(()))) && buffer.filled().len() == before;
@@ -286,17 +266,5 @@ mod tests {
         drop(request);
         assert_eq!(near.read(&mut [0]).await.unwrap(), 0);
         assert_eq!(began.elapsed(), GRACE, "an idle connection has ended");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn http_2_has_no_timeout_after_its_preface() {
-        let (mut far, mut near, _) = connected();
-        far.write_all(PREFACE).await.unwrap();
-        near.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
-        for _ in 0..2 {
-            timeout(6 * LIMIT, near.read_u8()).await.unwrap_err();
-            far.write_all(b"x").await.unwrap();
-            near.read_u8().await.unwrap();
-        }
     }
 }

@@ -18,13 +18,14 @@
 //! | h2: size of the table of headers | 4 KiB | the same | 4 KiB |
 //! | h2: streams that are remembered once they were reset | 50, for 1 s | as it is; later frames of them count above | none |
 //! | h2: an answer that waits for the client, bytes of a stream | 400 KiB | `SEND_BUFFER` | 64 KiB |
-//! | hyper: streams at a time | 200 | `--max-concurrent-streams` | the same |
-//! | hyper: pings to a silent client | none | `--grpc-keepalive-interval`, `-timeout` | the same |
-//! | hyper: pings of a client | any | `keepalive_limits`, by `--grpc-keepalive-min-time` | grpc: the same, net: any |
-//! | hyper: the authority of a request | a host's name | any, by `authority` | any |
+//! | h2: short responses that wait for the client | any | the memory budget (`http2/response.rs`) | none |
+//! | h2: streams at a time | any | `--max-concurrent-streams` | the same |
+//! | h2: pings to a silent client | none | `--grpc-keepalive-interval`, `-timeout` | the same |
+//! | h2: pings of a client | any | `keepalive_limits`, by `--grpc-keepalive-min-time` | grpc: the same, net: any |
+//! | h2: the authority of a request | a host's name | any, by `authority` | any |
 //! | hyper: time for a head over HTTP/1.1, with what comes before it | 30 s | `head_timeout` | net: 5 min, without |
 //! | hyper: headers over HTTP/1.1 | 100 | `HEADERS` | any number |
-//! | hyper: a head over HTTP/1.1, bytes | 400 KiB | `HEAD` | 1 MiB |
+//! | hyper: a head over HTTP/1.1, bytes | 400 KiB | `HEAD`; above 16 KiB the connection ends after the response | 1 MiB |
 //! | tonic: a message of a client | 4 MiB | `--max-request-bytes` and 512 KiB (`grpc/services.rs`) | the same |
 //! | tonic: deadlines | ignored | `calls/deadline.rs` | kept |
 //! | rustls: time for a handshake | any | 10 s (`tls/server.rs`) | grpc: 2 min, net: 5 min |
@@ -35,13 +36,9 @@
 
 use std::time::Duration;
 
-use hyper::server::conn::http1;
-use hyper_util::rt::TokioTimer;
-use hyper_util::server::conn::auto::Builder;
 use serde::Deserialize;
 
 use crate::frames::MAX_FRAME_SIZE;
-use crate::streams::Streams;
 
 /// If this process pauses, a client may time out and cancel all its calls, and the resets are read at once. Each costs some
 /// two kilobytes until then.
@@ -66,8 +63,8 @@ const CONNECTION_WINDOW: u32 = 64 << 20;
 const SEND_BUFFER: usize = 400 << 10;
 
 /// Over HTTP/1.1: the most headers of a request, and the most bytes of its head.
-const HEADERS: usize = 1_000;
-const HEAD: usize = 1 << 20;
+pub(crate) const HEADERS: usize = 1_000;
+pub(crate) const HEAD: usize = 1 << 20;
 
 /// The settings of HTTP/2.
 #[derive(Clone, Debug, Deserialize)]
@@ -98,39 +95,19 @@ impl Default for Http2 {
     }
 }
 
-/// The builders of connections, by the versions of HTTP that they accept.
-pub(crate) struct Builders {
-    pub(crate) either: Builder<Streams>,
-    pub(crate) http1: http1::Builder,
-    pub(crate) http2: Builder<Streams>,
-}
-
-impl Builders {
-    pub(crate) fn new(settings: &Http2) -> Builders {
-        let mut either = Builder::new(Streams);
-        either
-            .http1()
-            .timer(TokioTimer::new())
-            .header_read_timeout(None)
-            .max_headers(HEADERS)
-            .max_buf_size(HEAD);
-        either
-            .http2()
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(settings.max_concurrent_streams)
+impl Http2 {
+    /// The builder of connections with these settings.
+    pub(crate) fn builder(&self) -> h2::server::Builder {
+        let mut builder = h2::server::Builder::new();
+        builder
+            .max_concurrent_streams(self.max_concurrent_streams)
             .max_pending_accept_reset_streams(PENDING_RESETS)
-            .max_local_error_reset_streams(ERROR_RESETS)
+            .max_local_error_reset_streams(Some(ERROR_RESETS))
             .max_header_list_size(METADATA)
             .max_frame_size(MAX_FRAME_SIZE as u32)
-            .max_send_buf_size(SEND_BUFFER)
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .keep_alive_interval(
-                (!settings.keepalive_interval.is_zero()).then_some(settings.keepalive_interval),
-            )
-            .keep_alive_timeout(settings.keepalive_timeout);
-        let mut http1 = http1::Builder::new();
-        http1.timer(TokioTimer::new()).header_read_timeout(None).max_headers(HEADERS).max_buf_size(HEAD);
-        Builders { http1, http2: either.clone().http2_only(), either }
+            .max_send_buffer_size(SEND_BUFFER)
+            .initial_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW);
+        builder
     }
 }

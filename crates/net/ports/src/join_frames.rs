@@ -2,8 +2,8 @@
 //!
 //! Clients send each message in a frame of its own: one that keeps 20,000 leases alive sends as many frames at once. h2 keeps
 //! frames apart until their streams are read, and counts each as 256 bytes. If they make up half of the connection's window, it
-//! closes the connection with all its calls and watches. Its setting for that, `data_frame_budget`, cannot be reached through
-//! hyper 1.12.
+//! closes the connection with all its calls and watches. Raising its `data_frame_budget` would let such frames occupy many times the
+//! window.
 //!
 //! The borders of frames have no meaning for a stream (RFC 9113, section 6.1), and messages of gRPC have lengths of their own.
 //! So frames of a stream that arrive together become one here. Memory stays bounded by the windows of h2.

@@ -1,6 +1,6 @@
 //! Closes connections that ping too often, by the rules of Go's gRPC server, which are etcd's.
 //!
-//! Neither hyper nor h2 reports the pings that it answers. So this layer below them reads the headers of all frames. It
+//! h2 does not report the pings that it answers. So this layer below it reads the headers of all frames. It
 //! changes no bytes, and sends a frame of its own between two others when it closes a connection.
 //!
 //! A ping is a strike if it comes within `--grpc-keepalive-min-time` of the one before. Data from the server reset the count,
@@ -145,7 +145,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for PingLimited<T> {
             // Requests that arrived with the last ping are dropped.
             buffer.set_filled(before);
         }
-        // An empty read ends the connection for hyper.
+        // An empty read ends the connection for h2.
         self.close(context)
     }
 }

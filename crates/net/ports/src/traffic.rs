@@ -1,4 +1,4 @@
-//! Counts the bytes of a connection.
+//! Counts the bytes of a connection, and stops reading from a client that does not read.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -7,6 +7,12 @@ use std::task::{Context, Poll};
 use admission::Connection;
 use prometheus::{IntCounter, IntGauge};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// The bytes that are read while nothing can be written. Each further request would add a response to those that wait.
+const MAX_UNANSWERED: usize = 64 << 10;
+
+/// After so many bytes in a row a read is pending once, so that the requests in them are started before more are read.
+const MAX_IN_A_ROW: usize = 64 << 10;
 
 /// Counters of connections and their bytes.
 #[derive(Clone, Debug)]
@@ -24,6 +30,10 @@ pub(crate) struct Counted<T> {
     inner: T,
     counters: TrafficCounters,
     connection: Connection,
+    /// The bytes that were read since writes are blocked.
+    unanswered: usize,
+    /// The bytes that were read since a read was last pending.
+    in_a_row: usize,
 }
 
 impl<T> Drop for Counted<T> {
@@ -35,19 +45,23 @@ impl<T> Drop for Counted<T> {
 impl<T> Counted<T> {
     pub(crate) fn new(inner: T, counters: TrafficCounters, connection: Connection) -> Self {
         counters.open.inc();
-        Self { inner, counters, connection }
+        Self { inner, counters, connection, unanswered: 0, in_a_row: 0 }
     }
 }
 
 impl<T: Unpin> Counted<T> {
     fn write(
         &mut self,
-        write: impl FnOnce(Pin<&mut T>) -> Poll<io::Result<usize>>,
+        context: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut T>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
-        let written = write(Pin::new(&mut self.inner));
+        let written = write(Pin::new(&mut self.inner), context);
         self.connection.record_write(written.is_pending());
         if let Poll::Ready(Ok(bytes)) = written {
             self.counters.sent.inc_by(bytes as u64);
+            if std::mem::take(&mut self.unanswered) >= MAX_UNANSWERED {
+                context.waker().wake_by_ref();
+            }
         }
         written
     }
@@ -59,9 +73,21 @@ impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.unanswered >= MAX_UNANSWERED {
+            // The blocked write wakes the task.
+            return Poll::Pending;
+        }
+        if self.in_a_row >= MAX_IN_A_ROW {
+            self.in_a_row = 0;
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.inner).poll_read(context, buffer);
-        self.counters.received.inc_by((buffer.filled().len() - before) as u64);
+        let length = buffer.filled().len() - before;
+        self.counters.received.inc_by(length as u64);
+        self.in_a_row = if read.is_ready() { self.in_a_row + length } else { 0 };
+        self.unanswered += if self.connection.is_blocked() { length } else { 0 };
         read
     }
 }
@@ -72,7 +98,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Counted<T> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.write(|inner| inner.poll_write(context, bytes))
+        self.write(context, |inner, context| inner.poll_write(context, bytes))
     }
 
     fn poll_write_vectored(
@@ -80,7 +106,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Counted<T> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.write(|inner| inner.poll_write_vectored(context, pieces))
+        self.write(context, |inner, context| inner.poll_write_vectored(context, pieces))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -100,6 +126,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Counted<T> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use futures_util::FutureExt as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
@@ -117,6 +144,19 @@ mod tests {
         near.read_exact(&mut five).await.unwrap();
         near.write_all(b"bye").await.unwrap();
         assert_eq!((near.counters.received.get(), near.counters.sent.get(), open.get()), (5, 3, 1));
+
+        // Reading stops while the client reads nothing, and continues afterwards.
+        near.write_all(&[0; 61]).await.unwrap();
+        assert!(near.write_u8(0).now_or_never().is_none());
+        for _ in 0..MAX_UNANSWERED / 64 {
+            far.write_all(&[0; 64]).await.unwrap();
+            near.read_exact(&mut [0; 64]).await.unwrap();
+        }
+        far.write_u8(7).await.unwrap();
+        assert!(tokio::task::unconstrained(near.read_u8()).now_or_never().is_none());
+        far.read_u8().await.unwrap();
+        near.write_u8(0).await.unwrap();
+        assert_eq!(near.read_u8().await.unwrap(), 7);
         drop(near);
         assert_eq!(open.get(), 0);
     }

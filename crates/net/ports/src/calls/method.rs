@@ -53,6 +53,10 @@ impl MethodCounters {
         }
     }
 
+    pub(super) fn is_unary(&self) -> bool {
+        self.labels[2] == "unary"
+    }
+
     /// Whether it takes one request and returns a stream.
     pub(super) fn streams_answers_only(&self) -> bool {
         self.labels[2] == "server_stream"

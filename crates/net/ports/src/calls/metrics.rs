@@ -12,11 +12,11 @@ use prometheus::{HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, R
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::Stats;
 use super::message::write_plain;
 use super::method::{CODES, Messages, MethodCounters, code_in};
 use super::observer::Observer;
 use super::open_call::OpenCall;
+use super::{Stats, deadline};
 
 /// The buckets of the Go middleware's histogram of handling times, in seconds.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -55,19 +55,19 @@ impl Requests {
         ["unary", "stream"].map(|kind| all.with_label_values(&[kind, version]))
     }
 
-    fn count(&self, is_unary: bool, headers: &HeaderMap) {
+    fn counter(&self, is_unary: bool, headers: &HeaderMap) -> IntCounter {
         let kind = usize::from(!is_unary);
         let Some(version) = headers.get(CLIENT_VERSION).and_then(is_version) else {
-            return self.unknown[kind].inc();
+            return self.unknown[kind].clone();
         };
         if let Some(counters) = self.versions.read().get(version) {
-            return counters[kind].inc();
+            return counters[kind].clone();
         }
         let mut versions = self.versions.write();
         if versions.len() >= Self::MOST && !versions.contains_key(version) {
-            return self.unknown[kind].inc();
+            return self.unknown[kind].clone();
         }
-        versions.entry(version.to_owned()).or_insert_with(|| Self::of(&self.all, version))[kind].inc();
+        versions.entry(version.to_owned()).or_insert_with(|| Self::of(&self.all, version))[kind].clone()
     }
 }
 
@@ -82,12 +82,23 @@ fn is_version(value: &HeaderValue) -> Option<&str> {
     text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.').then_some(text)
 }
 
-/// A call under way.
-pub struct Call<'a> {
-    method: Option<&'a Arc<MethodCounters>>,
-    began: Instant,
+/// The counters of all calls with the same path and headers.
+pub struct CallCounters {
+    /// With the counter of the client's version. None for an unknown method.
+    method: Option<(Arc<MethodCounters>, IntCounter)>,
     /// The client's address, if it has one.
     pub remote: Option<SocketAddr>,
+    /// A unary call that takes longer is logged, in etcd's words.
+    pub slow: Duration,
+}
+
+/// A call under way.
+pub struct Call<'a> {
+    counters: &'a CallCounters,
+    /// None once the call is counted as handled, and for an unknown method.
+    method: Option<&'a Arc<MethodCounters>>,
+    began: Instant,
+    deadline: Option<Instant>,
     /// Hears how it ends.
     pub observer: Option<Arc<dyn Observer>>,
 }
@@ -155,19 +166,29 @@ impl RpcMetrics {
         Self { methods, requests }
     }
 
-    /// Begins a call to the method at a path.
-    pub fn start(&self, path: &str, headers: &HeaderMap) -> Call<'_> {
+    /// The counters for calls to the method at a path.
+    pub fn of(&self, path: &str, headers: &HeaderMap) -> CallCounters {
         let method = self.methods.get(path);
-        if let Some(method) = method {
-            method.started.inc();
-            self.requests.count(method.labels[2] == "unary", headers);
-        }
-        Call { method, began: Instant::now(), remote: None, observer: None }
+        let method =
+            method.map(|method| (Arc::clone(method), self.requests.counter(method.is_unary(), headers)));
+        CallCounters { method, remote: None, slow: Duration::MAX }
     }
 
     /// The message counters of a known method.
     pub fn messages(&self, path: &str) -> Messages {
         self.methods[path].messages.clone()
+    }
+}
+
+impl CallCounters {
+    /// Counts a call that has arrived at `began`.
+    pub fn start(&self, began: Instant, deadline: Option<Instant>) -> Call<'_> {
+        let method = self.method.as_ref().map(|(method, requests)| {
+            method.started.inc();
+            requests.inc();
+            method
+        });
+        Call { counters: self, method, began, deadline, observer: None }
     }
 }
 
@@ -179,39 +200,54 @@ impl Call<'_> {
 
     /// Whether it has one request and one answer. False for unknown methods.
     pub fn is_unary(&self) -> bool {
-        self.method.is_some_and(|method| method.labels[2] == "unary")
+        self.method.is_some_and(|method| method.is_unary())
     }
 
-    /// Counts the answer, and warns in etcd's words if it took longer than `slow`. The code of a refused call is in its
-    /// headers; any other stream is counted when it ends.
-    pub fn finish(mut self, mut response: http::Response<Body>, slow: Duration) -> http::Response<Body> {
+    /// Whether it had no time left when it arrived. Such a call must not be begun.
+    pub fn is_expired(&self) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= self.began)
+    }
+
+    /// Counts a successful call with one response.
+    pub fn succeed(mut self) {
+        self.end(Code::Ok, None);
+    }
+
+    /// Counts a response. The code of a refused call is in its headers; any other stream is counted when it ends.
+    pub fn finish(mut self, mut response: http::Response<Body>) -> http::Response<Body> {
         write_plain(response.headers_mut());
-        let Some(method) = self.method.take() else { return response };
-        let [name, service, kind] = method.labels;
-        let took = self.began.elapsed();
-        let code = code_in(response.headers());
-        let unary = kind == "unary";
-        if unary || method.streams_answers_only() {
+        let is_open = !response.headers().contains_key(Status::GRPC_STATUS);
+        let Some(method) = self.method.take_if(|method| is_open && !method.is_unary()) else {
+            self.end(code_in(response.headers()), Some(response.headers()));
+            return response;
+        };
+        method.messages.received.inc_by(method.streams_answers_only().into());
+        let (method, began, observer) = (Arc::clone(method), self.began, self.observer.take());
+        let response = response.map(|body| Body::new(OpenCall::new(body, method, began, observer)));
+        match self.deadline {
+            Some(deadline) => deadline::bind(response, deadline),
+            None => response,
+        }
+    }
+
+    fn end(&mut self, code: Code, headers: Option<&HeaderMap>) {
+        let Some(method) = self.method.take() else { return };
+        let (took, is_unary) = (self.began.elapsed(), method.is_unary());
+        if is_unary || method.streams_answers_only() {
             method.messages.received.inc();
         }
-        if !unary && !response.headers().contains_key(Status::GRPC_STATUS) {
-            let (method, began, observer) = (Arc::clone(method), self.began, self.observer.take());
-            return response.map(|body| Body::new(OpenCall::new(body, method, began, observer)));
-        }
-        if unary {
+        if is_unary {
             // The Go middleware counts a refusal as a message, too.
             method.messages.sent.inc();
         }
         method.handled(code, took);
-        if let Some(observer) = self.observer.take() {
-            observer.ended(code, Some(response.headers()), took);
+        self.observer.iter().for_each(|observer| observer.ended(code, headers, took));
+        let CallCounters { slow, remote, .. } = *self.counters;
+        if is_unary && (took > slow || tracing::enabled!(tracing::Level::DEBUG)) {
+            let ([name, service, _], unknown) = (method.labels, Stats::UNKNOWN);
+            let stats = self.observer.as_ref().and_then(|observer| observer.stats()).unwrap_or(&unknown);
+            log_call(&format!("/{service}/{name}"), took, slow, remote, stats);
         }
-        if unary && (took > slow || tracing::enabled!(tracing::Level::DEBUG)) {
-            let unknown = Stats::UNKNOWN;
-            let stats = response.extensions().get::<Stats>().unwrap_or(&unknown);
-            log_call(&format!("/{service}/{name}"), took, slow, self.remote, stats);
-        }
-        response
     }
 }
 
@@ -244,8 +280,11 @@ fn log_call(name: &str, took: Duration, slow: Duration, remote: Option<SocketAdd
 }
 
 impl Drop for Call<'_> {
-    /// An unfinished call was canceled by its client.
+    /// An unfinished call has missed its deadline, or was canceled by its client.
     fn drop(&mut self) {
+        if self.method.is_some() && self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+            self.end(Code::DeadlineExceeded, Some(deadline::exceeded_response().headers()));
+        }
         if let Some(method) = self.method {
             let took = self.began.elapsed();
             method.handled(Code::Cancelled, took);
@@ -287,13 +326,16 @@ mod tests {
         let metrics = RpcMetrics::new(&Registry::new(), false);
         let handled = |code: Code| metrics.methods["/etcdserverpb.KV/Put"].handled[code as usize].get();
         let headers = HeaderMap::new();
-        let put = || metrics.start("/etcdserverpb.KV/Put", &headers);
+        let (counters, now) = (metrics.of("/etcdserverpb.KV/Put", &headers), Instant::now());
+        let put = || counters.start(now, None);
+        drop(counters.start(now, Some(now)));
+        assert_eq!((handled(Code::DeadlineExceeded), handled(Code::Cancelled)), (1, 0));
         drop(put());
-        put().finish(http::Response::new(Body::empty()), Duration::MAX);
-        put().finish(tonic::Status::out_of_range("").into_http(), Duration::MAX);
-        drop(metrics.start("/etcdserverpb.KV/Guess", &headers));
+        put().finish(http::Response::new(Body::empty()));
+        put().finish(tonic::Status::out_of_range("").into_http());
+        drop(metrics.of("/etcdserverpb.KV/Guess", &headers).start(now, None));
         assert_eq!((handled(Code::Cancelled), handled(Code::Ok), handled(Code::OutOfRange)), (1, 1, 1));
-        assert_eq!(metrics.methods["/etcdserverpb.KV/Put"].started.get(), 3);
+        assert_eq!(metrics.methods["/etcdserverpb.KV/Put"].started.get(), 4);
     }
 
     #[test]
@@ -305,8 +347,8 @@ mod tests {
         let open = |frames: Vec<Result<Frame<Bytes>, Status>>, then_wait: bool| {
             let wait = futures_util::stream::pending().take(usize::from(then_wait));
             let body = Body::new(StreamBody::new(futures_util::stream::iter(frames).chain(wait)));
-            let call = metrics.start("/etcdserverpb.Watch/Watch", &headers);
-            call.finish(http::Response::new(body), Duration::MAX).into_body()
+            let counters = metrics.of("/etcdserverpb.Watch/Watch", &headers);
+            counters.start(Instant::now(), None).finish(http::Response::new(body)).into_body()
         };
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", "14".parse().expect("a header"));
@@ -345,7 +387,7 @@ mod tests {
             if let Some(version) = version {
                 headers.insert("client-api-version", version.parse().expect("a header"));
             }
-            metrics.start(path, &headers).finish(http::Response::new(Body::empty()), Duration::MAX);
+            metrics.of(path, &headers).start(Instant::now(), None).succeed();
         };
         let (put, watch) = ("/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch");
         start(put, Some("3.7"));

@@ -1,7 +1,7 @@
 //! What the log says about a slow call besides its time: the request, and the sizes of request and answer.
 //!
-//! A call's service knows these, but [`Call::finish`](super::Call::finish) alone knows the whole duration. So the service
-//! puts them into the extensions of the response.
+//! A call's service knows these, but [`Call::finish`](super::Call::finish) alone knows the whole duration. So it asks
+//! the call's [`Observer`](super::Observer).
 
 /// Counts and bytes; -1 if unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,0 +1,62 @@
+//! What the metadata and the connection of a call say about it. Calls with the same metadata on one connection share this.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use admission::Connection;
+use api::Method;
+use http::header::USER_AGENT;
+use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
+use ports::calls::{self, CallCounters};
+use service::Credentials;
+
+use crate::access::{self, ClientAddress, ClientCertificate};
+use crate::leader;
+use crate::services::Handlers;
+
+/// The header in which a proxy names its client.
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
+pub(crate) struct Caller {
+    pub(crate) handlers: Arc<Handlers>,
+    pub(crate) method: Method,
+    pub(crate) counters: CallCounters,
+    pub(crate) credentials: Credentials,
+    pub(crate) requires_leader: bool,
+    pub(crate) has_valid_version: bool,
+    /// `grpc-encoding`.
+    pub(crate) encoding: Option<HeaderValue>,
+    pub(crate) connection: Connection,
+    pub(crate) remote: Option<SocketAddr>,
+    pub(crate) common_name: Option<String>,
+    pub(crate) user_agent: Option<HeaderValue>,
+    pub(crate) forwarded_for: Option<HeaderValue>,
+}
+
+impl Caller {
+    /// `extensions` describe the client's connection.
+    pub(crate) fn new(
+        handlers: &Arc<Handlers>,
+        method: Method,
+        headers: &HeaderMap,
+        extensions: &Extensions,
+    ) -> Caller {
+        let remote = extensions.get::<ClientAddress>().map(|client| client.0);
+        let mut counters = handlers.metrics.of(method.path(), headers);
+        (counters.remote, counters.slow) = (remote, handlers.member.config().warning_request);
+        Caller {
+            handlers: Arc::clone(handlers),
+            method,
+            counters,
+            credentials: access::credentials(headers, extensions),
+            requires_leader: leader::is_required(headers),
+            has_valid_version: calls::version_is_text(headers),
+            encoding: headers.get("grpc-encoding").cloned(),
+            connection: extensions.get().cloned().unwrap_or_else(|| Connection::new(String::new())),
+            remote,
+            common_name: extensions.get().map(|client: &ClientCertificate| client.common_name.clone()),
+            user_agent: headers.get(USER_AGENT).cloned(),
+            forwarded_for: headers.get(FORWARDED_FOR).cloned(),
+        }
+    }
+}

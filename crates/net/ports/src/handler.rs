@@ -1,0 +1,117 @@
+//! What a port needs from the server that responds to its requests.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use admission::Budget;
+use bytes::Bytes;
+use http::{Request, Response, StatusCode};
+use tonic::body::Body;
+
+use crate::drain_body;
+use crate::http2::{RequestBody, RequestHead};
+
+/// Responds to the requests of a port.
+pub trait RequestHandler: Clone + Send + Sync + 'static {
+    /// Serves a gRPC call. The future is dropped when the client cancels the call, and at its deadline.
+    fn call(
+        &self,
+        client: &Client,
+        request: GrpcRequest,
+    ) -> impl Future<Output = Reply> + Send + 'static + use<Self>;
+
+    /// Serves any other request. Takes the body if the path needs it.
+    fn page(
+        &self,
+        client: &Client,
+        request: &mut Request<()>,
+        body: &mut Option<RequestBody>,
+    ) -> impl Future<Output = Response<Body>> + Send;
+
+    /// The budget against which short responses count while their client does not read them.
+    fn budget(&self) -> Option<Budget> {
+        None
+    }
+
+    /// Counts a call that was canceled because its client did not read the response.
+    fn count_stalled_reader(&self) {}
+}
+
+/// The request of a gRPC call.
+pub struct GrpcRequest {
+    /// Calls of one connection with the same path and metadata share it.
+    pub head: Arc<RequestHead>,
+    /// Its messages, with gRPC's framing.
+    pub body: RequestBody,
+    /// When it arrived.
+    pub began: Instant,
+    /// When its client stops waiting.
+    pub deadline: Option<Instant>,
+    /// Whether the budget has no room for the responses that this client has not read. A unary call must be refused then.
+    pub is_backlogged: bool,
+}
+
+/// The response to a gRPC call.
+pub enum Reply {
+    /// The only message of a successful call without metadata, with gRPC's framing.
+    Message(Bytes),
+    /// Any other response.
+    Response(Box<Response<Body>>),
+}
+
+impl From<Response<Body>> for Reply {
+    fn from(response: Response<Body>) -> Reply {
+        Reply::Response(Box::new(response))
+    }
+}
+
+/// The client of a connection.
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// Its address; none on a Unix socket.
+    pub remote: Option<SocketAddr>,
+    /// Whether the connection has TLS.
+    pub is_secure: bool,
+    /// The common name in its certificate, empty if it has none. None without a certificate.
+    pub common_name: Option<String>,
+    /// Its account in a memory budget.
+    pub connection: admission::Connection,
+}
+
+/// The requests that a port serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocols {
+    /// All, over HTTP/1.1 and HTTP/2.
+    All,
+    /// gRPC alone.
+    Grpc,
+    /// HTTP without gRPC. As in etcd, HTTP/2 takes TLS there.
+    Http,
+}
+
+/// Serves a request that is not a gRPC call.
+pub(crate) async fn page(
+    answer: impl RequestHandler,
+    client: Arc<Client>,
+    protocols: Protocols,
+    request: Request<RequestBody>,
+) -> Response<Body> {
+    let (mut request, mut body) = drain_body::split(request);
+    let response = match protocols {
+        Protocols::Grpc => not_grpc(&request),
+        Protocols::All | Protocols::Http => answer.page(&client, &mut request, &mut body).await,
+    };
+    drain_body::drain(&request, body).await;
+    response
+}
+
+/// The response of a port for gRPC alone to other requests.
+fn not_grpc<B>(request: &Request<B>) -> Response<Body> {
+    let kind = request.headers().get(http::header::CONTENT_TYPE).map(http::HeaderValue::as_bytes);
+    let kind = String::from_utf8_lossy(kind.unwrap_or_default());
+    let status = tonic::Status::invalid_argument(format!("invalid gRPC request content-type {kind:?}"));
+    let mut response = status.into_http();
+    *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+    response
+}

@@ -1,0 +1,112 @@
+//! Serves HTTP/1.1 with hyper.
+//!
+//! hyper never shrinks the buffers of a connection, and a client may keep thousands of idle ones. So they are not allowed to grow:
+//! each read is short, responses are written from their own memory, and a connection ends after a request with a long head.
+
+use std::convert::Infallible;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use http::header::CONNECTION;
+use http::{HeaderValue, Request, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1::Builder;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::handler::{self, Client, Protocols, RequestHandler};
+use crate::head_timeout::{self, InFlight};
+use crate::http_limits::{HEAD, HEADERS};
+use crate::http2::{RequestBody, head_bytes};
+
+/// The most bytes of one read. hyper doubles its buffer after a read that fills it, so this keeps it at 16 KiB.
+const MAX_READ: usize = (16 << 10) - 1;
+
+/// Serves a connection until it ends, or until `closing` is ready and its current request has ended.
+pub(crate) async fn serve(
+    socket: Resumed<impl AsyncRead + AsyncWrite + Unpin + Send + 'static>,
+    in_flight: InFlight,
+    answer: impl RequestHandler,
+    client: Arc<Client>,
+    closing: impl Future<Output = ()>,
+) -> io::Result<()> {
+    let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
+        let (open, is_long) =
+            (in_flight.begin_request(&mut request), head_bytes(request.uri(), request.headers()) > MAX_READ);
+        let page = handler::page(
+            answer.clone(),
+            Arc::clone(&client),
+            Protocols::Http,
+            request.map(RequestBody::http1),
+        );
+        Box::pin(async move {
+            let mut response = page.await;
+            if is_long && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(head_timeout::hold(response, open))
+        })
+    });
+    let mut builder = Builder::new();
+    builder.header_read_timeout(None).max_headers(HEADERS).max_buf_size(HEAD).writev(true);
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service).with_upgrades());
+    tokio::select! {
+        biased;
+        end = connection.as_mut() => return end.map_err(io::Error::other),
+        () = closing => connection.as_mut().graceful_shutdown(),
+    }
+    connection.await.map_err(io::Error::other)
+}
+
+/// A connection whose first bytes were read already, to find its version of HTTP.
+pub(crate) struct Resumed<S> {
+    pub(crate) first: Vec<u8>,
+    pub(crate) socket: S,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Resumed<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if !self.first.is_empty() {
+            let length = self.first.len().min(buffer.remaining());
+            buffer.put_slice(self.first.drain(..length).as_slice());
+            return Poll::Ready(Ok(()));
+        }
+        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(MAX_READ)));
+        ready!(Pin::new(&mut self.socket).poll_read(context, &mut part))?;
+        let length = part.filled().len();
+        buffer.advance(length);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Resumed<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(context, pieces)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,102 @@
+//! Serves HTTP/2 with h2.
+//!
+//! **Problem.** A task, a timer and a parsed head for each call cost more than the store does for a short one.
+//!
+//! **Idea.** One task serves a connection with all its streams. It takes all requests that have arrived, polls the calls that
+//! can proceed, and then writes their responses together.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `streams`, `wakers` | run the requests of a connection, with their deadlines |
+//! | `head`, `body` | the parts of a request; equal heads are shared |
+//! | `response` | sends a response as the windows allow, and counts it while the client does not read |
+//! | `keepalive` | pings a silent client |
+
+mod body;
+mod head;
+mod keepalive;
+mod response;
+mod streams;
+#[cfg(test)]
+mod tests;
+mod wakers;
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::FutureExt as _;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::coop::has_budget_remaining;
+use tokio::time::Instant;
+
+pub use body::RequestBody;
+pub use head::RequestHead;
+pub(crate) use head::head_bytes;
+pub use wakers::{StreamHandle, current_stream};
+
+use crate::Http2;
+use crate::handler::{Client, Protocols, RequestHandler};
+use keepalive::Keepalive;
+use streams::Streams;
+
+/// The work of a connection before the other connections of its thread are served. Polling a stream counts as one.
+const WORK_PER_TURN: usize = 256;
+
+/// The work of reading from the socket and writing to it once.
+const IO_WORK: usize = 32;
+
+/// Serves a connection until it ends. Once `closing` is ready, the client is told to open no more streams.
+pub(crate) async fn serve(
+    socket: impl AsyncRead + AsyncWrite + Unpin,
+    settings: Http2,
+    answer: impl RequestHandler,
+    client: Arc<Client>,
+    protocols: Protocols,
+    closing: impl Future<Output = ()>,
+) -> io::Result<()> {
+    let mut connection = Box::pin(settings.builder().handshake(socket)).await.map_err(io::Error::other)?;
+    let mut keepalive = connection.ping_pong().and_then(|pings| Keepalive::new(pings, &settings));
+    let mut closing = pin!(closing.fuse());
+    let (mut streams, mut requests) = (Streams::new(answer, client, protocols), VecDeque::new());
+    // Ready with false once the connection has ended, and with true if it has more to do.
+    let mut turn = |context: &mut Context<'_>| {
+        if closing.as_mut().poll(context).is_ready() {
+            connection.graceful_shutdown();
+        }
+        let mut work = 0;
+        loop {
+            // This reads and writes the socket.
+            while let Poll::Ready(next) = connection.poll_accept(context) {
+                let Some(request) = next else { return Poll::Ready(Ok(false)) };
+                requests.push_back(request.map_err(io::Error::other)?);
+            }
+            let now = Instant::now();
+            if let Some(keepalive) = &mut keepalive {
+                keepalive.last_seen = if requests.is_empty() { keepalive.last_seen } else { now };
+                keepalive.poll(context)?;
+            }
+            // What these send wakes this task through h2.
+            streams.poll_timer(context);
+            if requests.is_empty() && streams.sleep(context) {
+                requests.shrink_to(64);
+                return Poll::Pending;
+            }
+            let is_over = work >= WORK_PER_TURN || !has_budget_remaining();
+            // Accepted requests are always started, since they count against the budget only from then on.
+            if is_over && requests.is_empty() {
+                return Poll::Ready(Ok::<_, io::Error>(true));
+            }
+            work += IO_WORK + streams.run(&mut requests, now.into_std(), WORK_PER_TURN, RequestHandler::call);
+            if is_over {
+                return Poll::Ready(Ok(true));
+            }
+        }
+    };
+    while std::future::poll_fn(&mut turn).await? {
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}

@@ -1,0 +1,266 @@
+//! Sends a response as the windows allow.
+//!
+//! A long response or a stream reserves its own memory, and is read only as the client takes it. A short one exists as a whole.
+//! If it cannot be sent at once, it counts against the budget for short calls ([`Backlog`]). While a connection holds more than its
+//! share, its new unary calls are refused before they have any effect. Its streams, such as lease renewals, continue.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::SystemTime;
+
+use admission::{Budget, Class, Connection, Permit, Resource};
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Reason, SendStream};
+use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, DATE, TRANSFER_ENCODING, UPGRADE};
+use http::{HeaderMap, HeaderValue, Response};
+use http_body::{Body as _, Frame};
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::calls;
+
+/// The memory of the short responses of a connection that h2 holds until the socket has room. Further ones wait here.
+const MAX_BUFFERED: usize = 64 << 10;
+
+/// The memory of a stream with an unsent response, beside that response.
+const STREAM_BYTES: usize = 1 << 10;
+
+/// For how many seconds a client may read none of its short responses: if they occupy the shared budget, and in any case.
+const SHARED_SECONDS: u32 = 10;
+const MAX_SECONDS: u32 = 300;
+
+/// The frames of a body that are sent before other streams have a turn.
+const FRAMES_PER_TURN: usize = 64;
+
+/// The short responses of a connection that wait for its client.
+pub(super) struct Backlog {
+    budget: Option<Budget>,
+    client: admission::Client,
+    responses: usize,
+    /// Those for which the budget had no room.
+    excess: usize,
+    /// Whether the client has read any of them since the last tick.
+    pub(super) has_moved: bool,
+    /// The memory of those that h2 holds.
+    buffered: Arc<AtomicUsize>,
+    /// The slots that wait until h2 holds fewer, in order and as a set.
+    turns: VecDeque<usize>,
+    waiting: BTreeSet<usize>,
+}
+
+/// A part of a short response, which counts until h2 has written it.
+struct Buffered(Bytes, Arc<AtomicUsize>);
+
+impl AsRef<[u8]> for Buffered {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Buffered {
+    fn drop(&mut self) {
+        self.1.fetch_sub(STREAM_BYTES + self.0.len(), Ordering::Relaxed);
+    }
+}
+
+/// The place of a response in a [`Backlog`].
+struct Unsent {
+    permit: Permit,
+    is_excess: bool,
+    stalled_seconds: u32,
+}
+
+impl Backlog {
+    pub(super) fn new(budget: Option<Budget>, connection: Connection) -> Backlog {
+        let client = admission::Client { connection, user: String::new(), class: Class::Normal };
+        Backlog {
+            budget,
+            client,
+            responses: 0,
+            excess: 0,
+            has_moved: false,
+            buffered: Arc::default(),
+            turns: VecDeque::new(),
+            waiting: BTreeSet::new(),
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        self.buffered.load(Ordering::Relaxed) < MAX_BUFFERED
+    }
+
+    /// Whether a response that has waited for the socket may continue.
+    pub(super) fn has_turn(&self) -> bool {
+        !self.turns.is_empty() && self.has_room()
+    }
+
+    /// Takes the slot of that response.
+    pub(super) fn next_turn(&mut self) -> Option<usize> {
+        let slot = self.has_turn().then(|| self.turns.pop_front())??;
+        self.waiting.remove(&slot);
+        Some(slot)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.responses == 0
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.excess > 0
+    }
+
+    fn add(&mut self, length: usize) -> Unsent {
+        let (client, bytes) = (&self.client, STREAM_BYTES + length);
+        let (permit, is_excess) = self.budget.as_ref().map_or((Permit::default(), false), |budget| {
+            match budget.try_reserve(Resource::Calls, &client.connection, client.class, bytes) {
+                Some(permit) => (permit, false),
+                None => (budget.count_call(client, bytes), true),
+            }
+        });
+        self.responses += 1;
+        self.excess += usize::from(is_excess);
+        Unsent { permit, is_excess, stalled_seconds: 0 }
+    }
+
+    /// Call this when a response has ended in any way.
+    pub(super) fn remove(&mut self, response: Sender) {
+        if let Some(unsent) = response.unsent {
+            self.responses -= 1;
+            self.excess -= usize::from(unsent.is_excess);
+        }
+    }
+}
+
+/// A response whose headers were sent.
+pub(super) struct Sender {
+    stream: SendStream<Bytes>,
+    /// None if `data` is the only message of a successful call.
+    body: Option<Body>,
+    /// What is left of the last frame of the body.
+    data: Bytes,
+    /// Whether it exists as a whole, and has no reservation of its own.
+    is_short: bool,
+    unsent: Option<Box<Unsent>>,
+}
+
+impl Sender {
+    /// Begins the response of a successful call. None if the client has reset the stream.
+    pub(super) fn message(respond: &mut SendResponse<Bytes>, data: Bytes) -> Option<Sender> {
+        let mut head = Response::new(());
+        head.headers_mut().insert(CONTENT_TYPE, const { HeaderValue::from_static(calls::CONTENT_TYPE) });
+        let stream = respond.send_response(head, false).ok()?;
+        Some(Sender { stream, body: None, data, is_short: true, unsent: None })
+    }
+
+    /// Begins any response. None if the stream has ended.
+    pub(super) fn response(respond: &mut SendResponse<Bytes>, response: Response<Body>) -> Option<Sender> {
+        let (head, body) = response.into_parts();
+        let (is_empty, is_short) = (body.is_end_stream(), body.size_hint().exact().is_some());
+        let stream = respond.send_response(Response::from_parts(head, ()), is_empty).ok()?;
+        (!is_empty).then(|| Sender { stream, body: Some(body), data: Bytes::new(), is_short, unsent: None })
+    }
+
+    /// Sends more. Ready once the stream has ended, with an error if the client has ended it.
+    pub(super) fn poll(
+        &mut self,
+        slot: usize,
+        backlog: &mut Backlog,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), h2::Error>> {
+        for _ in 0..FRAMES_PER_TURN {
+            while !self.data.is_empty() {
+                let sent = if self.is_short {
+                    self.send_short(slot, backlog, context)
+                } else {
+                    self.send_long(context)
+                };
+                if sent?.is_pending() {
+                    if self.is_short && self.unsent.is_none() {
+                        self.unsent = Some(Box::new(backlog.add(self.data.len())));
+                    }
+                    return self.stream.poll_reset(context).map_ok(drop);
+                }
+            }
+            let Some(body) = &mut self.body else {
+                let mut trailers = HeaderMap::with_capacity(1);
+                trailers.insert(Status::GRPC_STATUS, const { HeaderValue::from_static("0") });
+                return Poll::Ready(self.stream.send_trailers(trailers));
+            };
+            let Poll::Ready(frame) = Pin::new(body).poll_frame(context) else {
+                return self.stream.poll_reset(context).map_ok(drop);
+            };
+            return Poll::Ready(match frame.map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(data))) => {
+                    self.data = data;
+                    continue;
+                }
+                Some(Ok(Err(frame))) => self.stream.send_trailers(frame.into_trailers().unwrap_or_default()),
+                Some(Err(_)) => Err(Reason::INTERNAL_ERROR.into())
+                    .inspect_err(|_| self.stream.send_reset(Reason::INTERNAL_ERROR)),
+                None => self.stream.send_data(Bytes::new(), true),
+            });
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Waits until the windows have room for any of so many bytes, and returns for how many.
+    fn poll_capacity(&mut self, bytes: usize, context: &mut Context<'_>) -> Poll<Result<usize, h2::Error>> {
+        self.stream.reserve_capacity(bytes);
+        loop {
+            if let capacity @ 1.. = self.stream.capacity() {
+                return Poll::Ready(Ok(capacity.min(bytes)));
+            }
+            ready!(self.stream.poll_capacity(context)).ok_or(Reason::CANCEL)??;
+        }
+    }
+
+    /// Passes all of `data` to h2. They keep their own reservation until they are written.
+    fn send_long(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        ready!(self.poll_capacity(1, context))?;
+        Poll::Ready(self.stream.send_data(std::mem::take(&mut self.data), false))
+    }
+
+    /// Passes only as much of `data` to h2 as it can write soon, so that the rest can be counted and dropped.
+    fn send_short(
+        &mut self,
+        slot: usize,
+        backlog: &mut Backlog,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), h2::Error>> {
+        if !backlog.has_room() {
+            backlog.turns.extend(backlog.waiting.insert(slot).then_some(slot));
+            return Poll::Pending;
+        }
+        let length = ready!(self.poll_capacity(self.data.len().min(MAX_BUFFERED), context))?;
+        backlog.has_moved |= self.unsent.is_some();
+        backlog.buffered.fetch_add(STREAM_BYTES + length, Ordering::Relaxed);
+        let part = Buffered(self.data.split_to(length), Arc::clone(&backlog.buffered));
+        Poll::Ready(self.stream.send_data(Bytes::from_owner(part), false))
+    }
+
+    /// Counts a second. Returns whether the client has not read for too long.
+    pub(super) fn tick(&mut self, backlog: &Backlog) -> bool {
+        let Some(unsent) = &mut self.unsent else { return false };
+        unsent.stalled_seconds = if backlog.has_moved { 0 } else { unsent.stalled_seconds + 1 };
+        unsent.stalled_seconds > if unsent.permit.is_shared() { SHARED_SECONDS } else { MAX_SECONDS }
+    }
+}
+
+/// Adds the headers that the response to a request other than a gRPC call has over HTTP/1.1, too.
+pub(super) fn page(mut response: Response<Body>, is_head: bool) -> Response<Body> {
+    if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())) {
+        response.headers_mut().entry(DATE).or_insert(date);
+    }
+    if let Some(length @ 1..) = response.body().size_hint().exact() {
+        response.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
+    }
+    for of_http1 in [CONNECTION, TRANSFER_ENCODING, UPGRADE] {
+        response.headers_mut().remove(of_http1);
+    }
+    if is_head { response.map(|_| Body::empty()) } else { response }
+}

@@ -1,0 +1,284 @@
+//! Runs the requests of a connection inside its task.
+//!
+//! Each stream has a slot with a waker. The future of a gRPC call lives in a cell that the next call reuses. One timer serves all
+//! deadlines: it is set for the earliest, and usually finds that this call has long ended.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream};
+use http::{Method, Request, Response};
+use tokio::task::coop::has_budget_remaining;
+use tokio::time::{Sleep, sleep};
+use tonic::body::Body;
+
+use super::RequestBody;
+use super::head::Heads;
+use super::response::{self, Backlog, Sender};
+use super::wakers::{SlotWaker, Woken};
+use crate::calls::{self, deadline};
+use crate::handler::{self, Client, GrpcRequest, Protocols, Reply, RequestHandler};
+
+/// The interval at which unsent responses are checked and spare memory is freed, while there is any of either.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The free slots that an idle connection keeps.
+const SPARE: usize = 2;
+
+/// A request that h2 has accepted.
+type Accepted = (Request<RecvStream>, SendResponse<Bytes>);
+
+type Cell<F> = Pin<Box<Option<F>>>;
+
+/// The streams of a connection. `F` is the future of a gRPC call.
+pub(super) struct Streams<A, F> {
+    answer: A,
+    client: Arc<Client>,
+    protocols: Protocols,
+    slots: Vec<Slot<F>>,
+    free: Vec<usize>,
+    cells: Vec<Cell<F>>,
+    /// The number of requests so far.
+    requests: u64,
+    woken: Arc<Woken>,
+    ready: VecDeque<usize>,
+    heads: Heads,
+    backlog: Backlog,
+    timer: Pin<Box<Sleep>>,
+    /// No deadline and no tick is earlier. None if the timer is not needed.
+    due: Option<Instant>,
+    next_tick: Option<Instant>,
+}
+
+struct Slot<F> {
+    waker: SlotWaker,
+    stream: Option<Stream<F>>,
+}
+
+struct Stream<F> {
+    respond: SendResponse<Bytes>,
+    number: u64,
+    phase: Phase<F>,
+}
+
+enum Phase<F> {
+    /// With its deadline. A stream of responses keeps its deadline itself.
+    Call(Cell<F>, Option<Instant>),
+    Page(BoxFuture<'static, Response<Body>>),
+    Send(Sender),
+}
+
+impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
+    pub(super) fn new(answer: A, client: Arc<Client>, protocols: Protocols) -> Self {
+        Streams {
+            backlog: Backlog::new(answer.budget(), client.connection.clone()),
+            heads: Heads::default(),
+            answer,
+            client,
+            protocols,
+            slots: Vec::new(),
+            free: Vec::new(),
+            cells: Vec::new(),
+            requests: 0,
+            woken: Arc::default(),
+            ready: VecDeque::new(),
+            timer: Box::pin(sleep(Duration::ZERO)),
+            due: None,
+            next_tick: None,
+        }
+    }
+
+    /// Polls about `limit` of the streams that can proceed, and starts all `requests`. Returns how many were polled.
+    pub(super) fn run(
+        &mut self,
+        requests: &mut VecDeque<Accepted>,
+        now: Instant,
+        limit: usize,
+        call: impl Fn(&A, &Client, GrpcRequest) -> F,
+    ) -> usize {
+        let _entered = self.woken.enter();
+        for (slot, number) in self.woken.take(&mut self.ready) {
+            let stream = self.slots.get_mut(slot).and_then(|slot| slot.stream.as_mut());
+            if let Some(stream) = stream.filter(|stream| stream.number == number) {
+                stream.respond.send_reset(Reason::CANCEL);
+                self.remove(slot);
+            }
+        }
+        // Streams that have waited for room go first, so that others cannot keep taking it.
+        let mut polled = 0;
+        while polled < limit
+            && let Some(slot) = self.backlog.next_turn()
+        {
+            self.poll(slot);
+            polled += 1;
+        }
+        let woken = self.ready.len().min(limit);
+        for _ in 0..woken {
+            let Some(slot) = has_budget_remaining().then(|| self.ready.pop_front()).flatten() else { break };
+            if let Some(Slot { waker, .. }) = self.slots.get(slot) {
+                waker.dequeue();
+                self.poll(slot);
+            }
+        }
+        while let Some(accepted) = requests.pop_front() {
+            self.start(accepted, now, &call);
+            polled += 1;
+        }
+        if self.next_tick.is_none()
+            && (self.free.len() > SPARE && self.cells.len() > SPARE || !self.backlog.is_empty())
+        {
+            self.next_tick = Some(now + TICK);
+            self.wake_at(now + TICK);
+        }
+        polled + woken
+    }
+
+    /// Puts a request into the next free slot, and polls it.
+    fn start(
+        &mut self,
+        (request, mut respond): Accepted,
+        now: Instant,
+        call: impl Fn(&A, &Client, GrpcRequest) -> F,
+    ) {
+        let ((parts, body), is_backlogged) = (request.into_parts(), self.backlog.is_full());
+        let body = RequestBody::http2(body, &parts.headers);
+        let phase = if !calls::is_grpc(&parts.headers) || self.protocols == Protocols::Http {
+            if is_backlogged {
+                return respond.send_reset(Reason::REFUSED_STREAM);
+            }
+            let (is_head, request) = (parts.method == Method::HEAD, Request::from_parts(parts, body));
+            let page = handler::page(self.answer.clone(), Arc::clone(&self.client), self.protocols, request);
+            Phase::Page(Box::pin(async move { response::page(page.await, is_head) }))
+        } else {
+            let (head, timeout) = match self.heads.share(parts) {
+                Ok(shared) => shared,
+                Err(why) => return drop(Sender::response(&mut respond, deadline::refuse(why))),
+            };
+            let deadline = timeout.and_then(|timeout| now.checked_add(timeout));
+            deadline.into_iter().for_each(|deadline| self.wake_at(deadline));
+            let mut cell = self.cells.pop().unwrap_or_else(|| Box::pin(None));
+            let request = GrpcRequest { head, body, began: now, deadline, is_backlogged };
+            cell.set(Some(call(&self.answer, &self.client, request)));
+            Phase::Call(cell, deadline)
+        };
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(Slot { waker: SlotWaker::new(&self.woken, self.slots.len()), stream: None });
+            self.slots.len() - 1
+        });
+        self.requests += 1;
+        self.slots[slot].stream = Some(Stream { respond, number: self.requests, phase });
+        self.poll(slot);
+    }
+
+    fn poll(&mut self, slot: usize) {
+        let Some(Slot { waker, stream: Some(Stream { respond, number, phase }) }) = self.slots.get_mut(slot)
+        else {
+            return;
+        };
+        let context = &mut Context::from_waker(waker.enter(*number));
+        loop {
+            let reply = match phase {
+                Phase::Call(cell, _) => {
+                    cell.as_mut().as_pin_mut().map_or(Poll::Pending, |call| call.poll(context))
+                }
+                Phase::Page(page) => page.as_mut().poll(context).map(Reply::from),
+                Phase::Send(sender) => match sender.poll(slot, &mut self.backlog, context) {
+                    Poll::Ready(_) => break,
+                    Poll::Pending => return,
+                },
+            };
+            let sender = match reply {
+                Poll::Ready(Reply::Message(message)) => Sender::message(respond, message),
+                Poll::Ready(Reply::Response(response)) => Sender::response(respond, *response),
+                Poll::Pending if respond.poll_reset(context).is_ready() => break,
+                Poll::Pending => return,
+            };
+            let Some(sender) = sender else { break };
+            if let Phase::Call(mut cell, _) = std::mem::replace(phase, Phase::Send(sender)) {
+                cell.set(None);
+                self.cells.push(cell);
+            }
+        }
+        self.remove(slot);
+    }
+
+    /// Drops a stream that has ended. That cancels its call.
+    fn remove(&mut self, slot: usize) {
+        let Some(stream) = self.slots[slot].stream.take() else { return };
+        self.free.push(slot);
+        match stream.phase {
+            Phase::Call(mut cell, _) => {
+                cell.set(None);
+                self.cells.push(cell);
+            }
+            Phase::Page(_) => {}
+            Phase::Send(sender) => self.backlog.remove(sender),
+        }
+    }
+
+    /// Returns false if a stream can proceed. Otherwise the task is woken when one can.
+    pub(super) fn sleep(&self, context: &Context<'_>) -> bool {
+        self.ready.is_empty() && !self.backlog.has_turn() && self.woken.sleep(context.waker())
+    }
+
+    fn wake_at(&mut self, time: Instant) {
+        if self.due.is_none_or(|due| time < due) {
+            self.due = Some(time);
+            self.timer.as_mut().reset(time.into());
+        }
+    }
+
+    /// Ends the calls whose deadline has passed, and those whose client does not read.
+    pub(super) fn poll_timer(&mut self, context: &mut Context<'_>) {
+        while self.due.is_some() && self.timer.as_mut().poll(context).is_ready() {
+            let now = tokio::time::Instant::now().into_std();
+            let is_tick = self.next_tick.take_if(|tick| *tick <= now).is_some();
+            let mut due = None;
+            for slot in 0..self.slots.len() {
+                let Some(Stream { respond, phase, .. }) = &mut self.slots[slot].stream else { continue };
+                match phase {
+                    Phase::Call(_, Some(deadline)) if *deadline <= now => {
+                        Sender::response(respond, deadline::exceeded_response());
+                        self.remove(slot);
+                    }
+                    Phase::Call(_, Some(deadline)) => due = Some(due.unwrap_or(*deadline).min(*deadline)),
+                    Phase::Send(sender) => {
+                        if is_tick && sender.tick(&self.backlog) {
+                            respond.send_reset(Reason::CANCEL);
+                            self.remove(slot);
+                            self.answer.count_stalled_reader();
+                        }
+                    }
+                    Phase::Call(_, None) | Phase::Page(_) => {}
+                }
+            }
+            if is_tick {
+                self.backlog.has_moved = false;
+                self.next_tick = (!self.backlog.is_empty()).then(|| now + TICK);
+                self.trim();
+            }
+            self.due = None;
+            due.into_iter().chain(self.next_tick).for_each(|time| self.wake_at(time));
+        }
+    }
+
+    /// Frees the memory that a burst of streams has left behind.
+    fn trim(&mut self) {
+        let used = self.slots.iter().rposition(|slot| slot.stream.is_some()).map_or(0, |last| last + 1);
+        self.slots.truncate(used);
+        self.slots.shrink_to(2 * used);
+        self.free.retain(|&slot| slot < used);
+        // Low slots are used first, so that the next call of this finds more to free.
+        self.free.sort_unstable_by(|a, b| b.cmp(a));
+        self.free.shrink_to_fit();
+        self.cells = Vec::new();
+        self.ready.shrink_to_fit();
+        self.woken.trim();
+    }
+}

@@ -1,0 +1,141 @@
+//! Tests of the server over a pipe in memory, on a paused clock.
+
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use admission::{Budget, Connection, Mode, Resource};
+use bytes::Bytes;
+use h2::client::{ResponseFuture, SendRequest};
+use http::{Request, Response};
+use tokio::time::sleep;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::*;
+use crate::{GrpcRequest, Reply};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The bytes for short calls in the budget.
+const CALL_BYTES: usize = 1 << 20;
+
+/// Serves calls by their path: `/stream` returns the request piece by piece, `/4k` returns 4,000 bytes, and others never end.
+#[derive(Clone)]
+struct Handler(Budget);
+
+impl RequestHandler for Handler {
+    fn call(&self, _: &Client, request: GrpcRequest) -> impl Future<Output = Reply> + Send + 'static + use<> {
+        let is_backlogged = request.is_backlogged;
+        async move {
+            match request.head.parts.uri.path() {
+                "/stream" => Response::new(Body::new(request.body)).into(),
+                _ if is_backlogged => Status::resource_exhausted("").into_http().into(),
+                "/4k" => Reply::Message(vec![7; 4_000].into()),
+                _ => std::future::pending().await,
+            }
+        }
+    }
+
+    async fn page(&self, _: &Client, _: &mut Request<()>, _: &mut Option<RequestBody>) -> Response<Body> {
+        Response::default()
+    }
+
+    fn budget(&self) -> Option<Budget> {
+        Some(self.0.clone())
+    }
+}
+
+fn budget() -> Budget {
+    Budget::new(Mode::Enforce, CALL_BYTES, 1)
+}
+
+/// A client whose streams have this window, and its connection, which reads the socket only while it is polled.
+async fn connect(budget: &Budget, window: u32) -> (SendRequest<Bytes>, impl Future<Output = ()> + use<>) {
+    let (near, far) = tokio::io::duplex(64 << 10);
+    let client = Client {
+        remote: None,
+        is_secure: false,
+        common_name: None,
+        connection: Connection::new(String::new()),
+    };
+    let (handler, closing) = (Handler(budget.clone()), std::future::pending());
+    tokio::spawn(serve(far, Http2::default(), handler, Arc::new(client), Protocols::All, closing));
+    let mut builder = h2::client::Builder::new();
+    builder.initial_window_size(window).initial_connection_window_size(1 << 30);
+    let (client, connection) = builder.handshake(near).await.unwrap();
+    (client, connection.map(drop))
+}
+
+fn request(path: &str) -> http::request::Builder {
+    Request::post(format!("http://host{path}")).header("content-type", "application/grpc")
+}
+
+fn call(client: &mut SendRequest<Bytes>, request: http::request::Builder) -> ResponseFuture {
+    client.send_request(request.body(()).unwrap(), true).unwrap().0
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_call_ends_at_its_own_deadline() {
+    let ((mut client, connection), began) = (connect(&budget(), 65_535).await, Instant::now());
+    tokio::spawn(connection);
+    let [late, early, malformed, _never] = ["7S", "2000m", "1x", "99999999H"]
+        .map(|timeout| call(&mut client, request("/").header("grpc-timeout", timeout)));
+    for (call, code, seconds) in [(malformed, "13", 0), (early, "4", 2), (late, "4", 7)] {
+        assert_eq!(call.await.unwrap().headers()["grpc-status"], code);
+        assert_eq!(began.elapsed().as_secs(), seconds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_responses_are_counted_bounded_and_dropped_while_streams_continue() {
+    let budget = budget();
+    let used = || budget.usage(Resource::Calls).used;
+    let mut clients = Vec::new();
+    for _ in 0..10 {
+        let (mut client, connection) = connect(&budget, 100).await;
+        tokio::spawn(connection);
+        let calls: Vec<_> = (0..300).map(|_| call(&mut client, request("/4k"))).collect();
+        let mut responses = futures_util::future::try_join_all(calls).await.unwrap();
+        responses.retain(|response| !response.headers().contains_key("grpc-status"));
+        assert!((20..150).contains(&responses.len()), "{} calls were not refused", responses.len());
+        clients.push((client, responses));
+    }
+    assert!((CALL_BYTES / 2..CALL_BYTES + 10 * 6_000).contains(&used()), "{} bytes", used());
+
+    let (client, responses) = &mut clients[0];
+    let (renewed, mut renew) = client.send_request(request("/stream").body(()).unwrap(), false).unwrap();
+    let mut renewed = renewed.await.unwrap().into_body();
+    for second in 0..14 {
+        assert!(second > 9 || used() > CALL_BYTES / 2, "they are kept for ten seconds");
+        renew.send_data("renew".into(), false).unwrap();
+        assert_eq!(renewed.data().await.unwrap().unwrap(), "renew");
+        sleep(SECOND).await;
+    }
+    assert_eq!(used(), 0);
+    let dropped = responses.last_mut().unwrap().body_mut();
+    let error = loop {
+        if let Err(error) = dropped.data().await.unwrap() {
+            break error;
+        }
+    };
+    assert_eq!(error.reason(), Some(h2::Reason::CANCEL));
+}
+
+#[tokio::test(start_paused = true)]
+async fn responses_count_while_the_socket_is_not_read() {
+    let budget = budget();
+    let (mut client, connection) = connect(&budget, 1 << 20).await;
+    let calls: Vec<_> = (0..100).map(|_| call(&mut client, request("/4k"))).collect();
+    let mut connection = Box::pin(connection);
+    assert!(tokio::task::unconstrained(connection.as_mut()).now_or_never().is_none());
+    sleep(5 * SECOND).await;
+    assert!(budget.usage(Resource::Calls).used > 100_000);
+    tokio::spawn(connection);
+    for call in calls {
+        let mut body = call.await.unwrap().into_body();
+        assert_eq!(body.data().await.unwrap().unwrap().len(), 4_000);
+        assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "0");
+    }
+    assert_eq!(budget.usage(Resource::Calls).used, 0);
+}
