@@ -506,6 +506,7 @@ pub(crate) static ROWS: [Row; 53] = [
     Row {
         name: "replica-watchers",
         title: "events to 100,000 watchers of 1,000 keys at one replica, 1,000 puts/s offered (Cairn alone)",
+        targets: &[Target { metric: Metric::P99, bound: Bound::AtMost(0.1) }],
         run: replicas::watchers,
         ..REPLICAS
     },
