@@ -22,7 +22,8 @@ pub async fn wait_for_same_data(endpoints: &[String]) -> Result<i64> {
     let head = clients.first_mut().context("at least one endpoint")?.1.get("?", None).await?;
     let revision = head.header().context("a header")?.revision();
     let mut last = BTreeMap::new();
-    let same = wait_for_within(TIMEOUT, "all members have the same data", async || {
+    // A member may first have to receive a snapshot of 200 MB, which takes a minute beside other tests.
+    let same = wait_for_within(3 * TIMEOUT, "all members have the same data", async || {
         for (endpoint, client) in &mut clients {
             let hashed = client.hash_kv(revision).await;
             let told = hashed.map(|hashed| (hashed.hash(), hashed.compact_version()));
