@@ -171,6 +171,10 @@ impl Sender {
         backlog: &mut Backlog,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), h2::Error>> {
+        // First, or a stream of responses would take the reset for an error of its requests, and not for a cancellation.
+        if self.body.is_some() && self.stream.poll_reset(context)?.is_ready() {
+            return Poll::Ready(Ok(()));
+        }
         for _ in 0..FRAMES_PER_TURN {
             while !self.data.is_empty() {
                 let sent = if self.is_short {
