@@ -48,7 +48,7 @@ const WORK_PER_TURN: usize = 256;
 /// The work of reading from the socket and writing to it once.
 const IO_WORK: usize = 32;
 
-/// Serves a connection until it ends. Once `closing` is ready, the client is told to open no more streams.
+/// Serves a connection until it ends. Once `closing` is ready, the server sends GOAWAY.
 pub(crate) async fn serve(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     settings: Http2,
