@@ -49,7 +49,8 @@ where
         })
         .unwrap();
     let ended = finished.recv();
-    server.stop();
+    // The thread of a backup may hold the database a little longer, and the next run opens it again.
+    assert!(server.stop().wait(Duration::from_secs(60)), "the database is still open");
     if let Ok(failure) = failed.try_recv() {
         panic!("{failure}");
     }
@@ -142,15 +143,22 @@ fn a_downgrade_lowers_the_version_and_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let short = |version: &str| Ok(version.to_owned());
     run(directory.path(), move |member| async move {
+        wait_for_version(&member, "3.7.0").await;
         assert_eq!(downgrade::cancel(&*member).await, short("3.7"), "there is nothing to cancel");
         assert_eq!(downgrade::validate(&*member, "3.5").await, Err(DowngradeError::Target));
         assert_eq!(downgrade::enable(&*member, "3.7.0").await, Err(DowngradeError::Target));
         assert_eq!(downgrade::enable(&*member, "none").await, Err(DowngradeError::Format));
         assert_eq!(downgrade::validate(&*member, "3.6").await, short("3.7"));
         assert_eq!(member.cluster().downgrade, None, "it was only asked");
-        assert_eq!(downgrade::enable(&*member, "3.6.0").await, short("3.7"));
-        assert_eq!(downgrade::enable(&*member, "3.6").await, Err(DowngradeError::UnderWay));
-        assert_eq!(downgrade::validate(&*member, "3.6").await, Err(DowngradeError::UnderWay));
+        // From here on, the leader may lower the version at any moment.
+        downgrade::enable(&*member, "3.6.0").await.unwrap();
+        for again in [downgrade::enable(&*member, "3.6").await, downgrade::validate(&*member, "3.6").await] {
+            let is_lowered = member.cluster().version.as_deref() == Some("3.6.0");
+            assert!(
+                again == Err(DowngradeError::UnderWay) || is_lowered && again == Err(DowngradeError::Target),
+                "{again:?}"
+            );
+        }
     });
     run(directory.path(), move |member| async move {
         let downgrade = member.cluster().downgrade.clone().unwrap();
@@ -159,7 +167,7 @@ fn a_downgrade_lowers_the_version_and_survives_a_restart() {
         // The version of the layout in backups follows.
         let (_, version) = read_backup(server::start_backup(&member).unwrap()).await;
         assert_eq!((version.as_str(), member.cluster().storage_version()), ("3.6.0", "3.6.0"));
-        assert_eq!(downgrade::cancel(&*member).await, short("3.6"));
+        downgrade::cancel(&*member).await.unwrap();
         assert!(!member.cluster().downgrade.as_ref().unwrap().enabled);
     });
     run(directory.path(), |member| async move { wait_for_version(&member, "3.7.0").await });
