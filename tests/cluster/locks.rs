@@ -349,3 +349,18 @@ async fn what_is_given_up_without_a_quorum_changes_nothing() -> Result<()> {
     assert_eq!(other.lock().await?, others_key.into_bytes());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_stops_deletes_the_keys_of_its_waiters() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
+    let leader = cluster.leader().await?;
+    let follower = cluster.others(leader)[0];
+    let mut holder = Session::at(&cluster, leader, 600).await?;
+    holder.lock().await?;
+    let mut waiter = Session::at(&cluster, follower, 600).await?;
+    let waiting = tokio::spawn(async move { waiter.lock().await });
+    queued(&mut holder.client, LOCK, 2).await?;
+    cluster.terminate(follower).await?;
+    assert!(waiting.await?.is_err());
+    queued(&mut holder.client, LOCK, 1).await
+}

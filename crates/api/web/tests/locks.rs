@@ -1,12 +1,14 @@
 //! The lock and election services of a member, called by the generated clients.
 
-use crate::common::with_member;
+use crate::common::{with_member, with_ports};
+use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::kv_client::KvClient;
 use api::etcdserverpb::lease_client::LeaseClient;
+use api::etcdserverpb::maintenance_client::MaintenanceClient;
 use api::etcdserverpb::watch_client::WatchClient;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
     PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use api::mvccpb::Event;
@@ -16,8 +18,9 @@ use api::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimReque
 use api::v3lockpb::lock_client::LockClient;
 use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use std::collections::VecDeque;
+use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinHandle;
-use tonic::transport::Channel;
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 
 async fn lease(channel: &Channel, id: i64) -> i64 {
@@ -146,6 +149,46 @@ fn a_canceled_call_leaves_the_queue() {
         queue.comes("e/2").await;
         given_up.abort();
         queue.goes("e/2").await;
+    });
+}
+
+#[test]
+fn a_call_that_is_canceled_during_a_corrupt_alarm_leaves_the_queue_after_it() {
+    with_member(|channel, _stop| async move {
+        let mut queue = Queue::of(&channel, "l").await;
+        lock(&channel, "l", lease(&channel, 1).await).await.unwrap().unwrap();
+        queue.comes("l/1").await;
+        let canceled = lock(&channel, "l", lease(&channel, 2).await);
+        queue.comes("l/2").await;
+        let alarm = async |action: AlarmAction| {
+            let request = AlarmRequest { action: action.into(), member_id: 7, alarm: AlarmType::Corrupt.into() };
+            MaintenanceClient::new(channel.clone()).alarm(request).await.unwrap();
+        };
+        alarm(AlarmAction::Activate).await;
+        canceled.abort();
+        canceled.await.unwrap_err();
+        // On the same connection, so the member sees the cancellation first.
+        alarm(AlarmAction::Get).await;
+        alarm(AlarmAction::Deactivate).await;
+        queue.goes("l/2").await;
+    });
+}
+
+#[test]
+fn a_json_client_that_has_disconnected_does_not_get_the_lock() {
+    with_ports(async |address, _, _stop| {
+        let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap();
+        let mut queue = Queue::of(&channel, "l").await;
+        let held = lock(&channel, "l", lease(&channel, 1).await).await.unwrap().unwrap();
+        queue.comes("l/1").await;
+        let body = format!(r#"{{"name":"bA==","lease":{}}}"#, lease(&channel, 2).await);
+        let head = format!("POST /v3/lock/lock HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", body.len());
+        let mut socket = tokio::net::TcpStream::connect(address).await.unwrap();
+        socket.write_all((head + &body).as_bytes()).await.unwrap();
+        queue.comes("l/2").await;
+        drop(socket);
+        unlock(&channel, &held).await;
+        assert_eq!(lock(&channel, "l", lease(&channel, 3).await).await.unwrap().unwrap().key, "l/3");
     });
 }
 

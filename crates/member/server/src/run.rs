@@ -255,6 +255,7 @@ impl Server {
     /// all references to the member, and wait on the result.
     pub fn stop(mut self) -> Closing {
         let member = Arc::clone(&self.member);
+        wait(service::locks::cancel_waiters(&*member));
         scheduled::flush(&member);
         wait(duties::leadership::hand_over(&*member));
         member.phases.stopping.set();

@@ -54,3 +54,12 @@ pub async fn unlock(
     let _in_flight = flow::admit_call(&**host, call, b"", || request.key.len())?;
     Ok(UnlockResponse { header: Session::open(host, call)?.delete(request.key).await?.header })
 }
+
+/// Fails the locks and campaigns that wait at a member which is about to stop, and deletes their keys. Those would otherwise get
+/// the lock without their clients knowing. Without a quorum this gives up.
+pub async fn cancel_waiters(host: &impl ServiceHost) {
+    let service = host.service();
+    if clock::timeout(host, 2 * service.settings.election_timeout, service.places.close()).await.is_none() {
+        tracing::warn!("the keys of waiting lock requests were not deleted, and stay until their leases end");
+    }
+}

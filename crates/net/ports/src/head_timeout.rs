@@ -8,12 +8,12 @@
 //!
 //! Some clients, such as `nc` and the probes of load balancers, close their side of the connection right after the request.
 //! hyper then drops the request, since the client may have gone. That cannot be told apart, so the request has [`GRACE`] to
-//! be answered.
+//! be answered, unless its result would be harmful without a client ([`OpenRequest::cancel_on_close`]).
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -28,9 +28,16 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// The time to answer a request after the client has closed its side.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The number of a connection's requests that are being answered. The service updates it, and the connection reads it.
+/// The requests of a connection that are being answered. The service updates it, and the connection reads it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct InFlight(Arc<AtomicUsize>);
+pub(crate) struct InFlight(Arc<Requests>);
+
+#[derive(Debug, Default)]
+struct Requests {
+    count: AtomicUsize,
+    /// Whether the current one gets no [`GRACE`].
+    cancels_on_close: AtomicBool,
+}
 
 /// A request that is being answered, until this is dropped.
 #[derive(Debug)]
@@ -39,7 +46,8 @@ pub struct OpenRequest(InFlight);
 impl InFlight {
     /// Counts a request until the returned value is dropped.
     pub(crate) fn begin(&self) -> OpenRequest {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        self.0.count.fetch_add(1, Ordering::Relaxed);
+        self.0.cancels_on_close.store(false, Ordering::Relaxed);
         OpenRequest(self.clone())
     }
 
@@ -51,13 +59,20 @@ impl InFlight {
     }
 
     fn is_none(&self) -> bool {
-        self.0.load(Ordering::Relaxed) == 0
+        self.0.count.load(Ordering::Relaxed) == 0
+    }
+}
+
+impl OpenRequest {
+    /// Cancels the request as soon as its client closes its side of the connection.
+    pub fn cancel_on_close(&self) {
+        self.0.0.cancels_on_close.store(true, Ordering::Relaxed);
     }
 }
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
+        self.0.0.count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -138,7 +153,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for HeadTimeout<T> {
         if !self.in_flight.is_none() {
             self.timer = None;
             let is_end = matches!(read, Poll::Ready(Ok(()))) && buffer.filled().len() == before;
-            if is_end && buffer.remaining() > 0 {
+            if is_end && buffer.remaining() > 0 && !self.in_flight.0.cancels_on_close.load(Ordering::Relaxed) {
                 let grace = self.grace.get_or_insert_with(|| Box::pin(sleep(GRACE)));
                 return grace.as_mut().poll(context).map(Ok);
             }

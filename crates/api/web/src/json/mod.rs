@@ -32,12 +32,15 @@ pub(crate) mod socket;
 mod split;
 mod translate;
 
+use std::sync::Arc;
+
 use api::MethodKind;
 use grpc::{RequestMessages, Services};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Bytes;
+use ports::OpenRequest;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -128,6 +131,10 @@ impl Json {
         let Some(body) = body.take() else {
             return refusal::whole(&Status::internal("the request has been read"));
         };
+        // A client that has gone must not get a lock.
+        if let Some(open) = request.extensions().get::<Arc<OpenRequest>>().filter(|_| route.method.blocks()) {
+            open.cancel_on_close();
+        }
         let responses = if route.method.kind() == MethodKind::BidiStream {
             let buffer = admission::StreamBuffer::new(&self.budget, request.extensions().get());
             let buffer = if route.method == api::Method::Watch { buffer } else { buffer.with_priority() };

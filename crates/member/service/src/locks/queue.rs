@@ -14,17 +14,21 @@
 //! | does not exist | creates it, and deletes it when it is canceled |
 //! | waits behind an older one | writes it again, so that the earlier call does not delete it, but this one does |
 //! | is the oldest | writes it again and has the lock; from now on no call deletes it |
+//!
+//! A member that stops cancels its calls first, and waits until their keys are deleted ([`Places::close`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::Error as Etcd;
 use api::etcdserverpb::request_op::Request as Operation;
 use api::etcdserverpb::watch_create_request::FilterType;
 use api::etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest};
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::watch::{Receiver, Sender};
 
 use super::session::{Session, nested, next_response};
 use super::{LockHost, txn};
@@ -45,7 +49,11 @@ pub(super) struct LockWaiter<H: LockHost> {
     pub(super) header: Option<ResponseHeader>,
     /// Whether dropping this releases the place in the queue.
     is_waiting: bool,
+    closing: Closing,
 }
+
+/// Becomes true when the member begins to stop. The stop waits until all of these are dropped.
+type Closing = Receiver<bool>;
 
 /// The key for a lease below a name. It is the one of etcd's client library, whose locks are in the same queue.
 fn key(name: &Bytes, lease: i64) -> Bytes {
@@ -70,7 +78,10 @@ impl<H: LockHost> LockWaiter<H> {
     }
 
     async fn take_place(session: Session<H>, name: Bytes, lease: i64, value: Bytes) -> Result<Self, Error> {
-        let key = key(&name, lease);
+        let (key, closing) = (key(&name, lease), session.places().closing.subscribe());
+        if *closing.borrow() {
+            return Err(Etcd::Stopped.into());
+        }
         loop {
             let create = TxnRequest {
                 compare: vec![txn::created_at(&key, 0)],
@@ -85,6 +96,7 @@ impl<H: LockHost> LockWaiter<H> {
                 revision,
                 header,
                 is_waiting,
+                closing: closing.clone(),
             };
             if created.succeeded {
                 let revision = txn::revision(created.header.as_ref());
@@ -117,6 +129,15 @@ impl<H: LockHost> LockWaiter<H> {
     ///
     /// If this is dropped before, its place is released.
     pub(super) async fn wait(&mut self) -> Result<Option<ResponseHeader>, Error> {
+        let mut closing = self.closing.clone();
+        let stopped = async move {
+            _ = closing.wait_for(|is_closing| *is_closing).await;
+            Err(Etcd::Stopped.into())
+        };
+        clock::race(self.wait_for_turn(), stopped).await
+    }
+
+    async fn wait_for_turn(&mut self) -> Result<Option<ResponseHeader>, Error> {
         loop {
             let before = txn::last_before(&self.name, self.revision);
             let read = TxnRequest {
@@ -185,25 +206,31 @@ impl<H: LockHost> Drop for LockWaiter<H> {
     /// Deletes the key of a client that waits no longer, so that the next one gets its turn.
     fn drop(&mut self) {
         let Some(revision) = self.leave() else { return };
-        self.session.host.spawn(release(self.session.clone(), self.key.clone(), revision));
+        self.session.host.spawn(release(self.session.clone(), self.key.clone(), revision, self.closing.clone()));
     }
 }
 
 /// Deletes a key unless it was written after `revision`.
-async fn release(session: Session<impl LockHost>, key: Bytes, revision: i64) {
-    // There may be no quorum for a while. Deleting it twice does no harm.
-    while let Err(error) = session.release(&key, revision).await {
-        tracing::debug!(%error, "failed to release a place in a queue");
-        if error == engine::Error::Stopped {
-            return;
+async fn release(session: Session<impl LockHost>, key: Bytes, revision: i64, _closing: Closing) {
+    // There may be no quorum for a while, or all writes may be refused. Deleting it twice does no harm.
+    loop {
+        if !session.refuses_writes() {
+            match session.release(&key, revision).await {
+                Ok(()) | Err(Error::Member(engine::Error::Stopped)) => return,
+                Err(error) => tracing::debug!(%error, "failed to release a place in a queue"),
+            }
         }
         session.host.sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// The places in queues with which calls at this member wait, by their keys and where these were created.
+/// The places in queues with which calls at this member wait.
 #[derive(Default)]
-pub(crate) struct Places(Mutex<BTreeMap<(Bytes, i64), Place>>);
+pub(crate) struct Places {
+    /// By their keys and the revisions at which these were created.
+    waiting: Mutex<BTreeMap<(Bytes, i64), Place>>,
+    closing: Sender<bool>,
+}
 
 struct Place {
     /// The calls that wait with it.
@@ -213,9 +240,15 @@ struct Place {
 }
 
 impl Places {
+    /// Ends all waits and refuses new ones. Returns once their keys are deleted.
+    pub(super) async fn close(&self) {
+        self.closing.send_replace(true);
+        self.closing.closed().await;
+    }
+
     /// A call has written a key at `written`, and waits with it.
     fn take(&self, key: &Bytes, created: i64, written: i64) {
-        let mut places = self.0.lock();
+        let mut places = self.waiting.lock();
         let place =
             places.entry((key.clone(), created)).or_insert(Place { calls: 0, written: Some(written) });
         place.calls += 1;
@@ -225,7 +258,7 @@ impl Places {
     /// A call is about to return with the lock, and has seen that the key was last written at `written`. From now on, no call
     /// of this member deletes it. False if one of another member might.
     fn keep(&self, key: &Bytes, created: i64, written: i64) -> bool {
-        let mut places = self.0.lock();
+        let mut places = self.waiting.lock();
         let Some(place) = places.get_mut(&(key.clone(), created)) else { return false };
         let is_ours = place.written.is_none_or(|ours| ours == written);
         if is_ours {
@@ -237,7 +270,7 @@ impl Places {
     /// A call waits no more. If it was the last and no call has got the lock, the key is to be deleted if it is as it was at
     /// the returned revision.
     fn leave(&self, key: &Bytes, created: i64) -> Option<i64> {
-        let mut places = self.0.lock();
+        let mut places = self.waiting.lock();
         let id = (key.clone(), created);
         let place = places.get_mut(&id)?;
         place.calls -= 1;
@@ -286,7 +319,7 @@ mod tests {
         assert!(!places.keep(&key, 9, 11), "another member has written it");
         assert!(places.keep(&key, 9, 10));
         assert_eq!((places.leave(&key, 9), places.leave(&key, 9)), (None, None), "the session has the lock");
-        assert!(places.0.lock().is_empty());
+        assert!(places.waiting.lock().is_empty());
     }
 
     #[test]

@@ -116,7 +116,7 @@ impl<H: LockHost> Session<H> {
 
     /// Deletes `key` if it is unchanged since `revision`. The member does so with its own permissions, since the client may have lost
     /// its permissions.
-    pub(super) async fn release(&self, key: &Bytes, revision: i64) -> Result<(), engine::Error> {
+    pub(super) async fn release(&self, key: &Bytes, revision: i64) -> Result<(), Error> {
         // Planted: canceled-call-unlocks.
         let unchanged = (!planted::is("canceled-call-unlocks")).then(|| txn::modified_at(key, revision));
         let request = TxnRequest {
@@ -124,14 +124,14 @@ impl<H: LockHost> Session<H> {
             success: vec![txn::delete(key)],
             failure: Vec::new(),
         };
-        loop {
-            let caller = engine::internal_caller(&self.host.shared().auth);
-            match self.propose(&caller, &request, ProposalMode::Normal).await {
-                Err(Error::Member(error)) => return Err(error),
-                Err(error) if error.is_old_auth_revision() => {}
-                _ => return Ok(()),
-            }
-        }
+        let caller = engine::internal_caller(&self.host.shared().auth);
+        self.propose(&caller, &request, ProposalMode::Normal).await.map(drop)
+    }
+
+    /// Whether a `CORRUPT` alarm or a fence stops all writes.
+    pub(super) fn refuses_writes(&self) -> bool {
+        let shared = self.host.shared();
+        shared.alarms.get().corrupt() || shared.cluster.get().lineage.fence.is_some()
     }
 
     async fn propose(
