@@ -93,6 +93,11 @@ pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>,
 /// Renews leases by this member's clock, or returns [`LeaseError::NotPrimary`].
 pub async fn renew_as_leader(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>, LeaseError> {
     let lessor = &host.shared().lessor;
+    // A member that forwards renewals gives up after a second, which a read round of an overloaded leader can exceed.
+    for part in ids.chunks(PER_LOCK) {
+        let (mut lessor, now) = (lessor.lock(), host.now());
+        part.iter().for_each(|&id| lessor.defer_expiry(LeaseId(id), now));
+    }
     let mut results = vec![Renewed::NotFound; ids.len()];
     let mut waiting: Vec<usize> = (0..ids.len()).collect();
     while !waiting.is_empty() {

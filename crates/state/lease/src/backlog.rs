@@ -78,6 +78,24 @@ mod tests {
     }
 
     #[test]
+    fn a_renewal_keeps_its_lease_from_its_arrival_unless_that_has_expired() {
+        let mut lessor = primary();
+        for number in 1..=90 {
+            let expected: &[LeaseId] = match number {
+                50 | 80 => &IDS[1..],
+                90 => &IDS[..1],
+                _ => &[],
+            };
+            assert_eq!(tick(&mut lessor, number, 7, 7), expected, "tick {number}");
+            match number {
+                40 => lessor.defer_expiry(IDS[0], TICK * number),
+                51 => lessor.defer_expiry(IDS[1], TICK * number),
+                _ => {}
+            }
+        }
+    }
+
+    #[test]
     fn a_constant_backlog_delays_expiry_by_its_length_and_no_expired_lease_is_renewed() {
         for (lag, expected) in [(0, 50), (1, 50), (2, 52), (20, 70)] {
             let mut lessor = primary();

@@ -354,6 +354,16 @@ impl Lessor {
         Ok(Renewal::Renewed(lease.ttl))
     }
 
+    /// Keeps a lease whose renewal has arrived and waits for its read round, however long that takes. A later expiry is always
+    /// safe, but nothing may be promised to the client before [`Lessor::renew`].
+    pub fn defer_expiry(&mut self, id: LeaseId, now: Duration) {
+        let (Some(primary), Some(lease)) = (&self.primary, self.leases.get_mut(&id)) else { return };
+        let now = primary.clock.read(now);
+        if lease.deadline > primary.backlog.horizon(now) {
+            lease.deadline = lease.deadline.max(now.saturating_add(lease.full_span()));
+        }
+    }
+
     /// Records the commit index and the applied index. Call it at every tick, before [`Lessor::expired`]: no lease
     /// expires while a renewal that arrived in time may be waiting for entries to be applied.
     pub fn note_backlog(&mut self, now: Duration, committed: u64, applied: u64) {
