@@ -5,6 +5,7 @@ use std::sync::Arc;
 use admission::{Permit, Resource};
 use api::Method;
 use api::cairnpb::inspect_server::Inspect as _;
+use api::etcdserverpb::PutRequest;
 use api::etcdserverpb::cluster_server::Cluster as _;
 use api::etcdserverpb::maintenance_server::Maintenance as _;
 use futures_util::TryStreamExt as _;
@@ -43,7 +44,7 @@ pub(crate) async fn call(
     requests: RequestMessages,
 ) -> Result<RpcOutput, Status> {
     let (shared, member) = (&handlers.member, &*handlers.member);
-    // A write that holds no turn and no memory may simply be dropped when it is canceled.
+    // A write that is quickly applied and holds no memory may simply be dropped when it is canceled.
     macro_rules! kv_write {
         ($function:path, $is_short:expr) => {{
             let request = requests.into_one()?;
@@ -56,7 +57,7 @@ pub(crate) async fn call(
     }
     match call.method {
         Method::Range => kv::range(shared, call, record, requests.into_one()?).await,
-        Method::Put => kv_write!(service::kv::put, |_| true),
+        Method::Put => kv_write!(service::kv::put, |put: &PutRequest| !put.ignore_value),
         Method::DeleteRange => kv_write!(service::kv::delete_range, cost::is_free_delete),
         Method::Txn => {
             let encoded = requests.into_one()?;

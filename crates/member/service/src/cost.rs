@@ -32,7 +32,7 @@ pub(crate) fn delete(store: &Store, request: &DeleteRangeRequest) -> Cost {
 }
 
 /// The bytes of the stored value that a put keeps, and so copies.
-fn kept_by_put(store: &Store, put: &PutRequest) -> usize {
+pub(crate) fn kept_by_put(store: &Store, put: &PutRequest) -> usize {
     let stored =
         put.ignore_value.then(|| store.select(&RangeQuery::new(KeyRange::Key(put.key.clone()))).ok());
     stored.flatten().map_or(0, |stored| stored.records.bytes())
@@ -52,9 +52,9 @@ pub(crate) fn kept_values(store: &Store, request: &TxnRequest) -> usize {
         .unwrap_or(0)
 }
 
-/// The cost of copying so many bytes of values.
+/// The cost of copying so many bytes of values, which must also be flushed.
 pub(crate) fn copy(bytes: usize) -> Cost {
-    Cost { keys: bytes / 100, ..Cost::default() }
+    Cost { keys: bytes / 20, ..Cost::default() }
 }
 
 fn compare(store: &Store, compare: &Compare) -> Cost {
@@ -94,12 +94,12 @@ pub(crate) fn operations(count: usize) -> Cost {
     Cost { keys: count * OPERATION_KEYS, memory, ..Cost::default() }
 }
 
-/// Whether a deletion costs nothing, whatever the store holds. It then needs no turn and no reservation.
+/// Whether a deletion costs nothing, whatever the store holds. It then needs no reservation.
 pub fn is_free_delete(request: &DeleteRangeRequest) -> bool {
     request.range_end.is_empty()
 }
 
-/// The most comparisons and operations of a transaction that never needs a turn.
+/// The most comparisons and operations of a transaction that takes turns only as a put does.
 const FREE_TXN_OPERATIONS: usize = 5;
 const _: () = assert!(FREE_TXN_OPERATIONS * OPERATION_KEYS <= crate::flow::CROWDED_WRITE_KEYS);
 

@@ -29,6 +29,12 @@ const LONG_WRITE_KEYS: usize = 1_000;
 /// The same while many calls are in flight, since thousands of shorter writes would fill the log too.
 pub(crate) const CROWDED_WRITE_KEYS: usize = 150;
 
+/// So many proposals of a member are in flight without a turn. Every write, read round and renewal waits for those before it.
+const FREE_PROPOSALS: u64 = 1_024;
+
+/// A turn costs at least so many keys: replicating, syncing and applying an entry takes as long as visiting them.
+const ENTRY_KEYS: usize = 200;
+
 /// How long a large write waits for a flush before it is proposed all the same, and how often it checks.
 const MAX_FLUSH_WAIT: Duration = Duration::from_secs(1);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -225,6 +231,10 @@ impl WritePermits {
         }
     }
 
+    pub(crate) fn has_turn(&self) -> bool {
+        self.turn.is_some()
+    }
+
     /// Ends the turn, and returns the memory for the response if it was reserved.
     pub(crate) fn applied(self) -> Option<Permit> {
         self.response
@@ -239,18 +249,25 @@ pub(crate) async fn admit_write(
     cost: Cost,
 ) -> Result<WritePermits, Error> {
     let is_crowded = || host.service().calls.load(Ordering::Relaxed) > FREE_CALLS;
-    let needs_turn = cost.keys > LONG_WRITE_KEYS || cost.keys > CROWDED_WRITE_KEYS && is_crowded();
+    let needs_turn = cost.keys > LONG_WRITE_KEYS
+        || cost.keys > CROWDED_WRITE_KEYS && is_crowded()
+        || host.status().pending() > FREE_PROPOSALS;
     if !needs_turn && cost.memory <= LONG_WRITE_MEMORY {
         return Ok(WritePermits::default());
     }
-    let flow = Flow::of(host, call, key);
+    // Boxed, so that it does not add to the size of every write.
+    Box::pin(reserve_write(Flow::of(host, call, key), cost, needs_turn)).await
+}
+
+async fn reserve_write(flow: Flow, cost: Cost, needs_turn: bool) -> Result<WritePermits, Error> {
     let has_long_lists = cost.keys > LONG_WRITE_KEYS || cost.memory > LONG_WRITE_MEMORY;
     let response = if has_long_lists { flow.reserve_lists(cost).await? } else { None };
     if !needs_turn {
         return Ok(WritePermits { response, turn: None });
     }
     // The call has its memory from `admit_call`, and needs no place in the queue.
-    Ok(WritePermits { response, turn: Some(flow.started().turn(Resource::Writes, cost.keys).await?) })
+    let turn = flow.started().turn(Resource::Writes, cost.keys.max(ENTRY_KEYS)).await?;
+    Ok(WritePermits { response, turn: Some(turn) })
 }
 
 /// Reserves the memory of a lock, a campaign or an observer, which may wait for days with a watcher of its own.

@@ -59,13 +59,16 @@ pub async fn put(host: &impl ServiceHost, call: &Call, request: PutRequest) -> R
     apply::check::put(&request)?;
     let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
     quota::check(host, apply::quota::put_cost(&request)).await?;
-    if call.memory.is_some() {
+    let kept = cost::kept_by_put(&host.shared().store, &request);
+    let permits = flow::admit_write(host, call, &request.key, cost::copy(kept)).await?;
+    // After the turn, so that few calls poll for the flush.
+    if call.memory.is_some() || kept > 0 && permits.has_turn() {
         Box::pin(flow::wait_for_flush(host)).await;
     }
-    WritePermits::default().hold_until_applied(call);
+    permits.hold_until_applied(call);
     let (header, body) = execute(host, call, request).await?;
     call.record(|details| details.bytes += body.size());
-    Ok(KvReply { header, body, permit: None })
+    Ok(KvReply { header, body, permit: permits.applied() })
 }
 
 /// `KV/DeleteRange`.

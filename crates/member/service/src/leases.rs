@@ -115,6 +115,7 @@ pub async fn grant(
     call.record(|details| details.lease = request.id);
     let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     quota::check(host, apply::quota::LEASE_COST).await?;
+    let _turn = flow::admit_write(host, call, b"", mvcc::Cost::default()).await?;
     match execute(host, call, request).await? {
         (header, Body::LeaseGrant(response)) => Ok(LeaseGrantResponse { header: Some(header), ..response }),
         _ => Err(Error::UnexpectedReply),
