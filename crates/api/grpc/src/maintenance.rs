@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use admission::Resource;
 use api::etcdserverpb::downgrade_request::DowngradeAction;
 use api::etcdserverpb::maintenance_server::Maintenance;
 use api::etcdserverpb::{
@@ -15,7 +16,8 @@ use api::etcdserverpb::{
 use duties::membership::downgrade;
 use server::{ETCD_VERSION, Member, Piece};
 use service::access::{LongCall, Right};
-use service::flow::{InFlight, admit_call};
+use service::Call;
+use service::flow::{Flow, InFlight, admit_call};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::metadata::MetadataValue;
@@ -31,10 +33,19 @@ pub(crate) struct MaintenanceService {
     pub(crate) member: Arc<Member>,
 }
 
-/// Runs `work` on a background thread, since it reads or rewrites the whole store.
-async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-    let result = server::run_in_background("maintenance", work).await;
-    result.map_err(|error| Status::internal(error.to_string()))
+/// Computes a hash in its turn, on a background thread, since it reads the whole store.
+async fn hash_in_turn<T: Send + 'static>(
+    member: &Member,
+    call: &Call,
+    hash: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    let turn = Flow::of(member, call, b"").turn(Resource::Hashes, 1).await?;
+    let work = move || {
+        // The turn lasts until the work ends, even if the call is canceled.
+        let _turn = turn;
+        hash()
+    };
+    server::run_in_background("maintenance", work).await.map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Counts a call that may wait for a background thread.
@@ -134,7 +145,7 @@ impl Maintenance for MaintenanceService {
         let backend = self.member.backend().clone();
         let started = Instant::now();
         let revision = self.member.store().current_revision();
-        let hash = off_thread(move || {
+        let hash = hash_in_turn(&self.member, access::call(request.extensions()), move || {
             backend.file().read_ahead()?;
             backend.hash_tables()
         });
@@ -146,11 +157,11 @@ impl Maintenance for MaintenanceService {
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> RpcResult<HashKvResponse> {
         let _in_flight = admit(&self.member, &request)?;
-        let revision = request.into_inner().revision;
+        let revision = request.get_ref().revision;
         let (store, backend) = (self.member.store().clone(), self.member.backend().clone());
         let started = Instant::now();
         let current = store.current_revision();
-        let hash = off_thread(move || {
+        let hash = hash_in_turn(&self.member, access::call(request.extensions()), move || {
             // An error here is reported by the read that follows.
             let _ = backend.file().read_ahead();
             store.hash_kv(revision)
@@ -172,7 +183,7 @@ impl Maintenance for MaintenanceService {
         let call = access::call(request.extensions()).clone();
         let mut caller = LongCall::of(&*member, &call, Right::Root).map_err(status::of)?;
         let turn =
-            service::flow::Flow::of(&*member, &call, b"").turn(admission::Resource::Snapshots, 1).await?;
+            Flow::of(&*member, &call, b"").turn(Resource::Snapshots, 1).await?;
         let pieces = server::start_backup_in_turn(&member, turn).map_err(status::backup)?;
         let responses = ReceiverStream::new(pieces).map(move |piece| {
             caller.check_again(&*member).map_err(status::of)?;

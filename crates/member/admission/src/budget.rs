@@ -20,6 +20,9 @@ const WRITE_KEYS: usize = 200_000;
 /// The snapshots that are sent at a time. One of these turns is reserved for [`Class::Priority`], so clients get eight.
 const SNAPSHOTS: usize = 9;
 
+/// The hashes of the whole store that are computed at a time. One connection gets two.
+const HASHES: usize = 3;
+
 /// The streams and watchers that every connection gets, whatever the others hold.
 const FIRST_WATCHER_BYTES: usize = 64 << 10;
 
@@ -51,11 +54,12 @@ pub enum Resource {
     Watchers,
     Calls,
     Snapshots,
+    Hashes,
 }
 
 impl Resource {
     /// All resources.
-    pub const ALL: [Resource; 8] = [
+    pub const ALL: [Resource; 9] = [
         Resource::Requests,
         Resource::Responses,
         Resource::Queue,
@@ -64,6 +68,7 @@ impl Resource {
         Resource::Watchers,
         Resource::Calls,
         Resource::Snapshots,
+        Resource::Hashes,
     ];
 
     /// The name in metrics.
@@ -77,12 +82,13 @@ impl Resource {
             Resource::Watchers => "watcher_bytes",
             Resource::Calls => "call_bytes",
             Resource::Snapshots => "snapshots",
+            Resource::Hashes => "hashes",
         }
     }
 
     /// Whether its unit is bytes of memory.
     fn is_memory(self) -> bool {
-        !matches!(self, Resource::Reads | Resource::Writes | Resource::Snapshots)
+        !matches!(self, Resource::Reads | Resource::Writes | Resource::Snapshots | Resource::Hashes)
     }
 
     /// Whether a small reservation can come from the allowance of its connection.
@@ -206,6 +212,7 @@ impl Budget {
         budget.pool(Resource::Reads).set_capacity(readers.max(1));
         budget.pool(Resource::Writes).set_capacity(WRITE_KEYS);
         budget.pool(Resource::Snapshots).set_capacity(SNAPSHOTS);
+        budget.pool(Resource::Hashes).set_capacity(HASHES);
         budget
     }
 
@@ -407,7 +414,7 @@ impl Budget {
         self.acquire(resource, client, Demand { amount: bytes, cost: bytes }, queued).await
     }
 
-    /// Waits for a turn at [`Resource::Reads`], [`Resource::Writes`] or [`Resource::Snapshots`]. Its `cost` is in keys, and
+    /// Waits for a turn at a resource that is not memory. Its `cost` is in keys, and
     /// a cheap turn comes before an expensive one.
     ///
     /// # Errors

@@ -18,6 +18,7 @@
 //! | `Watchers` | bytes | a watcher, or the receive buffer of a stream, until it ends. One that does not fit is refused at once |
 //! | `Calls` | bytes | a short call, while many are in flight. One that does not fit is refused at once |
 //! | `Snapshots` | threads | a snapshot that is sent to a client |
+//! | `Hashes` | threads | a hash of the whole store that a client asks for |
 //!
 //! Work that is too short for another thread takes turns on the thread of its connection ([`Budget::pace`]).
 //!
