@@ -358,6 +358,54 @@ async fn a_snapshot_waits_for_the_turn_of_one_that_is_not_read() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hash_does_not_wait_for_all_those_of_another_connection() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = start(directory.path()).await?;
+    let waiting = || metric(&server, "cairn_budget_waiting_requests{resource=\"hashes\"}");
+    let _connection = never_read(&server, "/etcdserverpb.Maintenance/HashKV", &[], 1, 1_000)?;
+    wait_for("the hashes wait", async || (waiting() > 500.0).then_some(())).await?;
+    server.client().await?.hash_kv(0).await?;
+    assert!(waiting() > 0.0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_writes_take_turns_while_many_are_in_the_log() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--election-timeout=50000"])?;
+    // There is no quorum from now on, so every put waits.
+    server.client().await?.member_add(["http://127.0.0.1:1"], None).await?;
+    let put = PutRequest { key: "a".into(), ..PutRequest::default() };
+    let _connection = never_read(&server, "/etcdserverpb.KV/Put", &put.encode_to_vec(), 1, 4_000)?;
+    let waiting = || metric(&server, "cairn_budget_waiting_requests{resource=\"long_writes\"}");
+    wait_for("most puts wait", async || (waiting() > 2_400.0).then_some(())).await?;
+    assert!(metric(&server, "etcd_server_proposals_pending") < 1_600.0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn observers_of_a_long_value_hold_memory_only_until_it_is_sent() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
+    let mut client = server.client().await?;
+    let lease = client.lease_grant(600, None).await?.id();
+    let leader = client.campaign("e", vec![1; 100_000], lease).await?.take_leader().unwrap();
+    let mut observers = Vec::new();
+    for _ in 0..200 {
+        let mut observer = client.observe("e").await?;
+        assert_eq!(observer.message().await?.unwrap().kv().unwrap().value(), [1; 100_000]);
+        observers.push(observer);
+    }
+    let options = etcd_client::ProclaimOptions::new().with_leader(leader);
+    client.proclaim(vec![2; 100_000], Some(options)).await?;
+    for next in futures_util::future::join_all(observers.iter_mut().map(|one| one.message())).await {
+        assert_eq!(next?.unwrap().kv().unwrap().value(), [2; 100_000]);
+    }
+    assert!(metric(&server, "cairn_budget_used{resource=\"watcher_bytes\"}") < 2.0 * MIB as f64);
+    wait_for("all is sent", async || (responses(&server, "used") == 0.0).then_some(())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_calls_beyond_the_budget_are_refused_and_other_clients_are_served() -> Result<()> {
     use futures_util::StreamExt as _;
     let directory = tempfile::tempdir()?;

@@ -9,7 +9,7 @@ use mvcc::Selected;
 use prost::Message as _;
 use server::Member;
 use service::Call;
-use service::flow::Flow;
+use service::flow::{Flow, SHORT_RESPONSE};
 use service::kv::{KvReply, with_header};
 use service::range::{self, Selection};
 use tonic::Status;
@@ -20,9 +20,6 @@ use crate::messages::RpcOutput;
 use crate::record::CallRecord;
 use crate::segments::{KVS, Segments};
 use crate::{stats, status};
-
-/// Records of at most so many bytes are sent without a reservation: the call itself occupies as much.
-const SHORT: usize = 4 << 10;
 
 /// Serves a range.
 pub(crate) async fn range(
@@ -42,7 +39,7 @@ pub(crate) async fn range(
     let (_, bytes) = selection.extent();
     let length = delimited_length(header.encoded_len()) + bytes + tail.encoded_len();
     call.record(|details| details.bytes = length);
-    let output = if bytes > SHORT {
+    let output = if bytes > SHORT_RESPONSE {
         Box::pin(long_range(member, call, &request, selection, header)).await
     } else {
         let records = selection.selected.records.into_records().map_err(status::store)?;

@@ -11,7 +11,7 @@
 //! | `cancel` | work that continues when its call is canceled |
 //! | `status` | errors as gRPC statuses |
 //! | `kv`, `stream_range`, `segments`, `long_response` | responses that are written from stored records, piece by piece |
-//! | `watch`, `watch_body`, `lease` | the streams of Watch and LeaseKeepAlive |
+//! | `watch`, `watch_body`, `lease`, `election` | the streams of Watch, LeaseKeepAlive and Observe |
 //! | `cluster`, `maintenance`, `inspect` | membership, maintenance, and Cairn's own Inspect service |
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `incoming`, `outgoing` | the memory budget for bytes on the way in and out |
@@ -23,6 +23,7 @@ mod caller;
 mod cancel;
 mod cluster;
 mod codec;
+mod election;
 mod health;
 mod incoming;
 mod inspect;

@@ -15,8 +15,8 @@ use api::etcdserverpb::{
 };
 use duties::membership::downgrade;
 use server::{ETCD_VERSION, Member, Piece};
-use service::access::{LongCall, Right};
 use service::Call;
+use service::access::{LongCall, Right};
 use service::flow::{Flow, InFlight, admit_call};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
@@ -182,8 +182,7 @@ impl Maintenance for MaintenanceService {
         let member = Arc::clone(&self.member);
         let call = access::call(request.extensions()).clone();
         let mut caller = LongCall::of(&*member, &call, Right::Root).map_err(status::of)?;
-        let turn =
-            Flow::of(&*member, &call, b"").turn(Resource::Snapshots, 1).await?;
+        let turn = Flow::of(&*member, &call, b"").turn(Resource::Snapshots, 1).await?;
         let pieces = server::start_backup_in_turn(&member, turn).map_err(status::backup)?;
         let responses = ReceiverStream::new(pieces).map(move |piece| {
             caller.check_again(&*member).map_err(status::of)?;

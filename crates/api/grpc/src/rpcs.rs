@@ -8,12 +8,10 @@ use api::cairnpb::inspect_server::Inspect as _;
 use api::etcdserverpb::PutRequest;
 use api::etcdserverpb::cluster_server::Cluster as _;
 use api::etcdserverpb::maintenance_server::Maintenance as _;
-use futures_util::TryStreamExt as _;
 use prost::Message;
 use service::flow::Flow;
 use service::locks::{self, election};
 use service::{Call, CallObserver as _, cost, leases, users};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
 use crate::messages::{RequestMessages, RpcOutput, stream_body};
@@ -132,12 +130,9 @@ async fn call_other(
         Method::Unlock => unary!(shared, locks::unlock),
         Method::Campaign => unary!(shared, election::campaign),
         Method::Proclaim => unary!(shared, election::proclaim),
-        Method::Leader => unary!(shared, election::leader),
+        Method::Leader => Box::pin(crate::election::leader(shared, call, requests.into_one()?)).await,
         Method::Resign => unary!(shared, election::resign),
-        Method::Observe => {
-            let leaders = election::observe(shared, call, requests.into_one()?).map_err(status::of)?;
-            Ok(RpcOutput::stream(ReceiverStream::new(leaders).map_err(status::of)))
-        }
+        Method::Observe => crate::election::observe(shared, call, requests.into_one()?),
 
         Method::AuthEnable => unary!(member, users::enable),
         Method::AuthDisable => unary!(member, users::disable),

@@ -8,8 +8,8 @@ use api::etcdserverpb::maintenance_client::MaintenanceClient;
 use api::etcdserverpb::watch_client::WatchClient;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-    PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use api::mvccpb::Event;
 use api::mvccpb::event::EventType;
@@ -161,7 +161,8 @@ fn a_call_that_is_canceled_during_a_corrupt_alarm_leaves_the_queue_after_it() {
         let canceled = lock(&channel, "l", lease(&channel, 2).await);
         queue.comes("l/2").await;
         let alarm = async |action: AlarmAction| {
-            let request = AlarmRequest { action: action.into(), member_id: 7, alarm: AlarmType::Corrupt.into() };
+            let request =
+                AlarmRequest { action: action.into(), member_id: 7, alarm: AlarmType::Corrupt.into() };
             MaintenanceClient::new(channel.clone()).alarm(request).await.unwrap();
         };
         alarm(AlarmAction::Activate).await;
@@ -182,7 +183,8 @@ fn a_json_client_that_has_disconnected_does_not_get_the_lock() {
         let held = lock(&channel, "l", lease(&channel, 1).await).await.unwrap().unwrap();
         queue.comes("l/1").await;
         let body = format!(r#"{{"name":"bA==","lease":{}}}"#, lease(&channel, 2).await);
-        let head = format!("POST /v3/lock/lock HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", body.len());
+        let head =
+            format!("POST /v3/lock/lock HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", body.len());
         let mut socket = tokio::net::TcpStream::connect(address).await.unwrap();
         socket.write_all((head + &body).as_bytes()).await.unwrap();
         queue.comes("l/2").await;

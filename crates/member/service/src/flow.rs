@@ -14,6 +14,9 @@ use parking_lot::Mutex;
 use crate::host::run_blocking;
 use crate::{BlockingJob, Call, Error, ServiceHost};
 
+/// Records of at most so many bytes are sent without a reservation: the call itself occupies as much.
+pub const SHORT_RESPONSE: usize = 4 << 10;
+
 /// The bytes of a long response that are read at a time.
 pub const PART: usize = 256 << 10;
 

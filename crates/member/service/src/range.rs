@@ -32,6 +32,15 @@ impl Selection {
         let encoded = |length: usize| 2 + (length | 1).ilog2() as usize / 7 + length;
         (records.len(), records.lengths().map(encoded).sum())
     }
+
+    /// Reads all records into a response.
+    pub(crate) fn read(self, host: &impl ServiceHost) -> Result<RangeResponse, Error> {
+        let header = Some(header(host, self.selected.revision));
+        match long_body(self.selected, header).read()? {
+            Body::Range(response) => Ok(response),
+            _ => Err(Error::UnexpectedReply),
+        }
+    }
 }
 
 /// The response to a range, with its records unread.
@@ -63,12 +72,7 @@ pub async fn range_whole(
     call: &Call,
     request: &RangeRequest,
 ) -> Result<RangeResponse, Error> {
-    let Selection { selected, permit: _permit } = range(host, call, request).await?;
-    let header = Some(header(host, selected.revision));
-    match long_body(selected, header).read()? {
-        Body::Range(response) => Ok(response),
-        _ => Err(Error::UnexpectedReply),
-    }
+    range(host, call, request).await?.read(host)
 }
 
 async fn run_steps(

@@ -153,7 +153,8 @@ impl<T: AsyncRead + Unpin> AsyncRead for HeadTimeout<T> {
         if !self.in_flight.is_none() {
             self.timer = None;
             let is_end = matches!(read, Poll::Ready(Ok(()))) && buffer.filled().len() == before;
-            if is_end && buffer.remaining() > 0 && !self.in_flight.0.cancels_on_close.load(Ordering::Relaxed) {
+            if is_end && buffer.remaining() > 0 && !self.in_flight.0.cancels_on_close.load(Ordering::Relaxed)
+            {
                 let grace = self.grace.get_or_insert_with(|| Box::pin(sleep(GRACE)));
                 return grace.as_mut().poll(context).map(Ok);
             }

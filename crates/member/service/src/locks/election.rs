@@ -2,23 +2,24 @@
 
 use std::sync::Arc;
 
-use api::etcdserverpb::{ResponseHeader, TxnRequest, WatchCreateRequest};
-use api::mvccpb::{KeyValue, event::EventType};
+use admission::{Permit, Resource, StreamBuffer};
+use api::etcdserverpb::{TxnRequest, WatchCreateRequest, WatchResponse};
+use api::mvccpb::event::EventType;
 use api::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use bytes::Bytes;
-use tokio::sync::mpsc;
+use futures_util::{Stream, stream};
 
 use super::queue::{self, LockWaiter};
-use super::session::{Session, next_response};
+use super::session::{Session, nested, next_frame};
 use super::{LockHost, txn};
-use crate::watches::HubStream;
-use crate::{Call, Error, flow};
+use crate::flow::{self, Flow, SHORT_RESPONSE};
+use crate::{Call, Error};
 
-/// The leaders that are read ahead of an observer.
-const AHEAD: usize = 1;
+/// A value with the memory that it occupies, as it is here and encoded. None for a short one.
+pub type Reserved<T> = (T, Option<Permit>);
 
 /// `Election/Campaign`.
 pub async fn campaign(
@@ -58,31 +59,27 @@ pub async fn leader(
     host: &Arc<impl LockHost>,
     call: &Call,
     request: LeaderRequest,
-) -> Result<LeaderResponse, Error> {
+) -> Result<Reserved<LeaderResponse>, Error> {
     let _in_flight = flow::admit_call(&**host, call, b"", || request.name.len())?;
-    let (header, leader) = current_leader(&Session::open(host, call)?, &request.name).await?;
-    Ok(LeaderResponse { header, kv: Some(leader.ok_or(Error::NoElectedLeader)?) })
+    let (session, flow) = (Session::open(host, call)?, Flow::of(&**host, call, b""));
+    let (leader, permit) = current_leader(&session, &flow, &request.name).await?;
+    if leader.kv.is_some() { Ok((leader, permit)) } else { Err(Error::NoElectedLeader) }
 }
 
-/// `Election/Observe`. Dropping the receiver cancels it.
-pub fn observe(
-    host: &Arc<impl LockHost>,
+/// `Election/Observe`. Each item has at least one response. Nothing is read ahead of the client.
+pub fn observe<H: LockHost>(
+    host: &Arc<H>,
     call: &Call,
     request: LeaderRequest,
-) -> Result<mpsc::Receiver<Result<LeaderResponse, Error>>, Error> {
-    let session = Session::open(host, call)?;
-    let (memory, (sender, leaders)) = (flow::admit_waiter(&**host, call)?, mpsc::channel(AHEAD));
-    let mut observer = Observer { sender: sender.clone(), memory };
-    host.spawn(async move {
-        let send = async {
-            if let Err(error) = send_leaders(&session, &request.name, &mut observer).await {
-                // The client may have gone.
-                let _ = sender.send(Err(error)).await;
-            }
-        };
-        clock::race(sender.closed(), send).await;
-    });
-    Ok(leaders)
+) -> Result<impl Stream<Item = Result<Reserved<Vec<LeaderResponse>>, Error>> + Send + use<H>, Error> {
+    let observer = Observer {
+        session: Session::open(host, call)?,
+        flow: Flow::of(&**host, call, b"").started(),
+        name: request.name,
+        leader: None,
+        _memory: flow::admit_waiter(&**host, call)?,
+    };
+    Ok(stream::try_unfold(observer, |mut observer| async { Ok(Some((observer.next().await?, observer))) }))
 }
 
 /// `Election/Resign`.
@@ -97,100 +94,94 @@ pub async fn resign(
     Ok(ResignResponse { header: queue::remove(&session, &key, rev).await? })
 }
 
-/// The leader's key, if there is a leader.
+/// Waits for the memory to read and encode so many bytes.
+async fn reserve(flow: &Flow, bytes: usize) -> Result<Option<Permit>, Error> {
+    if bytes <= SHORT_RESPONSE {
+        return Ok(None);
+    }
+    Ok(Some(flow.reserve(Resource::Responses, 2 * bytes, 0).await?))
+}
+
+/// The response has no key if there is no leader.
 async fn current_leader(
     session: &Session<impl LockHost>,
+    flow: &Flow,
     name: &Bytes,
-) -> Result<(Option<ResponseHeader>, Option<KeyValue>), Error> {
-    let mut range = session.range(txn::oldest(name)).await?;
-    Ok((range.header, range.kvs.pop()))
+) -> Result<Reserved<LeaderResponse>, Error> {
+    let mut selection = session.range(txn::oldest(name)).await?;
+    // No call may wait for memory while it holds some.
+    selection.permit = None;
+    let permit = reserve(flow, selection.extent().1).await?;
+    let mut range = selection.read(&*session.host).map_err(nested)?;
+    Ok((LeaderResponse { header: range.header, kv: range.kvs.pop() }, permit))
 }
 
-/// The client of `Observe`.
-struct Observer {
-    sender: mpsc::Sender<Result<LeaderResponse, Error>>,
-    memory: admission::StreamBuffer,
+/// The state of `Observe`.
+struct Observer<H: LockHost> {
+    session: Session<H>,
+    flow: Flow,
+    name: Bytes,
+    /// Watches the key of the leader that was sent last, until that key is deleted or the watcher is canceled.
+    leader: Option<H::Watch>,
+    _memory: StreamBuffer,
 }
 
-impl Observer {
-    /// False if the client has gone. Fails if there is no memory for values of this length.
-    async fn send(&mut self, response: LeaderResponse) -> Result<bool, Error> {
-        // One waits here, one in the channel, and one in the transport.
-        let length = response.kv.as_ref().map_or(0, |pair| pair.value.len());
-        self.memory.fit(2 * length).map_err(flow::overloaded)?;
-        Ok(self.sender.send(Ok(response)).await.is_ok())
-    }
-}
-
-/// Sends the leader's key whenever it changes, until the client has gone.
-async fn send_leaders(
-    session: &Session<impl LockHost>,
-    name: &Bytes,
-    observer: &mut Observer,
-) -> Result<(), Error> {
-    loop {
-        let (header, found) = current_leader(session, name).await?;
-        let (header, leader) = match found {
-            Some(leader) => (header, leader),
-            None => match first(session, name, txn::revision(header.as_ref())).await? {
-                Some(candidate) => candidate,
-                None => continue,
-            },
-        };
-        let (key, from) = (leader.key.clone(), txn::revision(header.as_ref()) + 1);
-        let response = LeaderResponse { header, kv: Some(leader) };
-        if !observer.send(response).await? {
-            return Ok(());
+impl<H: LockHost> Observer<H> {
+    /// Waits for the next values of the leader's key, or for the next leader.
+    async fn next(&mut self) -> Result<Reserved<Vec<LeaderResponse>>, Error> {
+        while let Some(watch) = &self.leader {
+            let (WatchResponse { header, events, canceled, .. }, permit) = self.receive(watch).await?;
+            let count = events.len();
+            let puts = events.into_iter().take_while(|event| event.r#type() == EventType::Put);
+            let values: Vec<_> = puts.map(|event| LeaderResponse { header, kv: event.kv }).collect();
+            if canceled || values.len() < count {
+                self.leader = None;
+            }
+            if !values.is_empty() {
+                return Ok((values, permit));
+            }
         }
-        follow(watch(session, key, Bytes::new(), from), observer).await?;
+        loop {
+            let (mut leader, mut permit) = current_leader(&self.session, &self.flow, &self.name).await?;
+            if leader.kv.is_none() {
+                (leader, permit) = self.first_after(txn::revision(leader.header.as_ref())).await?;
+            }
+            if let Some(pair) = &leader.kv {
+                // A copy, which does not keep the value.
+                let key = Bytes::copy_from_slice(&pair.key);
+                self.leader = Some(self.watch((key, Bytes::new()), txn::revision(leader.header.as_ref())));
+                return Ok((vec![leader], permit));
+            }
+        }
     }
-}
 
-fn watch<H: LockHost>(session: &Session<H>, key: Bytes, range_end: Bytes, start_revision: i64) -> H::Watch {
-    session.watch(&[WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() }])
-}
-
-/// The first key below a name that is created after `revision`, at which there was none. None if the watcher is canceled,
-/// as by a compaction.
-async fn first(
-    session: &Session<impl LockHost>,
-    name: &Bytes,
-    revision: i64,
-) -> Result<Option<(Option<ResponseHeader>, KeyValue)>, Error> {
-    let (prefix, end) = txn::below(name);
-    let watch = watch(session, prefix, end, revision + 1);
-    loop {
-        let response = next_response(&watch).await?;
-        let put = response.events.into_iter().find(|event| event.r#type() == EventType::Put);
-        if let Some(pair) = put.and_then(|event| event.kv) {
-            let mut header = response.header;
-            if let Some(header) = &mut header {
+    /// The first candidate after `revision`, at which there was none. The response has no key if the watcher is canceled, as by
+    /// a compaction.
+    async fn first_after(&self, revision: i64) -> Result<Reserved<LeaderResponse>, Error> {
+        let watch = self.watch(txn::below(&self.name), revision);
+        loop {
+            let (WatchResponse { mut header, events, canceled, .. }, permit) = self.receive(&watch).await?;
+            let put = events.into_iter().find(|event| event.r#type() == EventType::Put);
+            let kv = put.and_then(|event| event.kv);
+            if let (Some(header), Some(pair)) = (&mut header, &kv) {
                 // The response may have later events as well.
                 header.revision = pair.mod_revision;
             }
-            return Ok(Some((header, pair)));
-        }
-        if response.canceled {
-            return Ok(None);
+            if kv.is_some() || canceled {
+                return Ok((LeaderResponse { header, kv }, permit));
+            }
         }
     }
-}
 
-/// Sends each value of a leader's key until the key is deleted or the watcher is canceled.
-async fn follow(watch: impl HubStream, observer: &mut Observer) -> Result<(), Error> {
-    loop {
-        let response = next_response(&watch).await?;
-        for event in response.events {
-            if event.r#type() == EventType::Delete {
-                return Ok(());
-            }
-            let changed = LeaderResponse { header: response.header, kv: event.kv };
-            if !observer.send(changed).await? {
-                return Ok(());
-            }
-        }
-        if response.canceled {
-            return Ok(());
-        }
+    fn watch(&self, (key, range_end): (Bytes, Bytes), after: i64) -> H::Watch {
+        let start_revision = after + 1;
+        self.session.watch(&[WatchCreateRequest { key, range_end, start_revision, ..Default::default() }])
+    }
+
+    /// The next response of a watcher. Until it has its memory, it shares its events with all other watchers.
+    async fn receive(&self, watch: &H::Watch) -> Result<Reserved<WatchResponse>, Error> {
+        let frame = next_frame(watch).await?;
+        let permit = reserve(&self.flow, frame.encoded_len()).await?;
+        Ok((frame.to_message(), permit))
     }
 }

@@ -30,7 +30,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch::{Receiver, Sender};
 
-use super::session::{Session, nested, next_response};
+use super::session::{Session, nested, next_frame};
 use super::{LockHost, txn};
 use crate::Error;
 
@@ -186,7 +186,7 @@ impl<H: LockHost> LockWaiter<H> {
             ..WatchCreateRequest::default()
         }));
         loop {
-            let response = next_response(&watch).await?;
+            let response = next_frame(&watch).await?.to_message();
             // A compaction cancels a watcher that is behind, and a change of users one whose keys the client may no longer
             // read. The caller reads again.
             if !response.events.is_empty() || response.canceled {
@@ -206,7 +206,12 @@ impl<H: LockHost> Drop for LockWaiter<H> {
     /// Deletes the key of a client that waits no longer, so that the next one gets its turn.
     fn drop(&mut self) {
         let Some(revision) = self.leave() else { return };
-        self.session.host.spawn(release(self.session.clone(), self.key.clone(), revision, self.closing.clone()));
+        self.session.host.spawn(release(
+            self.session.clone(),
+            self.key.clone(),
+            revision,
+            self.closing.clone(),
+        ));
     }
 }
 

@@ -7,18 +7,20 @@ use std::sync::Arc;
 
 use api::Error as Etcd;
 use api::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, RangeRequest, RangeResponse, TxnRequest,
-    TxnResponse, WatchCreateRequest, WatchResponse,
+    DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, RangeRequest, TxnRequest, TxnResponse,
+    WatchCreateRequest,
 };
 use apply::Body;
 use auth::{Caller, Identity};
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use watch::Frame;
 
 use super::{LockHost, Places, txn};
 use crate::consensus::{ProposalMode, propose};
 use crate::kv::{self, KvReply};
 use crate::operations::{self, KeyOperation, TxnOperations};
+use crate::range::Selection;
 use crate::watches::{self, HubStream};
 use crate::{Call, Error, access, header, leases, quota, range};
 
@@ -62,9 +64,9 @@ impl<H: LockHost> Session<H> {
         Ok(granted.id)
     }
 
-    pub(super) async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
+    pub(super) async fn range(&self, request: RangeRequest) -> Result<Selection, Error> {
         loop {
-            match range::range_whole(&*self.host, &self.call, &request).await {
+            match range::range(&*self.host, &self.call, &request).await {
                 Err(error) if error.is_old_auth_revision() => {}
                 response => return response.map_err(nested),
             }
@@ -191,8 +193,7 @@ impl<H: LockHost> Session<H> {
     }
 }
 
-/// The next response of a watch stream.
-pub(super) async fn next_response(stream: &impl HubStream) -> Result<WatchResponse, Error> {
-    let frame = std::future::poll_fn(|context| stream.poll_next(context)).await;
-    Ok(frame.ok_or(Etcd::Stopped)?.to_message())
+/// The next response of a watch stream, before it is decoded.
+pub(super) async fn next_frame(stream: &impl HubStream) -> Result<Frame, Error> {
+    Ok(std::future::poll_fn(|context| stream.poll_next(context)).await.ok_or(Etcd::Stopped)?)
 }

@@ -6,6 +6,7 @@
 //! - The key of a call that has returned stays until its session releases it, or its lease ends.
 //! - Without faults, the key of a canceled call is deleted soon, and calls succeed.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use api::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimReque
 use api::v3lockpb::{LockRequest, UnlockRequest};
 use bytes::Bytes;
 use clock::Clock;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use service::locks::{self, election};
 use service::{Error, cluster, leases};
 
@@ -219,9 +221,11 @@ impl Session {
 /// Follows the leaders of the election.
 async fn observe(thread: &Thread<'_>) -> Result<(), Error> {
     let call = admit_root(thread, Method::Observe).await?;
-    let mut leaders = election::observe(&LockMember::on(thread), &call, LeaderRequest { name: ELECTION })?;
+    let batches = election::observe(&LockMember::on(thread), &call, LeaderRequest { name: ELECTION })?;
+    let mut leaders =
+        pin!(batches.map_ok(|(batch, _)| stream::iter(batch).map(Ok::<_, Error>)).try_flatten());
     let mut last = (0, 0);
-    while let Some(response) = leaders.recv().await {
+    while let Some(response) = leaders.next().await {
         let leader = response?.kv.unwrap_or_default();
         let position = (leader.create_revision, leader.mod_revision);
         check(thread, |Env { checks, .. }| {
@@ -235,7 +239,8 @@ async fn observe(thread: &Thread<'_>) -> Result<(), Error> {
 
 async fn read_leader(thread: &Thread<'_>) -> Result<(), Error> {
     let (began, call) = (thread.env(|env| env.checks.revision()), admit_root(thread, Method::Leader).await?);
-    let response = election::leader(&LockMember::on(thread), &call, LeaderRequest { name: ELECTION }).await?;
+    let (response, _) =
+        election::leader(&LockMember::on(thread), &call, LeaderRequest { name: ELECTION }).await?;
     let (revision, key) = (response.header.unwrap_or_default().revision, response.kv.unwrap_or_default().key);
     check(thread, |env| {
         ensure!(
