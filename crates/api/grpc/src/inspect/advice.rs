@@ -55,6 +55,9 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         advice.push(format!("The disk of the log has not answered for {} s.", silent.as_secs()));
     }
     advice.extend(overview.peers.iter().filter_map(|peer| about_peer(member, overview, peer)));
+    if member.memory().budget().is_short() {
+        advice.push("The process has nearly reached its --memory-limit, or exceeds it, so it admits less work. If that lasts, raise the limit.".to_owned());
+    }
     advice.extend(overview.budget.iter().flat_map(super::budget::advice));
     let expiries = overview.certificates.iter().flat_map(|certificates| &certificates.expiries);
     advice.extend(expiries.filter_map(|expiry| about_certificate(expiry, overview.clock / 1_000)));
