@@ -95,6 +95,8 @@ impl Keys {
         let bytes = self.bytes.split_off(begin as usize);
         let offsets = self.offsets[at..].iter().map(|offset| offset - begin).collect();
         self.offsets.truncate(at + 1);
+        // Keys that arrive in order never fill this node again.
+        self.bytes.shrink_to_fit();
         Keys { bytes, offsets }
     }
 
