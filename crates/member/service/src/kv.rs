@@ -10,7 +10,7 @@ use prost::Message as _;
 
 use crate::access::Reader;
 use crate::consensus::execute;
-use crate::flow::{self, Flow, LONG_READ_KEYS, WritePermits};
+use crate::flow::{self, Flow, LONG_READ_KEYS};
 use crate::operations::{self, TxnOperations};
 use crate::{Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, cost, header, quota};
 
