@@ -434,6 +434,15 @@ impl Raft {
         HardState { term: self.state.term, vote: self.state.vote, commit: self.state.log.commit() }
     }
 
+    /// The index that [`Raft::read_index`] would return at once, because this member leads as the only voter. A caller that has
+    /// applied it can read without a round. Ask again before handling each [`Ready`], since that may reveal a later commit.
+    pub fn local_read_index(&self) -> Option<Index> {
+        let State { membership, config, log, term, .. } = &self.state;
+        let leads_alone =
+            matches!(self.role, Role::Leader(_)) && membership.voters == [config.id] && !membership.is_joint();
+        (leads_alone && log.matches(log.commit(), *term)).then(|| log.commit())
+    }
+
     /// The configuration in force here.
     pub fn conf_state(&self) -> &ConfState {
         &self.state.membership

@@ -7,6 +7,7 @@ mod forged_messages;
 mod golden;
 mod heartbeats;
 mod interface;
+mod local_reads;
 mod lost_entries;
 mod mistakes;
 mod paper;

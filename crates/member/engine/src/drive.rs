@@ -123,7 +123,11 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
     engine.status.set_voting(node.raft());
     engine.status.set_alone(node.votes_alone());
     engine.status.set_apply_stall(node.apply_stall());
-    while let Some(ready) = node.ready() {
+    loop {
+        let ready = node.ready();
+        // Before any other thread or member can learn of a commit, or of another voter.
+        engine.status.set_local_read_index(node.raft());
+        let Some(ready) = ready else { break };
         host.observe_ready(&ready);
         handle_ready(host, node.raft(), ready);
     }

@@ -23,6 +23,8 @@ pub struct RaftStatus {
     applied: AtomicU64,
     leading: AtomicBool,
     alone: AtomicBool,
+    /// [`raft::Raft::local_read_index`], or 0.
+    local_read_index: AtomicU64,
     recovering: AtomicBool,
     disputed: AtomicU64,
     leader_changes: AtomicU64,
@@ -95,6 +97,16 @@ impl RaftStatus {
 
     pub(crate) fn set_alone(&self, alone: bool) {
         self.alone.store(alone, Ordering::Release);
+    }
+
+    /// True if a linearizable read that has arrived by now needs no round: the only voter has applied all that it has committed.
+    pub(crate) fn can_read_locally(&self) -> bool {
+        let index = self.local_read_index.load(Ordering::Acquire);
+        index != 0 && self.applied() >= index
+    }
+
+    pub(crate) fn set_local_read_index(&self, raft: &raft::Raft) {
+        self.local_read_index.store(raft.local_read_index().map_or(0, |index| index.0), Ordering::Release);
     }
 
     /// True while this member does not vote, because it has lost entries: see [`raft::Raft::recovery`].

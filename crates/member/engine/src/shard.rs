@@ -276,7 +276,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         Ok(())
     }
 
-    /// Joins the next read round of this thread.
+    /// Joins the next read round of this thread, if the read needs one.
     ///
     /// # Errors
     /// The member stops.
@@ -284,6 +284,11 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         let local = &mut *self.local.borrow_mut();
         if local.stopping {
             return Err(Error::Stopped);
+        }
+        // The call then ends while its state is still in the processor's cache.
+        if host.engine().status.can_read_locally() {
+            reader.complete(Ok(()));
+            return Ok(());
         }
         local.reads.join(reader, host.now());
         local.schedule();
