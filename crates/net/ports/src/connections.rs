@@ -173,13 +173,13 @@ async fn serve(
         () = &mut closing => return Ok(()),
     };
     if first == PREFACE && (client.is_secure || protocols != Protocols::Http) {
-        let socket = CorrectedAuthority::new(Resumed { first, socket: socket.into_inner() });
+        let socket = CorrectedAuthority::new(Resumed::new(first, socket.into_inner()));
         let socket = PingLimited::new(Coalesced::new(socket), settings.keepalive_min_time);
         Box::pin(http2::serve(socket, settings, answer, client, protocols, closing)).await
     } else if protocols == Protocols::Grpc {
         Err(io::Error::new(io::ErrorKind::InvalidData, "the client does not speak HTTP/2"))
     } else {
-        Box::pin(http1::serve(Resumed { first, socket }, in_flight, answer, client, closing)).await
+        Box::pin(http1::serve(Resumed::new(first, socket), in_flight, answer, client, closing)).await
     }
 }
 

@@ -26,7 +26,7 @@ const MAX_READ: usize = (16 << 10) - 1;
 
 /// Serves a connection until it ends, or until `closing` is ready and its current request has ended.
 pub(crate) async fn serve(
-    socket: Resumed<impl AsyncRead + AsyncWrite + Unpin + Send + 'static>,
+    mut socket: Resumed<impl AsyncRead + AsyncWrite + Unpin + Send + 'static>,
     in_flight: InFlight,
     answer: impl RequestHandler,
     client: Arc<Client>,
@@ -49,6 +49,7 @@ pub(crate) async fn serve(
             Ok::<_, Infallible>(head_timeout::hold(response, open))
         })
     });
+    socket.has_short_reads = true;
     let mut builder = Builder::new();
     builder.header_read_timeout(None).max_headers(HEADERS).max_buf_size(HEAD).writev(true);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service).with_upgrades());
@@ -62,8 +63,16 @@ pub(crate) async fn serve(
 
 /// A connection whose first bytes were read already, to find its version of HTTP.
 pub(crate) struct Resumed<S> {
-    pub(crate) first: Vec<u8>,
-    pub(crate) socket: S,
+    first: Vec<u8>,
+    socket: S,
+    /// Whether a read returns at most [`MAX_READ`] bytes. That costs a pass over the buffer.
+    has_short_reads: bool,
+}
+
+impl<S> Resumed<S> {
+    pub(crate) fn new(first: Vec<u8>, socket: S) -> Self {
+        Resumed { first, socket, has_short_reads: false }
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Resumed<S> {
@@ -76,6 +85,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Resumed<S> {
             let length = self.first.len().min(buffer.remaining());
             buffer.put_slice(self.first.drain(..length).as_slice());
             return Poll::Ready(Ok(()));
+        }
+        if !self.has_short_reads {
+            return Pin::new(&mut self.socket).poll_read(context, buffer);
         }
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(MAX_READ)));
         ready!(Pin::new(&mut self.socket).poll_read(context, &mut part))?;
