@@ -3,6 +3,9 @@
 //! If a socket takes several pieces at once, h2 writes each payload of more than 256 bytes by itself, so that many small
 //! answers that are ready at the same moment would take a system call each. Here small pieces wait for the flush that
 //! follows. A large piece is sent together with those that wait, without being copied.
+//!
+//! h2 also flushes after each payload of a kibibyte or more, even if further frames are queued. Such a flush is skipped. h2
+//! flushes again when it has no more frames, and whenever its task is polled.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,8 +13,14 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The most bytes that wait: those of an HTTP/2 frame.
-const MAX_HELD: usize = 16 << 10;
+/// The most bytes that wait: two HTTP/2 frames of the default size.
+const MAX_HELD: usize = 33 << 10;
+
+/// The largest buffer that an idle connection keeps.
+const MAX_KEPT: usize = 16 << 10;
+
+/// h2 passes a payload of so many bytes in a write of its own.
+const LONG_PAYLOAD: usize = 1 << 10;
 
 /// Holds small writes back until a flush, or until there are [`MAX_HELD`] bytes of them.
 pub(crate) struct Coalesced<T> {
@@ -19,11 +28,13 @@ pub(crate) struct Coalesced<T> {
     held: Vec<u8>,
     /// How many bytes of `held` were sent.
     sent: usize,
+    /// Whether the next flush is skipped.
+    skips_flush: bool,
 }
 
 impl<T: AsyncWrite + Unpin> Coalesced<T> {
     pub(crate) fn new(inner: T) -> Self {
-        Self { inner, held: Vec::new(), sent: 0 }
+        Self { inner, held: Vec::new(), sent: 0, skips_flush: false }
     }
 
     /// Sends the held bytes and as much of `next` as the socket takes. Returns how much of `next` that was.
@@ -68,7 +79,12 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.held.len() + bytes.len() <= MAX_HELD {
+        let (held, capacity) = (self.held.len(), self.held.capacity());
+        self.skips_flush = bytes.len() >= LONG_PAYLOAD && held + bytes.len() <= MAX_HELD;
+        if held + bytes.len() <= MAX_HELD {
+            if held + bytes.len() > capacity.max(MAX_KEPT / 2) {
+                self.held.reserve_exact(MAX_HELD - held);
+            }
             self.held.extend_from_slice(bytes);
             return Poll::Ready(Ok(bytes.len()));
         }
@@ -81,7 +97,14 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if std::mem::take(&mut self.skips_flush) {
+            context.waker().wake_by_ref();
+            return Poll::Ready(Ok(()));
+        }
         ready!(self.send(context, &[]))?;
+        if self.held.capacity() > MAX_KEPT {
+            self.held = Vec::new();
+        }
         Pin::new(&mut self.inner).poll_flush(context)
     }
 
@@ -156,6 +179,18 @@ mod tests {
         let mut all = [0; 6_000];
         far.read_exact(&mut all).await.unwrap();
         assert_eq!(all, [7; 6_000]);
+    }
+
+    #[tokio::test]
+    async fn long_payloads_are_combined_until_a_flush_follows_a_flush() {
+        let (mut near, _far) = pair(usize::MAX, 1 << 20);
+        for _ in 0..10 {
+            near.write_all(&[7; 3_000]).await.unwrap();
+            near.flush().await.unwrap();
+        }
+        assert_eq!(near.inner.writes, 0);
+        near.flush().await.unwrap();
+        assert_eq!((near.inner.writes, near.held.capacity()), (1, 0));
     }
 
     #[tokio::test]
