@@ -438,8 +438,9 @@ impl Raft {
     /// applied it can read without a round. Ask again before handling each [`Ready`], since that may reveal a later commit.
     pub fn local_read_index(&self) -> Option<Index> {
         let State { membership, config, log, term, .. } = &self.state;
-        let leads_alone =
-            matches!(self.role, Role::Leader(_)) && membership.voters == [config.id] && !membership.is_joint();
+        let leads_alone = matches!(self.role, Role::Leader(_))
+            && membership.voters == [config.id]
+            && !membership.is_joint();
         (leads_alone && log.matches(log.commit(), *term)).then(|| log.commit())
     }
 

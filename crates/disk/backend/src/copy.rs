@@ -15,7 +15,7 @@ use crate::flush::{Commit, Live};
 use crate::hash::hash_of;
 use crate::medium::Throttling;
 use crate::open::{self, COPYING, Opened};
-use crate::tables::{Row, RowKey, Table, TableOp};
+use crate::tables::{Table, TableOp};
 use crate::throttle::{free_in_steps, read_ahead, timed};
 use crate::view::Durable;
 use crate::written::Cause;
@@ -308,7 +308,7 @@ impl<'a> Copy<'a> {
             while chunk.len() < CHUNK && bytes < CHUNK_BYTES {
                 let Some(entry) = rows.next() else { break };
                 let (key, value) = health.guard(|| entry.map_err(failed))?;
-                let row = health.guard(|| row_of(source, key.value(), value.value()))?;
+                let row = health.guard(|| source.reader().into_row(key.value(), value.value()))?;
                 bytes += row.record.len();
                 chunk.push((*key.value(), row));
             }
@@ -376,7 +376,7 @@ impl<'a> Copy<'a> {
                 let Some(key) = keys.next() else { break };
                 match health.guard(|| source.rows.get(&key).map_err(failed))? {
                     Some(value) => {
-                        let row = health.guard(|| row_of(source, &key, value.value()))?;
+                        let row = health.guard(|| source.reader().into_row(&key, value.value()))?;
                         bytes += row.record.len();
                         present.push((key, row));
                     }
@@ -404,12 +404,6 @@ impl<'a> Copy<'a> {
         }
         Ok(())
     }
-}
-
-fn row_of(source: &Durable, key: &RowKey, value: &[u8]) -> Result<Row, Error> {
-    let mut room = Vec::new();
-    let (tombstone, record) = source.record(key, value, &mut room)?;
-    Ok(Row { tombstone, record: Bytes::copy_from_slice(record) })
 }
 
 impl Touched {

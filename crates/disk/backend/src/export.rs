@@ -161,13 +161,13 @@ impl Export {
     fn write_rows<F: Write>(&self, writer: &mut bolt::Writer<F>, records: Records) -> Result<(), Error> {
         let bucket = ROW_BUCKET.as_bytes();
         writer.bucket(bucket).map_err(sink_failed)?;
-        let mut room = Vec::new();
+        let (mut reader, mut room) = (self.durable.reader(), Vec::new());
         let mut name = [TOMBSTONE_MARK; size_of::<RowKey>() + 1];
         for entry in self.read(|| self.durable.rows.iter().map_err(failed))? {
             let (key, value) = self.read(|| entry.map_err(failed))?;
             let key = key.value();
             let (tombstone, record) = self.read(|| match records {
-                Records::Whole => self.durable.record(key, value.value(), &mut room),
+                Records::Whole => reader.record(key, value.value()),
                 Records::Lengths => placeholder(key, value.value(), &mut room),
             })?;
             name[..key.len()].copy_from_slice(key);

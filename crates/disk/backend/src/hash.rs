@@ -44,10 +44,10 @@ pub(crate) fn hash_of(durable: &Durable) -> Result<u32, Error> {
 
 fn hash_rows(mut hash: u32, durable: &Durable) -> Result<u32, Error> {
     hash = crc32c::crc32c_append(hash, b"key");
-    let mut room = Vec::new();
+    let mut reader = durable.reader();
     for entry in durable.rows.iter().map_err(failed)? {
         let (key, value) = entry.map_err(failed)?;
-        let (tombstone, record) = durable.record(key.value(), value.value(), &mut room)?;
+        let (tombstone, record) = reader.record(key.value(), value.value())?;
         hash = crc32c::crc32c_append(hash, key.value());
         if tombstone {
             hash = crc32c::crc32c_append(hash, b"t");

@@ -19,7 +19,7 @@
 //! Invariant: every block but the last is full.
 
 use crate::error::{Error, failed};
-use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
+use redb::{AccessGuard, ReadableTable, Table, TableDefinition, WriteTransaction};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -159,20 +159,30 @@ pub(crate) fn mark_dead(transaction: &WriteTransaction, spans: &[Span]) -> Resul
     Ok(())
 }
 
-/// Appends the bytes of a span to `into`.
-pub(crate) fn read(
-    values: &impl ReadableTable<u64, &'static [u8]>,
-    span: Span,
-    into: &mut Vec<u8>,
-) -> Result<(), Error> {
-    for (block, bytes) in span.pieces() {
-        let stored = values.get(block).map_err(failed)?;
-        match stored.as_ref().and_then(|stored| stored.value().get(bytes)) {
-            Some(bytes) => into.extend_from_slice(bytes),
-            None => return Err(Error::Corrupt(format!("value block {block} is missing or cut off"))),
-        }
+/// Reads spans. It keeps the last block, which the next value of a scan usually shares.
+pub(crate) struct Reader<'t, T> {
+    values: &'t T,
+    last: Option<(u64, AccessGuard<'t, &'static [u8]>)>,
+}
+
+impl<'t, T: ReadableTable<u64, &'static [u8]>> Reader<'t, T> {
+    pub(crate) fn new(values: &'t T) -> Self {
+        Reader { values, last: None }
     }
-    Ok(())
+
+    /// Appends the bytes of a span to `into`.
+    pub(crate) fn read(&mut self, span: Span, into: &mut Vec<u8>) -> Result<(), Error> {
+        for (block, bytes) in span.pieces() {
+            if self.last.as_ref().is_none_or(|(number, _)| *number != block) {
+                self.last = self.values.get(block).map_err(failed)?.map(|stored| (block, stored));
+            }
+            match self.last.as_ref().and_then(|(_, stored)| stored.value().get(bytes)) {
+                Some(bytes) => into.extend_from_slice(bytes),
+                None => return Err(Error::Corrupt(format!("value block {block} is missing or cut off"))),
+            }
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -226,9 +236,10 @@ mod tests {
         }
         let stats = write(&mut |transaction| {
             let values = transaction.open_table(VALUES).unwrap();
+            let mut reader = Reader::new(&values);
             for (span, byte) in &spans {
                 let mut found = Vec::new();
-                read(&values, *span, &mut found).unwrap();
+                reader.read(*span, &mut found).unwrap();
                 assert!(found == vec![*byte; span.length as usize]);
             }
         });

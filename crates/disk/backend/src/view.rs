@@ -38,40 +38,8 @@ impl Durable {
         Ok(Durable { rows, values, transaction, length: length.clone(), database: database.clone() })
     }
 
-    /// The tombstone flag and the whole record of a stored row, assembled in `room` if its value is stored
-    /// apart.
-    pub(crate) fn record<'a>(
-        &self,
-        key: &RowKey,
-        stored: &'a [u8],
-        room: &'a mut Vec<u8>,
-    ) -> Result<(bool, &'a [u8]), Error> {
-        match decode_row(key, stored)? {
-            Stored::Whole { tombstone, record } => Ok((tombstone, record)),
-            apart => {
-                room.clear();
-                self.assemble(key, &apart, room)?;
-                Ok((false, room))
-            }
-        }
-    }
-
-    /// Appends the whole record of a row to `room`.
-    fn assemble(&self, key: &RowKey, row: &Stored<'_>, room: &mut Vec<u8>) -> Result<(), Error> {
-        match *row {
-            Stored::Whole { record, .. } => room.extend_from_slice(record),
-            Stored::Apart { rest, field, checksum, at } => {
-                room.reserve_exact(row.record_len());
-                let begin = room.len() + at;
-                room.extend_from_slice(&rest[..at]);
-                values::read(&self.values, field, room)?;
-                if crc32c::crc32c(&room[begin..]) != checksum {
-                    return Err(row_damaged(key));
-                }
-                room.extend_from_slice(&rest[at..]);
-            }
-        }
-        Ok(())
+    pub(crate) fn reader(&self) -> RowReader<'_> {
+        RowReader { values: values::Reader::new(&self.values), room: Vec::new() }
     }
 
     /// The number of durable parts of the same database. Each holds a reference to it, and so does the
@@ -86,6 +54,45 @@ impl Durable {
 
     pub(crate) fn table(&self, table: Table) -> Result<ReadOnlyTable<&'static [u8], &'static [u8]>, Error> {
         self.transaction.open_table(table.definition()).map_err(failed)
+    }
+}
+
+/// Reads the whole records of stored rows.
+pub(crate) struct RowReader<'t> {
+    values: values::Reader<'t, ReadOnlyTable<u64, &'static [u8]>>,
+    /// The last record that had to be assembled.
+    room: Vec<u8>,
+}
+
+impl RowReader<'_> {
+    /// The tombstone flag and the record.
+    pub(crate) fn record<'a>(
+        &'a mut self,
+        key: &RowKey,
+        stored: &'a [u8],
+    ) -> Result<(bool, &'a [u8]), Error> {
+        let row = decode_row(key, stored)?;
+        let (rest, field, checksum, at) = match row {
+            Stored::Whole { tombstone, record } => return Ok((tombstone, record)),
+            Stored::Apart { rest, field, checksum, at } => (rest, field, checksum, at),
+        };
+        self.room.clear();
+        self.room.reserve_exact(row.record_len());
+        self.room.extend_from_slice(&rest[..at]);
+        self.values.read(field, &mut self.room)?;
+        if crc32c::crc32c(&self.room[at..]) != checksum {
+            return Err(row_damaged(key));
+        }
+        self.room.extend_from_slice(&rest[at..]);
+        Ok((false, &self.room))
+    }
+
+    /// The same in an allocation of its own.
+    pub(crate) fn into_row(mut self, key: &RowKey, stored: &[u8]) -> Result<Row, Error> {
+        let (tombstone, record) = self.record(key, stored)?;
+        // Only a record that was assembled in `room` can be as long as its row.
+        let copy = (record.len() < stored.len()).then(|| Bytes::copy_from_slice(record));
+        Ok(Row { tombstone, record: copy.unwrap_or_else(|| self.room.into()) })
     }
 }
 
@@ -110,9 +117,10 @@ impl Snapshot {
         let Some(stored) = self.durable.rows.get(key).map_err(failed)? else {
             return Ok(None);
         };
-        let mut room = Vec::new();
-        let (tombstone, record) = self.durable.record(key, stored.value(), &mut room)?;
-        Ok(Some(read(tombstone, record)))
+        self.durable
+            .reader()
+            .record(key, stored.value())
+            .map(|(tombstone, record)| Some(read(tombstone, record)))
     }
 
     /// The record of one row: shared with the buffer, or a copy of the stored one.
@@ -123,9 +131,7 @@ impl Snapshot {
         let Some(stored) = self.durable.rows.get(key).map_err(failed)? else {
             return Ok(None);
         };
-        let mut record = Vec::new();
-        self.durable.assemble(key, &decode_row(key, stored.value())?, &mut record)?;
-        Ok(Some(record.into()))
+        Ok(Some(self.durable.reader().into_row(key, stored.value())?.record))
     }
 
     fn buffered(&self, key: &RowKey) -> Option<Row> {
@@ -138,11 +144,11 @@ impl Snapshot {
         range: (Bound<RowKey>, Bound<RowKey>),
         mut visit: impl FnMut(&RowKey, bool, &[u8]) -> ControlFlow<()>,
     ) -> Result<(), Error> {
-        let mut room = Vec::new();
+        let mut reader = self.durable.reader();
         self.walk(range, |key, found| match found {
             RowLocation::Buffered(row) => Ok(visit(key, row.tombstone, &row.record)),
             RowLocation::Stored(stored) => {
-                let (tombstone, record) = self.durable.record(key, stored, &mut room)?;
+                let (tombstone, record) = reader.record(key, stored)?;
                 Ok(visit(key, tombstone, record))
             }
         })
