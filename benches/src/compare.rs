@@ -264,6 +264,7 @@ mod tests {
             "put-backup",
             "replica-tree",
             "replica-lag",
+            "replica-lag-light",
             "replica-watchers",
         ];
         assert_eq!(takers(&running).len(), single - starting.len());

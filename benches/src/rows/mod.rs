@@ -118,7 +118,7 @@ const SOONER_AND_SMALLER: &[Target] =
 const REPLICAS: Row = Row { starts_server: true, sized: true, long: true, targets: &[], ..PLAIN };
 
 /// All rows, in the order of the table.
-pub(crate) static ROWS: [Row; 53] = [
+pub(crate) static ROWS: [Row; 54] = [
     Row { name: "put-1", title: "put, 1 client", run: kv::put_one, ..PLAIN },
     Row {
         name: "put-1000",
@@ -500,7 +500,14 @@ pub(crate) static ROWS: [Row; 53] = [
         name: "replica-lag",
         title: "events three levels of replicas down, 5,000 puts/s offered (Cairn alone)",
         targets: &[Target { metric: Metric::LagP99, bound: Bound::AtMost(0.02) }],
-        run: replicas::lag,
+        run: |subject, settings| replicas::lag(subject, settings, replicas::RATE),
+        ..REPLICAS
+    },
+    Row {
+        name: "replica-lag-light",
+        title: "events three levels of replicas down, 1,000 puts/s offered (Cairn alone)",
+        targets: &[Target { metric: Metric::LagP99, bound: Bound::AtMost(0.02) }],
+        run: |subject, settings| replicas::lag(subject, settings, 1_000.0),
         ..REPLICAS
     },
     Row {

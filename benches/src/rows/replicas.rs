@@ -18,7 +18,7 @@ use crate::process::{First, Program, ask, free_address};
 use crate::procfs::Probe;
 
 /// The puts per second.
-const RATE: f64 = 5_000.0;
+pub(super) const RATE: f64 = 5_000.0;
 /// The limit for a replica to become current.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
@@ -119,13 +119,13 @@ pub(super) fn tree(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
 }
 
 /// The time from a put to its event three levels down, less that at the leader, for each level.
-pub(super) fn lag(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
+pub(super) fn lag(subject: &mut Subject<'_>, settings: &Settings, rate: f64) -> Result<Sample> {
     with_tree(subject, |subject, tree| {
         tree.add(None)?;
         tree.add(Some(0))?;
         let (leader, lowest) = (subject.address(), tree.add(Some(1))?.client);
-        let above = watch::all_keys_at(subject, settings, leader, RATE)?;
-        let mut below = watch::all_keys_at(subject, settings, lowest, RATE)?;
+        let above = watch::all_keys_at(subject, settings, leader, rate)?;
+        let mut below = watch::all_keys_at(subject, settings, lowest, rate)?;
         for (latency, lag) in [(Metric::P50, Metric::LagP50), (Metric::P99, Metric::LagP99)] {
             let added =
                 below.get(latency).zip(above.get(latency)).map(|(below, above)| (below - above).max(0.0));
