@@ -3,14 +3,14 @@
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdtemp, rm } from 'node:fs/promises';
+import { mkdtemp, rm, writeFile } from 'node:fs/promises';
 import { createServer, request } from 'node:http';
 import { connect } from 'node:http2';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
 import { chromium } from 'playwright-core';
-import { ALONE, BINARY, base64, cluster, freePorts } from './members.js';
+import { ALONE, BINARY, base64, cluster, freePorts, replica } from './members.js';
 import { networkPolicy, pod, secret } from './objects.js';
 
 /** The longest wait for anything, in milliseconds. Beside other suites on two cores, opening a page can take 20 s. */
@@ -415,6 +415,27 @@ test('the memory budget names a client that was refused', async (t) => {
   await page.setViewportSize(NARROW);
   await clients.scrollIntoViewIfNeeded();
   await pictures(page, 'budget');
+});
+
+test('replicas are shown below their sources, and one that stops is not current', async (t) => {
+  const directory = await mkdtemp(join(tmpdir(), 'cairn-console-'));
+  t.after(() => rm(directory, { recursive: true }));
+  await writeFile(join(directory, 'secret'), 'a-secret-of-at-least-16-characters');
+  const [member] = await cluster(t, 1, [`--cluster-secret-file=${join(directory, 'secret')}`]);
+  const upper = await replica(t, 'upper', member);
+  const lower = await replica(t, 'lower', upper);
+  const page = await visit(t);
+  await page.goto(`${member.url}/console/#cluster`);
+  const row = (/** @type {RegExp} */ name) => page.getByRole('row', { name }).waitFor();
+  await row(/^\s*upper current .* m1 /);
+  await row(/^\s*lower current .* upper /);
+  await lower.kill();
+  await row(/^\s*lower not current /);
+  await pictures(page, 'replicas');
+  const own = await visit(t);
+  await own.goto(`${upper.url}/console/#cluster`);
+  await sees(own, 'This is the replica upper, which is current.');
+  await pictures(own, 'replica');
 });
 
 test('printed commands work when they are pasted', async (t) => {

@@ -133,3 +133,30 @@ export async function cluster(test, size, flags = []) {
   await Promise.all(members.map((member) => member.start()));
   return members;
 }
+
+/**
+ * A replica of a member or of another replica, with its secret. It ends after the test.
+ * @param {import('node:test').TestContext} test
+ * @param {string} name
+ * @param {Member} source
+ */
+export async function replica(test, name, source) {
+  const directory = await mkdtemp(join(tmpdir(), 'cairn-console-'));
+  const [client, peer] = (await freePorts(2)).map((port) => `http://127.0.0.1:${port}`);
+  const ofSource = (/** @type {string} */ flag) => source.flags.find((one) => one.startsWith(flag))?.slice(flag.length);
+  const started = new Member(client, [
+    `--name=${name}`,
+    `--data-dir=${join(directory, name)}`,
+    `--listen-client-urls=${client}`,
+    `--advertise-client-urls=${client}`,
+    `--listen-peer-urls=${peer}`,
+    `--replica-of=${ofSource('--listen-peer-urls=')}`,
+    `--cluster-secret-file=${ofSource('--cluster-secret-file=')}`,
+  ]);
+  test.after(async () => {
+    await started.kill();
+    await rm(directory, { recursive: true, force: true });
+  });
+  await started.start();
+  return started;
+}
