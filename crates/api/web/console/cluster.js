@@ -49,7 +49,7 @@ function whole(reports, self, points) {
     h('p', { class: down || !leader ? 'lead bad' : 'lead good' }, summary(members.length, down, leader)),
     warnings(members),
     memberTable(members, self, leader),
-    replicaTree(members),
+    ...replicaTree(members),
     facts(own, members),
     budgets(members),
     h('h2', {}, 'Backups'),
@@ -71,7 +71,7 @@ function ofReplica(own, reports, points) {
     h('h1', {}, 'Cluster'),
     h('p', { class: own.leader ? 'lead good' : 'lead bad' }, `This is the replica ${own.name}, which ${state}.`),
     warnings(reports),
-    replicaTree(reports),
+    ...replicaTree(reports),
     facts(own, reports),
     budgets(reports),
     h('h2', {}, `The last hour on ${own.name}`),
@@ -109,8 +109,9 @@ function replicaTree(members) {
   // Reports of different ages can form a circle, which has no root.
   const roots = sorted.filter((replica) => !replicas.has(replica.source_id ?? ''));
   const rows = [...roots, ...sorted].flatMap((replica) => branch(replica, 0));
-  return (
-    rows.length > 0 &&
+  if (rows.length === 0) return [];
+  return [
+    h('h2', {}, 'Replicas'),
     table(
       'Replicas',
       [
@@ -122,8 +123,8 @@ function replicaTree(members) {
         ['Client URLs', 'wide'],
       ],
       rows,
-    )
-  );
+    ),
+  ];
 }
 
 /**
@@ -217,7 +218,8 @@ function facts(own, members) {
   const all = members.flatMap(({ overview }) => overview ?? []);
   const sum = (/** @type {'connections' | 'watchers'} */ field) =>
     all.reduce((sum, overview) => sum + Number(overview[field] ?? 0), 0);
-  const partial = all.length < members.length ? `on ${all.length} of ${members.length} members` : 'on all members';
+  const everywhere = own.is_replica ? 'on this replica' : 'on all members';
+  const partial = all.length < members.length ? `on ${all.length} of ${members.length} members` : everywhere;
   const distinct = (/** @type {'cairn_version' | 'etcd_version'} */ field) =>
     [...new Set(all.map((overview) => overview[field]))].join(', ');
   const shareOf = (/** @type {Overview} */ { db_size_in_use = '0', quota }) =>
