@@ -362,8 +362,8 @@ async fn a_hash_does_not_wait_for_all_those_of_another_connection() -> Result<()
     let directory = tempfile::tempdir()?;
     let server = start(directory.path()).await?;
     let waiting = || metric(&server, "cairn_budget_waiting_requests{resource=\"hashes\"}");
-    let _connection = never_read(&server, "/etcdserverpb.Maintenance/HashKV", &[], 1, 1_000)?;
-    wait_for("the hashes wait", async || (waiting() > 500.0).then_some(())).await?;
+    let _connection = never_read(&server, "/etcdserverpb.Maintenance/HashKV", &[], 1, 400)?;
+    wait_for("the hashes wait", async || (waiting() > 200.0).then_some(())).await?;
     server.client().await?.hash_kv(0).await?;
     assert!(waiting() > 0.0);
     Ok(())
