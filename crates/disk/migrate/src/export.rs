@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use apply::snapshot;
 use backend::{Backend, Storage};
-use raft::{Entry, Index, Snapshot, Term};
+use raft::{Entry, Index, NodeId, Snapshot, Term};
 
 use crate::dirs::{self, MemberDirs};
 use crate::disk_space;
@@ -24,7 +24,12 @@ use crate::progress::{Phase, Progress};
 use crate::swap::{StagedMember, TO_ETCD, finish_interrupted};
 
 /// The files that keep a member from voting or from starting, which etcd would ignore, and why each prevents an export.
-const MARKS: [(&str, &str); 2] = [
+const MARKS: [(&str, &str); 3] = [
+    (
+        "handed-over",
+        "this member's cluster has handed over to a promoted replica, and after an export both would accept writes. Export a \
+         member of the new cluster. Nothing has been changed",
+    ),
     (
         "lost-entries",
         "this member has lost log entries, and after an export its vote could lose acknowledged writes. Start Cairn on it \
@@ -154,6 +159,11 @@ fn write(
     progress(Phase::Reading, 0, total);
     let taken = snapshot::take(&backend)?;
     let meta = taken.meta().clone();
+    // A promoted replica keeps the file, and is a member.
+    if dirs.member().join("replica").exists() && !meta.conf_state.contains(NodeId(member_id)) {
+        let why = "it is a replica's, and etcd has no replicas. Export a member, or promote it first. Nothing has been changed";
+        return Err(Error::refused(&dirs.data_dir, why));
+    }
     let snapshots = member.join("snap");
     make_dir(&snapshots)?;
     let database = dirs::database(member);
