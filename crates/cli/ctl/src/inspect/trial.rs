@@ -65,6 +65,10 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("check cluster writes the formats simple and json"));
     }
     let (members, answers) = reach(&cluster).await?;
+    if members.iter().any(|member| member.overview.is_replica) {
+        let why = "this is a replica, which does not list the members: name a member in --endpoints";
+        return Err(Failure::new(ERROR, why));
+    }
     let voters: Vec<&Member> = members.iter().filter(|member| !member.overview.is_learner).collect();
     // The lease is granted at a named endpoint. All other writes need it, so they fail in another cluster with the same IDs.
     let why = || answers.wrong.first().map_or("name a voting member in --endpoints", |why| why);
