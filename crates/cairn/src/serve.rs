@@ -102,7 +102,7 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
             embed::Error::Start(StartError::Removed(_)) => server::is_repairing(&settings),
             embed::Error::Start(error) => {
                 error.is_damage()
-                    && settings.replica_of.is_empty()
+                    && !server::is_replica(&settings)
                     && server::begin_repair(&settings, &error.to_string())
             }
             embed::Error::Runtime(_) => false,

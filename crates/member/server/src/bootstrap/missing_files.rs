@@ -15,6 +15,9 @@ const ADVICE: &str = "If a disk is not mounted, or --data-dir or --wal-dir is wr
                       more, start all members with --auto-repair; or run `etcdctl member remove` and `etcdctl member add` at \
                       another member, and only then empty its directories. If it is the only member, restore a backup";
 
+const REPLICA_ADVICE: &str = "If a disk is not mounted, or --data-dir or --wal-dir is wrong, correct that. Otherwise start this \
+                              replica with empty directories";
+
 impl Config {
     /// True if a member has run in this data directory, and its WAL is missing.
     pub fn has_lost_wal(&self) -> bool {
@@ -32,9 +35,10 @@ impl Config {
 /// Checks that the member has both its WAL and its database, or neither.
 pub(super) fn check(config: &Config) -> Result<(), StartError> {
     let (wal_dir, database) = (config.wal_dir(), config.backend_path());
+    let advice = if crate::is_replica(config) { REPLICA_ADVICE } else { ADVICE };
     if config.has_lost_wal() {
         let what = format!(
-            "it holds no write-ahead log, but a member has run in {}. {ADVICE}",
+            "it holds no write-ahead log, but a member has run in {}. {advice}",
             config.data_dir.display()
         );
         return Err(StartError::Damaged(wal_dir, what));
@@ -48,6 +52,6 @@ pub(super) fn check(config: &Config) -> Result<(), StartError> {
     if RealDisk.lock(&wal_dir).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock) {
         return Err(StartError::Wal(WalError::Locked(wal_dir)));
     }
-    let what = format!("it holds a write-ahead log, but no {}. {ADVICE}", database.display());
+    let what = format!("it holds a write-ahead log, but no {}. {advice}", database.display());
     Err(StartError::Damaged(wal_dir, what))
 }

@@ -116,6 +116,11 @@ pub fn is_promoted(config: &Config) -> bool {
     found.is_some_and(|found| matches!(found.stage, Stage::Promoting { .. } | Stage::Promoted { .. }))
 }
 
+/// Whether these settings start a replica.
+pub fn is_replica(config: &Config) -> bool {
+    !config.replica_of.is_empty() && !is_promoted(config)
+}
+
 const MEMBERS_DIRECTORY: &str = "this is the data directory of a member, and it may have writes that the sources in --replica-of \
     lack. Nothing was changed. To run the member, remove --replica-of. To run a replica, move the directory away, or name another \
     --data-dir (and --wal-dir, if it is set)";
