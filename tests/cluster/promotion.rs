@@ -224,6 +224,44 @@ async fn the_source_and_the_sibling_of_a_promoted_replica_refuse_a_second_promot
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_forced_copy_does_not_block_a_later_promotion() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    let copy = cluster.add_replica(&[standby]).await?;
+    promote(&cluster, copy, "--force", (true, "The last revision from the source"))?;
+    let note = cluster.data_directory(standby).join("member/replica-rival");
+    wait_for("the standby forgets the copy", async || (!note.exists()).then_some(())).await?;
+    cluster.kill(0)?;
+    promote(&cluster, standby, "", (true, "The last revision from the source"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_without_a_fence_enters_the_log_and_spares_later_promotions() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    let before = cluster.status(0).await.map(|status| status.raft_index());
+    promote(&cluster, 0, "--revert", (true, "no promotion is under way"))?;
+    assert!(cluster.status(0).await.map(|status| status.raft_index()) > before, "the log has the revert");
+    value(&cluster, standby, "a").await?;
+    promote(&cluster, standby, "--planned", (true, "Nothing was lost"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_for_members_refuse_a_replica() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let replica = cluster.add_replica(&[0]).await?;
+    let (is_ok, text) = cairn(&cluster, replica, "check cluster")?;
+    assert!(!is_ok && text.contains("this is a replica"), "{text}");
+    cluster.terminate(replica).await?;
+    let mut export = Command::new(tests::binary());
+    export.args(["migrate", "export", "--in-place", "--data-dir"]).arg(cluster.data_directory(replica));
+    let text = String::from_utf8(export.output()?.stderr)?;
+    assert!(text.contains("etcd has no replicas"), "{text}");
+    cluster.restart(replica).await?;
+    value(&cluster, replica, "a").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_refuses_the_secret_does_not_count_as_lost() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let standby = cluster.add_replica(&[0]).await?;

@@ -147,7 +147,7 @@ fn attach(upstream: &Upstream, at: usize, Response { source, .. }: Response, too
 async fn install(host: &impl ReplicaHost, upstream: &Upstream, at: usize) -> Result<(), Error> {
     upstream.attached.send_replace(None);
     if upstream.state.lock().diverged.contains(&at) {
-        let text = "has shown another history. To follow it, start this replica with an empty data directory";
+        let text = format!("has shown another history. {}", crate::source::CHOICE);
         return Err(Error::Refused(Refusal::new(Reason::Diverged, text)));
     }
     let position = host.install(&upstream.urls[at], upstream.request(host, None)).await?;

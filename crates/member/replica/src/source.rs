@@ -14,6 +14,10 @@ const MAX_BYTES: usize = 1 << 20;
 /// The most relays of a request. It can pass through a circle before the replicas in it have noticed that.
 const MAX_HOPS: u32 = 64;
 
+/// The advice for a replica whose data differ from those of its source.
+pub(crate) const CHOICE: &str = "This replica may have newer data: to go on with those, stop the source's cluster and promote it. \
+    To follow the source instead, start this replica with an empty data directory";
+
 /// Responds to a request whose sender has a peer's credentials.
 pub async fn respond(host: &impl Host, request: Request) -> Response {
     let response = match serve(host, request).await {
@@ -81,8 +85,7 @@ fn cut_off() -> Refusal {
 
 fn diverged(position: Position) -> Refusal {
     let text = format!(
-        "has another history: it lacks entry {} of this replica, so its data was put back to an older state. To follow it, start \
-         this replica with an empty data directory",
+        "has another history: it lacks entry {} of this replica, so its data was put back to an older state. {CHOICE}",
         position.index
     );
     Refusal::new(Reason::Diverged, text)
@@ -113,11 +116,10 @@ fn check(own: &Source, request: &Request, call: &Call) -> Result<(), Refusal> {
     } else if own.life == 0 && own.leader == 0 {
         Err(Refusal::new(Reason::Unavailable, "has no leader"))
     } else {
-        incompatible(
+        incompatible(format!(
             "belongs to another life of the cluster: one of the two sides was restored, recreated, promoted or started with \
-             --force-new-cluster. To follow it, start this replica with an empty data directory"
-                .to_owned(),
-        )
+             --force-new-cluster. {CHOICE}"
+        ))
     }
 }
 

@@ -128,7 +128,7 @@ fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
         (Action::Revert, _) if response.has_changed => {
             return "The fence is lifted, and the cluster accepts writes again.".to_owned();
         }
-        (Action::Revert, _) => return "The cluster is not fenced. Nothing was changed.".to_owned(),
+        (Action::Revert, _) => return "The cluster is not fenced, and no promotion is under way.".to_owned(),
         (_, Some(promotion)) => promotion,
         (_, None) => {
             return format!(

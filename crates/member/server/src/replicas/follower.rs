@@ -22,7 +22,7 @@ use service::renewals::Renewed;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use super::record;
+use super::record::{self, Rival};
 use crate::config::Config;
 use crate::member::Member;
 use crate::snapshots::incoming_path;
@@ -40,6 +40,8 @@ pub(crate) struct Follower {
     moving: Mutex<()>,
     /// Held during the steps of a promotion.
     pub(super) promoting: tokio::sync::Mutex<()>,
+    /// When this process last noted a rival. Held while the file of the rival changes.
+    rival_noted_at: Mutex<Duration>,
     /// The quota that applies after a promotion.
     pub(super) quota: apply::Quota,
     pub(super) stop: Latch,
@@ -55,9 +57,28 @@ impl Follower {
             persisted: watch::Sender::new(0),
             moving: Mutex::new(()),
             promoting: tokio::sync::Mutex::new(()),
+            rival_noted_at: Mutex::default(),
             quota,
             stop: Latch::default(),
         }
+    }
+
+    /// Notes on disk that another replica has announced its promotion.
+    pub(super) fn note_rival(&self, member: &Member, rival: &Rival) -> io::Result<()> {
+        let mut noted_at = self.rival_noted_at.lock();
+        *noted_at = member.now();
+        rival.write(member.config())
+    }
+
+    /// Notes on disk that the replica was current at this time. A rival that the cluster has outlived was only a copy.
+    fn note_current(&self, member: &Member, at: Duration) -> io::Result<()> {
+        let rival_noted_at = self.rival_noted_at.lock();
+        if *rival_noted_at < at {
+            Rival::forget(member.config());
+        }
+        drop(rival_noted_at);
+        let time = backup::unix_time().saturating_sub_unsigned(member.now().saturating_sub(at).as_secs());
+        record::write_current_at(member.config(), time)
     }
 
     /// Takes the inputs that a member would give to Raft.
@@ -131,7 +152,7 @@ impl Follower {
     }
 }
 
-fn follower(member: &Member) -> &Follower {
+pub(super) fn of(member: &Member) -> &Follower {
     member.replication.follower.as_ref().expect("only a replica follows a source")
 }
 
@@ -144,7 +165,7 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    let Follower { upstream, stop, .. } = follower(member);
+    let Follower { upstream, stop, .. } = of(member);
     let follow = async {
         engine::commit(member, entries);
         member.drive();
@@ -174,11 +195,10 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
         if let Some(damage) = member.damage() {
             return damage;
         }
-        if let Some(at) = upstream.current_at().filter(|at| noted.replace(*at) != Some(*at)) {
-            let time = backup::unix_time().saturating_sub_unsigned(member.now().saturating_sub(at).as_secs());
-            let path = record::current_at_path(member.config());
+        let at = upstream.current_at().filter(|at| noted.replace(*at) != Some(*at));
+        if let Some((at, member)) = at.zip(member.this()) {
             // Without the note, the age is reported as older or as unknown.
-            let _ = spawn_blocking(move || record::write_current_at(&path, time)).await;
+            let _ = spawn_blocking(move || of(&member).note_current(&member, at)).await;
         }
     }
 }
@@ -227,7 +247,7 @@ fn prepare(member: &Member, fetched: &Path, meta: &SnapshotMeta) -> Result<(), S
 impl ReplicaHost for Member {
     async fn append(&self, entries: Vec<Entry>) {
         let Some(last) = entries.last().map(|last| (last.index, last.term)) else { return };
-        follower(self).persist(self, last, entries.clone(), None).await;
+        of(self).persist(self, last, entries.clone(), None).await;
         engine::commit(self, entries);
         self.drive();
     }
@@ -243,7 +263,7 @@ impl ReplicaHost for Member {
 
         let (index, term) = (meta.index, meta.term);
         let snapshot = Snapshot { meta, data: Arc::default() };
-        follower(self).persist(self, (index, term), Vec::new(), Some(snapshot.clone())).await;
+        of(self).persist(self, (index, term), Vec::new(), Some(snapshot.clone())).await;
         engine::commit_snapshot(self, snapshot);
         self.drive();
         self.replication.feed.wait_for(index.0).await;

@@ -13,20 +13,22 @@ use api::cairnpb::{PromoteReplicaResponse, Promotion};
 use apply::{ChangeFence, Fence, FenceAction};
 use duties::scrub::Scrubber;
 use futures_util::future::join_all;
-use replica::Link as _;
 use replica::wire::{Call, Reason, Refusal, Request};
+use replica::{Host as _, Link as _};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::follower::Follower;
+use super::follower::{self, Follower};
 use super::random_id;
 use super::record::{self, Record, Rival, Stage, member_dir};
 use crate::member::Member;
 
 /// The free space that the conversion may need for a new WAL.
 const SPARE: u64 = 64 << 20;
-/// How long an unplanned promotion looks for a side that accepts writes.
-const SEARCH: Duration = Duration::from_secs(2);
+/// How long an unplanned promotion looks for a side that accepts writes. A new connection takes several round trips.
+const SEARCH: Duration = Duration::from_secs(8);
+/// How long a question about the state waits for the replica to catch up.
+const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// Why a step was not taken.
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +81,11 @@ pub enum PromotionError {
         "nothing was changed: a source is running, and may accept writes. {0}. Correct that, or use --force"
     )]
     SourceRefuses(String),
+    #[error(
+        "nothing was changed: {0} accepts writes in another life of the cluster, so it was restored or has lost its data. To go on \
+         with the data of this replica, stop that cluster and run the command again"
+    )]
+    OtherLife(String),
 }
 
 /// Takes a step of a promotion. It runs to its end even if the caller goes away.
@@ -106,7 +113,13 @@ pub async fn promote(
 async fn take_step(member: &Member, action: Action, force: bool) -> Result<bool, PromotionError> {
     let replication = &member.replication;
     let follower = match (action, &replication.follower, &replication.promotion) {
-        (Action::Get, ..) => return Ok(false),
+        (Action::Get, follower, _) => {
+            // A promotion follows, which must not be overtaken by a revert that has ended before it.
+            if follower.as_ref().is_some_and(|follower| follower.upstream.is_current(member.now())) {
+                let _ = timeout(CATCH_UP, member.linearize()).await;
+            }
+            return Ok(false);
+        }
         (Action::Revert, _, Some(_)) if fence(member).is_none() => return Err(PromotionError::IsPromoted),
         (Action::Revert, ..) => return revert(member).await,
         (_, Some(follower), _) => follower,
@@ -116,6 +129,8 @@ async fn take_step(member: &Member, action: Action, force: bool) -> Result<bool,
         (Action::Planned | Action::Unplanned, None, Some(_)) if fence(member).is_none() => return Ok(false),
         _ => return Err(PromotionError::NotReplica),
     };
+    // Before any wait, so that every revert from now on voids this promotion.
+    let number = member.cluster().lineage.fence_number;
     let _promoting = follower.promoting.lock().await;
     let path = member_dir(member.config()).join(record::FILE);
     let unfit = |error: io::Error| PromotionError::Unfit(format!("{}: {error}", path.display()));
@@ -147,7 +162,7 @@ async fn take_step(member: &Member, action: Action, force: bool) -> Result<bool,
                 if fence(member).is_none() {
                     check_files(member).await?;
                 }
-                let has_changed = raise_fence(member, follower, claim).await?;
+                let has_changed = raise_fence(member, follower, number, claim).await?;
                 if action == Action::Fence {
                     return Ok(has_changed);
                 }
@@ -245,11 +260,14 @@ async fn check_alone(member: &Member, follower: &Follower) -> Result<(), Promoti
         if source.predecessor == life {
             return alive(format!("{url} belongs to a cluster that has been promoted from this one"));
         }
-        // A replica of this life still names the leader for a while after it has been cut off.
-        if source.cluster_id == member.cluster_id()
-            && source.leader != 0
-            && (source.path.is_empty() || source.life != life)
-        {
+        if source.cluster_id != member.cluster_id() || source.leader == 0 {
+            continue;
+        }
+        if source.life != life {
+            return Err(PromotionError::OtherLife(url.clone()));
+        }
+        // A replica still names the leader for a while after it has been cut off.
+        if source.path.is_empty() {
             return alive(format!("{url} has a leader"));
         }
     }
@@ -287,7 +305,7 @@ pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Resul
     let (on, rival) =
         (Arc::clone(member), Rival { life: request.life, id: request.replica, name: name.clone() });
     // A full disk here must not stand in the way of the promotion.
-    if let Ok(Err(error)) = spawn_blocking(move || rival.write(on.config())).await {
+    if let Ok(Err(error)) = spawn_blocking(move || follower::of(&on).note_rival(&on, &rival)).await {
         tracing::warn!(%error, replica = name, "cannot note the promotion of another replica; do not promote this one");
     }
     let (on, notice) = (Arc::clone(member), request.clone());
@@ -321,10 +339,11 @@ fn own_fence(member: &Member, claim: Option<(u64, u64)>) -> Result<Option<u64>, 
     }
 }
 
-/// Fences the cluster for this replica. Returns false if it was fenced already.
+/// Raises the fence `number` for this replica. Returns false if it was fenced already.
 async fn raise_fence(
     member: &Member,
     follower: &Follower,
+    number: u64,
     claim: Option<(u64, u64)>,
 ) -> Result<bool, PromotionError> {
     own_fence(member, claim)?;
@@ -336,7 +355,7 @@ async fn raise_fence(
     if own_fence(member, claim)?.is_some() {
         return Ok(false);
     }
-    let (number, name) = (member.cluster().lineage.fence_number, member.config().name.clone());
+    let name = member.config().name.clone();
     let checked = replica::call(member, &follower.upstream, Call::CheckMembers(())).await;
     let members = checked.map_err(PromotionError::Members)?.members;
     let change = ChangeFence { number, replica: member.id(), name, members, ..ChangeFence::default() };
@@ -365,7 +384,7 @@ async fn hand_over(
     Err(PromotionError::Overtaken)
 }
 
-/// Lifts the fence. Returns false if there is none.
+/// Lifts the fence, or voids it if a promotion has yet to raise it. Returns false if there was none.
 async fn revert(member: &Member) -> Result<bool, PromotionError> {
     let is_fenced = || match fence(member) {
         Some(Fence { name, successor: Some(_), .. }) => Err(PromotionError::HandedOver(name)),
@@ -374,7 +393,8 @@ async fn revert(member: &Member) -> Result<bool, PromotionError> {
     is_fenced()?;
     member.linearize().await.map_err(|error| PromotionError::Unknown(error.to_string()))?;
     let number = member.cluster().lineage.fence_number;
-    if !is_fenced()? {
+    let was_fenced = is_fenced()?;
+    if !was_fenced && !can_be_fenced(member).await? && !is_fenced()? {
         return Ok(false);
     }
     change_fence(member, FenceAction::Lift, ChangeFence { number, ..ChangeFence::default() }).await?;
@@ -383,6 +403,22 @@ async fn revert(member: &Member) -> Result<bool, PromotionError> {
         true => {
             Err(PromotionError::FencedForOther(fence(member).map(|fence| fence.name).unwrap_or_default()))
         }
-        false => Ok(true),
+        false => Ok(was_fenced),
+    }
+}
+
+/// Whether all members have shown that they know fences. Without that, no promotion raises one, and a change would stop them.
+async fn can_be_fenced(member: &Member) -> Result<bool, PromotionError> {
+    if member.cluster().lineage.life == 0 {
+        return Ok(false);
+    }
+    let checked = match member.replication.upstream() {
+        Some(upstream) => replica::call(member, upstream, Call::CheckMembers(())).await,
+        None => member.serve_as_member(Call::CheckMembers(())).await.map_err(replica::Error::Refused),
+    };
+    match checked {
+        Ok(_) => Ok(true),
+        Err(replica::Error::Refused(_)) => Ok(false),
+        Err(error) => Err(PromotionError::Unknown(error.to_string())),
     }
 }

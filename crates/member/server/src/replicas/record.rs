@@ -61,6 +61,11 @@ impl Rival {
         replace(&Rival::path(config), self, true)
     }
 
+    /// If this fails, a promotion needs `--force`.
+    pub(super) fn forget(config: &Config) {
+        let _ = fs::remove_file(Rival::path(config));
+    }
+
     fn path(config: &Config) -> PathBuf {
         member_dir(config).join("replica-rival")
     }
@@ -118,7 +123,7 @@ pub(super) fn write_successor(config: &Config, life: u64) -> io::Result<()> {
     replace(&successor_path(config), &life, true)
 }
 
-pub(super) fn current_at_path(config: &Config) -> PathBuf {
+fn current_at_path(config: &Config) -> PathBuf {
     member_dir(config).join("replica-current-at")
 }
 
@@ -128,8 +133,8 @@ pub(super) fn read_age(config: &Config) -> Option<i64> {
 }
 
 /// `time` is in seconds since 1970.
-pub(super) fn write_current_at(path: &Path, time: i64) -> io::Result<()> {
-    replace(path, &time, false)
+pub(super) fn write_current_at(config: &Config, time: i64) -> io::Result<()> {
+    replace(&current_at_path(config), &time, false)
 }
 
 #[cfg(test)]
