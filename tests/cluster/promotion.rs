@@ -127,6 +127,8 @@ async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> 
     let mut old = cluster.client(&[0]).await?;
     assert!(is_fenced(&cluster, 0).await? && refusal(old.get("key/new", None).await).1.contains("fenced"));
     assert!(refusal(old.lease_revoke(lease).await).1.contains("fenced"));
+    let (left, all) = (refusal(old.lease_time_to_live(lease, None).await), refusal(old.leases().await));
+    assert_eq!([left.0, all.0, refusal(old.leader("election").await).0], [14; 3]);
     promote(&cluster, 0, "--revert", (false, "cannot be reverted"))?;
     promote(&cluster, standby, "--revert", (false, "cannot be reverted"))?;
     let (is_ok, status) = cairn(&cluster, 0, "status")?;

@@ -72,9 +72,14 @@ pub async fn propose_change(
     }))
 }
 
-/// Runs the read round of a linearizable read of keys. A cluster that has handed over to a replica no longer has the newest ones.
+/// Runs the read round of a linearizable read of keys or leases.
 pub(crate) async fn read_keys(host: &impl ServiceHost) -> Result<(), Error> {
     host.read_index().await?;
+    check_not_handed_over(host)
+}
+
+/// A cluster that has handed over to a replica no longer has the newest keys and leases.
+pub(crate) fn check_not_handed_over(host: &impl ServiceHost) -> Result<(), Error> {
     if has_handed_over(host) { Err(Rejection::Fenced.into()) } else { Ok(()) }
 }
 

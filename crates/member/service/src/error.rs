@@ -106,6 +106,8 @@ impl Error {
             Error::NoElectedLeader => unknown("election: no leader"),
             Error::NotElectedLeader => unknown("election: not leader"),
             Error::Nested(error) => match error.client_error() {
+                // Clients must try their other endpoints.
+                fenced if matches!(**error, Error::Rejected(Rejection::Fenced)) => fenced,
                 (_, text) if text.starts_with("etcdserver: ") => (Code::Unknown, text),
                 other => other,
             },

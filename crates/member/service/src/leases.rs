@@ -147,6 +147,7 @@ pub async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> Result<Listed<LeaseTimeToLiveResponse>, Error> {
     let _in_flight = flow::admit_call(host, call, b"", || 0)?;
+    crate::consensus::check_not_handed_over(host)?;
     let needs = request.keys.then_some(Need::Lease(Access::Read, LeaseId(request.id)));
     let reader = Reader::of(host, call, needs.as_slice())?;
     let (keys, bytes) =
@@ -212,6 +213,9 @@ pub async fn time_to_live_as_leader(
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, LeaseError> {
     host.read_index().await?;
+    if crate::consensus::has_handed_over(host) {
+        return Err(LeaseError::NotPrimary);
+    }
     let (lessor, id) = (&host.shared().lessor, LeaseId(request.id));
     let left = lessor.lock().time_to_live(id, host.now()).map_err(|error| match error {
         lease::Error::NotPrimary => LeaseError::NotPrimary,
@@ -254,7 +258,7 @@ pub async fn list(
     _: LeaseLeasesRequest,
 ) -> Result<Listed<LeaseLeasesResponse>, Error> {
     let _in_flight = flow::admit_call(host, call, b"", || 0)?;
-    host.read_index().await?;
+    crate::consensus::read_keys(host).await?;
     let reader = Reader::of(host, call, &[])?;
     let (auth, lessor, caller) = (host.shared().auth.clone(), host.shared().lessor.clone(), reader.0.clone());
     let count = lessor.lock().len();
