@@ -33,7 +33,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         let who = name(member, alarm.member_id);
         advice.push(match alarm.alarm() {
             AlarmType::Nospace => format!(
-                "{who} has reached its quota, and writes are refused. Delete keys and compact, or raise --quota-backend-bytes."
+                "{who} has reached its quota, and writes are refused. Delete keys and compact, or raise --quota-backend-bytes. If that member is down, run `etcdctl alarm disarm` afterwards."
             ),
             AlarmType::Corrupt if alarm.member_id == 0 => {
                 "Members have different data, and writes are refused. No majority shows which one is damaged: start all members, and remove no data before the alarm names one. If they agree again and the alarm stays, run `etcdctl alarm disarm`.".to_owned()
