@@ -491,7 +491,7 @@ pub(crate) static ROWS: [Row; 54] = [
     },
     Row {
         name: "replica-tree",
-        title: "put, 5,000/s offered, with one replica and then with six in a tree (Cairn alone)",
+        title: "put, 1,000/s offered, with one replica and then with six in a tree (Cairn alone)",
         targets: &[Target { metric: Metric::LeaderCost, bound: Bound::AtMost(1.1) }],
         run: replicas::tree,
         ..REPLICAS
@@ -500,14 +500,14 @@ pub(crate) static ROWS: [Row; 54] = [
         name: "replica-lag",
         title: "events three levels of replicas down, 5,000 puts/s offered (Cairn alone)",
         targets: &[Target { metric: Metric::LagP99, bound: Bound::AtMost(0.02) }],
-        run: |subject, settings| replicas::lag(subject, settings, replicas::RATE),
+        run: |subject, settings| replicas::lag(subject, settings, 5_000.0),
         ..REPLICAS
     },
     Row {
         name: "replica-lag-light",
         title: "events three levels of replicas down, 1,000 puts/s offered (Cairn alone)",
         targets: &[Target { metric: Metric::LagP99, bound: Bound::AtMost(0.02) }],
-        run: |subject, settings| replicas::lag(subject, settings, 1_000.0),
+        run: |subject, settings| replicas::lag(subject, settings, replicas::LIGHT_RATE),
         ..REPLICAS
     },
     Row {

@@ -17,8 +17,10 @@ use crate::metric::{Metric, Sample};
 use crate::process::{First, Program, ask, free_address};
 use crate::procfs::Probe;
 
-/// The puts per second.
-pub(super) const RATE: f64 = 5_000.0;
+/// Puts per second that seven servers on two cores sustain. A saturated leader makes larger batches, and so seems cheaper.
+pub(super) const LIGHT_RATE: f64 = 1_000.0;
+/// If the leader's own events take longer, in seconds at p99, the machine is saturated and the lag has no meaning.
+const SATURATED: f64 = 0.1;
 /// The limit for a replica to become current.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
@@ -107,11 +109,11 @@ fn with_tree(
 pub(super) fn tree(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     with_tree(subject, |subject, tree| {
         tree.add(None)?;
-        let one = kv::put_at(subject, settings, RATE)?;
+        let one = kv::put_at(subject, settings, LIGHT_RATE)?;
         for source in [0, 0, 1, 1, 2] {
             tree.add(Some(source))?;
         }
-        let mut six = kv::put_at(subject, settings, RATE)?;
+        let mut six = kv::put_at(subject, settings, LIGHT_RATE)?;
         let ratio = one.get(Metric::PerCpu).zip(six.get(Metric::PerCpu)).map(|(one, six)| one / six);
         six.set(Metric::LeaderCost, ratio);
         Ok(six)
@@ -126,6 +128,9 @@ pub(super) fn lag(subject: &mut Subject<'_>, settings: &Settings, rate: f64) -> 
         let (leader, lowest) = (subject.address(), tree.add(Some(1))?.client);
         let above = watch::all_keys_at(subject, settings, leader, rate)?;
         let mut below = watch::all_keys_at(subject, settings, lowest, rate)?;
+        if above.get(Metric::P99).is_none_or(|p99| p99 > SATURATED) {
+            return Ok(below);
+        }
         for (latency, lag) in [(Metric::P50, Metric::LagP50), (Metric::P99, Metric::LagP99)] {
             let added =
                 below.get(latency).zip(above.get(latency)).map(|(below, above)| (below - above).max(0.0));
