@@ -15,7 +15,7 @@ fn only_a_lone_leader_that_has_committed_in_its_term_has_a_local_read_index() {
             has_led_before_its_commit = true;
         }
         ready.persist.inspect(|persist| raft.persisted(persist.id));
-        ready.committed.last().inspect(|last| raft.applied(last.index));
+        raft.apply(ready.committed, |_| {});
     }
     assert!(has_led_before_its_commit);
     assert_eq!(raft.local_read_index(), Some(raft.status().last));
