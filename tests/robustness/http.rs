@@ -221,6 +221,12 @@ async fn metrics_have_etcds_names_and_change() -> Result<()> {
         seen += watch.message().await?.context("the watch goes on")?.events().len();
     }
 
+    // The compactor has a low priority, and records its metrics after the client has its response.
+    let is_recorded = |now: &BTreeMap<String, f64>| {
+        let names = MOVING.iter().filter(|(name, _)| name.contains("_db_compaction_"));
+        names.map(|(name, _)| now.get(*name)).all(|value| value.is_some_and(|value| *value > 0.0))
+    };
+    tests::wait_for("the compaction is recorded", async || samples(port).ok().filter(is_recorded)).await?;
     let after = samples(port)?;
     let mut missing = Vec::new();
     for (name, least) in MOVING {
