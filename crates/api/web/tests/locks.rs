@@ -189,6 +189,8 @@ fn a_json_client_that_has_disconnected_does_not_get_the_lock() {
         socket.write_all((head + &body).as_bytes()).await.unwrap();
         queue.comes("l/2").await;
         drop(socket);
+        // The member may serve the next call before it has seen the end of the other connection.
+        queue.goes("l/2").await;
         unlock(&channel, &held).await;
         assert_eq!(lock(&channel, "l", lease(&channel, 3).await).await.unwrap().unwrap().key, "l/3");
     });

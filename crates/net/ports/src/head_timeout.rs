@@ -283,4 +283,15 @@ mod tests {
         assert_eq!(near.read(&mut [0]).await.unwrap(), 0);
         assert_eq!(began.elapsed(), GRACE, "an idle connection has ended");
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_cancels_on_close_gets_no_grace() {
+        let (far, mut near, in_flight) = connected();
+        let request = in_flight.begin();
+        request.cancel_on_close();
+        drop(far);
+        let began = Instant::now();
+        assert_eq!(near.read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(began.elapsed(), Duration::ZERO);
+    }
 }
