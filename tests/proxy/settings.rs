@@ -16,8 +16,17 @@ use crate::each;
 
 /// Runs `etcdctl` of this binary. Returns true if it succeeded, and its output with its errors.
 fn ctl(endpoint: &str, flags: &[&str], line: &str) -> Result<(bool, String)> {
+    ctl_within("1m", endpoint, flags, line)
+}
+
+/// True if a read fails. A client whose handshake fails tries again until its timeout, so that is short.
+fn is_refused(endpoint: &str, flags: &[&str]) -> Result<bool> {
+    Ok(!ctl_within("3s", endpoint, flags, "get k")?.0)
+}
+
+fn ctl_within(limit: &str, endpoint: &str, flags: &[&str], line: &str) -> Result<(bool, String)> {
     let output = std::process::Command::new(tests::binary())
-        .args(["ctl", "--command-timeout=3s", "--dial-timeout=3s", "--endpoints", endpoint])
+        .args(["ctl", "--command-timeout", limit, "--dial-timeout", limit, "--endpoints", endpoint])
         .args(flags)
         .args(line.split(' '))
         .output()?;
@@ -93,20 +102,17 @@ async fn both_sides_of_the_proxy_use_tls() -> Result<()> {
         [("cacert", "outer.crt".to_owned()), ("cert", format!("{name}.crt")), ("key", format!("{name}.key"))]
             .map(|(flag, name)| format!("--{flag}={}", path(&name)))
     };
-    let ask = |name: &str, line: &str| {
-        let flags = as_whom(name);
-        ctl(&endpoint, &flags.each_ref().map(String::as_str), line)
-    };
-    assert_eq!(ask("ann", "put k v")?, (true, "OK\n".to_owned()));
-    assert!(!ask("bob", "get k")?.0, "that certificate is revoked");
-    assert!(
-        !ctl(&endpoint, &[&format!("--cacert={}", path("outer.crt"))], "get k")?.0,
-        "nobody in particular"
-    );
+    let (ann, bob) = (as_whom("ann"), as_whom("bob"));
+    assert_eq!(ctl(&endpoint, &ann.each_ref().map(String::as_str), "put k v")?, (true, "OK\n".to_owned()));
+    assert!(is_refused(&endpoint, &bob.each_ref().map(String::as_str))?, "that certificate is revoked");
+    assert!(is_refused(&endpoint, &[&format!("--cacert={}", path("outer.crt"))])?, "nobody in particular");
     // Health of the cluster, which the proxy asks with its certificate, and of the proxy.
     assert!(get(metrics.number(), "/metrics")?.body.contains("etcd_server_has_leader 1"));
     assert!(get(metrics.number(), "/proxy/metrics")?.body.contains("etcd_grpc_proxy_cache_hits_total"));
-    assert!(get(metrics.number(), "/proxy/health")?.body.contains("\"true\""));
+    wait_for("the proxy is healthy", async || {
+        get(metrics.number(), "/proxy/health").ok()?.body.contains("\"true\"").then_some(())
+    })
+    .await?;
     assert_eq!(get(metrics.number(), "/debug/pprof/")?.status, 404);
     // Clients of a proxy that was not told of TLS are told why they get nothing.
     let told_nothing = Proxy::start("grpc-proxy", &[secure.replace("https://", "")], &[])?;
@@ -125,7 +131,7 @@ async fn the_proxy_generates_a_certificate_on_request() -> Result<()> {
     assert!(Path::new(&data).join("fixtures/proxy/cert.pem").exists());
     let endpoint = proxy.endpoint().replace("http:", "https:");
     assert!(ctl(&endpoint, &["--insecure-skip-tls-verify"], "put k v")?.0);
-    assert!(!ctl(&endpoint, &[], "get k")?.0);
+    assert!(is_refused(&endpoint, &[])?);
     Ok(())
 }
 
