@@ -39,8 +39,9 @@ async fn connections_go_to_endpoints_that_answer() -> Result<()> {
     assert_eq!(all().await.unwrap(), BTreeSet::from(["other".to_owned()]));
     let _one = stopped.start()?;
     wait_for("both are used again", async || all().await.filter(|found| found.len() == 2)).await?;
-    assert!(gateway.log().iter().any(|line| line.contains("deactivated endpoint")));
-    assert!(gateway.log().iter().any(|line| line.contains("\"activated\"")));
+    for words in ["deactivated endpoint", "\"activated\""] {
+        wait_for(words, async || gateway.log().iter().any(|line| line.contains(words)).then_some(())).await?;
+    }
     assert!(gateway.terminate()?.success());
     Ok(())
 }

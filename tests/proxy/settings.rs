@@ -209,7 +209,7 @@ async fn members_are_discovered_from_one_endpoint() -> Result<()> {
     })
     .await?;
     let changed = |line: &String| line.contains("the cluster's endpoints have changed");
-    assert!(proxy.log().iter().any(changed));
+    wait_for("the change is logged", async || proxy.log().iter().any(changed).then_some(())).await?;
     cluster.kill(0)?;
     wait_for("another one answers", async || client.get("k", None).await.ok()).await?;
     Ok(())

@@ -194,7 +194,11 @@ async fn a_full_disk_costs_lines_and_no_request() -> Result<()> {
         metrics.contains("\ncairn_access_log_lost_lines_total 100\n").then_some(())
     };
     wait_for("the lost lines are counted", lost).await?;
-    let told = server.log().iter().filter(|line| line.contains("the access log loses lines")).count();
+    let told = wait_for("the loss is logged", async || {
+        let told = server.log().iter().filter(|line| line.contains("the access log loses lines")).count();
+        (told > 0).then_some(told)
+    })
+    .await?;
     ensure!(told == 1, "told {told} times");
     Ok(())
 }

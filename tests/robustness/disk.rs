@@ -308,8 +308,10 @@ async fn a_leader_with_a_stalled_disk_transfers_its_leadership() -> Result<()> {
     assert!(ready.body.contains("[-]linearizable_read failed"), "{}", ready.body);
     disk.run(&["fsfreeze", "--unfreeze"])?;
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
-    assert!(cluster.log(0).contains("the disk of the write-ahead log answers again"));
-    Ok(())
+    wait_for("the log tells that the disk answers", async || {
+        cluster.log(0).contains("the disk of the write-ahead log answers again").then_some(())
+    })
+    .await
 }
 
 /// The member still hears its leader, so only its own disk can tell it that the watch gets no events.
