@@ -92,6 +92,7 @@ async fn a_slow_watcher_is_canceled_by_a_compaction_and_skips_nothing() -> Resul
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--quota-backend-bytes", "-1", "--unsafe-no-fsync"])?;
     let mut slow = server.client().await?.watch("k", Some(WatchOptions::new().with_prefix())).await?;
+    assert!(slow.message().await?.is_some_and(|message| message.created()));
     let mut client = server.client().await?;
     for number in 0..PUTS {
         client.put(format!("k{number}"), vec![b'x'; 64 << 10], None).await?;
