@@ -13,9 +13,9 @@ use tests::Server;
 /// The longest time for a stop with many open connections. A server that waited for its clients would never stop.
 const LONGEST_SHUTDOWN: Duration = Duration::from_secs(15);
 
-/// Puts to one key until the server stops. Returns the number of acknowledged puts.
+/// Puts to a key that was put once, until the server stops. Returns the number of all its acknowledged puts.
 async fn put(mut client: etcd_client::Client, key: String, total: Arc<AtomicUsize>) -> usize {
-    let mut acknowledged = 0;
+    let mut acknowledged = 1;
     while client.put(key.clone(), (acknowledged + 1).to_string(), None).await.is_ok() {
         acknowledged += 1;
         total.fetch_add(1, Ordering::Relaxed);
@@ -52,8 +52,10 @@ async fn ends_well(signal: Signal) -> Result<()> {
     let total = Arc::new(AtomicUsize::new(0));
     let mut writers = Vec::new();
     for number in 0..16 {
-        let client = server.client().await?;
-        writers.push(tokio::spawn(put(client, format!("k{number:02}"), Arc::clone(&total))));
+        let (mut client, key) = (server.client().await?, format!("k{number:02}"));
+        // Every key exists, however late its writer runs.
+        client.put(key.clone(), "1", None).await?;
+        writers.push(tokio::spawn(put(client, key, Arc::clone(&total))));
     }
     while total.load(Ordering::Relaxed) < 200 {
         anyhow::ensure!(writers.iter().any(|writer| !writer.is_finished()), "every writer was refused");
