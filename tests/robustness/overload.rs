@@ -663,9 +663,14 @@ async fn transactions_of_tiny_operations_reserve_their_decoded_size() -> Result<
         let (mut kv, request) = (kv.clone(), request.clone());
         async move { kv.txn(request).await }
     };
-    let responses = futures_util::future::try_join_all((0..4).map(call)).await?;
-    assert!(responses.iter().all(|response| response.get_ref().responses.len() == 20));
-    assert!(requests("delayed_total") >= 2.0);
+    // They wait only if they overlap at the server, and a client on a busy machine may send them too slowly.
+    wait_for("two of four wait", async || {
+        let before = requests("delayed_total");
+        let responses = futures_util::future::try_join_all((0..4).map(call)).await.unwrap();
+        assert!(responses.iter().all(|response| response.get_ref().responses.len() == 20));
+        (requests("delayed_total") >= before + 2.0).then_some(())
+    })
+    .await?;
     let inner = format!(
         r#"{{"request_txn":{{"success":[{}]}}}}"#,
         [r#"{"request_range":{"key":"YQ=="}}"#; 50].join(",")
