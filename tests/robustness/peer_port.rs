@@ -185,7 +185,7 @@ async fn with_a_secret_nobody_speaks_for_a_member_that_is_down() -> Result<()> {
             wait_for("it follows", async || leader().await.filter(|leader| *leader == dead)).await?;
         } else {
             assert_eq!(status, Some(401));
-            let status = cluster.status(0).await.context("it serves")?;
+            let status = wait_for("it serves", async || cluster.status(0).await).await?;
             assert!(status.leader() == 0 && status.raft_term() < term, "{status:?}");
         }
     }

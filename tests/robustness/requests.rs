@@ -268,7 +268,7 @@ impl Storm {
     /// Sends messages of peers.
     async fn peers(&mut self) -> Result<()> {
         let index = self.random.0.below(self.cluster.size() as u64) as usize;
-        let status = self.cluster.status(index).await.context("a status")?;
+        let status = tests::wait_for("a status", async || self.cluster.status(index).await).await?;
         let port = self.cluster.peer_endpoint(index).rsplit(':').next().context("a port")?.parse()?;
         let cluster =
             get(port, "/members")?.header("x-etcd-cluster-id").context("a cluster's id")?.to_owned();
