@@ -358,6 +358,8 @@ fn probes_have_a_timeout() {
             assert!(matches!(refused, Err(ClientError::Url(_))), "{odd}: {refused:?}");
         }
     });
+    // The probe may have timed out before the member read it. Then the thread waits until the member stops.
+    two.peers.stop();
     drop(answering.join());
 }
 
