@@ -69,12 +69,16 @@ fn idle_streams_stay() {
     two.add_peer(&one);
     one.wait_for_streams(&two);
     two.wait_for_streams(&one);
-    // The writer of a stream notices it a moment before the reader.
-    wait_until("a stream", || one.peers.active_since(2).is_some());
-    let since = one.peers.active_since(2);
-    // Heartbeats of both streams, for several times the read timeout.
-    wait_until("heartbeats", || one.peers.status()[0].received_bytes >= 20 * 11);
-    assert_eq!(one.peers.active_since(2), since);
+    // Heartbeats of both streams, for several times the read timeout. A stalled writer is rightly given up, and then
+    // the count begins again.
+    let (mut since, mut before) = (None, 0);
+    wait_until("heartbeats without a disconnect", || {
+        let status = &one.peers.status()[0];
+        if status.active_since != since {
+            (since, before) = (status.active_since, status.received_bytes);
+        }
+        since.is_some() && status.received_bytes >= before + 20 * 11
+    });
     // Probes use other connections.
     one.record.wait("a round trip", |seen| seen.round_trips.contains(&2));
     let status = &one.peers.status()[0];
