@@ -55,8 +55,7 @@ fn only_members_with_trusted_certificates_connect() {
     one.wait_for_streams(&two);
     two.wait_for_streams(&one);
     one.peers.send(vec![append(1, 2, 1, 0, 3, &[7; 100_000]), heartbeat(1, 2, 5)]);
-    let seen = two.record.once("both messages", |seen| seen.messages.len() == 2);
-    assert_eq!(seen.messages.len(), 2);
+    two.record.wait("both messages", |seen| seen.messages.len() == 2);
 
     // A member with a wrong certificate is refused as a client, and as a server.
     let stranger = settings(dirs[2].path(), &theirs, &ours);
