@@ -389,7 +389,14 @@ fn a_member_joins_is_promoted_and_removed() {
     members[3].put("k", "2").unwrap();
 
     let gone = members.pop().unwrap();
-    members[0].run(move |member| async move { membership::remove(&*member, id).await.unwrap() });
+    members[0].run(move |member| async move {
+        let member = &member;
+        wait_for("connections that have lasted for a while at this member too", || async {
+            let removed = membership::remove(&**member, id).await;
+            removed.inspect_err(|error| assert_eq!(*error, server::ChangeError::Unhealthy)).ok()
+        })
+        .await
+    });
     gone.run(|member| async move { member.removed().await });
     let setup = gone.stop();
     match RunningMember::start(&setup, setup.listen(), setup.config(&[])) {
