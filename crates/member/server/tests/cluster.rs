@@ -527,11 +527,14 @@ fn a_member_with_an_empty_disk_is_refused_under_its_old_id() {
     let cluster: Vec<MemberSetup> = members.iter().map(|running| running.setup.clone()).collect();
     let lost = members.remove(2);
     let id = lost.id();
-    wait_until("the others know of it", || {
-        let known = members[0].member().cluster();
-        known.members.get(&id).is_some_and(|member| !member.client_urls.is_empty())
-    });
-    wait_until("the cluster has a version", || members[0].member().cluster().version.is_some());
+    // Either of them may be the one that answers.
+    for running in &members {
+        wait_until("the others know of it", || {
+            let known = running.member().cluster();
+            known.members.get(&id).is_some_and(|member| !member.client_urls.is_empty())
+        });
+        wait_until("the cluster has a version", || running.member().cluster().version.is_some());
+    }
     let setup = lost.stop();
     std::fs::remove_dir_all(&setup.data_dir).unwrap();
     let refused = |state| {
