@@ -164,7 +164,7 @@ fn what_a_leader_has_found_out_is_void_under_the_next() {
 #[test]
 fn leadership_is_transferred_to_the_given_member() {
     let directory = tempfile::tempdir().unwrap();
-    let members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let members = start_cluster_with(directory.path(), &["a", "b", "c"], with_long_elections);
     for running in &members {
         let (at, to) = (leader(&members), running.id());
         if members[at].id() == to {
@@ -187,7 +187,7 @@ fn leadership_is_transferred_to_the_given_member() {
 fn no_forwarded_proposal_is_lost_during_a_transfer() {
     const MOVES: usize = 30;
     let directory = tempfile::tempdir().unwrap();
-    let members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let members = start_cluster_with(directory.path(), &["a", "b", "c"], with_long_elections);
     let (asked, rest) = members.split_first().unwrap();
     let moved = Arc::new(AtomicBool::new(false));
     let writer = {
@@ -419,7 +419,7 @@ fn a_member_joins_is_promoted_and_removed() {
 fn simultaneous_changes_of_members_are_all_answered() {
     const ROUNDS: usize = 20;
     let directory = tempfile::tempdir().unwrap();
-    let members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let members = start_cluster_with(directory.path(), &["a", "b", "c"], with_long_elections);
     let at = leader(&members);
     let followers: Vec<&RunningMember> =
         members.iter().filter(|running| running.id() != members[at].id()).collect();
