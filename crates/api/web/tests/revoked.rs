@@ -133,11 +133,13 @@ fn a_range_that_is_granted_again_has_the_permission_that_was_granted_last() {
     );
 }
 
-/// A token that is unused for a second ends. The client has waited for a lock meanwhile.
+/// A token that is unused for some seconds ends. The client has waited for a lock meanwhile.
 #[test]
 fn a_wait_for_a_lock_may_last_longer_than_its_token() {
+    // Longer than a stall of a busy machine between a login and the use of its token.
+    const TTL: Duration = Duration::from_secs(6);
     with_users(
-        |config| config.auth_token_ttl = Duration::from_secs(1),
+        |config| config.auth_token_ttl = TTL,
         async |channel| {
             let mut admin = Admin::of(&channel).await;
             admin.add_role("locks", &[("lock/", "lock0")]).await;
@@ -161,7 +163,7 @@ fn a_wait_for_a_lock_may_last_longer_than_its_token() {
             queue.sees(0, "lock/2").await;
             let of_bob = lock(3, &bob);
             queue.sees(0, "lock/3").await;
-            tokio::time::sleep(Duration::from_secs(2)).await;
+            tokio::time::sleep(TTL + Duration::from_secs(1)).await;
             let asked = WatchCreateRequest { key: "lock/1".into(), ..Default::default() };
             let asked = WatchRequest { request_union: Some(RequestUnion::CreateRequest(asked)) };
             let asked = signed(tokio_stream::once(asked), &ann);
