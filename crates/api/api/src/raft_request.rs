@@ -3,6 +3,8 @@
 //! An entry's payload is an `InternalRaftRequest`: a header with the request's id, and one field with the command. The message
 //! has a field for every command and takes two kilobytes, so requests are encoded without building it.
 
+use std::sync::Arc;
+
 use bytes::Buf;
 use prost::encoding::{self, DecodeContext, WireType, message};
 use prost::{DecodeError, Message};
@@ -99,22 +101,28 @@ commands! {
 
 /// The encoding of the `InternalRaftRequest` with this id and command, without a user.
 pub fn encode<C: Command>(id: u64, command: &C) -> Vec<u8> {
-    encode_as(&RequestHeader { id, ..RequestHeader::default() }, command)
+    encode_as(&RequestHeader { id, ..RequestHeader::default() }, command).to_vec()
 }
 
 /// The encoding of the `InternalRaftRequest` with this header and command.
-pub fn encode_as<C: Command>(header: &RequestHeader, command: &C) -> Vec<u8> {
-    let length = message::encoded_len(HEADER, header) + message::encoded_len(C::FIELD, command);
-    let mut data = Vec::with_capacity(length);
+pub fn encode_as<C: Command>(header: &RequestHeader, command: &C) -> Arc<[u8]> {
+    let mut data = zeros(message::encoded_len(HEADER, header) + message::encoded_len(C::FIELD, command));
+    let mut rest = Arc::get_mut(&mut data).expect("a new allocation is not shared");
     // Fields are encoded in the order of their numbers.
     if C::FIELD < HEADER {
-        message::encode(C::FIELD, command, &mut data);
-        message::encode(HEADER, header, &mut data);
+        message::encode(C::FIELD, command, &mut rest);
+        message::encode(HEADER, header, &mut rest);
     } else {
-        message::encode(HEADER, header, &mut data);
-        message::encode(C::FIELD, command, &mut data);
+        message::encode(HEADER, header, &mut rest);
+        message::encode(C::FIELD, command, &mut rest);
     }
+    assert!(rest.is_empty(), "a request has the length that was computed for it");
     data
+}
+
+/// The memory of a log entry. Converting a `Vec` instead would allocate again, and copy the request.
+fn zeros(length: usize) -> Arc<[u8]> {
+    std::iter::repeat_n(0, length).collect()
 }
 
 /// Decodes a request in the log. Its transactions may be nested deeper than those of clients, since etcd's members have other
@@ -247,7 +255,7 @@ mod tests {
     fn the_user_is_in_the_header() {
         let header = RequestHeader { id: 1, username: "ann".into(), auth_revision: 7 };
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
-        let decoded = InternalRaftRequest::decode(encode_as(&header, &put).as_slice()).unwrap();
+        let decoded = InternalRaftRequest::decode(&encode_as(&header, &put)[..]).unwrap();
         assert_eq!((decoded.header, decoded.put), (Some(header), Some(put)));
     }
 }

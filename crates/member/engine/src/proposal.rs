@@ -82,7 +82,7 @@ pub struct Applying {
 /// user it counts for.
 pub fn internal_proposal(command: &impl Command, only_in: Option<Term>, caller: Caller) -> Proposal {
     let header = RequestHeader { id: 0, username: caller.user, auth_revision: caller.revision };
-    let data = raft_request::encode_as(&header, command).into();
+    let data = raft_request::encode_as(&header, command);
     // Planted: revoke-in-any-term.
     let only_in = only_in.filter(|_| !planted::is("revoke-in-any-term"));
     Proposal { id: u64::MAX, kind: EntryKind::Normal, data, only_in }

@@ -144,7 +144,7 @@ fn submit(
         if data.len() > host.service().settings.max_request_bytes {
             return Err(engine::Error::RequestTooLarge);
         }
-        *entry = data.into();
+        *entry = data;
         let only_in = if let ProposalMode::InTerm(term) = mode { Some(term) } else { None };
         Ok(Proposal { id: id.0, kind: EntryKind::Normal, data: Arc::clone(entry), only_in })
     })
