@@ -83,6 +83,13 @@ impl RequestBody {
             .then(|| unframed(std::mem::take(&mut self.head)))
     }
 
+    /// The length of the first message with its prefix, if that has been read and announces at most `limit` bytes.
+    pub(crate) fn announced_length(&self, limit: usize) -> Option<usize> {
+        let [_, length @ ..] = *self.head.first_chunk::<PREFIX>()?;
+        let length = u32::from_be_bytes(length) as usize;
+        (length <= limit).then_some(PREFIX + length)
+    }
+
     /// The length of the first message, which is `limit` for a compressed one. None if there is no message.
     async fn message_length(&mut self, limit: usize) -> Option<usize> {
         while self.head.len() < PREFIX {

@@ -81,10 +81,13 @@ pub(crate) fn unframe(
             return Err(status);
         }
     };
-    Ok(Streaming::new_request(RawDecoder, body, encoding, Some(limit)))
+    // A buffer that grew with the frames of a long message would copy them again.
+    let length = body.announced_length(limit).filter(|_| encoding.is_none());
+    let buffers = length.map_or_else(buffers, |length| BufferSettings::new(length, length));
+    Ok(Streaming::new_request(RawDecoder(buffers), body, encoding, Some(limit)))
 }
 
-struct RawDecoder;
+struct RawDecoder(BufferSettings);
 
 impl Decoder for RawDecoder {
     type Item = Bytes;
@@ -95,7 +98,7 @@ impl Decoder for RawDecoder {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        buffers()
+        self.0
     }
 }
 
