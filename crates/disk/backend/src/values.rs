@@ -21,7 +21,7 @@
 use crate::error::{Error, failed};
 use redb::{AccessGuard, ReadableTable, Table, TableDefinition, WriteTransaction};
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Bound, Range};
 
 /// The blocks by number. Numbers of removed blocks are not reused.
 pub(crate) const VALUES: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("values");
@@ -31,6 +31,9 @@ pub(crate) const DEAD_VALUES: TableDefinition<'static, u64, u32> = TableDefiniti
 
 /// The size of a block in bytes. With the 16 bytes that redb adds, it is two pages.
 const BLOCK: usize = 2 * 4096 - 16;
+
+/// The bytes of the blocks that are written together. Inserting a single block rewrites the page above it.
+const BATCH: usize = 32 * BLOCK;
 
 /// The position of a row's value in the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +91,7 @@ fn varint(bytes: &[u8], mut at: usize) -> Option<(u64, usize)> {
 /// Appends to the stream, in one transaction.
 pub(crate) struct Appender<'t> {
     table: Table<'t, u64, &'static [u8]>,
-    /// The number and contents of the last block.
+    /// The end of the stream, from the start of this block on.
     block: u64,
     open: Vec<u8>,
 }
@@ -108,27 +111,36 @@ impl<'t> Appender<'t> {
     pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<Span, Error> {
         let length = u32::try_from(bytes.len());
         let length = length.map_err(|_| Error::Storage("a value has 4 GiB or more".into()))?;
-        let Appender { table, block, open } = self;
-        let begin = *block * BLOCK as u64 + open.len() as u64;
+        let begin = self.block * BLOCK as u64 + self.open.len() as u64;
         let mut rest = bytes;
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(rest.len().min(BLOCK - open.len()));
-            open.extend_from_slice(now);
+            let (now, later) = rest.split_at(rest.len().min(BATCH - self.open.len()));
+            self.open.extend_from_slice(now);
             rest = later;
-            if open.len() == BLOCK {
-                table.insert(*block, open.as_slice()).map_err(failed)?;
-                open.clear();
-                *block += 1;
+            if self.open.len() == BATCH {
+                self.write()?;
             }
         }
         Ok(Span { begin, length })
     }
 
-    /// Writes the last block, if it is not full.
+    /// Writes the remaining blocks, of which the last may not be full.
     pub(crate) fn finish(mut self) -> Result<(), Error> {
-        if !self.open.is_empty() {
-            self.table.insert(self.block, self.open.as_slice()).map_err(failed)?;
+        self.write()
+    }
+
+    fn write(&mut self) -> Result<(), Error> {
+        let mut blocks = (self.block..).zip(self.open.chunks(BLOCK));
+        let Some((number, first)) = blocks.next() else { return Ok(()) };
+        // This one may be stored in part, and a cursor replaces nothing.
+        self.table.insert(number, first).map_err(failed)?;
+        let mut end = self.table.upper_bound_mut(Bound::<u64>::Unbounded).map_err(failed)?;
+        for (number, bytes) in blocks {
+            end.insert_before(number, bytes).map_err(failed)?;
         }
+        end.close().map_err(failed)?;
+        self.block += (self.open.len() / BLOCK) as u64;
+        self.open.clear();
         Ok(())
     }
 }
