@@ -191,19 +191,24 @@ impl RecordList {
                 return Ok(());
             }
         };
-        let mut begins = Vec::with_capacity(stored.len());
-        for one in stored {
-            prefix(one.length as usize, out);
-            begins.push(out.len());
-            out.resize(out.len() + one.length as usize, 0);
-        }
+        let mut begins: Vec<usize> = Vec::with_capacity(stored.len());
         let mut changed = None;
         let places = stored.iter().map(Stored::revision).zip(0..).collect();
         rows.fetch(None)?.visit(places, |place, bytes| {
-            let (begin, length) = (begins[place], stored[place].length as usize);
-            match bytes.len() == length {
-                true => out[begin..begin + length].copy_from_slice(bytes),
-                false => changed = Some(stored[place].revision()),
+            if bytes.len() != stored[place].length as usize {
+                changed = Some(stored[place].revision());
+            } else if let Some(&begin) = begins.get(place) {
+                out[begin..][..bytes.len()].copy_from_slice(bytes);
+            } else {
+                // Records arrive in any order. Only those that are overtaken need their space filled with zeros.
+                for overtaken in &stored[begins.len()..place] {
+                    prefix(overtaken.length as usize, out);
+                    begins.push(out.len());
+                    out.resize(out.len() + overtaken.length as usize, 0);
+                }
+                prefix(bytes.len(), out);
+                begins.push(out.len());
+                out.extend_from_slice(bytes);
             }
         })?;
         changed.map_or(Ok(()), |revision| Err(missing_row(revision)))
