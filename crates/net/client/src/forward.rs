@@ -120,8 +120,12 @@ impl<'a> Attempts<'a> {
     async fn failed(&self, picked: &Picked, status: Status) -> Result<(), Status> {
         let is_unsent = was_not_sent(&status);
         let status = self.note_failure(picked, status).await;
-        let is_repeatable = policy(self.path) == Policy::Repeatable && status.code() == Code::Unavailable;
-        if self.made < ATTEMPTS && (is_unsent || is_repeatable) { Ok(()) } else { Err(status) }
+        let may_retry = match status.code() {
+            // Such as wrong TLS settings, which no retry corrects.
+            Code::FailedPrecondition => false,
+            code => is_unsent || code == Code::Unavailable && policy(self.path) == Policy::Repeatable,
+        };
+        if self.made < ATTEMPTS && may_retry { Ok(()) } else { Err(status) }
     }
 
     /// Reports a failure, and replaces the connection if it broke. Returns the status for the caller.
