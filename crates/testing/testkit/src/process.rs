@@ -13,7 +13,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use crate::TIMEOUT;
 
@@ -101,7 +101,13 @@ fn setpriv() -> Option<&'static Path> {
 /// # Errors
 /// If it has ended.
 pub fn signal(pid: u32, signal: Signal) -> Result<()> {
-    Ok(kill_process(Pid::from_raw(pid.try_into()?).context("a process has an id")?, signal)?)
+    let pid = Pid::from_raw(pid.try_into()?).context("a process has an id")?;
+    kill_process(pid, signal)?;
+    if signal == Signal::STOP {
+        // The other threads run until one has handled the signal. `NOWAIT` leaves an exit status to `Child`.
+        waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
+    }
+    Ok(())
 }
 
 /// The log lines of servers and proxies that accept clients.
