@@ -105,7 +105,9 @@ fn a_port_that_speaks_tls_is_named_once() -> Result<()> {
     let (_server, url) = secure(directory.path(), &Authority::new("x"))?;
     let address = url.replace("https://", "");
     for line in ["get a", "put a b", "watch a"] {
-        let Output { status, stderr, .. } = ctl(&address, line).output()?;
+        // The diagnosis needs a TLS handshake within these timeouts.
+        let patient = format!("{line} --dial-timeout=1m --command-timeout=1m");
+        let Output { status, stderr, .. } = ctl(&address, &patient).output()?;
         let said = String::from_utf8(stderr)?;
         // A watch says in a second line that it is over.
         ensure!(!status.success() && said.lines().count() <= 2 && said.contains(&url), "{line}: {said}");
