@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use api::etcdserverpb::lease_client::LeaseClient;
 use api::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
 use etcd_client::{Client, PutOptions};
+use futures_util::future::try_join_all;
 use tests::support::count;
 use tests::{Cluster, Plan, System, connect, wait_for, wait_for_within};
 use tokio_stream::StreamExt as _;
@@ -104,7 +105,9 @@ async fn a_resumed_leader_revokes_no_lease_that_others_renewed() -> Result<()> {
         println!("SKIPPED: etcd 3.5.1 does end such leases (etcd-io/etcd 15247)");
         return Ok(());
     }
-    const TTL: i64 = 4;
+    const TTL: i64 = 10;
+    /// The length of the pause, and of the time after it.
+    const BEYOND_TTL: Duration = Duration::from_secs(TTL as u64 + 5);
     /// Renewals come many times in a lease's life.
     const BETWEEN: Duration = Duration::from_millis(200);
     let mut cluster = Cluster::start(Plan::of(3)).await?;
@@ -112,20 +115,23 @@ async fn a_resumed_leader_revokes_no_lease_that_others_renewed() -> Result<()> {
         let leader = cluster.leader().await?;
         let others = cluster.others(leader);
         let mut client = cluster.client(&others).await?;
-        let mut leases = Vec::new();
-        for _ in 0..10 {
-            let lease = client.lease_grant(TTL, None).await?.id();
-            client.put(format!("leased/{lease}"), "v", Some(PutOptions::new().with_lease(lease))).await?;
-            leases.push(lease);
-        }
+        // All leases are handled at once: one after the other, a busy machine may need longer than they live.
+        let grants = (0..10).map(|_| {
+            let mut client = client.clone();
+            async move {
+                let lease = client.lease_grant(TTL, None).await?.id();
+                client.put(format!("leased/{lease}"), "v", Some(PutOptions::new().with_lease(lease))).await?;
+                anyhow::Ok(lease)
+            }
+        });
+        let leases = try_join_all(grants).await?;
         let first = leases[0];
         cluster.pause(leader)?;
         let asleep = Instant::now();
-        while asleep.elapsed() < Duration::from_secs(2 * TTL as u64) {
-            for &lease in &leases {
-                let renewed = renew_through(&cluster, others[0], lease).await;
-                assert_eq!(renewed.with_context(|| format!("{:?} asleep", asleep.elapsed()))?, TTL);
-            }
+        while asleep.elapsed() < BEYOND_TTL {
+            let renewed =
+                try_join_all(leases.iter().map(|&lease| renew_through(&cluster, others[0], lease))).await;
+            assert_eq!(renewed.with_context(|| format!("{:?} asleep", asleep.elapsed()))?, [TTL; 10]);
             tokio::time::sleep(BETWEEN).await;
         }
         // The leader gets a renewal as it resumes, which it may forward or refuse.
@@ -139,18 +145,20 @@ async fn a_resumed_leader_revokes_no_lease_that_others_renewed() -> Result<()> {
         });
         cluster.resume(leader)?;
         let awake = Instant::now();
-        while awake.elapsed() < Duration::from_secs(2 * TTL as u64) {
-            for &lease in &leases {
-                let renewed = renew_through(&cluster, others[1], lease).await;
-                assert_eq!(renewed.with_context(|| format!("{:?} awake", awake.elapsed()))?, TTL);
-            }
+        while awake.elapsed() < BEYOND_TTL {
+            let renewed =
+                try_join_all(leases.iter().map(|&lease| renew_through(&cluster, others[1], lease))).await;
+            assert_eq!(renewed.with_context(|| format!("{:?} awake", awake.elapsed()))?, [TTL; 10]);
             tokio::time::sleep(BETWEEN).await;
         }
+        let all = etcd_client::GetOptions::new().with_prefix().with_count_only();
+        assert_eq!(client.get("leased/", Some(all)).await?.count(), 10);
+        let revocations = leases.iter().map(|&lease| {
+            let mut client = client.clone();
+            async move { client.lease_revoke(lease).await }
+        });
+        try_join_all(revocations).await?;
         late.await??;
-        for &lease in &leases {
-            assert_eq!(client.get(format!("leased/{lease}"), None).await?.count(), 1);
-            client.lease_revoke(lease).await?;
-        }
     }
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
     Ok(())
