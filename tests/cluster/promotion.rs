@@ -89,7 +89,9 @@ async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> Result<()> {
-    let mut cluster = Cluster::start_with_secret(Plan::of(3).calm()).await?;
+    // The watch at the lower replica ends unless that has the promoted one's snapshot within this time.
+    let mut cluster =
+        Cluster::start_with_secret(Plan::of(3).calm().flags(&["--replica-max-lag=60s"])).await?;
     let standby = cluster.add_replica(&[0, 1, 2]).await?;
     let lower = cluster.add_replica(&[standby]).await?;
     let mut watch =
