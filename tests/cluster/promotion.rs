@@ -33,8 +33,12 @@ async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
     let standby = cluster.add_replica(&[0]).await?;
     let lower = cluster.add_replica(&[standby]).await?;
     let mut client = cluster.client(&[standby]).await?;
-    let lease = client.lease_grant(600, None).await?.id();
-    client.put("key", "1", Some(PutOptions::new().with_lease(lease))).await?;
+    // It refuses writes whenever it is a second behind.
+    let lease = wait_for("a lease is granted", async || client.lease_grant(600, None).await.ok()).await?.id();
+    wait_for("a write is accepted", async || {
+        client.put("key", "1", Some(PutOptions::new().with_lease(lease))).await.ok()
+    })
+    .await?;
     promote(&cluster, standby, "", (false, "two clusters would accept writes"))?;
     promote(&cluster, 0, "", (false, "this is a member"))?;
     promote(&cluster, standby, "--force --cluster-id=1", (false, "this command is for cluster 1"))?;

@@ -249,7 +249,9 @@ async fn another_life_another_history_and_a_circle_are_refused() -> Result<()> {
     cluster.terminate(0).await?;
     copy(&data, &image)?;
     cluster.restart(0).await?;
-    cluster.client(&[replica]).await?.put("key", "kept", None).await?;
+    // It refuses writes whenever it is a second behind.
+    let mut client = cluster.client(&[replica]).await?;
+    wait_for("a write is accepted", async || client.put("key", "kept", None).await.ok()).await?;
     let backup = cluster.directory().join("backup");
     assert!(cairn(&cluster, 0, &format!("ctl snapshot save {}", backup.display()))?.0);
 
