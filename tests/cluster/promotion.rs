@@ -159,7 +159,9 @@ async fn a_fence_holds_across_restarts_and_stops_expiry_until_it_is_reverted() -
             .await?;
     let (one, other) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
     let mut client = cluster.client(&[0]).await?;
-    let (lease, longer) = (client.lease_grant(4, None).await?.id(), client.lease_grant(6, None).await?.id());
+    // Neither may expire before the fence is raised.
+    let (lease, longer) =
+        (client.lease_grant(15, None).await?.id(), client.lease_grant(17, None).await?.id());
     client.put("leased", "1", Some(PutOptions::new().with_lease(lease))).await?;
     promote(&cluster, one, "--planned --fence-only", (true, "fenced at revision 2"))?;
     promote(&cluster, other, "--planned", (false, "fenced for the promotion of replica m1"))?;
