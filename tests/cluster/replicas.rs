@@ -234,7 +234,10 @@ async fn a_paused_replica_holds_back_no_log_and_catches_up_by_a_snapshot() -> Re
 
     cluster.resume(replica)?;
     assert_eq!(watch.message().await?.unwrap().events().len(), 1);
-    assert!(cluster.log(replica).contains("applied snapshot"));
+    wait_for("it logs the snapshot", async || {
+        cluster.log(replica).contains("applied snapshot").then_some(())
+    })
+    .await?;
     cluster.kill(replica)?;
     cluster.restart(replica).await?;
     cluster.wait_for_same_data(&[0, replica]).await.map(drop)
