@@ -96,7 +96,7 @@ async fn a_learner_catches_up_before_it_is_promoted() -> Result<()> {
 
     cluster.start_member(learner)?;
     cluster.ready().await?;
-    let status = cluster.status(learner).await.context("the learner answers")?;
+    let status = wait_for("the learner answers", async || cluster.status(learner).await).await?;
     assert!(status.is_learner());
     let mut at_learner = cluster.client(&[learner]).await?;
     let refused = refusal(at_learner.put("k", "v", None).await);

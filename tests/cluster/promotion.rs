@@ -249,9 +249,10 @@ async fn a_forced_copy_does_not_block_a_later_promotion() -> Result<()> {
 async fn a_revert_without_a_fence_enters_the_log_and_spares_later_promotions() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let standby = cluster.add_replica(&[0]).await?;
-    let before = cluster.status(0).await.map(|status| status.raft_index());
+    let mut member = cluster.client(&[0]).await?;
+    let before = member.status().await?.raft_index();
     promote(&cluster, 0, "--revert", (true, "no promotion is under way"))?;
-    assert!(cluster.status(0).await.map(|status| status.raft_index()) > before, "the log has the revert");
+    assert!(member.status().await?.raft_index() > before, "the log has the revert");
     value(&cluster, standby, "a").await?;
     promote(&cluster, standby, "--planned", (true, "Nothing was lost"))
 }
