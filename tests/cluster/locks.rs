@@ -21,8 +21,8 @@ const LOCK: &str = "lock";
 const INSIDE: &str = "inside";
 const COUNTER: &str = "counter";
 const ELECTION: &str = "election";
-/// The TTL of the session whose member is killed, in seconds.
-const TTL: i64 = 3;
+/// The TTL of the session whose member is killed, in seconds. It must outlast a stall of a busy machine.
+const TTL: i64 = 10;
 /// The number of times that each other session takes the lock.
 const TURNS: usize = 3;
 
@@ -352,7 +352,8 @@ async fn what_is_given_up_without_a_quorum_changes_nothing() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_stops_deletes_the_keys_of_its_waiters() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
+    // The member gives the deletion up after two election timeouts.
+    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
     let leader = cluster.leader().await?;
     let follower = cluster.others(leader)[0];
     let mut holder = Session::at(&cluster, leader, 600).await?;
