@@ -471,8 +471,9 @@ async fn two_damaged_members_of_three_serve_on_and_raise_the_alarm() -> Result<(
         repaired(&cluster, index).await?;
     }
     until_blocked(&cluster, 0, false).await?;
-    ensure!(roles(&cluster, 0).await? == (3, 0), "both have their votes");
-    Ok(())
+    // Member 0 may apply the last promotion later than the promoted one.
+    let have_votes = async || roles(&cluster, 0).await.ok().filter(|roles| *roles == (3, 0));
+    wait_for("both have their votes", have_votes).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
