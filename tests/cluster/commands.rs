@@ -280,7 +280,12 @@ async fn the_log_names_authors_from_all_members_and_old_answers_fail() -> Result
         "--endpoints {} --command-timeout 1h --dial-timeout 1h",
         cluster.endpoints(&[frozen, asked]).join(",")
     );
-    let log = run(&format!("cairn log /shop/ --since 4 {at}"))?.ok()?;
+    // A member that is slow to name the authors is left out.
+    let log_with = async |flags: &str, author: &str| {
+        let line = format!("cairn log {flags} {at}");
+        wait_for(author, async || run(&line).ok()?.ok().ok().filter(|log| log.contains(author))).await
+    };
+    let log = log_with("/shop/ --since 4", "127.0.0.1 created").await?;
     let sentences: Vec<&str> =
         log.lines().filter_map(|line| line.split_once(" revision ")?.1.split(" (").next()).collect();
     let expected =
@@ -289,7 +294,7 @@ async fn the_log_names_authors_from_all_members_and_old_answers_fail() -> Result
     let undo = log.lines().last().and_then(|line| line.strip_prefix("    undo: ")).context("a command")?;
     run(undo)?.ok()?;
     assert_eq!(count(client, "/shop/").await?, 4, "only that revision is undone");
-    let newest: Value = serde_json::from_str(&run(&format!("cairn log -n 1 -w json {at}"))?.ok()?)?;
+    let newest: Value = serde_json::from_str(&log_with("-n 1 -w json", "cairn-undo/").await?)?;
     ensure!(
         newest["author"]["user_agent"].as_str().is_some_and(|agent| agent.starts_with("cairn-undo/")),
         "{newest}"
