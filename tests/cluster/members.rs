@@ -248,7 +248,7 @@ async fn a_member_catches_up_with_entries_from_the_leaders_disk() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_joins_a_cluster_with_history_is_sent_all_of_it() -> Result<()> {
-    let mut cluster = Cluster::start(keep_few_entries(Plan::of(3))).await?;
+    let mut cluster = Cluster::start(keep_few_entries(Plan::of(3).calm())).await?;
     fill_too_much(&cluster, &[0, 1, 2]).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);
     let joining = cluster.add(System::under_test(), false).await?;
