@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use etcd_client::{Client, GetOptions, PutOptions};
 use tests::support::{count, get, refusal};
-use tests::{Cluster, Plan, System, wait_for};
+use tests::{Cluster, Plan, System, TIMEOUT, wait_for};
 use tokio::task::JoinSet;
 
 use crate::load::Load;
@@ -148,7 +148,8 @@ pub(crate) async fn fill(cluster: &Cluster, indexes: &[usize], puts: usize, leng
     const AT_ONCE: usize = 64;
     let mut writers = JoinSet::new();
     for number in 0..AT_ONCE {
-        let mut client: Client = cluster.client(&[indexes[number % indexes.len()]]).await?;
+        // Each put waits for all that are before it.
+        let mut client: Client = cluster.client_within(&[indexes[number % indexes.len()]], TIMEOUT).await?;
         writers.spawn(async move {
             for put in (number..puts).step_by(AT_ONCE) {
                 let key = format!("fill/{}", put % 5_000);
