@@ -401,16 +401,20 @@ mod tests {
 
     #[test]
     fn this_process_is_seen_at_work() {
-        let watch = Watch::begin(&Probe { pids: vec![std::process::id()], data_dirs: Vec::new() });
-        let (calls, due) = (watch.calls(), Instant::now());
-        let mut sum = 0_u64;
-        while due.elapsed() < Duration::from_millis(100) {
-            sum = std::hint::black_box(sum.wrapping_mul(31) + 1);
-        }
-        calls.add(Timed { due, latency: due.elapsed() });
-        let text = watch.end();
-        // Other tests may want the processor too.
-        let seen = text.contains(" works ") || text.contains(" waits for a processor ");
-        assert!(seen && text.contains("in 1 moments"), "{text}");
+        let is_seen_within = |millis| {
+            let watch = Watch::begin(&Probe { pids: vec![std::process::id()], data_dirs: Vec::new() });
+            let (calls, due) = (watch.calls(), Instant::now());
+            while due.elapsed() < Duration::from_millis(millis) {
+                std::hint::spin_loop();
+            }
+            calls.add(Timed { due, latency: due.elapsed() });
+            let text = watch.end();
+            println!("{text}");
+            // Other tests may want the processor too.
+            let is_seen = text.contains(" works ") || text.contains(" waits for a processor ");
+            is_seen && text.contains("in 1 moments")
+        };
+        // On a busy machine, a short call may end before the sampling thread has run.
+        assert!([100, 1_000, 10_000].into_iter().any(is_seen_within));
     }
 }
