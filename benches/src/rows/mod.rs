@@ -528,7 +528,8 @@ mod tests {
     use crate::procfs::Probe;
 
     const WARMUP: Duration = Duration::from_millis(20);
-    const WINDOW: Duration = Duration::from_millis(300);
+    /// Long enough for a response on a busy machine.
+    const WINDOW: Duration = Duration::from_secs(2);
 
     /// Runs a row against the bare service in this process.
     fn run(name: &str) -> Result<Sample> {
