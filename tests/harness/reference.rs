@@ -20,11 +20,11 @@ fn theirs(table: &'static str, name: impl Fn(&[&str]) -> String) -> BTreeSet<Str
 
 #[test]
 fn every_row_of_the_reference_tables_is_listed() {
-    let calls = include_str!("../../crates/api/api/tests/data/rpcs.tsv");
-    let paths = include_str!("../../crates/api/web/tests/data/http.tsv");
-    let metrics = include_str!("../../crates/api/web/tests/data/metrics.tsv");
+    let calls = include_str!("../../crates/base/api/tests/data/rpcs.tsv");
+    let paths = include_str!("../../crates/member/web/tests/data/http.tsv");
+    let metrics = include_str!("../../crates/member/web/tests/data/metrics.tsv");
     let flags = include_str!("../../crates/cairn/tests/data/flags.tsv");
-    let errors = include_str!("../../crates/api/api/tests/data/errors.tsv");
+    let errors = include_str!("../../crates/base/api/tests/data/errors.tsv");
     for (title, theirs) in [
         ("Calls", theirs(calls, |row| format!("{}.{}/{}", row[0], row[1], row[2]))),
         ("Paths", theirs(paths, |row| row[..3].join(" "))),

@@ -11,7 +11,7 @@ struct Backups(tempfile::TempDir);
 
 impl Backups {
     fn new() -> Backups {
-        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../disk/backup/tests/data/lives/.");
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../state/backup/tests/data/lives/.");
         let dir = tempfile::tempdir().unwrap();
         assert!(Command::new("cp").arg("-R").arg(fixture).arg(dir.path()).status().unwrap().success());
         Backups(dir)

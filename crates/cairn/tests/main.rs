@@ -6,3 +6,4 @@ mod dev;
 mod hosts;
 mod releases;
 mod restore;
+mod workspace;

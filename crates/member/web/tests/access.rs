@@ -174,7 +174,7 @@ async fn set_up(channel: &Channel) -> [String; 2] {
 /// Every method of etcd 3.7.5 is denied without permission, and so are Cairn's own.
 #[test]
 fn every_method_is_denied_without_permission() {
-    let rows = include_str!("../../api/tests/data/rpcs.tsv");
+    let rows = include_str!("../../../base/api/tests/data/rpcs.tsv");
     with_member(|channel, _stop| async move {
         let [root, eve] = set_up(&channel).await;
         let mut methods = 0;

@@ -414,7 +414,7 @@ fn no_path_of_etcds_is_missing() {
         }
         assert!(asked > 10, "{asked}");
         let mut paths = 0;
-        for row in include_str!("../../api/tests/data/rpcs.tsv").lines().skip(1) {
+        for row in include_str!("../../../base/api/tests/data/rpcs.tsv").lines().skip(1) {
             let paths_of = row.split('\t').nth(5).unwrap_or_default();
             for path in paths_of.split(", ").filter_map(|path| path.strip_prefix("POST ")) {
                 // No message has this value, so every path refuses it, and nothing is executed.

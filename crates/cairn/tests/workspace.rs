@@ -1,0 +1,84 @@
+//! The shape of the workspace.
+#![allow(clippy::unwrap_used)]
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+
+fn top() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
+}
+
+fn packages() -> Vec<Value> {
+    let arguments = ["metadata", "--no-deps", "--offline", "--format-version=1", "--manifest-path"];
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let output = Command::new(cargo).args(arguments).arg(top().join("Cargo.toml")).output().unwrap();
+    let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
+    metadata["packages"].as_array().unwrap().clone()
+}
+
+/// The first table of ARCHITECTURE.md lists the layers, from the highest to the lowest.
+#[test]
+fn no_crate_depends_on_a_higher_layer() {
+    let page = std::fs::read_to_string(top().join("ARCHITECTURE.md")).unwrap();
+    let rows =
+        page.lines().skip_while(|line| !line.starts_with("| `")).map_while(|line| line.split('`').nth(1));
+    let crates = top().join("crates");
+    let layers: Vec<PathBuf> = rows.map(|folder| crates.join(folder)).collect();
+    let depth = |path: &Path| {
+        let found = layers.iter().position(|layer| path.starts_with(layer));
+        found.unwrap_or_else(|| panic!("{} is in no layer of ARCHITECTURE.md", path.display()))
+    };
+    let mut checked = 0;
+    for package in packages() {
+        let manifest = Path::new(package["manifest_path"].as_str().unwrap());
+        if !manifest.starts_with(&crates) {
+            continue;
+        }
+        for dependency in package["dependencies"].as_array().unwrap() {
+            // Tests may use any layer.
+            if let Some(path) = dependency["path"].as_str().filter(|_| dependency["kind"] != "dev") {
+                assert!(depth(manifest) <= depth(Path::new(path)), "{} depends on {path}", package["name"]);
+                checked += 1;
+            }
+        }
+    }
+    assert!(checked > 100, "only {checked} dependencies were found");
+}
+
+/// `cargo install --git` reads every manifest outside of hidden folders, and refuses to choose among packages with
+/// binaries.
+#[test]
+fn the_repository_has_one_package_to_install() {
+    let (top, packages) = (top(), packages());
+    let is_binary = |target: &Value| target["kind"] == serde_json::json!(["bin"]);
+    let installable: Vec<&str> = packages
+        .iter()
+        .filter(|package| package["targets"].as_array().unwrap().iter().any(is_binary))
+        .map(|package| package["name"].as_str().unwrap())
+        .collect();
+    assert_eq!(installable, ["cairn"]);
+
+    let mut known: Vec<&str> =
+        packages.iter().map(|package| package["manifest_path"].as_str().unwrap()).collect();
+    let root = top.join("Cargo.toml");
+    known.push(root.to_str().unwrap());
+    known.sort_unstable();
+    let mut found = Vec::new();
+    find_manifests(&top, &mut found);
+    found.sort_unstable();
+    assert_eq!(found, known, "a manifest that is not of the workspace may have binaries too");
+}
+
+fn find_manifests(folder: &Path, found: &mut Vec<String>) {
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let entry = entry.unwrap();
+        let (name, path) = (entry.file_name().into_string().unwrap(), entry.path());
+        if name == "Cargo.toml" {
+            found.push(path.to_str().unwrap().to_owned());
+        } else if entry.file_type().unwrap().is_dir() && !name.starts_with('.') && name != "target" {
+            find_manifests(&path, found);
+        }
+    }
+}
