@@ -113,7 +113,7 @@ async fn three_members_restored_from_a_backup_accept_a_fourth() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_restored_by_etcdutl_and_by_cairn_form_a_cluster() -> Result<()> {
     if tests::etcd_directory().is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
         return Ok(());
     }
     let old = Cluster::start(cairn(1)).await?;
@@ -148,7 +148,7 @@ fn cairns(arguments: &[&str]) -> Result<serde_json::Value> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn either_system_restores_backups_of_the_other() -> Result<()> {
     let Some(etcd) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
         return Ok(());
     };
     for (from, to) in [(System::Cairn, System::Etcd), (System::Etcd, System::Cairn)] {

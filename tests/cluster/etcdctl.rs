@@ -15,7 +15,7 @@ use tests::{Cluster, Plan, wait_for};
 /// etcdctl at some members.
 pub(crate) fn etcdctl(endpoints: &[String]) -> Option<Command> {
     let Some(directory) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
         return None;
     };
     let mut command = Command::new(directory.join("etcdctl"));

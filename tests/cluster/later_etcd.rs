@@ -14,7 +14,7 @@ const MORE_THAN_ETCD_MAY_LACK: usize = 5_200;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_later_etcd_joins_a_quiet_cluster_that_began_with_an_older_one() -> Result<()> {
     if tests::etcd_directory().is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
         return Ok(());
     }
     let mut cluster = Cluster::start(Plan { systems: vec![System::Etcd], ..Plan::of(0) }).await?;

@@ -2,7 +2,7 @@
 //! the end all members have the same data.
 //!
 //! Needs real etcd in the directory in `CAIRN_ETCD_BIN_DIR`. Without it these tests print that they were skipped, and
-//! pass. `scripts/install-etcd` installs 3.7.5, and 3.5.1 on request. `CAIRN_TEST_SYSTEM` has no effect here.
+//! pass. `scripts/install/etcd` installs 3.7.5, and 3.5.1 on request. `CAIRN_TEST_SYSTEM` has no effect here.
 
 use std::process::Command;
 use std::time::Instant;
@@ -31,7 +31,7 @@ const CAIRNS_VERSION: &str = "3.7.0";
 /// The cluster version of this etcd together with Cairn. `None` if there is no etcd here.
 pub(crate) fn joint_version() -> Option<String> {
     let Some(directory) = tests::cluster_etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
         return None;
     };
     let told = Command::new(directory.join("etcd")).arg("--version").output().unwrap();

@@ -65,7 +65,7 @@ fn plan(systems: &[System]) -> Plan {
 fn has_etcd() -> bool {
     let has = tests::etcd_directory().is_some();
     if !has {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
     }
     has
 }

@@ -1,5 +1,5 @@
 //! Members in network namespaces, with real packets that are lost, delayed, duplicated and reordered, and cut links.
-//! `scripts/cluster --namespaces` sets this up; it needs root.
+//! `scripts/test/cluster --namespaces` sets this up; it needs root.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -26,7 +26,7 @@ impl Network {
     /// Starts three members. `None` if this process may not create namespaces.
     fn start() -> Result<Option<Self>> {
         let directory = tempfile::tempdir()?;
-        let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/cluster"))
+        let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test/cluster"))
             .args(["--namespaces", "--driven", "--binary"])
             .arg(System::under_test().binary()?)
             .arg("--data-dir")
@@ -47,7 +47,7 @@ impl Network {
                     println!("SKIPPED: {error}");
                     return Ok(None);
                 }
-                bail!("scripts/cluster: {error}");
+                bail!("scripts/test/cluster: {error}");
             }
             if let Some((_, rest)) = line.split_once("  clients ") {
                 network.endpoints.push(rest.split(' ').next().context("an endpoint")?.to_owned());

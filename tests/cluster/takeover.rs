@@ -21,7 +21,7 @@ const WRITES: u64 = 100;
 fn etcd() -> Option<PathBuf> {
     let found = tests::etcd_directory().map(|directory| directory.join("etcd"));
     if found.is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
     }
     found
 }

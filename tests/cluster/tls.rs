@@ -47,7 +47,7 @@ impl Etcdctl {
 /// Elections, a crash and a restart over TLS. Then every member identifies users by the names in their certificates.
 async fn run_with_certificates(systems: &[System]) -> Result<()> {
     let Some(binaries) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
         return Ok(());
     };
     let directory = tempfile::tempdir()?;
@@ -97,7 +97,7 @@ async fn run_with_certificates(systems: &[System]) -> Result<()> {
 #[tokio::test]
 async fn members_with_generated_certificates_connect() -> Result<()> {
     let Some(binaries) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
         return Ok(());
     };
     let mut cluster = Cluster::prepare(Plan { systems: vec![Etcd, Cairn, Cairn], ..Plan::of(0) }.auto_tls())?;

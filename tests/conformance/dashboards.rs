@@ -54,7 +54,7 @@ impl Drop for Prometheus {
 /// Returns the number of queries with different results, and prints them.
 pub(crate) async fn run() -> Result<usize> {
     let Some(binary) = std::env::var_os("CAIRN_PROMETHEUS").filter(|binary| !binary.is_empty()) else {
-        eprintln!("SKIPPED: alerts and dashboards were not compared; see scripts/install-prometheus.");
+        eprintln!("SKIPPED: alerts and dashboards were not compared; see scripts/install/prometheus.");
         return Ok(0);
     };
     let pair = tokio::task::spawn_blocking(|| Pair::start(&["--metrics", "extensive"])).await??;

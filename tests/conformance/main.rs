@@ -14,7 +14,7 @@
 //! With `CAIRN_TEST_MEMBERS=3` both systems are clusters, and each request goes to the next member. Ids and URLs of
 //! members are then hidden, and `differences-cluster.txt` allows some more differences.
 //!
-//! `scripts/conformance` runs all parts. Without `CAIRN_ETCD_BIN_DIR` this test prints that it was skipped, and
+//! `scripts/test/conformance` runs all parts. Without `CAIRN_ETCD_BIN_DIR` this test prints that it was skipped, and
 //! passes.
 
 #![allow(clippy::unwrap_used)]
@@ -67,7 +67,7 @@ const USAGE: &str = "options: --seeds N, --proxied N (more of them, through the 
 fn main() -> ExitCode {
     fields::check();
     if tests::etcd_directory().is_none() {
-        eprintln!("SKIPPED: nothing was compared with etcd. scripts/conformance installs etcd and compares.");
+        eprintln!("SKIPPED: nothing was compared with etcd. scripts/test/conformance installs etcd and compares.");
         return ExitCode::SUCCESS;
     }
     match options().and_then(|options| run(&options)) {
@@ -195,7 +195,7 @@ fn print_differences(route: Route, seed: u64, options: &Options, divergence: &se
         Route::ProxiedEtcd => "--through-proxy etcd ",
     };
     println!(
-        "   again: scripts/conformance {members}{route}--seed {seed} --operations {}",
+        "   again: scripts/test/conformance {members}{route}--seed {seed} --operations {}",
         options.operations
     );
 }

@@ -5,7 +5,7 @@
 //!
 //! A [`Cluster`] has several members, with links that can be cut. A [`Proxy`] runs in front of a server or a cluster.
 //!
-//! Real etcd is started in the same way, from the directory in `CAIRN_ETCD_BIN_DIR` (see `scripts/install-etcd`).
+//! Real etcd is started in the same way, from the directory in `CAIRN_ETCD_BIN_DIR` (see `scripts/install/etcd`).
 //!
 //! [`authority`] issues certificates, also for the tests of the crates that use TLS.
 

@@ -1,6 +1,6 @@
 //! Records what the clients of a cluster were told, as Jepsen writes it, so that checkers of others can judge it.
 //!
-//! `scripts/histories` runs this and the checkers, and says which flags there are.
+//! `scripts/test/histories` runs this and the checkers, and says which flags there are.
 //!
 //! | file | operations | judged by |
 //! |---|---|---|

@@ -29,17 +29,17 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("cairn --backup-url", "the member that runs has none; tests/cluster/scheduled_backups.rs has the like"),
     ("cairn restore ", "the same"),
     ("cargo sim ", "builds, and takes its time"),
-    ("scripts/simulate ", "the same"),
-    ("scripts/histories ", "the same"),
+    ("scripts/test/simulate ", "the same"),
+    ("scripts/test/histories ", "the same"),
     ("cairn check cluster", "the disk decides how it ends; tests/cluster/trial.rs has the like"),
     ("cairn --join 10.0.0.1", "needs three machines; tests/cluster/join.rs has the like"),
-    ("helm install cairn", "needs Kubernetes; scripts/test-kubernetes runs the pods without it"),
-    ("scripts/package debian", "changes the machine; scripts/test-packages installs it elsewhere"),
-    ("scripts/package wheel", "builds; scripts/test-wrappers installs and runs the wheel"),
+    ("helm install cairn", "needs Kubernetes; scripts/test/kubernetes runs the pods without it"),
+    ("scripts/package debian", "changes the machine; scripts/test/packages installs it elsewhere"),
+    ("scripts/package wheel", "builds; scripts/test/wrappers installs and runs the wheel"),
     ("go mod edit ", "needs a Go module"),
     ("TEST_ASSET_ETCD=", "needs a controller; crates/cairn/tests/dev.rs starts a member as envtest does"),
     ("sudo install ", "changes users and services of the machine"),
-    ("export CAIRN_ETCD_BIN_DIR=$(scripts/install-etcd)", "takes half an hour"),
+    ("export CAIRN_ETCD_BIN_DIR=$(scripts/install/etcd)", "takes half an hour"),
     ("go tool pprof ", "needs Go, and takes its time"),
     (
         "etcdctl --endpoints http://10.0.0.9",
@@ -51,7 +51,7 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("etcdctl snapshot save after.db", "the same"),
     ("sudo systemctl stop", "needs a service; tests/cluster/takeover.rs has the like"),
     ("cairn migrate finish", "the same"),
-    ("export ETCD=127.0.0.1:2379", "builds, and so do those below; scripts/recipes runs them all"),
+    ("export ETCD=127.0.0.1:2379", "builds, and so do those below; scripts/test/recipes runs them all"),
     ("discovery serve ", "the same"),
     ("python3 docs/recipes/", "the same"),
     ("lock accounts ", "the same"),
@@ -97,7 +97,7 @@ fn every_page_is_listed() {
     }
 }
 
-/// Code on the pages is part of a program that `scripts/recipes` runs.
+/// Code on the pages is part of a program that `scripts/test/recipes` runs.
 #[test]
 fn code_on_the_pages_is_that_of_the_recipes() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");

@@ -26,7 +26,7 @@ fn each(server_flags: &[&str], proxy_flags: &[&str]) -> Result<Vec<Proxied>> {
     let mut starts: Vec<Start> = vec![Server::start];
     match etcd_directory() {
         Some(_) => starts.push(Server::start_etcd),
-        None => eprintln!("SKIPPED: no etcd behind the proxy; see scripts/install-etcd"),
+        None => eprintln!("SKIPPED: no etcd behind the proxy; see scripts/install/etcd"),
     }
     let started = starts.into_iter().map(|start| {
         let directory = tempfile::tempdir()?;

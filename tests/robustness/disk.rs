@@ -140,7 +140,7 @@ async fn a_defragmentation_leaves_space_for_writes() -> Result<()> {
 #[tokio::test]
 async fn a_disk_without_space_is_reported_before_files_are_written() -> Result<()> {
     if tests::etcd_directory().is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
         return Ok(());
     }
     // etcd reserves 128 MiB for its log.

@@ -256,7 +256,7 @@ async fn metrics_have_etcds_names_and_change() -> Result<()> {
 #[test]
 fn etcdctl_reaches_a_socket_by_its_path() -> Result<()> {
     let Some(binaries) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
         return Ok(());
     };
     let directory = tempfile::tempdir()?;

@@ -1,4 +1,4 @@
-//! Field names and types of the built-in kinds, parsed on first use from `fields.txt`, which `scripts/kubernetes-fields` generates.
+//! Field names and types of the built-in kinds, parsed on first use from `fields.txt`, which `scripts/dev/kubernetes-fields` generates.
 //!
 //! ```text
 //! [apps/v1]                                  the apiVersion of the following messages

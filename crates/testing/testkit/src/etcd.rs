@@ -38,7 +38,7 @@ pub fn agreed_leader(told: &[(u64, u64, u64)]) -> Option<usize> {
 pub fn etcd_or_skip() -> Option<PathBuf> {
     let found = etcd_directory();
     if found.is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install-etcd");
+        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
     }
     found
 }

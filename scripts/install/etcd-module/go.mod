@@ -1,4 +1,4 @@
-// Pins what `scripts/install-etcd` builds. `go install` refuses etcd's modules, since they replace others.
+// Pins what `scripts/install/etcd` builds. `go install` refuses etcd's modules, since they replace others.
 module cairn/reference-etcd
 
 go 1.26.0
