@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use bolt::{Error, Reader, Writer, digest};
-use testkit::{Etcd, etcd_or_skip, output};
+use testkit::{Etcd, etcd_binaries, output};
 
 /// The bytes of field `wanted` in a protobuf message.
 fn field(mut message: &[u8], wanted: u64) -> Vec<u8> {
@@ -51,8 +51,9 @@ fn live<F: std::io::Read + std::io::Seek>(reader: &mut Reader<F>) -> Vec<(Vec<u8
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn a_file_of_etcd_is_read() {
-    let Some(binaries) = etcd_or_skip() else { return };
+    let binaries = etcd_binaries();
     let directory = tempfile::tempdir().unwrap();
     let (data, saved) = (directory.path().join("data"), directory.path().join("saved.db"));
     let etcd = Etcd::start(&binaries, &data).unwrap();
@@ -145,8 +146,9 @@ fn bytes_field(message: &mut Vec<u8>, number: u8, bytes: &[u8]) {
 
 /// Enough keys for three levels of pages, with values around the size of a page.
 #[test]
+#[ignore = "needs etcd"]
 fn etcd_reads_a_file_of_cairn() {
-    let Some(binaries) = etcd_or_skip() else { return };
+    let binaries = etcd_binaries();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("ours.db");
     let file = fs::OpenOptions::new().read(true).write(true).create_new(true).open(&path).unwrap();

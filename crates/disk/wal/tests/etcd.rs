@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raft::{EntryKind, Index};
-use testkit::{Etcd, etcd_or_skip};
+use testkit::{Etcd, etcd_binaries};
 use wal::{Options, RealDisk, Recovered, Wal, WalError};
 
 fn read(dir: &Path) -> Result<Recovered, WalError> {
@@ -19,8 +19,9 @@ fn holds(recovered: &Recovered, value: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcd_and_cairn_read_each_others_logs() {
-    let Some(bin) = etcd_or_skip() else { return };
+    let bin = etcd_binaries();
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let wal_dir = data.join("member/wal");

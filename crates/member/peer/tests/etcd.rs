@@ -17,7 +17,7 @@ use raft::{
     SnapshotMeta, Term,
 };
 use sha1::{Digest as _, Sha1};
-use testkit::{Port, Process, etcd_or_skip, member_flags};
+use testkit::{Port, Process, etcd_binaries, member_flags};
 
 const TOKEN: &str = "cairn-peer-test";
 
@@ -186,8 +186,9 @@ fn base64(bytes: &[u8]) -> String {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcd_takes_us_for_one_of_its_own() {
-    let Some(bin) = etcd_or_skip() else { return };
+    let bin = etcd_binaries();
     let etcd_binary = bin.join("etcd");
     let ports = [(); 2].map(|()| Port::reserve().unwrap());
     let [etcd_url, client_url] = ports.each_ref().map(Port::url);

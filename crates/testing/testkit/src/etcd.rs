@@ -34,13 +34,12 @@ pub fn agreed_leader(told: &[(u64, u64, u64)]) -> Option<usize> {
     told.iter().position(|&(id, _, _)| agree && id == leader)
 }
 
-/// As [`etcd_directory`], for tests that are skipped without it, which it prints.
-pub fn etcd_or_skip() -> Option<PathBuf> {
-    let found = etcd_directory();
-    if found.is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-    }
-    found
+/// As [`etcd_directory`], for a test with `#[ignore = "needs etcd"]`. `scripts/test/system` runs those if there is an etcd.
+///
+/// # Panics
+/// If there is none.
+pub fn etcd_binaries() -> PathBuf {
+    etcd_directory().expect("CAIRN_ETCD_BIN_DIR is set; see scripts/install/etcd")
 }
 
 /// A lone etcd. It is killed when this is dropped.

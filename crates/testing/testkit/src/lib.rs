@@ -21,7 +21,7 @@ pub mod seeds;
 mod wait;
 
 pub use corpus::corpus;
-pub use etcd::{Etcd, agreed_leader, etcd_directory, etcd_or_skip, member_flags, output};
+pub use etcd::{Etcd, agreed_leader, etcd_binaries, etcd_directory, member_flags, output};
 pub use ports::Port;
 pub use process::{Process, Start, signal};
 pub use random::Random;
