@@ -67,7 +67,9 @@ const USAGE: &str = "options: --seeds N, --proxied N (more of them, through the 
 fn main() -> ExitCode {
     fields::check();
     if tests::etcd_directory().is_none() {
-        eprintln!("SKIPPED: nothing was compared with etcd. scripts/test/conformance installs etcd and compares.");
+        eprintln!(
+            "SKIPPED: nothing was compared with etcd. scripts/test/conformance installs etcd and compares."
+        );
         return ExitCode::SUCCESS;
     }
     match options().and_then(|options| run(&options)) {

@@ -1,0 +1,1 @@
+//! The main job of Cairn, on the real binary.
