@@ -7,21 +7,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use crate::bare::MemberSettings;
-use crate::compare::{BARE, CAIRN, ETCD, Source, System};
+use crate::compare::{CAIRN, ETCD, Source, System};
 use crate::endure;
 use crate::failover;
 use crate::overload;
-use crate::process::{Flavor, Program, version};
+use crate::process::{Program, version};
 use crate::procfs::Probe;
-use crate::quorum;
 use crate::rows::kv::MANY;
 use crate::rows::{ROWS, Row, Settings};
 use crate::saturate;
 use crate::takeover;
-
-/// The rows whose tails are studied unless others are named.
-const WITH_TAILS: &str = "put-1000,txn-1000,grant-1000";
 
 /// The variable with the directory of etcd's binaries.
 const ETCD_BIN_DIR: &str = "CAIRN_ETCD_BIN_DIR";
@@ -38,7 +33,6 @@ Examples:
   benches saturate --members 3 --tls
   benches overload --only cairn --loads lists,mix
   benches endure --data DIR --minutes 600
-  benches tails --rows txn-1000,grant-1000 --clients 200
   benches run --start cairn --binary target/release/cairn --rows load";
 
 const ENDURE: &str = "\
@@ -62,8 +56,6 @@ pub(crate) enum Task {
     Endure(endure::Task),
     /// Print the names of the rows.
     ListRows,
-    /// Run the bare service, or a member of a bare cluster.
-    Bare(SocketAddr, usize, Option<MemberSettings>),
 }
 
 /// The rows to measure.
@@ -92,14 +84,14 @@ pub(crate) fn parse() -> Result<Task> {
 
 fn command() -> Command {
     let path = value_parser!(PathBuf);
-    let compare = comparing(Command::new("compare"))
+    let binary = |name: &'static str| Arg::new(name).long(name).value_name("PATH").value_parser(path.clone());
+    let compare = measuring(Command::new("compare"))
+        .arg(binary("etcd").help(
+            "etcd's binary [default: etcd in the directory that CAIRN_ETCD_BIN_DIR names, else in PATH]",
+        ))
+        .arg(binary("cairn").help("Cairn's binary [default: the one of `cargo build --release`]"))
         .about("etcd and Cairn alternately in one run: medians, ratios and targets")
-        .arg(flag("no-bare", "do not measure the bare gRPC service, which stores nothing"))
         .arg(flag("check", "exit with 1 when a target is missed or a row fails"));
-    let tails = comparing(Command::new("tails"))
-        .about("find out what the slowest 1% of requests wait for, by sampling all threads")
-        .mut_arg("rows", |rows| rows.default_value(WITH_TAILS))
-        .mut_arg("rounds", |rounds| rounds.default_value("1"));
     let run = measuring(Command::new("run"))
         .about("measure one system: a running endpoint, or a server that the driver starts")
         .arg(Arg::new("endpoint").long("endpoint").value_name("HOST:PORT").conflicts_with("start"))
@@ -123,7 +115,7 @@ fn command() -> Command {
             Arg::new("start")
                 .long("start")
                 .value_name("KIND")
-                .value_parser([ETCD, CAIRN, BARE])
+                .value_parser([ETCD, CAIRN])
                 .required_unless_present("endpoint"),
         )
         .arg(
@@ -190,39 +182,18 @@ fn command() -> Command {
         .arg(count("rate", "requests per second [default: 500]"))
         .arg(count("end-every", "minutes between restarts of a member [default: never]"))
         .arg(Arg::new("cairn").long("cairn").value_name("PATH").value_parser(value_parser!(PathBuf)));
-    let bare = Command::new("bare")
-        .about("run the bare service: the KV API without storage")
-        .arg(Arg::new("listen").long("listen").value_name("ADDRESS").required(true))
-        .arg(count("server-threads", "single-threaded runtimes [default: one per core]"))
-        .arg(
-            Arg::new("member")
-                .long("member")
-                .value_name("PLACE")
-                .value_parser(value_parser!(u32).range(..quorum::MEMBERS as i64))
-                .requires_all(["leader", "data-dir"])
-                .help("run as one of three members; the first is the leader"),
-        )
-        .arg(
-            Arg::new("leader")
-                .long("leader")
-                .value_name("ADDRESS")
-                .help("address on which the leader listens for the other members"),
-        )
-        .arg(Arg::new("data-dir").long("data-dir").value_name("DIR").value_parser(value_parser!(PathBuf)));
     Command::new("benches")
         .about("Load driver: measures an etcd-compatible server from outside, and compares Cairn with etcd")
         .after_help(EXAMPLES)
         .subcommand_required(true)
         .subcommand(compare)
         .subcommand(run)
-        .subcommand(tails)
         .subcommand(failover)
         .subcommand(takeover)
         .subcommand(overload_command())
         .subcommand(saturate_command())
         .subcommand(endure)
         .subcommand(Command::new("rows").about("list the rows"))
-        .subcommand(bare)
 }
 
 fn overload_command() -> Command {
@@ -284,21 +255,6 @@ fn selected(matches: &ArgMatches, names: [&'static str; 2]) -> Result<Vec<(&'sta
     Ok(systems)
 }
 
-fn comparing(command: Command) -> Command {
-    let path = value_parser!(PathBuf);
-    measuring(command)
-        .arg(Arg::new("etcd").long("etcd").value_name("PATH").value_parser(path.clone()).help(
-            "etcd's binary [default: etcd in the directory that CAIRN_ETCD_BIN_DIR names, else in PATH]",
-        ))
-        .arg(
-            Arg::new("cairn")
-                .long("cairn")
-                .value_name("PATH")
-                .value_parser(path)
-                .help("Cairn's binary [default: the one of `cargo build --release`]"),
-        )
-}
-
 fn measuring(command: Command) -> Command {
     command
         .arg(
@@ -358,23 +314,13 @@ fn count(name: &'static str, help: &'static str) -> Arg {
 fn task(matches: &ArgMatches) -> Result<Task> {
     match matches.subcommand() {
         Some(("compare", matches)) => {
-            let mut systems = vec![started(ETCD, matches, "etcd")?, started(CAIRN, matches, "cairn")?];
-            if !matches.get_flag("no-bare") && has_bare(members(matches)) {
-                systems.push(started(BARE, matches, "")?);
-            }
-            Ok(Task::Measure(measure(matches, systems, matches.get_flag("check"))?))
-        }
-        Some(("tails", matches)) => {
             let systems = vec![started(ETCD, matches, "etcd")?, started(CAIRN, matches, "cairn")?];
-            let measure = measure(matches, systems, false)?;
-            let settings = Settings { tails: true, ..measure.settings };
-            Ok(Task::Measure(Measure { settings, ..measure }))
+            Ok(Task::Measure(measure(matches, systems, matches.get_flag("check"))?))
         }
         Some(("run", matches)) => {
             let system = match matches.get_one::<String>("start").map(String::as_str) {
                 Some(ETCD) => started(ETCD, matches, "binary")?,
-                Some(CAIRN) => started(CAIRN, matches, "binary")?,
-                Some(_) => started(BARE, matches, "binary")?,
+                Some(_) => started(CAIRN, matches, "binary")?,
                 None => endpoint(matches)?,
             };
             Ok(Task::Measure(measure(matches, vec![system], false)?))
@@ -429,11 +375,6 @@ fn task(matches: &ArgMatches) -> Result<Task> {
                 end_every: number(matches, "end-every").map(|minutes| minutes as u64),
             }))
         }
-        Some(("bare", matches)) => {
-            let listen = matches.get_one::<String>("listen").context("an address is required")?;
-            let threads = number(matches, "server-threads").unwrap_or_else(cores);
-            Ok(Task::Bare(address(listen)?, threads, place(matches)?))
-        }
         _ => Ok(Task::ListRows),
     }
 }
@@ -455,7 +396,6 @@ fn measure(matches: &ArgMatches, systems: Vec<System>, check: bool) -> Result<Me
         gigabytes,
         members: members(matches),
         clients: number(matches, "clients").unwrap_or(MANY),
-        tails: false,
     };
     Ok(Measure {
         systems,
@@ -485,42 +425,17 @@ fn rows(wanted: Option<&str>, sized: bool) -> Result<Vec<&'static Row>> {
 fn started(name: &'static str, matches: &ArgMatches, argument: &str) -> Result<System> {
     let given = optional::<PathBuf>(matches, argument);
     let own = std::env::current_exe()?;
-    let (binary, flavor) = match name {
-        ETCD => (given.unwrap_or_else(find_etcd), Flavor::Etcd),
-        CAIRN => (given.unwrap_or_else(|| find_cairn(&own)), Flavor::Etcd),
-        _ => (own, Flavor::Bare),
-    };
-    let version = match flavor {
-        Flavor::Etcd => Some(version(&binary).with_context(|| missing(name, &binary))?),
-        Flavor::Bare if members(matches) > 1 => Some("tonic, and a quorum that writes every put".to_owned()),
-        Flavor::Bare => Some("tonic with nothing behind it, one runtime per core".to_owned()),
-    };
-    let scratch = optional(matches, "scratch");
-    let members = members(matches);
-    ensure!(
-        flavor == Flavor::Etcd || has_bare(members),
-        "the bare service has 1 member or {}",
-        quorum::MEMBERS
-    );
+    let binary = given.unwrap_or_else(|| if name == ETCD { find_etcd() } else { find_cairn(&own) });
+    let version = Some(version(&binary).with_context(|| missing(name, &binary))?);
+    let (scratch, members) = (optional(matches, "scratch"), members(matches));
     let gigabytes = optional(matches, "gigabytes").unwrap_or(0.0);
-    let program = Program { binary, flavor, scratch, members, flags: vec![quota(gigabytes)] };
+    let program = Program { binary, scratch, members, flags: vec![quota(gigabytes)] };
     Ok(System { name, version, source: Source::Start(program) })
 }
 
 /// A quota for this much live data: some versions of everything, in a store that is not packed.
 fn quota(gigabytes: f64) -> String {
     format!("--quota-backend-bytes={:.0}", (gigabytes * 4.0 + 8.0) * 1e9)
-}
-
-fn place(matches: &ArgMatches) -> Result<Option<MemberSettings>> {
-    let Some(member) = number(matches, "member") else { return Ok(None) };
-    let leader = address(matches.get_one::<String>("leader").context("a leader is required")?)?;
-    let directory = matches.get_one("data-dir").cloned().context("a directory is required")?;
-    Ok(Some(MemberSettings { member, leader, directory }))
-}
-
-fn has_bare(members: usize) -> bool {
-    [1, quorum::MEMBERS].contains(&members)
 }
 
 fn members(matches: &ArgMatches) -> usize {

@@ -9,12 +9,11 @@ use crate::metric::{Metric, Sample, Target, Verdict, median};
 use crate::process::{First, Program, Server};
 use crate::procfs::Probe;
 use crate::rows::{Members, OF_SEVERAL, Row, Settings, Subject};
-use crate::tails::Watch;
 
 /// A server to measure.
 #[derive(Clone, Debug)]
 pub(crate) struct System {
-    /// The name in the table: `etcd`, `cairn`, `bare` or `endpoint`.
+    /// The name in the table: `etcd`, `cairn` or `endpoint`.
     pub(crate) name: &'static str,
     /// Its `--version`, where it has one.
     pub(crate) version: Option<String>,
@@ -38,15 +37,11 @@ pub(crate) type Stores = BTreeMap<&'static str, Server>;
 pub(crate) const CAIRN: &str = "cairn";
 /// etcd's name. Cairn is compared with it.
 pub(crate) const ETCD: &str = "etcd";
-/// The bare service's name.
-pub(crate) const BARE: &str = "bare";
 
 impl System {
     fn takes(&self, row: &Row) -> bool {
         let started = matches!(self.source, Source::Start(_));
-        (self.name != BARE || row.bare)
-            && (started || !row.starts_server)
-            && row.members.include(self.members())
+        (started || !row.starts_server) && row.members.include(self.members())
     }
 
     /// The number of members. For a running endpoint only one is known.
@@ -57,19 +52,12 @@ impl System {
         }
     }
 
-    /// Runs a row, and tells what its slowest calls waited for, if that is wanted.
-    fn run(&self, row: &Row, settings: &Settings, stores: &mut Stores) -> Result<(Sample, String)> {
-        let run = |mut subject: Subject<'_>| {
-            let watch = settings.tails.then(|| Watch::begin(&subject.probe));
-            subject.calls = watch.as_ref().map(Watch::calls);
-            let sample = (row.run)(&mut subject, settings);
-            let tails = watch.map(Watch::end).unwrap_or_default();
-            Ok((sample?, tails))
-        };
+    fn run(&self, row: &Row, settings: &Settings, stores: &mut Stores) -> Result<Sample> {
+        let run = |mut subject: Subject<'_>| (row.run)(&mut subject, settings);
         match &self.source {
             Source::Running(address, probe) => {
                 let (addresses, probe) = (vec![*address], probe.clone());
-                run(Subject { addresses, probe, server: None, calls: None })
+                run(Subject { addresses, probe, server: None })
             }
             Source::Start(program) => {
                 let mut server = match stores.remove(self.name) {
@@ -77,7 +65,7 @@ impl System {
                     None => Server::start(program)?,
                 };
                 let (addresses, probe) = (server.addresses()?, server.probe());
-                let result = run(Subject { addresses, probe, server: Some(&mut server), calls: None })?;
+                let result = run(Subject { addresses, probe, server: Some(&mut server) })?;
                 if settings.gigabytes.is_some() {
                     server.kill();
                     stores.insert(self.name, server);
@@ -110,8 +98,6 @@ pub(crate) struct SystemResult {
     pub(crate) rounds: Vec<Sample>,
     /// Their medians.
     pub(crate) median: Sample,
-    /// What the slowest calls waited for, one round after the other; empty if nobody wanted to know.
-    pub(crate) tails: String,
     /// The error of a failed round. The row is not judged then.
     pub(crate) failure: Option<String>,
 }
@@ -187,8 +173,7 @@ pub(crate) fn run_row(
     if taking.is_empty() {
         return None;
     }
-    let mut runs: Vec<(Vec<Sample>, String, Option<String>)> =
-        taking.iter().map(|_| Default::default()).collect();
+    let mut runs: Vec<(Vec<Sample>, Option<String>)> = taking.iter().map(|_| Default::default()).collect();
     for round in 0..rounds {
         let mut order: Vec<usize> = (0..taking.len()).collect();
         if round % 2 == 1 {
@@ -198,19 +183,15 @@ pub(crate) fn run_row(
             let result =
                 taking[at].run(row, settings, stores).with_context(|| format!("round {}", round + 1));
             match result {
-                Ok((sample, tails)) => {
-                    runs[at].0.push(sample);
-                    runs[at].1 += &tails;
-                }
-                Err(error) => runs[at].2 = Some(format!("{error:#}")),
+                Ok(sample) => runs[at].0.push(sample),
+                Err(error) => runs[at].1 = Some(format!("{error:#}")),
             }
         }
     }
-    let results = taking.iter().zip(runs).map(|(system, (rounds, tails, failure))| SystemResult {
+    let results = taking.iter().zip(runs).map(|(system, (rounds, failure))| SystemResult {
         system: system.name,
         median: median(&rounds),
         rounds,
-        tails,
         failure,
     });
     let several = taking.iter().any(|system| system.members() > 1);
@@ -230,7 +211,6 @@ mod tests {
             system,
             rounds: cpus.iter().map(|cpu| Sample([(Metric::Cpu, *cpu)].into())).collect(),
             median: Sample::default(),
-            tails: String::new(),
             failure: None,
         };
         let results = vec![result(ETCD, &[2.0, 4.0, 1.0]), result(CAIRN, &[1.0, 1.0, 2.0])];
@@ -240,22 +220,13 @@ mod tests {
     }
 
     #[test]
-    fn the_bare_service_and_running_endpoints_take_only_what_they_can() {
-        let program = Program {
-            binary: "x".into(),
-            flavor: crate::process::Flavor::Bare,
-            scratch: None,
-            members: 1,
-            flags: Vec::new(),
-        };
-        let bare = System { name: BARE, version: None, source: Source::Start(program) };
+    fn a_running_endpoint_takes_no_row_that_starts_a_server() {
         let source = Source::Running("127.0.0.1:1".parse().unwrap(), Probe::default());
         let running = System { name: "endpoint", version: None, source };
         let takers = |system: &System| {
             let names = ROWS.iter().filter(|row| system.takes(row)).map(|row| row.name);
             names.collect::<Vec<_>>()
         };
-        assert_eq!(takers(&bare), ["put-1000", "put-rate", "get-serializable-1000"]);
         let single = ROWS.iter().filter(|row| row.members.include(1)).count();
         let starting = [
             "first-put",

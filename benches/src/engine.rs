@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, bail};
 
 use crate::procfs::{Machine, Probe};
-use crate::tails::Calls;
 
 /// How long a thread may wait for its last answers after the end of the window.
 const LAST_ANSWERS: Duration = Duration::from_secs(30);
@@ -40,8 +39,6 @@ pub(crate) struct Plan {
     pub(crate) warmup: Duration,
     /// How long the window stays open.
     pub(crate) run: Run,
-    /// Gets every call of the window, if somebody studies the slowest.
-    pub(crate) calls: Option<Calls>,
 }
 
 /// The measured time.
@@ -49,7 +46,7 @@ pub(crate) struct Plan {
 pub(crate) struct Window {
     /// Answers before this time do not count.
     pub(crate) start: Instant,
-    /// No call begins after this time; None if all work is done.
+    /// The load stops at this time; None if all work is done.
     pub(crate) end: Option<Instant>,
 }
 
@@ -282,7 +279,7 @@ mod tests {
 
     fn plan(threads: usize) -> Plan {
         let addresses = vec!["127.0.0.1:1".parse().unwrap()];
-        Plan { addresses, threads, warmup: Duration::ZERO, run: Run::ToTheEnd, calls: None }
+        Plan { addresses, threads, warmup: Duration::ZERO, run: Run::ToTheEnd }
     }
 
     #[test]

@@ -17,7 +17,6 @@ use tonic::Status;
 use crate::client::Connection;
 use crate::engine::{Plan, Shard, Usage, Window, measure};
 use crate::procfs::Probe;
-use crate::tails::Calls;
 use testkit::Random;
 
 /// A caller of a closed loop.
@@ -63,13 +62,12 @@ pub(crate) struct Recorder {
     window: Window,
     operations: u64,
     latencies: Histogram<u64>,
-    calls: Option<Calls>,
 }
 
 impl Recorder {
-    /// An empty recorder for the tasks of a thread. Each call is added to `calls` too.
-    pub(crate) fn new(window: Window, calls: Option<Calls>) -> Rc<RefCell<Recorder>> {
-        Rc::new(RefCell::new(Recorder { window, operations: 0, latencies: histogram(), calls }))
+    /// An empty recorder for the tasks of a thread.
+    pub(crate) fn new(window: Window) -> Rc<RefCell<Recorder>> {
+        Rc::new(RefCell::new(Recorder { window, operations: 0, latencies: histogram() }))
     }
 
     /// Records an operation that was due at `due` and answered at `done`.
@@ -78,9 +76,6 @@ impl Recorder {
             let latency = done.saturating_duration_since(due);
             self.operations += 1;
             self.latencies.saturating_record(nanos(latency));
-            if let Some(calls) = &self.calls {
-                calls.add(Timed { due, latency });
-            }
         }
     }
 
@@ -133,7 +128,7 @@ where
             callers.push(new_caller(Caller { index, connection, random }).await?);
         }
         let window = shard.ready()?;
-        let recorder = Recorder::new(window, plan.calls.clone());
+        let recorder = Recorder::new(window);
         let mut tasks = JoinSet::new();
         for caller in callers {
             tasks.spawn_local(run_caller(caller, window, recorder.clone()));
@@ -150,12 +145,17 @@ async fn run_caller<C>(mut caller: C, window: Window, recorder: Rc<RefCell<Recor
 where
     C: AsyncFnMut() -> Result<Step, Status>,
 {
+    // The first call is made even after the window, so that a failing server is always reported as such.
     loop {
         let begun = Instant::now();
-        if window.over(begun) || caller().await? == Step::Finished {
+        if caller().await? == Step::Finished {
             return Ok(());
         }
-        recorder.borrow_mut().note(begun, Instant::now());
+        let done = Instant::now();
+        recorder.borrow_mut().note(begun, done);
+        if window.over(done) {
+            return Ok(());
+        }
     }
 }
 
@@ -237,7 +237,8 @@ where
 }
 
 fn keep_schedule(window: Window, step: Duration, stop: &AtomicBool, send: &mpsc::UnboundedSender<Instant>) {
-    let mut due = Instant::now();
+    // A thread that starts late still owes the calls of the whole window.
+    let mut due = Instant::now().min(window.start);
     while !window.over(due) && !stop.load(Ordering::Relaxed) {
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
         if send.send(due).is_err() {
@@ -288,7 +289,7 @@ mod tests {
     fn only_answers_inside_the_window_are_counted() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
-        let recorder = Recorder::new(Window { start: at(10), end: Some(at(20)) }, None);
+        let recorder = Recorder::new(Window { start: at(10), end: Some(at(20)) });
         for (due, done) in [(0, 5), (8, 12), (18, 19), (19, 20)] {
             recorder.borrow_mut().note(at(due), at(done));
         }

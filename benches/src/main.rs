@@ -5,18 +5,9 @@
 //! prints medians, ratios, and whether each target of the project is met:
 //!
 //! ```text
-//! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- compare            # about 20 minutes
-//! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- compare --quick    # about 2 minutes
-//! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- compare --members 3 --quick
-//! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- failover           # about 10 minutes
-//! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- takeover           # about 2 minutes
-//! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- overload           # about 6 minutes
-//! CAIRN_ETCD_BIN_DIR=/path/to/bin cargo run --release -p benches -- saturate           # about a minute
-//! cargo run --release -p benches -- run --start cairn --gigabytes 10                   # rows for a large database
-//! cargo run --release -p benches -- endure --data DIR                                  # a one-hour soak test
-//! cargo run --release -p benches -- run --endpoint 127.0.0.1:2379                      # any running server
-//! cargo run --release -p benches -- tails                                              # what slow requests wait for
-//! cargo run --release -p benches -- rows                                               # list the workloads
+//! export CAIRN_ETCD_BIN_DIR=/path/to/bin
+//! cargo measure compare --quick
+//! cargo measure --help              # the other commands, which docs/benchmarks.md describes
 //! ```
 //!
 //! # Rows
@@ -42,12 +33,7 @@
 //! Only [`saturate`] measures TLS. Authentication and networks are not measured: all members run on this machine. The disk cache is not flushed.
 //! Both servers write to the same file system. A row with a failed request or a wrong number of keys is reported as
 //! failed and not judged.
-//!
-//! The third server, `bare`, is tonic's KV service without a store ([`bare`]). The difference to it is the cost of
-//! storage, consensus and watches. With three members it writes each put on a quorum ([`quorum`]), so that the
-//! difference excludes the system calls and thread switches that no server can avoid.
 
-mod bare;
 mod cli;
 mod client;
 mod compare;
@@ -62,11 +48,9 @@ mod metric;
 mod overload;
 mod process;
 mod procfs;
-mod quorum;
 mod report;
 mod rows;
 mod saturate;
-mod tails;
 mod takeover;
 mod wire;
 
@@ -79,7 +63,7 @@ use cli::{Measure, Task};
 use compare::Stores;
 use report::Head;
 
-/// Cairn's allocator, so that the bare service uses the same stack. It also saves CPU time in the driver.
+/// It saves CPU time in the driver, which shares its cores with the server.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -111,7 +95,6 @@ fn main() -> ExitCode {
             interrupt::watch()?;
             endure::run(&task)
         }
-        Task::Bare(address, threads, place) => bare::serve(address, threads, place).map(|()| true),
         Task::ListRows => {
             rows::ROWS.iter().for_each(|row| println!("{:<22} {}", row.name, row.title));
             Ok(true)

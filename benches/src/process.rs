@@ -29,22 +29,11 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// The file with the addresses of members whose data stay.
 const ADDRESSES: &str = "addresses";
 
-/// The command line of a binary.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flavor {
-    /// etcd's flags.
-    Etcd,
-    /// The bare service of this driver.
-    Bare,
-}
-
 /// A binary, and how to start it.
 #[derive(Clone, Debug)]
 pub(crate) struct Program {
     /// The executable.
     pub(crate) binary: PathBuf,
-    /// Its kind of command line.
-    pub(crate) flavor: Flavor,
     /// The directory for data directories; by default the system's temporary directory.
     pub(crate) scratch: Option<PathBuf>,
     /// The number of members.
@@ -211,9 +200,6 @@ impl Server {
     /// # Errors
     /// The running members do not agree on one within a minute.
     pub(crate) fn leader(&self) -> Result<usize> {
-        if self.program.flavor == Flavor::Bare {
-            return Ok(0);
-        }
         let running = || self.members.iter().enumerate().filter(|(_, member)| member.child.is_some());
         let begun = Instant::now();
         while begun.elapsed() < START_LIMIT {
@@ -428,17 +414,6 @@ impl Server {
 
     fn arguments(&self, member: usize) -> Vec<String> {
         let Member { client, peer, secure, added, .. } = self.members[member];
-        if self.program.flavor == Flavor::Bare {
-            let mut arguments = vec!["bare".into(), format!("--listen={client}")];
-            if self.size() > 1 {
-                arguments.extend([
-                    format!("--member={member}"),
-                    format!("--leader={}", self.members[0].peer),
-                    format!("--data-dir={}", self.data_dir(member).display()),
-                ]);
-            }
-            return arguments;
-        }
         let members = self.members.iter().enumerate();
         let cluster: Vec<String> =
             members.map(|(number, member)| format!("{}=http://{}", self.name(number), member.peer)).collect();
@@ -540,7 +515,7 @@ mod tests {
     use super::*;
 
     fn program(binary: &str) -> Program {
-        Program { binary: binary.into(), flavor: Flavor::Etcd, scratch: None, members: 1, flags: Vec::new() }
+        Program { binary: binary.into(), scratch: None, members: 1, flags: Vec::new() }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::compare::{BARE, CAIRN, ETCD, Outcome, System};
+use crate::compare::{CAIRN, ETCD, Outcome, System};
 use crate::metric::{COLUMNS, Metric, Sample, Verdict};
 use crate::rows::Settings;
 use crate::rows::kv::MANY;
@@ -60,10 +60,8 @@ pub(crate) fn row(outcome: &Outcome) -> String {
         let cells = COLUMNS.map(|metric| cell(&result.median, metric));
         table.push(line(result.system, cells));
     }
-    for (name, above, below) in [("cairn/etcd", CAIRN, ETCD), ("cairn/bare", CAIRN, BARE)] {
-        if let (Some(above), Some(below)) = (outcome.of(above), outcome.of(below)) {
-            table.push(line(name, COLUMNS.map(|metric| ratio(&above.median, &below.median, metric))));
-        }
+    if let (Some(cairn), Some(etcd)) = (outcome.of(CAIRN), outcome.of(ETCD)) {
+        table.push(line("cairn/etcd", COLUMNS.map(|metric| ratio(&cairn.median, &etcd.median, metric))));
     }
     let size = match outcome.gigabytes {
         Some(gigabytes) => format!(" (with {gigabytes} GB)"),
@@ -83,8 +81,6 @@ pub(crate) fn row(outcome: &Outcome) -> String {
         }
     }
     for result in &outcome.results {
-        let tails = result.tails.lines().map(|line| format!("  {}: {line}\n", result.system));
-        text.extend(tails);
         if let Some(failure) = &result.failure {
             text += &format!("  {} FAILED: {failure}\n", result.system);
         }
@@ -192,7 +188,7 @@ fn row_json(outcome: &Outcome) -> Value {
             let median = sample_json(&result.median);
             (
                 result.system.to_owned(),
-                json!({ "median": median, "rounds": rounds, "tails": result.tails, "failure": result.failure }),
+                json!({ "median": median, "rounds": rounds, "failure": result.failure }),
             )
         })
         .collect();
@@ -231,13 +227,7 @@ mod tests {
             .iter()
             .map(|(system, per_cpu, p99)| {
                 let median = Sample([(Metric::PerCpu, *per_cpu), (Metric::P99, *p99)].into());
-                SystemResult {
-                    system,
-                    rounds: vec![median.clone()],
-                    median,
-                    tails: String::new(),
-                    failure: None,
-                }
+                SystemResult { system, rounds: vec![median.clone()], median, failure: None }
             })
             .collect();
         Outcome { row, results, reduced, gigabytes: None, several: false }

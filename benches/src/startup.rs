@@ -1,7 +1,7 @@
 //! Measures the time from starting a throwaway server to its first acknowledged write, alone and with many at once.
 //!
 //! ```text
-//! cargo run --release -p benches --example startup -- CAIRN [ETCD]
+//! cargo run --release -p benches --features measure --example startup -- CAIRN [ETCD]
 //! ```
 //!
 //! Cairn runs as `cairn dev`. etcd runs with `--unsafe-no-fsync` in two ways: with its default timeouts, as most tests start
@@ -37,7 +37,8 @@ struct Sample {
     written: Duration,
 }
 
-/// A started server, which is stopped when this is dropped.
+/// A started server, which is stopped when this is dropped. It is no `testkit::Process`, whose start through `setpriv`
+/// would be measured too.
 struct Running(Child);
 
 impl Drop for Running {

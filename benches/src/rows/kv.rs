@@ -89,7 +89,6 @@ fn put_on(subject: &mut Subject<'_>, settings: &Settings, connections: usize, ra
             if window.holds(call.due) {
                 operations += 1;
                 latencies.saturating_record(nanos(call.latency));
-                plan.calls.iter().for_each(|calls| calls.add(call));
             }
         }
         Ok((operations, latencies))

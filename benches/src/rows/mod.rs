@@ -30,8 +30,6 @@ pub(crate) struct Row {
     pub(crate) sized: bool,
     /// It works on a store whose size can be chosen, and which rows of one run share then.
     pub(crate) shares_store: bool,
-    /// The bare service supports it.
-    pub(crate) bare: bool,
     /// It takes minutes, and runs only if it is named.
     pub(crate) long: bool,
     /// The number of members that it needs.
@@ -79,7 +77,6 @@ const PLAIN: Row = Row {
     starts_server: false,
     sized: false,
     shares_store: false,
-    bare: false,
     long: false,
     members: Members::Any,
     targets: &[P99],
@@ -123,7 +120,6 @@ pub(crate) static ROWS: [Row; 54] = [
     Row {
         name: "put-1000",
         title: "put, 1,000 clients on 50 connections",
-        bare: true,
         targets: &[per_cpu(2.0), P99],
         run: kv::put_many,
         ..PLAIN
@@ -131,7 +127,6 @@ pub(crate) static ROWS: [Row; 54] = [
     Row {
         name: "put-rate",
         title: "put, 5,000/s offered (of several members 1,000/s)",
-        bare: true,
         run: kv::put_rate,
         ..PLAIN
     },
@@ -160,7 +155,6 @@ pub(crate) static ROWS: [Row; 54] = [
     Row {
         name: "get-serializable-1000",
         title: "serializable get, 1,000 clients",
-        bare: true,
         targets: &[per_cpu(1.6), P99],
         run: kv::get_serializable,
         ..PLAIN
@@ -522,58 +516,110 @@ pub(crate) static ROWS: [Row; 54] = [
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::net::SocketAddr;
     use std::time::Duration;
 
+    use api::etcdserverpb::{PutRequest, RangeResponse};
+    use bytes::Bytes;
+    use http_body_util::{BodyExt as _, Full};
+    use hyper::body::Incoming;
+    use prost::Message as _;
+
     use super::*;
+    use crate::client::{OnThisThread, run_calls};
+    use crate::engine::{Plan, Run};
+    use crate::load::{Caller, Clients, Step, closed_loop};
     use crate::procfs::Probe;
 
-    const WARMUP: Duration = Duration::from_millis(20);
-    /// Long enough for a response on a busy machine.
-    const WINDOW: Duration = Duration::from_secs(2);
+    const SETTINGS: Settings = Settings {
+        threads: 2,
+        warmup: Duration::ZERO,
+        window: Duration::from_millis(20),
+        reduced: true,
+        gigabytes: None,
+        members: 1,
+        clients: kv::MANY,
+    };
 
-    /// Runs a row against the bare service in this process.
-    fn run(name: &str) -> Result<Sample> {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        std::thread::spawn(move || crate::bare::serve_on(&listener, 2, None));
-        let settings = Settings {
-            threads: 2,
-            warmup: WARMUP,
-            window: WINDOW,
-            reduced: true,
-            gigabytes: None,
-            members: 1,
-            clients: kv::MANY,
-            tails: false,
+    /// Starts a server that stores nothing. It returns one key for every range, and has no service but KV.
+    fn stub() -> SocketAddr {
+        let respond = async |request: http::Request<Incoming>| {
+            let (status, message) = match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
+                Some("Range") => {
+                    (0, RangeResponse { kvs: vec![Default::default()], ..Default::default() }.encode_to_vec())
+                }
+                Some(_) => (0, Vec::new()),
+                None => (tonic::Code::Unimplemented as i32, Vec::new()),
+            };
+            request.into_body().collect().await?;
+            let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+            let trailers = http::HeaderMap::from_iter([(tonic::Status::GRPC_STATUS, status.into())]);
+            let body = Full::new(Bytes::from(frame)).with_trailers(std::future::ready(Some(Ok(trailers))));
+            Ok::<_, hyper::Error>(http::Response::new(body))
         };
-        let row = ROWS.iter().find(|row| row.name == name).unwrap();
-        let (addresses, probe) = (vec![address], Probe::default());
-        (row.run)(&mut Subject { addresses, probe, server: None, calls: None }, &settings)
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let address = listener.local_addr().unwrap();
+        std::thread::spawn(move || {
+            run_calls(async {
+                let listener = tokio::net::TcpListener::from_std(listener)?;
+                while let Ok((socket, _)) = listener.accept().await {
+                    socket.set_nodelay(true)?;
+                    let (socket, service) =
+                        (hyper_util::rt::TokioIo::new(socket), hyper::service::service_fn(respond));
+                    tokio::task::spawn_local(
+                        hyper::server::conn::http2::Builder::new(OnThisThread)
+                            .serve_connection(socket, service),
+                    );
+                }
+                Ok(())
+            })
+        });
+        address
+    }
+
+    fn subject() -> Subject<'static> {
+        Subject { addresses: vec![stub()], probe: Probe::default(), server: None }
+    }
+
+    fn run(name: &str) -> Result<Sample> {
+        (ROWS.iter().find(|row| row.name == name).unwrap().run)(&mut subject(), &SETTINGS)
     }
 
     #[test]
-    fn closed_and_open_loops_measure_the_bare_service() {
-        for name in ["put-1", "get-1", "put-rate"] {
-            let sample = run(name).unwrap();
-            assert!(sample.get(Metric::Throughput).unwrap() > 0.0, "{name}");
-            assert!(sample.get(Metric::P50).unwrap() <= sample.get(Metric::P99).unwrap(), "{name}");
-            assert_eq!(sample.get(Metric::PerCpu), None, "{name}: nobody told the process");
-        }
+    fn a_closed_loop_counts_each_response_of_each_caller() {
+        let subject = subject();
+        let plan = Plan { run: Run::ToTheEnd, ..subject.plan(&SETTINGS) };
+        let clients = Clients { callers: 7, connections: 3 };
+        let load = closed_loop(&plan, &subject.probe, clients, async |caller: Caller| {
+            let (mut kv, mut puts) = (caller.connection.kv(), 0..10);
+            Ok(async move || match puts.next() {
+                Some(_) => kv.put(PutRequest::default()).await.map(|_| Step::Completed),
+                None => Ok(Step::Finished),
+            })
+        })
+        .unwrap();
+        assert_eq!((load.operations, load.latencies.len()), (70, 70));
+        let sample = subject.sample(&load).unwrap();
+        assert!(sample.get(Metric::P50).unwrap() <= sample.get(Metric::P99).unwrap());
+        assert_eq!(sample.get(Metric::PerCpu), None, "the process is unknown");
     }
 
-    /// The machine determines how many calls are answered in the window. A test in `load` checks the schedule.
+    /// A call counts if it was due in the window, however late it is sent or answered.
     #[test]
-    fn an_open_loop_offers_its_rate_over_all_threads_and_no_more() {
-        let answered = run("put-rate").unwrap().get(Metric::Throughput).unwrap() * WINDOW.as_secs_f64();
-        let offered = 5000.0 * (WARMUP + WINDOW).as_secs_f64() + 2.0;
-        assert!(0.0 < answered && answered <= offered, "{answered} of {offered}");
+    fn an_open_loop_makes_exactly_the_calls_of_its_schedule_over_all_threads() {
+        let calls = run("put-rate").unwrap().get(Metric::Throughput).unwrap() * SETTINGS.window.as_secs_f64();
+        assert_eq!(calls.round(), 100.0);
     }
 
     #[test]
     fn a_row_with_failing_or_wrong_answers_is_an_error() {
-        let error = |name| run(name).unwrap_err().to_string();
-        assert!(error("grant-1000").contains("not implemented"), "{}", error("grant-1000"));
-        assert!(error("pages").contains("1 keys in a response that should have 500"), "{}", error("pages"));
+        for (name, cause) in
+            [("grant-1000", "not implemented"), ("pages", "1 keys in a response that should have 500")]
+        {
+            let error = run(name).unwrap_err().to_string();
+            assert!(error.contains(cause), "{name}: {error}");
+        }
     }
 
     #[test]

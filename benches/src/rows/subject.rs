@@ -15,7 +15,6 @@ use crate::load::{Clients, Load};
 use crate::metric::{Metric, Sample};
 use crate::process::Server;
 use crate::procfs::Probe;
-use crate::tails::Calls;
 
 /// The default size of a value.
 pub(super) const VALUE: usize = 256;
@@ -43,8 +42,6 @@ pub(crate) struct Settings {
     pub(crate) members: usize,
     /// The number of clients in rows with many.
     pub(crate) clients: usize,
-    /// Tell what the slowest calls wait for.
-    pub(crate) tails: bool,
 }
 
 impl Settings {
@@ -67,8 +64,6 @@ pub(crate) struct Subject<'a> {
     pub(crate) probe: Probe,
     /// The server, if the driver has started it.
     pub(crate) server: Option<&'a mut Server>,
-    /// Gets every call of a row, if somebody studies the slowest.
-    pub(crate) calls: Option<Calls>,
 }
 
 impl Subject<'_> {
@@ -78,7 +73,6 @@ impl Subject<'_> {
             threads: settings.threads,
             warmup: settings.warmup,
             run: Run::For(settings.window),
-            calls: self.calls.clone(),
         }
     }
 

@@ -193,7 +193,7 @@ fn fan_out_at(
         }
         let connection = Connection::open(shard.address(0)).await?;
         let window = shard.ready()?;
-        let recorder = Recorder::new(window, plan.calls.clone());
+        let recorder = Recorder::new(window);
         let mut readers = JoinSet::new();
         for stream in streams {
             readers.spawn_local(read(stream, flow.clone(), recorder.clone()));
