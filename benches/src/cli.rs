@@ -429,7 +429,7 @@ fn started(name: &'static str, matches: &ArgMatches, argument: &str) -> Result<S
     let version = Some(version(&binary).with_context(|| missing(name, &binary))?);
     let (scratch, members) = (optional(matches, "scratch"), members(matches));
     let gigabytes = optional(matches, "gigabytes").unwrap_or(0.0);
-    let program = Program { binary, scratch, members, flags: vec![quota(gigabytes)] };
+    let program = Program { binary, scratch, members, flags: vec![quota(gigabytes)], core: None };
     Ok(System { name, version, source: Source::Start(program) })
 }
 

@@ -157,7 +157,7 @@ fn interruption(server: &mut Server, leader: usize, way: Way) -> Result<Duration
         // Until a put that was sent after the end of the leader is acknowledged.
         while ended.is_none_or(|ended| !seen(ended)) || begun.elapsed() < AT_LEAST {
             ensure!(begun.elapsed() < LIMIT, "writes do not resume");
-            if ended.is_none() && server.has_ended(leader)? {
+            if ended.is_none() && server.has_ended(leader) {
                 ended = Some(Instant::now());
             }
             tokio::time::sleep(INTERVAL).await;

@@ -3,10 +3,9 @@
 //! A server is one member or a cluster. It has free ports on 127.0.0.1, temporary data directories or some that stay
 //! ([`Server::start_in`]), and etcd's defaults but for a quota that no row reaches. The driver only ends processes that it has started, by their handles.
 
-use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -14,7 +13,7 @@ use api::etcdserverpb::{
     MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, PutRequest, RangeRequest, StatusRequest,
 };
 use tempfile::TempDir;
-use testkit::{Port, Signal, Start, agreed_leader, member_flags};
+use testkit::{Port, Process, Signal, agreed_leader};
 
 use crate::client::{Connection, run_calls};
 use crate::interrupt;
@@ -22,9 +21,6 @@ use crate::procfs::Probe;
 
 /// The limit for the first answer of a server. etcd takes minutes to start with tens of gigabytes.
 const START_LIMIT: Duration = Duration::from_secs(900);
-
-/// The limit for an orderly stop.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
 
 /// The file with the addresses of members whose data stay.
 const ADDRESSES: &str = "addresses";
@@ -40,38 +36,77 @@ pub(crate) struct Program {
     pub(crate) members: usize,
     /// Flags beside the defaults.
     pub(crate) flags: Vec<String>,
+    /// The only core on which the members may run.
+    pub(crate) core: Option<usize>,
 }
 
 /// A running server. It is ended when dropped, and its data are removed unless they are to stay.
 pub(crate) struct Server {
     program: Program,
-    home: Home,
     members: Vec<Member>,
+    home: PathBuf,
+    /// Removes `home`, after the members have been dropped.
+    temporary: Option<TempDir>,
 }
 
-/// The directory of a server's data and logs.
-enum Home {
-    Temporary(TempDir),
-    Lasting(PathBuf),
+/// A member or a replica. While it has a process, that is known to [`interrupt`].
+pub(crate) struct Member {
+    pub(crate) settings: testkit::Member,
+    process: Option<Process>,
+    /// The id of a member that was added to a running cluster.
+    added: Option<u64>,
 }
 
-impl Home {
-    fn path(&self) -> &Path {
-        match self {
-            Home::Temporary(dir) => dir.path(),
-            Home::Lasting(path) => path,
+impl Member {
+    pub(crate) fn new(settings: testkit::Member) -> Member {
+        Member { settings, process: None, added: None }
+    }
+
+    /// Starts its process. If the driver is interrupted, it removes the directory `removed`.
+    pub(crate) fn spawn(&mut self, program: &Program, removed: Option<&Path>) -> Result<()> {
+        self.kill();
+        let mut launch = self.settings.launch(&program.binary, &program.flags);
+        if let Some(core) = program.core {
+            launch = launch.through("taskset", &["-c", &core.to_string()]);
+        }
+        interrupt::remember(self.process.insert(launch.spawn()?).id(), removed);
+        Ok(())
+    }
+
+    /// Waits for the response to its first request.
+    pub(crate) fn await_answer(&self, first: First) -> Result<()> {
+        self.process()?.ready_when(START_LIMIT, || run_calls(ask(self.address(), first)).is_ok())
+    }
+
+    /// Its client address.
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.settings.client.address()
+    }
+
+    /// Access to its metrics in `/proc` and on disk.
+    pub(crate) fn probe(&self) -> Probe {
+        Probe {
+            pids: self.process.iter().map(Process::id).collect(),
+            data_dirs: vec![self.settings.directory.clone()],
+        }
+    }
+
+    fn process(&self) -> Result<&Process> {
+        self.process.as_ref().context("the member does not run")
+    }
+
+    fn kill(&mut self) {
+        if let Some(process) = self.process.take() {
+            // Before the process is dropped, after which its id may be reused.
+            interrupt::forget(process.id());
         }
     }
 }
 
-struct Member {
-    client: SocketAddr,
-    peer: SocketAddr,
-    /// A second client address, with TLS.
-    secure: Option<SocketAddr>,
-    child: Option<Child>,
-    /// The id of a member that was added to a running cluster.
-    added: Option<u64>,
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.kill();
+    }
 }
 
 /// The request whose answer ends the measurement of a start.
@@ -87,13 +122,13 @@ impl Server {
     /// Starts `program` on empty directories, and waits until every member answers a linearizable read.
     ///
     /// # Errors
-    /// It cannot be started, exits, or does not answer within a minute. The message has the last lines of its log.
+    /// It cannot be started, exits, or does not answer in time. The message has its log.
     pub(crate) fn start(program: &Program) -> Result<Server> {
         let home = match &program.scratch {
             Some(dir) => TempDir::with_prefix_in("benches-", dir)?,
             None => TempDir::with_prefix("benches-")?,
         };
-        Server::start_at(program, Home::Temporary(home), free_addresses(program.members)?)
+        Server::start_at(program, home.path().to_owned(), Some(home), free_ports(program.members)?)
     }
 
     /// Starts `program` on the directories that an earlier run has left in `home`, or on new ones. They stay there.
@@ -104,38 +139,35 @@ impl Server {
     /// Those of [`Server::start`], and an address that is in use, as while another run uses `home`.
     pub(crate) fn start_in(program: &Program, home: &Path) -> Result<Server> {
         std::fs::create_dir_all(home).with_context(|| format!("cannot make {}", home.display()))?;
-        let file = home.join(ADDRESSES);
-        let addresses = if file.exists() {
-            let text = std::fs::read_to_string(&file)?;
-            parse_addresses(&text).with_context(|| format!("{} holds no addresses", file.display()))?
-        } else {
-            let addresses = free_addresses(program.members)?;
-            let lines = addresses.iter().map(|(client, peer)| format!("{client} {peer}\n"));
-            std::fs::write(&file, lines.collect::<String>())?;
-            addresses
-        };
-        ensure!(addresses.len() == program.members, "{} has {} members", home.display(), addresses.len());
-        for address in addresses.iter().flat_map(|(client, peer)| [client, peer]) {
-            TcpListener::bind(address).with_context(|| {
-                format!("{address} is a member's address in {}: does another run use it?", home.display())
-            })?;
-        }
-        Server::start_at(program, Home::Lasting(home.to_owned()), addresses)
+        Server::start_at(program, home.to_owned(), None, lasting_ports(home, program.members)?)
     }
 
-    fn start_at(program: &Program, home: Home, addresses: Vec<(SocketAddr, SocketAddr)>) -> Result<Server> {
-        let members = addresses
-            .into_iter()
-            .map(|(client, peer)| Member { client, peer, secure: None, child: None, added: None })
-            .collect();
-        let mut server = Server { program: program.clone(), home, members };
+    fn start_at(
+        program: &Program,
+        home: PathBuf,
+        temporary: Option<TempDir>,
+        ports: Vec<(Port, Port)>,
+    ) -> Result<Server> {
+        let mut server = Server { program: program.clone(), members: Vec::new(), home, temporary };
+        ports.into_iter().for_each(|(client, peer)| server.push(client, peer));
+        testkit::Member::found(server.members.iter_mut().map(|member| &mut member.settings));
         server.start_again(First::Read)?;
         Ok(server)
     }
 
+    fn push(&mut self, client: Port, peer: Port) {
+        let number = self.size();
+        let (name, data) = (format!("m{number}"), self.home.join(format!("data{number}")));
+        let log = Some(self.home.join(format!("log{number}")));
+        self.members.push(Member::new(testkit::Member {
+            log,
+            ..testkit::Member::on_ports(&name, &data, client, peer)
+        }));
+    }
+
     /// The directory with the data of all members.
     pub(crate) fn home(&self) -> &Path {
-        self.home.path()
+        &self.home
     }
 
     /// Starts again with these flags beside the defaults. Returns those of before.
@@ -147,7 +179,7 @@ impl Server {
     /// Starts again with a TLS port for each member, and with these further flags, which name its certificates.
     pub(crate) fn add_tls_ports(&mut self, flags: Vec<String>) -> Result<()> {
         for member in &mut self.members {
-            member.secure = Some(free_address()?);
+            member.settings.secure = Some(Port::reserve()?);
         }
         self.program.flags.extend(flags);
         self.start_again(First::Read).map(drop)
@@ -155,7 +187,7 @@ impl Server {
 
     /// The TLS addresses of all members.
     pub(crate) fn tls_addresses(&self) -> Vec<SocketAddr> {
-        self.members.iter().filter_map(|member| member.secure).collect()
+        self.members.iter().filter_map(|member| member.settings.secure.as_ref()).map(Port::address).collect()
     }
 
     /// Uses another binary from the next start on, with the same data.
@@ -168,7 +200,7 @@ impl Server {
     /// # Errors
     /// There is no leader within a minute.
     pub(crate) fn addresses(&self) -> Result<Vec<SocketAddr>> {
-        let mut addresses: Vec<SocketAddr> = self.members.iter().map(|member| member.client).collect();
+        let mut addresses: Vec<SocketAddr> = self.members.iter().map(Member::address).collect();
         if self.members.len() > 1 {
             addresses.swap(0, self.leader()?);
         }
@@ -177,12 +209,12 @@ impl Server {
 
     /// The client address of a member.
     pub(crate) fn address(&self, member: usize) -> SocketAddr {
-        self.members[member].client
+        self.members[member].address()
     }
 
-    /// The peer address of a member.
-    pub(crate) fn peer_address(&self, member: usize) -> SocketAddr {
-        self.members[member].peer
+    /// One of the members.
+    pub(crate) fn member(&self, member: usize) -> &Member {
+        &self.members[member]
     }
 
     /// The binary and its flags.
@@ -200,11 +232,11 @@ impl Server {
     /// # Errors
     /// The running members do not agree on one within a minute.
     pub(crate) fn leader(&self) -> Result<usize> {
-        let running = || self.members.iter().enumerate().filter(|(_, member)| member.child.is_some());
+        let running = || self.members.iter().enumerate().filter(|(_, member)| member.process.is_some());
         let begun = Instant::now();
         while begun.elapsed() < START_LIMIT {
             let statuses: Result<Vec<_>> =
-                running().map(|(_, member)| run_calls(status(member.client))).collect();
+                running().map(|(_, member)| run_calls(status(member.address()))).collect();
             if let Ok(statuses) = statuses
                 && let Some(at) = agreed_leader(&statuses)
                 && let Some((place, _)) = running().nth(at)
@@ -213,38 +245,25 @@ impl Server {
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        bail!("the members do not follow one leader: {}", self.last_words(0))
+        bail!("the members do not follow one leader:\n{}", self.members[0].process()?.log_tail())
     }
 
     /// Access to the server's metrics in `/proc` and on disk.
     pub(crate) fn probe(&self) -> Probe {
         Probe {
-            pids: self.members.iter().filter_map(|member| Some(member.child.as_ref()?.id())).collect(),
-            data_dirs: (0..self.size()).map(|member| self.data_dir(member)).collect(),
-        }
-    }
-
-    /// The same for one member.
-    pub(crate) fn member_probe(&self, member: usize) -> Probe {
-        Probe {
-            pids: self.members[member].child.iter().map(Child::id).collect(),
-            data_dirs: vec![self.data_dir(member)],
+            pids: self.members.iter().filter_map(|member| member.process.as_ref()).map(Process::id).collect(),
+            data_dirs: self.members.iter().map(|member| member.settings.directory.clone()).collect(),
         }
     }
 
     /// Ends all members with SIGKILL.
     pub(crate) fn kill(&mut self) {
-        (0..self.size()).for_each(|member| self.kill_member(member));
+        self.members.iter_mut().for_each(Member::kill);
     }
 
     /// Ends a member with SIGKILL, and waits until its port is closed.
     pub(crate) fn kill_member(&mut self, member: usize) {
-        if let Some(mut child) = self.members[member].child.take() {
-            // Removed from the list first: after the wait, its process id may be reused.
-            interrupt::forget(child.id());
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.members[member].kill();
     }
 
     /// Adds a learner, starts it, and returns its client address.
@@ -252,14 +271,19 @@ impl Server {
     /// # Errors
     /// The cluster refuses it, or it cannot be started.
     pub(crate) fn add_learner(&mut self) -> Result<SocketAddr> {
-        let (client, peer) = (free_address()?, free_address()?);
-        let add = MemberAddRequest { peer_ur_ls: vec![format!("http://{peer}")], is_learner: true };
+        let (client, peer) = (Port::reserve()?, Port::reserve()?);
+        let add = MemberAddRequest { peer_ur_ls: vec![peer.url()], is_learner: true };
         let at = self.address(self.leader()?);
         let added = run_calls(async { Ok(Connection::open(at).await?.cluster().member_add(add).await?) })?;
         let id = added.into_inner().member.context("the response does not list the new member")?.id;
-        self.members.push(Member { client, peer, secure: None, child: None, added: Some(id) });
-        self.spawn(self.size() - 1)?;
-        Ok(client)
+        let last = self.size();
+        self.push(client, peer);
+        let founders =
+            format!("{},{}", self.members[last - 1].settings.founders, self.members[last].settings.founders);
+        let learner = &mut self.members[last];
+        (learner.added, learner.settings.state, learner.settings.founders) = (Some(id), "existing", founders);
+        self.spawn(last)?;
+        Ok(self.address(last))
     }
 
     /// Makes the member that was added last a voter.
@@ -285,7 +309,7 @@ impl Server {
         run_calls(async { Ok(Connection::open(at).await?.cluster().member_remove(remove).await?) })?;
         let last = self.size() - 1;
         self.kill_member(last);
-        std::fs::remove_dir_all(self.data_dir(last))?;
+        std::fs::remove_dir_all(&self.members[last].settings.directory)?;
         self.members.pop();
         Ok(())
     }
@@ -299,12 +323,10 @@ impl Server {
     /// # Errors
     /// It has ended by itself, or does not end within a minute.
     pub(crate) fn stop_member(&mut self, member: usize) -> Result<()> {
-        self.signal(member, Signal::TERM).context("the server exited unexpectedly")?;
-        let begun = Instant::now();
-        while !self.has_ended(member)? {
-            ensure!(begun.elapsed() < STOP_LIMIT, "the server does not exit: {}", self.last_words(member));
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        self.check_runs(member)?;
+        self.signal(member, Signal::TERM)?;
+        self.members[member].process()?.wait()?;
+        self.kill_member(member);
         Ok(())
     }
 
@@ -313,22 +335,16 @@ impl Server {
     /// # Errors
     /// It is not running.
     pub(crate) fn signal(&self, member: usize, signal: Signal) -> Result<()> {
-        let child = self.members[member].child.as_ref().context("the member does not run")?;
-        testkit::signal(child.id(), signal)
+        self.members[member].process()?.signal(signal)
     }
 
     /// True if a member has exited. It can be started again then.
-    ///
-    /// # Errors
-    /// The system refuses the query.
-    pub(crate) fn has_ended(&mut self, member: usize) -> Result<bool> {
-        let Some(child) = &mut self.members[member].child else { return Ok(true) };
-        if child.try_wait()?.is_none() {
-            return Ok(false);
+    pub(crate) fn has_ended(&mut self, member: usize) -> bool {
+        let member = &mut self.members[member];
+        if member.process.as_ref().is_some_and(|process| process.ended().is_some()) {
+            member.kill();
         }
-        interrupt::forget(child.id());
-        self.members[member].child = None;
-        Ok(true)
+        member.process.is_none()
     }
 
     /// Ends all members and removes their data.
@@ -337,7 +353,7 @@ impl Server {
     /// A directory cannot be removed.
     pub(crate) fn wipe(&mut self) -> Result<()> {
         self.kill();
-        for data_dir in (0..self.size()).map(|member| self.data_dir(member)) {
+        for data_dir in self.probe().data_dirs {
             if data_dir.exists() {
                 std::fs::remove_dir_all(data_dir)?;
             }
@@ -352,12 +368,8 @@ impl Server {
     pub(crate) fn start_again(&mut self, first: First) -> Result<Duration> {
         self.kill();
         let begun = Instant::now();
-        for member in 0..self.size() {
-            self.spawn(member)?;
-        }
-        for member in 0..self.size() {
-            self.await_answer(member, begun, first)?;
-        }
+        (0..self.size()).try_for_each(|member| self.spawn(member))?;
+        self.members.iter().try_for_each(|member| member.await_answer(first))?;
         Ok(begun.elapsed())
     }
 
@@ -366,90 +378,25 @@ impl Server {
     /// # Errors
     /// Those of [`Server::start`].
     pub(crate) fn start_member(&mut self, member: usize) -> Result<()> {
-        let begun = Instant::now();
         self.spawn(member)?;
-        self.await_answer(member, begun, First::Read)
+        self.members[member].await_answer(First::Read)
     }
 
     /// Checks that a member has not ended by itself.
     ///
     /// # Errors
     /// It has. The message has the last lines of its log.
-    pub(crate) fn check_runs(&mut self, member: usize) -> Result<()> {
-        let child = self.members[member].child.as_mut();
-        if let Some(status) = child.map(Child::try_wait).transpose()?.flatten() {
-            bail!("the server exited with {status}: {}", self.last_words(member));
-        }
-        Ok(())
-    }
-
-    fn await_answer(&mut self, member: usize, begun: Instant, first: First) -> Result<()> {
-        while run_calls(ask(self.members[member].client, first)).is_err() {
-            self.check_runs(member)?;
-            if begun.elapsed() > START_LIMIT {
-                bail!("the server does not respond: {}", self.last_words(member));
-            }
-            std::thread::sleep(Duration::from_millis(1));
+    pub(crate) fn check_runs(&self, member: usize) -> Result<()> {
+        if let Some(process) = &self.members[member].process
+            && let Some(status) = process.ended()
+        {
+            bail!("the server exited with {status}:\n{}", process.log_tail());
         }
         Ok(())
     }
 
     fn spawn(&mut self, member: usize) -> Result<()> {
-        let log = File::options().create(true).append(true).open(self.log(member))?;
-        let start = Start {
-            program: self.program.binary.clone(),
-            arguments: self.arguments(member),
-            environment: Vec::new(),
-            log: Stdio::from(log),
-        };
-        let child = start.spawn()?;
-        let removed = match &self.home {
-            Home::Temporary(dir) => Some(dir.path()),
-            Home::Lasting(_) => None,
-        };
-        interrupt::remember(child.id(), removed);
-        self.members[member].child = Some(child);
-        Ok(())
-    }
-
-    fn arguments(&self, member: usize) -> Vec<String> {
-        let Member { client, peer, secure, added, .. } = self.members[member];
-        let members = self.members.iter().enumerate();
-        let cluster: Vec<String> =
-            members.map(|(number, member)| format!("{}=http://{}", self.name(number), member.peer)).collect();
-        let secure = secure.map(|secure| format!(",https://{secure}")).unwrap_or_default();
-        let (client, peer) = (format!("http://{client}{secure}"), format!("http://{peer}"));
-        let data = self.data_dir(member);
-        let mut arguments = member_flags(&self.name(member), &data, &client, &peer, &cluster.join(","));
-        if added.is_some() {
-            arguments.push("--initial-cluster-state=existing".to_owned());
-        }
-        arguments.extend(self.program.flags.iter().cloned());
-        arguments
-    }
-
-    fn name(&self, member: usize) -> String {
-        if self.size() == 1 { "default".to_owned() } else { format!("m{member}") }
-    }
-
-    fn data_dir(&self, member: usize) -> PathBuf {
-        self.home.path().join(format!("data{member}"))
-    }
-
-    fn log(&self, member: usize) -> PathBuf {
-        self.home.path().join(format!("log{member}"))
-    }
-
-    fn last_words(&self, member: usize) -> String {
-        let log = std::fs::read_to_string(self.log(member)).unwrap_or_default();
-        let lines: Vec<&str> = log.lines().rev().take(3).collect();
-        lines.into_iter().rev().collect::<Vec<_>>().join(" | ")
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.kill();
+        self.members[member].spawn(&self.program, self.temporary.as_ref().map(TempDir::path))
     }
 }
 
@@ -464,7 +411,7 @@ async fn status(address: SocketAddr) -> Result<(u64, u64, u64)> {
 }
 
 /// Sends the first request, with a timeout of a second.
-pub(crate) async fn ask(address: SocketAddr, first: First) -> Result<()> {
+async fn ask(address: SocketAddr, first: First) -> Result<()> {
     let asking = async {
         let mut kv = Connection::open(address).await?.kv();
         let key = bytes::Bytes::from_static(b"benches/first");
@@ -479,17 +426,29 @@ pub(crate) async fn ask(address: SocketAddr, first: First) -> Result<()> {
     tokio::time::timeout(Duration::from_secs(1), asking).await?
 }
 
-/// A free address, which nobody else gets while this process runs, also while the member is down.
-pub(crate) fn free_address() -> Result<SocketAddr> {
-    let port = Port::reserve()?;
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port.number()));
-    std::mem::forget(port);
-    Ok(address)
+/// Client and peer ports for new members.
+fn free_ports(members: usize) -> Result<Vec<(Port, Port)>> {
+    (0..members).map(|_| Ok((Port::reserve()?, Port::reserve()?))).collect()
 }
 
-/// Client and peer addresses for new members.
-fn free_addresses(members: usize) -> Result<Vec<(SocketAddr, SocketAddr)>> {
-    (0..members).map(|_| Ok((free_address()?, free_address()?))).collect()
+/// The ports that are recorded in `home`, or new ones, which are recorded then.
+fn lasting_ports(home: &Path, members: usize) -> Result<Vec<(Port, Port)>> {
+    let file = home.join(ADDRESSES);
+    if !file.exists() {
+        let ports = free_ports(members)?;
+        let lines = ports.iter().map(|(client, peer)| format!("{} {}\n", client.address(), peer.address()));
+        std::fs::write(&file, lines.collect::<String>())?;
+        return Ok(ports);
+    }
+    let addresses = parse_addresses(&std::fs::read_to_string(&file)?);
+    let addresses = addresses.with_context(|| format!("{} holds no addresses", file.display()))?;
+    ensure!(addresses.len() == members, "{} has {} members", home.display(), addresses.len());
+    let claim = |address: SocketAddr| {
+        Port::claim(address.port())?.with_context(|| {
+            format!("{address} is a member's address in {}: does another run use it?", home.display())
+        })
+    };
+    addresses.into_iter().map(|(client, peer)| Ok((claim(client)?, claim(peer)?))).collect()
 }
 
 /// A line for each member: its client address and its peer address.
@@ -515,7 +474,7 @@ mod tests {
     use super::*;
 
     fn program(binary: &str) -> Program {
-        Program { binary: binary.into(), scratch: None, members: 1, flags: Vec::new() }
+        Program { binary: binary.into(), scratch: None, members: 1, flags: Vec::new(), core: None }
     }
 
     #[test]
@@ -532,17 +491,10 @@ mod tests {
         ends();
         assert_eq!(std::fs::read_to_string(home.path().join(ADDRESSES)).unwrap(), text);
         let (client, _) = parse_addresses(&text).unwrap()[0];
-        let _taken = TcpListener::bind(client).unwrap();
+        let _taken = std::net::TcpListener::bind(client).unwrap();
         assert!(error(home.path()).contains("does another run use it?"), "{}", error(home.path()));
         std::fs::write(home.path().join(ADDRESSES), "nonsense").unwrap();
         assert!(error(home.path()).contains("holds no addresses"));
-    }
-
-    #[test]
-    fn free_addresses_differ_and_can_be_bound() {
-        let (one, other) = (free_address().unwrap(), free_address().unwrap());
-        assert_ne!(one, other);
-        TcpListener::bind(one).unwrap();
     }
 
     #[test]

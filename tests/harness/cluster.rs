@@ -7,17 +7,17 @@ mod membership;
 mod plan;
 mod replicas;
 
-use std::fs::File;
+use std::ops::{Deref, DerefMut};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::{Client, StatusResponse};
 pub use plan::{Plan, Security, System};
 use tempfile::TempDir;
-use testkit::{Port, Signal, Start};
+use testkit::{Port, Process, Signal};
 
 use crate::ask::{agreed_leader, connect, status, wait_for_same_data};
 use crate::links::Links;
@@ -29,75 +29,49 @@ struct Member {
     system: System,
     /// Replaces the executable of the system.
     binary: Option<PathBuf>,
-    name: String,
-    directory: PathBuf,
-    client: Port,
-    peer: Port,
-    /// The port for clients over TLS, and the certificates, if members have any.
-    secure: Option<(Port, Security)>,
-    /// The port of its link, which it advertises to the others, if links can be set.
-    front: Option<Port>,
-    /// `new`, or `existing` for one that joins.
-    state: &'static str,
-    /// The value of `--initial-cluster`.
-    founders: String,
-    /// The value of `--replica-of`; empty for a member.
-    sources: String,
+    settings: testkit::Member,
     /// Set by the first status that it returned.
     id: Option<u64>,
-    child: Option<Child>,
+    process: Option<Process>,
     paused: bool,
 }
 
+impl Deref for Member {
+    type Target = testkit::Member;
+
+    fn deref(&self) -> &Self::Target {
+        &self.settings
+    }
+}
+
+impl DerefMut for Member {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.settings
+    }
+}
+
 impl Member {
-    fn advertised(&self) -> String {
-        self.of_peers(self.front.as_ref().unwrap_or(&self.peer))
-    }
-
-    fn of_peers(&self, port: &Port) -> String {
-        if self.secure.is_some() { port.url().replacen("http", "https", 1) } else { port.url() }
-    }
-
-    /// The URLs for clients, with and without TLS.
-    fn client_urls(&self) -> String {
-        let plain = self.client.url();
-        match &self.secure {
-            Some((port, _)) => format!("{plain},https://127.0.0.1:{}", port.number()),
-            None => plain,
-        }
-    }
-
-    /// The flags for TLS.
-    fn security(&self) -> Vec<String> {
-        let directory = match &self.secure {
-            Some((_, Security::Files(directory))) => directory,
-            Some((_, Security::Made)) => return vec!["--auto-tls".to_owned(), "--peer-auto-tls".to_owned()],
-            None => return Vec::new(),
-        };
-        let files = [("trusted-ca-file", "ca.crt"), ("cert-file", "member.crt"), ("key-file", "member.key")];
-        ["", "peer-"]
-            .iter()
-            .flat_map(|family| {
-                let file = |(flag, name): &(&str, &str)| {
-                    format!("--{family}{flag}={}", directory.join(name).display())
-                };
-                let files = files.iter().map(file).collect::<Vec<_>>();
-                files.into_iter().chain([format!("--{family}client-cert-auth")])
-            })
-            .collect()
-    }
-
-    fn log(&self) -> PathBuf {
-        self.directory.with_extension("log")
-    }
-
     /// The process, if it still runs.
-    fn running(&mut self) -> Option<&mut Child> {
-        if self.child.as_mut()?.try_wait().ok()?.is_some() {
-            return None;
-        }
-        self.child.as_mut()
+    fn running(&self) -> Option<&Process> {
+        self.process.as_ref().filter(|process| process.ended().is_none())
     }
+}
+
+/// The flags for TLS.
+fn tls_flags(security: &Security) -> Vec<String> {
+    let Security::Files(directory) = security else {
+        return vec!["--auto-tls".to_owned(), "--peer-auto-tls".to_owned()];
+    };
+    let mut flags = Vec::new();
+    for family in ["", "peer-"] {
+        for (flag, name) in
+            [("trusted-ca-file", "ca.crt"), ("cert-file", "member.crt"), ("key-file", "member.key")]
+        {
+            flags.push(format!("--{family}{flag}={}", directory.join(name).display()));
+        }
+        flags.push(format!("--{family}client-cert-auth"));
+    }
+    flags
 }
 
 /// Members that end, with their data, when this is dropped.
@@ -143,41 +117,27 @@ impl Cluster {
         for system in plan.systems {
             cluster.new_member(system, "new")?;
         }
-        let founders =
-            cluster.members.iter().map(|member| format!("{}={}", member.name, member.advertised()));
-        let founders = founders.collect::<Vec<_>>().join(",");
-        cluster.members.iter_mut().for_each(|member| member.founders.clone_from(&founders));
+        testkit::Member::found(cluster.members.iter_mut().map(|member| &mut member.settings));
         Ok(cluster)
     }
 
     fn new_member(&mut self, system: System, state: &'static str) -> Result<usize> {
         let index = self.members.len();
         let name = format!("m{index}");
-        let peer = Port::reserve()?;
-        let secure = match &self.security {
-            Some(security) => Some((Port::reserve()?, security.clone())),
-            None => None,
-        };
-        let front = self.links.is_some().then(Port::reserve).transpose()?;
-        if let (Some(links), Some(front)) = (&self.links, &front) {
-            links.add_front(index, front, &peer)?;
-        }
-        self.members.push(Member {
-            system,
-            binary: None,
-            directory: self.directory().join(&name),
-            name,
-            client: Port::reserve()?,
-            peer,
-            secure,
-            front,
-            state,
+        let directory = self.directory().join(&name);
+        let settings = testkit::Member {
+            secure: self.security.is_some().then(Port::reserve).transpose()?,
+            front: self.links.is_some().then(Port::reserve).transpose()?,
+            peer_tls: self.security.is_some(),
             founders: String::new(),
-            sources: String::new(),
-            id: None,
-            child: None,
-            paused: false,
-        });
+            state,
+            log: Some(directory.with_extension("log")),
+            ..testkit::Member::new(&name, &directory)?
+        };
+        if let (Some(links), Some(front)) = (&self.links, &settings.front) {
+            links.add_front(index, front, &settings.peer)?;
+        }
+        self.members.push(Member { system, binary: None, settings, id: None, process: None, paused: false });
         Ok(index)
     }
 
@@ -216,8 +176,7 @@ impl Cluster {
     /// # Panics
     /// When the plan did not ask for it.
     pub fn secure_endpoint(&self, index: usize) -> String {
-        let (port, _) = self.members[index].secure.as_ref().expect("the plan asks for certificates");
-        format!("https://127.0.0.1:{}", port.number())
+        self.members[index].secure.as_ref().expect("the plan asks for certificates").secure_url()
     }
 
     /// The URLs of some members for clients.
@@ -268,32 +227,13 @@ impl Cluster {
     /// # Errors
     /// When the process cannot be started.
     pub fn start_member(&mut self, index: usize) -> Result<()> {
-        let (token, flags) = (self.token.clone(), self.flags.clone());
         let member = &mut self.members[index];
         ensure!(member.running().is_none(), "member {index} runs already");
-        let directory = member.directory.to_str().context("a data directory has a printable name")?;
-        let usual = [
-            ("--name", member.name.clone()),
-            ("--data-dir", directory.to_owned()),
-            ("--listen-client-urls", member.client_urls()),
-            ("--advertise-client-urls", member.client.url()),
-            ("--listen-peer-urls", member.of_peers(&member.peer)),
-            ("--initial-advertise-peer-urls", member.advertised()),
-            ("--initial-cluster", member.founders.clone()),
-            ("--initial-cluster-token", token),
-            ("--initial-cluster-state", member.state.to_owned()),
-        ];
-        let sources = (!member.sources.is_empty()).then(|| ("--replica-of", member.sources.clone()));
-        let usual = usual.into_iter().chain(sources).flat_map(|(flag, value)| [flag.to_owned(), value]);
-        let flags = flags.into_iter().map(|flag| flag.replace("{name}", &member.name));
-        let log = File::options().create(true).append(true).open(member.log())?;
-        let start = Start {
-            program: member.binary.clone().map_or_else(|| member.system.binary(), Ok)?,
-            arguments: usual.chain(member.security()).chain(flags).collect(),
-            environment: Vec::new(),
-            log: Stdio::from(log),
-        };
-        member.child = Some(start.spawn()?);
+        let mut flags = vec![format!("--initial-cluster-token={}", self.token)];
+        flags.extend(self.security.iter().flat_map(tls_flags));
+        flags.extend(self.flags.iter().map(|flag| flag.replace("{name}", &member.name)));
+        let program = member.binary.clone().map_or_else(|| member.system.binary(), Ok)?;
+        member.process = Some(member.launch(&program, &flags).spawn()?);
         member.paused = false;
         Ok(())
     }
@@ -329,12 +269,8 @@ impl Cluster {
 
     /// The indexes of the members that run and are not paused.
     pub fn running(&mut self) -> Vec<usize> {
-        let members = self.members.iter_mut().enumerate();
-        let running = members.filter_map(|(index, member)| {
-            let goes_on = !member.paused && member.running().is_some();
-            goes_on.then_some(index)
-        });
-        running.collect()
+        let runs = |member: &Member| !member.paused && member.running().is_some();
+        self.indexes().filter(|&index| runs(&self.members[index])).collect()
     }
 
     /// A member's id.
@@ -355,8 +291,11 @@ impl Cluster {
     /// # Errors
     /// If it does not run.
     pub fn pid(&mut self, index: usize) -> Result<u32> {
-        let child = self.members[index].running().with_context(|| format!("member {index} does not run"))?;
-        Ok(child.id())
+        self.process(index).map(Process::id)
+    }
+
+    fn process(&self, index: usize) -> Result<&Process> {
+        self.members[index].running().with_context(|| format!("member {index} does not run"))
     }
 
     /// Sends a signal to the process of one member.
@@ -364,7 +303,7 @@ impl Cluster {
     /// # Errors
     /// If it does not run.
     pub fn signal(&mut self, index: usize, signal: Signal) -> Result<()> {
-        testkit::signal(self.pid(index)?, signal)
+        self.process(index)?.signal(signal)
     }
 
     /// Kills a member. Its port is closed when this returns.
@@ -373,9 +312,7 @@ impl Cluster {
     /// If it does not run.
     pub fn kill(&mut self, index: usize) -> Result<()> {
         self.signal(index, Signal::KILL)?;
-        if let Some(mut child) = self.members[index].child.take() {
-            child.wait()?;
-        }
+        self.members[index].process = None;
         Ok(())
     }
 
@@ -420,14 +357,12 @@ impl Cluster {
     /// # Errors
     /// If it does not exit in time.
     pub async fn ended(&mut self, index: usize) -> Result<ExitStatus> {
-        let mut child =
-            self.members[index].child.take().with_context(|| format!("member {index} never ran"))?;
-        let status = wait_for("a member ends", async || child.try_wait().ok().flatten()).await;
-        if status.is_err() {
-            // It is killed when this value is dropped.
-            self.members[index].child = Some(child);
-        }
-        status.with_context(|| self.log_tails())
+        let process =
+            self.members[index].process.as_ref().with_context(|| format!("member {index} never ran"))?;
+        let status =
+            wait_for("a member ends", async || process.ended()).await.with_context(|| self.log_tails())?;
+        self.members[index].process = None;
+        Ok(status)
     }
 
     /// Restarts a member and waits until it follows the leader of the others.
@@ -450,7 +385,7 @@ impl Cluster {
 
     /// The log of a member, from all its starts.
     pub fn log(&self, index: usize) -> String {
-        std::fs::read_to_string(self.members[index].log()).unwrap_or_default()
+        self.members[index].log.as_ref().and_then(|log| std::fs::read_to_string(log).ok()).unwrap_or_default()
     }
 
     /// A client of some members, for requests of at most ten seconds.
@@ -489,7 +424,7 @@ impl Cluster {
     /// If that does not happen in time.
     pub async fn leader_and_term_of(&mut self, indexes: &[usize]) -> Result<(usize, u64)> {
         let endpoints = self.endpoints(indexes);
-        let members = &mut self.members;
+        let members = &self.members;
         let agreed = wait_for("members follow one leader", async || {
             if let Some(index) = indexes.iter().find(|&&index| members[index].running().is_none()) {
                 return Some(Err(anyhow::anyhow!("member {index} does not run")));
@@ -533,12 +468,6 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.log_tails());
-        }
-        for child in self.members.iter_mut().filter_map(|member| member.child.as_mut()) {
-            let _ = child.kill();
-        }
-        for child in self.members.iter_mut().filter_map(|member| member.child.as_mut()) {
-            let _ = child.wait();
         }
         if std::env::var_os("CAIRN_TEST_KEEP").is_some()
             && let Some(directory) = self.directory.take()

@@ -24,12 +24,12 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result, bail};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
-use testkit::{Process, member_flags};
+use testkit::{Launch, Member, Process};
 
 pub use ask::{agreed_leader, connect, connect_as, status, wait_for_same_data};
 pub use cluster::{Cluster, Plan, Security, System};
@@ -77,60 +77,6 @@ pub fn cluster_etcd_directory() -> Option<PathBuf> {
     named.map(PathBuf::from).or_else(etcd_directory)
 }
 
-/// The command line of a server, with which it can be restarted.
-#[derive(Clone)]
-struct Launch {
-    program: PathBuf,
-    directory: PathBuf,
-    client: Arc<Port>,
-    peer: Arc<Port>,
-    arguments: Vec<String>,
-    environment: Vec<(String, String)>,
-}
-
-impl Launch {
-    /// The usual arguments, with `flags` behind them.
-    fn usual(program: &Path, directory: &Path, flags: &[&str]) -> Result<Self> {
-        let (client, peer) = (Port::reserve()?, Port::reserve()?);
-        let founders = format!("default={}", peer.url());
-        let mut arguments = member_flags("default", directory, &client.url(), &peer.url(), &founders);
-        arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
-        Ok(Self {
-            program: program.to_owned(),
-            directory: directory.to_owned(),
-            client: Arc::new(client),
-            peer: Arc::new(peer),
-            arguments,
-            environment: Vec::new(),
-        })
-    }
-
-    /// The members of one cluster, each with the usual arguments. Clients use the first one, and each call puts
-    /// another member there.
-    fn several(members: usize, directory: &Path, flags: &[&str]) -> Result<Vec<Self>> {
-        static NEXT: AtomicUsize = AtomicUsize::new(0);
-        let mut launches = (0..members)
-            .map(|number| Self::usual(binary(), &directory.join(format!("m{number}")), &[]))
-            .collect::<Result<Vec<_>>>()?;
-        let founders = launches.iter().enumerate();
-        let founders: Vec<String> =
-            founders.map(|(number, launch)| format!("m{number}={}", launch.peer.url())).collect();
-        for (number, launch) in launches.iter_mut().enumerate() {
-            let own = ["--name".to_owned(), format!("m{number}")];
-            let all = ["--initial-cluster".to_owned(), founders.join(",")];
-            // The last of a repeated flag counts.
-            launch.arguments.extend(own.into_iter().chain(all));
-            launch.arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
-        }
-        launches.rotate_left(NEXT.fetch_add(1, Ordering::Relaxed) % members);
-        Ok(launches)
-    }
-
-    fn spawn(&self) -> Result<Process> {
-        Process::spawn(&self.program, &self.arguments, &self.environment)
-    }
-}
-
 /// The number of members that [`Server::start`] starts: `CAIRN_TEST_MEMBERS`, or one. Each test uses another one of
 /// them.
 fn members() -> usize {
@@ -139,25 +85,24 @@ fn members() -> usize {
 
 /// A running server.
 pub struct Server {
-    launch: Launch,
-    process: Process,
-    /// The other members.
-    companions: Vec<Server>,
+    /// One for each member. They are dropped before the ports.
+    processes: Vec<Process>,
+    stopped: Stopped,
 }
 
 impl Server {
     /// Starts a server on a data directory, with more flags after the usual ones.
     pub fn start(directory: &Path, flags: &[&str]) -> Result<Self> {
         match members() {
-            1 => Self::launch(Launch::usual(binary(), directory, flags)?),
-            members => Self::launch_all(Launch::several(members, directory, flags)?),
+            1 => Stopped::lone(binary(), directory, flags)?.start(),
+            members => Stopped::several(members, directory, flags)?.start(),
         }
     }
 
     /// Starts real etcd in the same way.
     pub fn start_etcd(directory: &Path, flags: &[&str]) -> Result<Self> {
         let binaries = etcd_directory().context("CAIRN_ETCD_BIN_DIR is not set")?;
-        Self::launch(Launch::usual(&binaries.join("etcd"), directory, flags)?)
+        Stopped::lone(&binaries.join("etcd"), directory, flags)?.start()
     }
 
     /// Starts a server with exactly the arguments and the environment that `configure` returns for the URLs for
@@ -166,54 +111,38 @@ impl Server {
         directory: &Path,
         configure: impl FnOnce(&str, &str) -> (Vec<String>, Vec<(String, String)>),
     ) -> Result<Self> {
-        let usual = Launch::usual(binary(), directory, &[])?;
-        let (arguments, environment) = configure(&usual.client.url(), &usual.peer.url());
-        Self::launch(Launch { arguments, environment, ..usual })
+        let mut stopped = Stopped::lone(binary(), directory, &[])?;
+        let (member, launch) = (&stopped.members[0], &mut stopped.launches[0]);
+        (launch.arguments, launch.environment) = configure(&member.client.url(), &member.peer.url());
+        stopped.start()
     }
 
     /// Starts a server that may open no more than so many files.
     pub fn start_limited(directory: &Path, files: u64) -> Result<Self> {
-        let usual = Launch::usual(binary(), directory, &[])?;
-        let program = usual.program.to_str().context("a program has a printable name")?.to_owned();
-        let shell = ["-c".to_owned(), format!("ulimit -n {files} && exec \"$0\" \"$@\""), program];
-        let arguments = shell.into_iter().chain(usual.arguments).collect();
-        Self::launch(Launch { program: "/bin/sh".into(), arguments, ..usual })
+        let mut stopped = Stopped::lone(binary(), directory, &[])?;
+        let script = format!("ulimit -n {files} && exec \"$0\" \"$@\"");
+        stopped.launches[0] = stopped.launches[0].clone().through("/bin/sh", &["-c", &script]);
+        stopped.start()
     }
 
     /// Runs a server that must refuse to start. Returns its exit status and its log.
     pub fn refusal(directory: &Path, flags: &[&str]) -> Result<(ExitStatus, String)> {
-        Launch::usual(binary(), directory, flags)?.spawn()?.refusal()
-    }
-
-    fn launch(launch: Launch) -> Result<Self> {
-        Self::launch_all(vec![launch])
-    }
-
-    /// Starts all members before it waits for one, since none is ready without a majority. The first is the server.
-    fn launch_all(launches: Vec<Launch>) -> Result<Self> {
-        let start = |launch: Launch| -> Result<Self> {
-            Ok(Self { process: launch.spawn()?, launch, companions: Vec::new() })
-        };
-        let mut servers = launches.into_iter().map(start).collect::<Result<Vec<_>>>()?;
-        servers.iter().try_for_each(|server| server.process.ready())?;
-        let companions = servers.split_off(1);
-        let server = servers.pop().context("one server at least")?;
-        Ok(Self { companions, ..server })
+        Stopped::lone(binary(), directory, flags)?.refusal()
     }
 
     /// The URL for clients.
     pub fn endpoint(&self) -> String {
-        self.launch.client.url()
+        self.stopped.members[0].client.url()
     }
 
     /// The port for clients.
     pub fn client_port(&self) -> u16 {
-        self.launch.client.number()
+        self.stopped.members[0].client.number()
     }
 
     /// The port for peers.
     pub fn peer_port(&self) -> u16 {
-        self.launch.peer.number()
+        self.stopped.members[0].peer.number()
     }
 
     /// A client of this server.
@@ -223,17 +152,17 @@ impl Server {
 
     /// The process's id.
     pub fn pid(&self) -> u32 {
-        self.process.id()
+        self.processes[0].id()
     }
 
     /// The log, by lines.
     pub fn log(&self) -> Vec<String> {
-        self.process.log()
+        self.processes[0].log()
     }
 
     /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        self.process.signal(signal)
+        self.processes[0].signal(signal)
     }
 
     /// Limits the number of open files and connections of the process.
@@ -250,13 +179,10 @@ impl Server {
     }
 
     /// Waits until the process has exited by itself. Returns its exit status and its log, too.
-    pub async fn fails(mut self) -> Result<(Stopped, ExitStatus, Vec<String>)> {
-        let process = &mut self.process;
-        let ended = wait_for("the server ends", async || process.ended()).await;
+    pub async fn fails(self) -> Result<(Stopped, ExitStatus, Vec<String>)> {
+        let ended = wait_for("the server ends", async || self.processes[0].ended()).await;
         let log = self.log();
-        let status = ended.with_context(|| log.join("\n"))?;
-        let companions = self.companions.into_iter().map(|companion| companion.launch).collect();
-        Ok((Stopped { launch: self.launch, companions }, status, log))
+        Ok((self.stopped, ended.with_context(|| log.join("\n"))?, log))
     }
 
     /// Sends SIGTERM, and waits for the end.
@@ -266,44 +192,62 @@ impl Server {
 
     /// Sends a signal, and waits for the end.
     pub fn end(self, signal: Signal) -> Result<(Stopped, ExitStatus)> {
-        self.signal(signal)?;
-        self.companions.iter().try_for_each(|companion| companion.signal(signal))?;
-        let status = self.process.wait()?;
-        let end = |companion: Server| -> Result<Launch> {
-            companion.process.wait()?;
-            Ok(companion.launch)
-        };
-        let companions = self.companions.into_iter().map(end).collect::<Result<_>>()?;
-        Ok((Stopped { launch: self.launch, companions }, status))
+        self.processes.iter().try_for_each(|process| process.signal(signal))?;
+        let statuses = self.processes.iter().map(Process::wait).collect::<Result<Vec<_>>>()?;
+        Ok((self.stopped, statuses[0]))
     }
 }
 
 /// A server that has stopped and can be restarted.
 pub struct Stopped {
-    launch: Launch,
-    companions: Vec<Launch>,
+    /// Clients use the first.
+    members: Vec<Member>,
+    launches: Vec<Launch>,
 }
 
 impl Stopped {
+    fn new(program: &Path, members: Vec<Member>, flags: &[&str]) -> Self {
+        let flags: Vec<String> = flags.iter().map(|&flag| flag.to_owned()).collect();
+        Self { launches: members.iter().map(|member| member.launch(program, &flags)).collect(), members }
+    }
+
+    fn lone(program: &Path, directory: &Path, flags: &[&str]) -> Result<Self> {
+        Ok(Self::new(program, vec![Member::new("default", directory)?], flags))
+    }
+
+    /// The members of one cluster. Each call puts another one first.
+    fn several(size: usize, directory: &Path, flags: &[&str]) -> Result<Self> {
+        static NEXT: AtomicUsize = AtomicUsize::new(0);
+        let names = (0..size).map(|number| format!("m{number}"));
+        let mut members =
+            names.map(|name| Member::new(&name, &directory.join(&name))).collect::<Result<Vec<_>>>()?;
+        Member::found(&mut members);
+        members.rotate_left(NEXT.fetch_add(1, Ordering::Relaxed) % size);
+        Ok(Self::new(binary(), members, flags))
+    }
+
     /// Restarts it with the same directory and ports.
     pub fn start(self) -> Result<Server> {
-        Server::launch_all(std::iter::once(self.launch).chain(self.companions).collect())
+        // All members start before one is awaited, since none is ready without a majority.
+        let processes = self.launches.iter().map(Launch::spawn).collect::<Result<Vec<_>>>()?;
+        processes.iter().try_for_each(Process::ready)?;
+        Ok(Server { processes, stopped: self })
     }
 
     /// Starts another program with the same command line.
     pub fn start_with(mut self, program: &Path) -> Result<Server> {
-        program.clone_into(&mut self.launch.program);
+        program.clone_into(&mut self.launches[0].program);
         self.start()
     }
 
     /// Runs it again when it must refuse to start. Returns its exit status and its log.
     pub fn refusal(&self) -> Result<(ExitStatus, String)> {
-        self.launch.spawn()?.refusal()
+        self.launches[0].spawn()?.refusal()
     }
 
     /// Its data directory.
     pub fn directory(&self) -> &Path {
-        &self.launch.directory
+        &self.members[0].directory
     }
 }
 

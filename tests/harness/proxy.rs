@@ -20,7 +20,7 @@ impl Proxy {
     /// If it does not serve.
     pub fn start(command: &str, endpoints: &[String], flags: &[&str]) -> Result<Self> {
         let port = Port::reserve()?;
-        let listen = format!("127.0.0.1:{}", port.number());
+        let listen = port.address().to_string();
         let endpoints = endpoints.join(",");
         let mut arguments = vec![command, "start", "--listen-addr", &listen, "--endpoints", &endpoints];
         if command == "grpc-proxy" {

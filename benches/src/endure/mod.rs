@@ -229,7 +229,7 @@ fn end_member(server: &mut Server, time: u64) -> Result<String> {
 
 /// The highest memory since the last call, and the disk usage.
 fn measure(server: &Server) -> Minute {
-    let probes: Vec<_> = (0..server.size()).map(|member| server.member_probe(member)).collect();
+    let probes: Vec<_> = (0..server.size()).map(|member| server.member(member).probe()).collect();
     let minute = Minute {
         memory: probes.iter().map(|probe| probe.peak_rss().unwrap_or(0)).collect(),
         disk: probes.iter().map(|probe| probe.disk_bytes().unwrap_or(0)).collect(),

@@ -202,7 +202,7 @@ fn watch_memory(probe: &Probe, is_done: &AtomicBool, deadline: Instant) -> u64 {
         let together = probe.anonymous().map(|sum| sum / 2).filter(|&half| half > KILL_BYTES);
         peak = probe.pids.iter().filter_map(memory).chain(together).fold(peak, u64::max);
         if peak > KILL_BYTES || Instant::now() > deadline {
-            // The ids are still those of the members, since nothing waits for the processes meanwhile.
+            // The ids are still those of the members, since nothing drops the processes meanwhile.
             probe.pids.iter().for_each(|&pid| drop(testkit::signal(pid, Signal::KILL)));
             break;
         }

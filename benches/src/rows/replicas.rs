@@ -1,79 +1,40 @@
 //! Rows for replicas: what they cost the leader, how far they lag, and how many watchers one serves.
 
-use std::fs::File;
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
-
-use anyhow::{Context as _, Result, ensure};
-use testkit::{Start, member_flags};
+use anyhow::{Context as _, Result};
 
 use super::subject::{Settings, Subject};
 use super::{kv, watch};
-use crate::client::run_calls;
-use crate::interrupt;
 use crate::metric::{Metric, Sample};
-use crate::process::{First, Program, ask, free_address};
-use crate::procfs::Probe;
+use crate::process::{First, Member, Program};
 
 /// Puts per second that seven servers on two cores sustain. A saturated leader makes larger batches, and so seems cheaper.
 pub(super) const LIGHT_RATE: f64 = 1_000.0;
 /// If the leader's own events take longer, in seconds at p99, the machine is saturated and the lag has no meaning.
 const SATURATED: f64 = 0.1;
-/// The limit for a replica to become current.
-const START_LIMIT: Duration = Duration::from_secs(120);
 
 /// Replicas below the leader. They are ended and removed when this is dropped.
 struct Tree {
     program: Program,
+    /// The leader's peer URL.
+    leader: String,
+    replicas: Vec<Member>,
     home: tempfile::TempDir,
-    leader: SocketAddr,
-    replicas: Vec<Replica>,
-}
-
-struct Replica {
-    client: SocketAddr,
-    peer: SocketAddr,
-    data: PathBuf,
-    child: Child,
 }
 
 impl Tree {
     /// Starts a replica of the replica `source`, or of the leader, and waits until it is current.
-    fn add(&mut self, source: Option<usize>) -> Result<&Replica> {
-        let (client, peer, name) = (free_address()?, free_address()?, format!("r{}", self.replicas.len()));
-        let (data, source) =
-            (self.home.path().join(&name), source.map_or(self.leader, |at| self.replicas[at].peer));
-        let (client_url, peer_url) = (format!("http://{client}"), format!("http://{peer}"));
-        let mut arguments = member_flags(&name, &data, &client_url, &peer_url, &format!("{name}={peer_url}"));
-        arguments.extend(self.program.flags.iter().cloned().chain([format!("--replica-of=http://{source}")]));
-        let log = Stdio::from(File::create(data.with_extension("log"))?);
-        let child = Start { program: self.program.binary.clone(), arguments, environment: Vec::new(), log }
-            .spawn()?;
-        interrupt::remember(child.id(), None);
-        self.replicas.push(Replica { client, peer, data, child });
-        let (replica, begun) = (self.replicas.last_mut().context("it was added")?, Instant::now());
-        while run_calls(ask(client, First::Read)).is_err() {
-            let is_starting = replica.child.try_wait()?.is_none() && begun.elapsed() < START_LIMIT;
-            ensure!(
-                is_starting,
-                "a replica does not start: {}",
-                std::fs::read_to_string(replica.data.with_extension("log"))?
-            );
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        Ok(replica)
-    }
-}
-
-impl Drop for Tree {
-    fn drop(&mut self) {
-        for Replica { child, .. } in &mut self.replicas {
-            interrupt::forget(child.id());
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+    fn add(&mut self, source: Option<usize>) -> Result<&Member> {
+        let name = format!("r{}", self.replicas.len());
+        let data = self.home.path().join(&name);
+        let mut replica = Member::new(testkit::Member {
+            sources: source.map_or(self.leader.clone(), |at| self.replicas[at].settings.advertised()),
+            log: Some(data.with_extension("log")),
+            ..testkit::Member::new(&name, &data)?
+        });
+        replica.spawn(&self.program, None)?;
+        replica.await_answer(First::Read).context("a replica does not start")?;
+        self.replicas.push(replica);
+        self.replicas.last().context("it was added")
     }
 }
 
@@ -93,10 +54,10 @@ fn with_tree(
     let mut tree = Tree {
         program: server.program().clone(),
         home,
-        leader: server.peer_address(leader),
+        leader: server.member(leader).settings.advertised(),
         replicas: Vec::new(),
     };
-    (subject.addresses, subject.probe) = (vec![server.address(leader)], server.member_probe(leader));
+    (subject.addresses, subject.probe) = (vec![server.address(leader)], server.member(leader).probe());
     let sample = row(subject, &mut tree);
     drop(tree);
     let server = subject.own_server()?;
@@ -125,7 +86,7 @@ pub(super) fn lag(subject: &mut Subject<'_>, settings: &Settings, rate: f64) -> 
     with_tree(subject, |subject, tree| {
         tree.add(None)?;
         tree.add(Some(0))?;
-        let (leader, lowest) = (subject.address(), tree.add(Some(1))?.client);
+        let (leader, lowest) = (subject.address(), tree.add(Some(1))?.address());
         let above = watch::all_keys_at(subject, settings, leader, rate)?;
         let mut below = watch::all_keys_at(subject, settings, lowest, rate)?;
         if above.get(Metric::P99).is_none_or(|p99| p99 > SATURATED) {
@@ -143,8 +104,8 @@ pub(super) fn lag(subject: &mut Subject<'_>, settings: &Settings, rate: f64) -> 
 /// The events, the CPU time and the memory of one replica with many watchers.
 pub(super) fn watchers(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     with_tree(subject, |subject, tree| {
-        let Replica { client, data, child, .. } = tree.add(None)?;
-        subject.probe = Probe { pids: vec![child.id()], data_dirs: vec![data.clone()] };
-        watch::crowd_at(subject, settings, *client)
+        let replica = tree.add(None)?;
+        subject.probe = replica.probe();
+        watch::crowd_at(subject, settings, replica.address())
     })
 }

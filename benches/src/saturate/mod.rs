@@ -75,14 +75,12 @@ pub(crate) fn run(task: &Task) -> Result<()> {
     println!(
         "| Load | Server | Calls/s | Calls per CPU second | Calls/s ÷ first | Peak memory |\n|---|---|---|---|---|---|"
     );
+    use_core(1)?;
     for load in &task.loads {
         let mut reference = None;
         for (name, program) in &task.systems {
-            // The members inherit the core of this thread.
-            use_core(0)?;
-            let mut server = Server::start(program)?;
+            let mut server = Server::start(&Program { core: Some(0), ..program.clone() })?;
             let tls = task.tls.then(|| require_tls(&mut server)).transpose()?;
-            use_core(1)?;
             let addresses = if task.tls { server.tls_addresses() } else { server.addresses()? };
             let probe = server.probe();
             let (rate, per_cpu) = measure(load, &addresses, tls.as_ref(), &probe, task.window)

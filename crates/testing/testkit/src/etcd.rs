@@ -5,33 +5,11 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::{Port, Process};
+use crate::{Member, Process};
 
 /// The directory with the binaries of real etcd (`etcd`, `etcdctl`), if this machine has them.
 pub fn etcd_directory() -> Option<PathBuf> {
     std::env::var_os("CAIRN_ETCD_BIN_DIR").filter(|directory| !directory.is_empty()).map(PathBuf::from)
-}
-
-/// etcd's flags for a member: its name and data, its URLs for clients and for peers, and `name=URL` of all founders.
-pub fn member_flags(name: &str, data: &Path, client: &str, peer: &str, founders: &str) -> Vec<String> {
-    let data = data.display().to_string();
-    let flags = [
-        ("name", name),
-        ("data-dir", data.as_str()),
-        ("listen-client-urls", client),
-        ("advertise-client-urls", client),
-        ("listen-peer-urls", peer),
-        ("initial-advertise-peer-urls", peer),
-        ("initial-cluster", founders),
-    ];
-    flags.iter().map(|(flag, value)| format!("--{flag}={value}")).collect()
-}
-
-/// The place of the leader among members that tell their id, that of their leader, and their term: if all agree.
-pub fn agreed_leader(told: &[(u64, u64, u64)]) -> Option<usize> {
-    let &(_, leader, term) = told.first()?;
-    let agree = told.iter().all(|&(_, other, at)| (other, at) == (leader, term));
-    told.iter().position(|&(id, _, _)| agree && id == leader)
 }
 
 /// As [`etcd_directory`], for a test with `#[ignore = "needs etcd"]`. `scripts/test/system` runs those if there is an etcd.
@@ -45,9 +23,8 @@ pub fn etcd_binaries() -> PathBuf {
 /// A lone etcd. It is killed when this is dropped.
 pub struct Etcd {
     binaries: PathBuf,
-    client: Port,
-    _peer: Port,
     _process: Process,
+    member: Member,
 }
 
 impl Etcd {
@@ -56,18 +33,16 @@ impl Etcd {
     /// # Errors
     /// Its log.
     pub fn start(binaries: &Path, data: &Path) -> Result<Etcd> {
-        let (client, peer) = (Port::reserve()?, Port::reserve()?);
-        let founders = format!("default={}", peer.url());
-        let flags = member_flags("default", data, &client.url(), &peer.url(), &founders);
-        let process = Process::spawn(&binaries.join("etcd"), &flags, &[])?;
+        let member = Member::new("default", data)?;
+        let process = member.launch(&binaries.join("etcd"), &[]).spawn()?;
         process.ready()?;
-        Ok(Etcd { binaries: binaries.to_owned(), client, _peer: peer, _process: process })
+        Ok(Etcd { binaries: binaries.to_owned(), _process: process, member })
     }
 
     /// A command of etcdctl.
     pub fn etcdctl(&self) -> Command {
         let mut command = Command::new(self.binaries.join("etcdctl"));
-        command.env("ETCDCTL_API", "3").env("ETCDCTL_ENDPOINTS", self.client.url());
+        command.env("ETCDCTL_API", "3").env("ETCDCTL_ENDPOINTS", self.member.client.url());
         command
     }
 

@@ -6,7 +6,7 @@
 //! | draw numbers that a seed repeats | [`Random`] |
 //! | run many seeds, and the one that failed again | [`seeds`] |
 //! | repeat what fuzzers have found | [`corpus()`] |
-//! | start servers that end with the test | [`Process`], [`Port`], [`member_flags`], [`Etcd`] |
+//! | start servers that end with the test | [`Member`] for the command line, [`Process`], [`Etcd`] |
 //! | wait for another thread | [`wait_until`] |
 //!
 //! `cairn-raft` and `cairn-raft-io` have their own, since strangers run their tests without this crate.
@@ -14,6 +14,7 @@
 mod corpus;
 mod etcd;
 pub mod golden;
+mod member;
 mod ports;
 mod process;
 mod random;
@@ -21,9 +22,10 @@ pub mod seeds;
 mod wait;
 
 pub use corpus::corpus;
-pub use etcd::{Etcd, agreed_leader, etcd_binaries, etcd_directory, member_flags, output};
+pub use etcd::{Etcd, etcd_binaries, etcd_directory, output};
+pub use member::{Member, agreed_leader, member_flags};
 pub use ports::Port;
-pub use process::{Process, Start, signal};
+pub use process::{Launch, Process, signal};
 pub use random::Random;
 pub use rustix::process::Signal;
 pub use wait::{TIMEOUT, wait_until};

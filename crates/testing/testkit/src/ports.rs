@@ -4,7 +4,8 @@
 //! port taken. These ports lie below that range. A locked file marks each one that is in use, for other test processes.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -17,8 +18,7 @@ const LOWEST: u32 = 10_000;
 #[derive(Debug)]
 pub struct Port {
     number: u16,
-    /// Locked until the process ends.
-    _lock: File,
+    lock: File,
 }
 
 impl Port {
@@ -28,21 +28,32 @@ impl Port {
     /// If there is none, or the directory of the lock files cannot be used.
     pub fn reserve() -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let directory = lock_directory()?;
         let ports = lowest_of_the_system().saturating_sub(LOWEST);
         // Each process begins at another port, so that it seldom finds a locked file.
         let first = std::process::id().wrapping_mul(97);
         for _ in 0..ports {
             let number = LOWEST + first.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % ports;
-            let path = directory.join(number.to_string());
-            let lock = File::options().create(true).truncate(false).write(true).open(&path);
-            let lock = lock.with_context(|| format!("opening {}", path.display()))?;
-            let number = u16::try_from(number)?;
-            if lock.try_lock().is_ok() && TcpListener::bind((Ipv4Addr::LOCALHOST, number)).is_ok() {
-                return Ok(Self { number, _lock: lock });
+            if let Some(port) = Self::claim(number.try_into()?)? {
+                return Ok(port);
             }
         }
         bail!("no port below {} is free", LOWEST + ports)
+    }
+
+    /// Reserves this port, unless it is reserved already or has a listener.
+    ///
+    /// # Errors
+    /// If the directory of the lock files cannot be used.
+    pub fn claim(number: u16) -> Result<Option<Self>> {
+        let path = lock_directory()?.join(number.to_string());
+        let lock = File::options().create(true).truncate(false).write(true).open(&path);
+        let port = Self { number, lock: lock.with_context(|| format!("opening {}", path.display()))? };
+        let Some(Ok(listener)) = port.lock.try_lock().ok().map(|()| TcpListener::bind(port.address())) else {
+            return Ok(None);
+        };
+        // A child that another thread is starting has copies of all descriptors until its `exec`, so closing is not enough.
+        let _ = TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both);
+        Ok(Some(port))
     }
 
     /// Its number.
@@ -50,9 +61,26 @@ impl Port {
         self.number
     }
 
+    /// Its address.
+    pub fn address(&self) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, self.number).into()
+    }
+
     /// Its URL.
     pub fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.number)
+        format!("http://{}", self.address())
+    }
+
+    /// Its URL with TLS.
+    pub fn secure_url(&self) -> String {
+        format!("https://{}", self.address())
+    }
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        // Closing is not enough; see `claim`.
+        let _ = self.lock.unlock();
     }
 }
 
@@ -88,7 +116,6 @@ mod tests {
     #[test]
     fn a_reserved_port_is_not_given_out_again() {
         let port = Port::reserve().unwrap();
-        let path = lock_directory().unwrap().join(port.number().to_string());
-        assert!(File::open(path).unwrap().try_lock().is_err());
+        assert!(Port::claim(port.number()).unwrap().is_none());
     }
 }

@@ -1,60 +1,213 @@
-//! Processes that end with the one that started them.
+//! The launcher of all servers of tests and benchmarks.
 //!
 //! The owner of a [`Process`] kills it when dropped, also while a test panics. A test process that is killed itself
 //! cannot, and would leave its servers running. So on Linux `setpriv` has the kernel kill each server when its parent
 //! ends. The kernel means the parent's *thread*, and a runtime ends threads, so one thread that lives as long as the
 //! process starts all servers.
+//!
+//! A server writes its log straight to a file. That costs a benchmark no thread, and a test can read a line as soon as the
+//! server has written it.
 
 use std::ffi::OsString;
-use std::io::{BufRead, BufReader};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use crate::TIMEOUT;
 
-/// A process to be started, with empty standard input and discarded standard output.
-#[derive(Debug)]
-pub struct Start {
+/// The log lines of servers and proxies that accept clients.
+const READY: [&str; 3] =
+    ["ready to serve client requests", "ready to proxy client requests", "started gRPC proxy"];
+
+/// How to start a process, as often as needed. Its standard input is empty, and its standard output is discarded.
+#[derive(Clone, Debug)]
+pub struct Launch {
     /// The executable.
     pub program: PathBuf,
     /// Its command line.
     pub arguments: Vec<String>,
     /// Variables beside those of this process.
     pub environment: Vec<(String, String)>,
-    /// The destination of standard error, which is the log.
-    pub log: Stdio,
+    /// The file to which standard error is appended. Without one, the log lasts as long as the [`Process`].
+    pub log: Option<PathBuf>,
 }
 
-impl Start {
-    /// Starts it.
+impl Launch {
+    /// Starts it through a program that sets something up and then executes the rest of its arguments, such as `taskset`.
+    pub fn through(self, wrapper: &str, arguments: &[&str]) -> Self {
+        let own = arguments.iter().map(|&argument| argument.to_owned());
+        let arguments = own.chain([self.program.display().to_string()]).chain(self.arguments).collect();
+        Self { program: wrapper.into(), arguments, ..self }
+    }
+
+    /// Starts it, without waiting for anything.
     ///
     /// # Errors
-    /// If there is no such program.
-    pub fn spawn(self) -> Result<Child> {
+    /// If there is no such program, or the log cannot be opened.
+    pub fn spawn(&self) -> Result<Process> {
         // `setpriv` would start, and a missing program would look like one that ended at once.
         if self.program.is_absolute() && !self.program.exists() {
             bail!("{} does not exist", self.program.display());
         }
-        let mut command = match setpriv() {
-            Some(setpriv) => {
-                let mut command = Command::new(setpriv);
-                command.args(["--pdeathsig", "KILL", "--"]).arg(&self.program);
-                command
-            }
-            None => Command::new(&self.program),
+        let log = match &self.log {
+            Some(path) => File::options().create(true).read(true).append(true).open(path)?,
+            None => tempfile::tempfile()?,
         };
-        command
-            .args(&self.arguments)
-            .envs(self.environment)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(self.log);
-        parent(command).with_context(|| format!("starting {}", self.program.display()))
+        let log_start = log.metadata()?.len();
+        let mut command = Command::new(setpriv().unwrap_or(&self.program));
+        if setpriv().is_some() {
+            command.args(["--pdeathsig", "KILL", "--"]).arg(&self.program);
+        }
+        command.args(&self.arguments).envs(self.environment.iter().cloned());
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.try_clone()?);
+        let child = parent(command).with_context(|| format!("starting {}", self.program.display()))?;
+        Ok(Process { child, log, log_start, log_stays: self.log.is_some() })
+    }
+}
+
+/// A started server. It is killed and reaped when this is dropped. Until then its id is not reused, even if it has exited.
+#[derive(Debug)]
+pub struct Process {
+    child: Child,
+    log: File,
+    /// The offset of this process's first line.
+    log_start: u64,
+    /// If false, a test that panics prints the end of the log.
+    log_stays: bool,
+}
+
+impl Process {
+    /// [`Launch::spawn`] with a temporary log.
+    ///
+    /// # Errors
+    /// If there is no such program.
+    pub fn spawn(program: &Path, arguments: &[String], environment: &[(String, String)]) -> Result<Self> {
+        let (arguments, environment) = (arguments.to_vec(), environment.to_vec());
+        Launch { program: program.to_owned(), arguments, environment, log: None }.spawn()
+    }
+
+    /// Waits until it has logged that it accepts clients.
+    ///
+    /// # Errors
+    /// Its log, if it has exited or takes too long.
+    pub fn ready(&self) -> Result<()> {
+        let mut offset = self.log_start;
+        self.ready_when(TIMEOUT, || {
+            let text = self.read_lines(&mut offset);
+            READY.iter().any(|words| text.contains(words))
+        })
+    }
+
+    /// Waits until `is_ready` returns true.
+    ///
+    /// # Errors
+    /// Its log, if it has exited or takes longer than `limit`.
+    pub fn ready_when(&self, limit: Duration, mut is_ready: impl FnMut() -> bool) -> Result<()> {
+        let settled = poll(limit, || {
+            // In this order, since a server may become ready and exit between two polls.
+            let status = self.ended();
+            if is_ready() { Some(Ok(())) } else { status.map(Err) }
+        });
+        let cause = match settled {
+            Some(Ok(())) => return Ok(()),
+            Some(Err(status)) => format!(", and exited with {status}"),
+            None => String::new(),
+        };
+        bail!("the server did not become ready{cause}:\n{}", self.log().join("\n"))
+    }
+
+    /// Waits for the exit of a server that must refuse to start. Returns its exit status and its log.
+    ///
+    /// # Errors
+    /// If it serves, or does not exit.
+    pub fn refusal(self) -> Result<(ExitStatus, String)> {
+        let status = self.ready().err().and_then(|_| self.ended());
+        Ok((status.context("the server does not refuse to start")?, self.log().join("\n")))
+    }
+
+    /// Its id.
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// The lines that it has logged so far.
+    pub fn log(&self) -> Vec<String> {
+        let mut offset = self.log_start;
+        self.read_lines(&mut offset).lines().map(str::to_owned).collect()
+    }
+
+    /// The last of those lines, for the message of a failure.
+    pub fn log_tail(&self) -> String {
+        let lines = self.log();
+        lines[lines.len().saturating_sub(20)..].join("\n")
+    }
+
+    /// Reads the log from `offset` on, and advances that. A line that is still being written is left out.
+    fn read_lines(&self, offset: &mut u64) -> String {
+        let is_complete = self.ended().is_some();
+        let length = self.log.metadata().map_or(0, |metadata| metadata.len());
+        let mut bytes = vec![0; length.saturating_sub(*offset) as usize];
+        self.log.read_exact_at(&mut bytes, *offset).expect("a log is readable, and only grows");
+        if !is_complete {
+            bytes.truncate(bytes.iter().rposition(|&byte| byte == b'\n').map_or(0, |last| last + 1));
+        }
+        *offset += bytes.len() as u64;
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    /// Sends it a signal, which does nothing if it has exited.
+    ///
+    /// # Errors
+    /// If the system refuses.
+    pub fn signal(&self, with: Signal) -> Result<()> {
+        signal(self.id(), with)
+    }
+
+    /// Its exit status, once it has exited.
+    pub fn ended(&self) -> Option<ExitStatus> {
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        let status = waitid(WaitId::Pid(Pid::from_child(&self.child)), options).ok()??;
+        // The encoding of `wait`: an exit code is in the second byte, a signal in the first.
+        status.exit_status().map(|code| code << 8).or(status.terminating_signal()).map(ExitStatus::from_raw)
+    }
+
+    /// Waits for its exit.
+    ///
+    /// # Errors
+    /// Its log, if it takes too long.
+    pub fn wait(&self) -> Result<ExitStatus> {
+        poll(TIMEOUT, || self.ended())
+            .with_context(|| format!("the server does not exit:\n{}", self.log_tail()))
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if std::thread::panicking() && !self.log_stays {
+            eprintln!("the log of process {} ends:\n{}", self.id(), self.log_tail());
+        }
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Calls `check` until it returns something. The pause grows with the wait, so that a measured time is at most 1 ms or 1% too long.
+fn poll<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
+    let begun = Instant::now();
+    loop {
+        let (waited, found) = (begun.elapsed(), check());
+        if found.is_some() || waited > limit {
+            return found;
+        }
+        std::thread::sleep((waited / 100).clamp(Duration::from_millis(1), Duration::from_millis(10)));
     }
 }
 
@@ -104,146 +257,33 @@ pub fn signal(pid: u32, signal: Signal) -> Result<()> {
     let pid = Pid::from_raw(pid.try_into()?).context("a process has an id")?;
     kill_process(pid, signal)?;
     if signal == Signal::STOP {
-        // The other threads run until one has handled the signal. `NOWAIT` leaves an exit status to `Child`.
+        // The other threads run until one has handled the signal. `NOWAIT` leaves an exit status to the owner.
         waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
     }
     Ok(())
 }
 
-/// The log lines of servers and proxies that accept clients.
-const READY: [&str; 3] =
-    ["ready to serve client requests", "ready to proxy client requests", "started gRPC proxy"];
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
 
-/// A running server, whose log is read. It is killed when this is dropped. A test that fails prints the end of the log.
-pub struct Process {
-    child: Child,
-    log: Arc<Log>,
-}
-
-#[derive(Default)]
-struct Log {
-    lines: Mutex<Lines>,
-    news: Condvar,
-}
-
-#[derive(Default)]
-struct Lines {
-    all: Vec<String>,
-    is_ready: bool,
-    has_ended: bool,
-}
-
-impl Log {
-    fn lines(&self) -> MutexGuard<'_, Lines> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+    fn shell(script: &str, log: Option<PathBuf>) -> Process {
+        let arguments = vec!["-c".to_owned(), script.to_owned()];
+        Launch { program: "/bin/sh".into(), arguments, environment: Vec::new(), log }.spawn().unwrap()
     }
 
-    fn note(&self, note: impl FnOnce(&mut Lines)) {
-        note(&mut self.lines());
-        self.news.notify_all();
-    }
-
-    /// Reads the log to its end, since a full pipe would stop the server.
-    fn follow(&self, log: impl BufRead) {
-        for line in log.lines().map_while(std::io::Result::ok) {
-            self.note(|lines| {
-                lines.is_ready |= READY.iter().any(|words| line.contains(words));
-                lines.all.push(line);
-            });
-        }
-        self.note(|lines| lines.has_ended = true);
-    }
-
-    /// Waits until the server is ready or has ended.
-    fn settled(&self) -> MutexGuard<'_, Lines> {
-        let waits = |lines: &mut Lines| !lines.is_ready && !lines.has_ended;
-        let settled = self.news.wait_timeout_while(self.lines(), TIMEOUT, waits);
-        settled.unwrap_or_else(PoisonError::into_inner).0
-    }
-}
-
-impl Process {
-    /// Starts a server, without waiting for anything.
-    ///
-    /// # Errors
-    /// If there is no such program.
-    pub fn spawn(program: &Path, arguments: &[String], environment: &[(String, String)]) -> Result<Self> {
-        let (program, arguments, environment) =
-            (program.to_owned(), arguments.to_vec(), environment.to_vec());
-        let mut child = Start { program, arguments, environment, log: Stdio::piped() }.spawn()?;
-        let (stderr, log) = (child.stderr.take().context("a pipe")?, Arc::new(Log::default()));
-        let followed = Arc::clone(&log);
-        std::thread::spawn(move || followed.follow(BufReader::new(stderr)));
-        Ok(Self { child, log })
-    }
-
-    /// Waits until it accepts clients.
-    ///
-    /// # Errors
-    /// Its log, if it has ended or takes too long.
-    pub fn ready(&self) -> Result<()> {
-        let lines = self.log.settled();
-        ensure!(lines.is_ready, "the server did not become ready:\n{}", lines.all.join("\n"));
-        Ok(())
-    }
-
-    /// Waits for the end of a server that must refuse to start. Returns its exit status and its log.
-    ///
-    /// # Errors
-    /// If it serves, or does not end.
-    pub fn refusal(mut self) -> Result<(ExitStatus, String)> {
-        let lines = self.log.settled();
-        ensure!(!lines.is_ready && lines.has_ended, "the server does not refuse to start");
-        let log = lines.all.join("\n");
-        drop(lines);
-        Ok((self.child.wait()?, log))
-    }
-
-    /// Its id.
-    pub fn id(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// The lines that it has logged so far.
-    pub fn log(&self) -> Vec<String> {
-        self.log.lines().all.clone()
-    }
-
-    /// Sends it a signal.
-    ///
-    /// # Errors
-    /// If it has ended.
-    pub fn signal(&self, with: Signal) -> Result<()> {
-        signal(self.id(), with)
-    }
-
-    /// Its exit status, once it has ended and all of its log is read.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
-        let is_read = self.log.lines().has_ended;
-        self.child.try_wait().ok()?.filter(|_| is_read)
-    }
-
-    /// Waits for its end.
-    ///
-    /// # Errors
-    /// If the system refuses.
-    pub fn wait(mut self) -> Result<ExitStatus> {
-        Ok(self.child.wait()?)
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // It may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            let lines = self.log();
-            eprintln!(
-                "the log of process {} ends:\n{}",
-                self.id(),
-                lines[lines.len().saturating_sub(20)..].join("\n")
-            );
-        }
+    #[test]
+    fn a_process_has_its_own_whole_lines_of_a_shared_log_and_its_exit_status() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("log");
+        let (status, text) = shell("echo no >&2; exit 3", Some(log.clone())).refusal().unwrap();
+        assert_eq!((status.code(), text.as_str()), (Some(3), "no"));
+        let process = shell("printf 'started gRPC proxy\\nhalf' >&2; exec sleep 600", Some(log));
+        process.ready().unwrap();
+        assert_eq!(process.log(), ["started gRPC proxy"]);
+        process.signal(Signal::KILL).unwrap();
+        assert_eq!(process.wait().unwrap().signal(), Some(Signal::KILL.as_raw()));
+        assert!(process.refusal().is_err());
     }
 }

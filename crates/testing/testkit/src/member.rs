@@ -1,0 +1,124 @@
+//! The command line of a member, which is the same for Cairn and etcd.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+
+use crate::{Launch, Port};
+
+/// The name, ports and directory of a member, which last from one of its processes to the next.
+#[derive(Debug)]
+pub struct Member {
+    /// Its name.
+    pub name: String,
+    /// Its data directory.
+    pub directory: PathBuf,
+    /// The port for clients without TLS.
+    pub client: Port,
+    /// A second port for clients, with TLS.
+    pub secure: Option<Port>,
+    /// The port for peers.
+    pub peer: Port,
+    /// The port that it advertises to its peers instead, where a proxy listens.
+    pub front: Option<Port>,
+    /// True if peers connect with TLS.
+    pub peer_tls: bool,
+    /// The value of `--initial-cluster`.
+    pub founders: String,
+    /// The value of `--initial-cluster-state`; empty for the default.
+    pub state: &'static str,
+    /// The value of `--replica-of`; empty unless it is a replica.
+    pub sources: String,
+    /// See [`Launch::log`].
+    pub log: Option<PathBuf>,
+}
+
+impl Member {
+    /// The only member of a new cluster, on free ports.
+    ///
+    /// # Errors
+    /// If no port is free.
+    pub fn new(name: &str, directory: &Path) -> Result<Self> {
+        Ok(Self::on_ports(name, directory, Port::reserve()?, Port::reserve()?))
+    }
+
+    /// As [`Member::new`], on these ports.
+    pub fn on_ports(name: &str, directory: &Path, client: Port, peer: Port) -> Self {
+        Self {
+            name: name.to_owned(),
+            directory: directory.to_owned(),
+            founders: format!("{name}={}", peer.url()),
+            client,
+            secure: None,
+            peer,
+            front: None,
+            peer_tls: false,
+            state: "",
+            sources: String::new(),
+            log: None,
+        }
+    }
+
+    /// Makes these members the founders of one cluster.
+    pub fn found<'a>(members: impl IntoIterator<Item = &'a mut Member>) {
+        let members: Vec<&mut Member> = members.into_iter().collect();
+        let founders = members.iter().map(|member| format!("{}={}", member.name, member.advertised()));
+        let founders = founders.collect::<Vec<_>>().join(",");
+        members.into_iter().for_each(|member| member.founders.clone_from(&founders));
+    }
+
+    /// The peer URL that it advertises.
+    pub fn advertised(&self) -> String {
+        self.peer_url(self.front.as_ref().unwrap_or(&self.peer))
+    }
+
+    fn peer_url(&self, port: &Port) -> String {
+        if self.peer_tls { port.secure_url() } else { port.url() }
+    }
+
+    /// Its command line for `program`. `flags` come last, and the last of a repeated flag counts.
+    pub fn launch(&self, program: &Path, flags: &[String]) -> Launch {
+        let (client, peer) = (self.client.url(), self.peer_url(&self.peer));
+        let secure = self.secure.as_ref().map(|port| format!(",{}", port.secure_url())).unwrap_or_default();
+        let (listened, advertised) = (format!("{client}{secure}"), self.advertised());
+        let optional = [("initial-cluster-state", self.state), ("replica-of", &self.sources)];
+        let optional = optional.iter().filter(|(_, value)| !value.is_empty());
+        let mut arguments = usual_flags(
+            &self.name,
+            &self.directory,
+            [&listened, &client],
+            [&peer, &advertised],
+            &self.founders,
+        );
+        arguments.extend(optional.map(|(flag, value)| format!("--{flag}={value}")));
+        arguments.extend_from_slice(flags);
+        Launch { program: program.to_owned(), arguments, environment: Vec::new(), log: self.log.clone() }
+    }
+}
+
+/// The flags of a member whose URLs the caller chooses. `founders` has `name=URL` of all founders.
+pub fn member_flags(name: &str, data: &Path, client: &str, peer: &str, founders: &str) -> Vec<String> {
+    usual_flags(name, data, [client; 2], [peer; 2], founders)
+}
+
+/// `clients` and `peers` each have the URLs to listen on, and those to advertise.
+fn usual_flags(name: &str, data: &Path, clients: [&str; 2], peers: [&str; 2], founders: &str) -> Vec<String> {
+    let data = data.display().to_string();
+    let flags = [
+        ("name", name),
+        ("data-dir", data.as_str()),
+        ("listen-client-urls", clients[0]),
+        ("advertise-client-urls", clients[1]),
+        ("listen-peer-urls", peers[0]),
+        ("initial-advertise-peer-urls", peers[1]),
+        ("initial-cluster", founders),
+    ];
+    flags.iter().map(|(flag, value)| format!("--{flag}={value}")).collect()
+}
+
+/// The place of the leader among members that tell their id, that of their leader, and their term: if all agree.
+pub fn agreed_leader(told: &[(u64, u64, u64)]) -> Option<usize> {
+    let &(_, leader, term) = told.first()?;
+    let agree = told.iter().all(|&(_, other, at)| (other, at) == (leader, term));
+    told.iter().position(|&(id, _, _)| agree && id == leader)
+}
