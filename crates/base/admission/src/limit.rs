@@ -1,6 +1,6 @@
 //! `--memory-limit`: the memory of the process, and its division.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde::Deserialize;
 
@@ -69,23 +69,28 @@ pub fn system_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB"));
     let machine = total.and_then(|kib| kib.parse::<usize>().ok()?.checked_mul(1024));
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    // "max" is no number, and a limit that is not set in v1 is above the memory of any machine.
-    let limits = groups.lines().flat_map(limit_files).filter_map(|file| read(&file)?.trim().parse().ok());
-    limits.chain(machine).min()
+    groups.lines().filter_map(|line| group_limit(line, &read)).chain(machine).min()
 }
 
-/// The files with limits for a line of `/proc/self/cgroup`: of the group and of all above it. A container may see its own
-/// group as the root.
-fn limit_files(line: &str) -> Vec<PathBuf> {
-    let (root, names, group): (_, &[&str], _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-        [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"], group),
+/// The lowest limit for a line of `/proc/self/cgroup`: of the group and of all above it. A container may see its own group as the
+/// root. Then only v1 shows the limit of the groups above, in `memory.stat`.
+fn group_limit(line: &str, read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
+    let (root, names, stat, group): (_, &[&str], _, _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+        [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"], None, group),
         [_, controllers, group] if controllers.split(',').any(|name| name == "memory") => {
-            ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"], group)
+            ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"], Some("memory.stat"), group)
         }
-        _ => return Vec::new(),
+        _ => return None,
     };
     let groups = Path::new(group.trim_start_matches('/')).ancestors();
-    groups.flat_map(|group| names.iter().map(move |name| Path::new(root).join(group).join(name))).collect()
+    let files =
+        |name: &'static str| groups.filter_map(move |group| read(&Path::new(root).join(group).join(name)));
+    // Only the innermost group's, because the kernel sums the statistics of all groups below one.
+    let stat = stat.and_then(|name| files(name).next()).unwrap_or_default();
+    let inherited = stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+    let limits = names.iter().flat_map(|name| files(name)).chain(inherited.map(str::to_owned));
+    // "max" is no number, and a limit that is not set in v1 is above the memory of any machine.
+    limits.filter_map(|limit| limit.trim().parse().ok()).min()
 }
 
 /// The division of a memory limit, in bytes. The rest is for the index, leases and connections.

@@ -338,3 +338,19 @@ fn requests_that_need_more_memory_do_not_wait_for_each_other() {
         assert_eq!(budget.usage(Resource::Requests).used, 24 * MIB);
     }
 }
+
+#[test]
+fn a_container_sees_the_limit_of_a_hidden_parent_group() {
+    let limit = crate::system_limit(|path| {
+        let text = match path.to_str()? {
+            "/proc/self/cgroup" => "4:memory:/tasks/one/app\n",
+            "/sys/fs/cgroup/memory/memory.limit_in_bytes" => "9223372036854771712\n",
+            "/sys/fs/cgroup/memory/memory.stat" => {
+                "rss 1\nhierarchical_memory_limit 6000\nhierarchical_memsw_limit 9000\n"
+            }
+            _ => return None,
+        };
+        Some(text.to_owned())
+    });
+    assert_eq!(limit, Some(6_000));
+}
