@@ -23,6 +23,7 @@ struct Account {
     /// The address of the client, for operators.
     address: String,
     allowance: Mutex<Ledger>,
+    reads: AtomicU64,
     writes: AtomicU64,
     is_blocked: AtomicBool,
     unblocked: Notify,
@@ -104,6 +105,16 @@ impl Connection {
             let _ = granted.send(Allowance { connection: self.clone(), bytes });
         }
         result
+    }
+
+    /// Records that bytes were read from the socket.
+    pub fn record_read(&self) {
+        self.0.reads.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The number of such reads.
+    pub fn reads(&self) -> u64 {
+        self.0.reads.load(Ordering::Relaxed)
     }
 
     /// Records a write to the socket, which is blocked if the socket had no room.

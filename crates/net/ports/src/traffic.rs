@@ -85,7 +85,10 @@ impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.inner).poll_read(context, buffer);
         let length = buffer.filled().len() - before;
-        self.counters.received.inc_by(length as u64);
+        if length > 0 {
+            self.counters.received.inc_by(length as u64);
+            self.connection.record_read();
+        }
         self.in_a_row = if read.is_ready() { self.in_a_row + length } else { 0 };
         self.unanswered += if self.connection.is_blocked() { length } else { 0 };
         read

@@ -1,10 +1,13 @@
-//! Pings a client that sends no requests, and ends its connection if it does not respond.
+//! Pings a silent client, and ends its connection if it stays silent.
+//!
+//! As in Go's server, anything that arrives counts as a response: the ping may wait behind a long download.
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::Context;
 use std::time::Duration;
 
+use admission::Connection;
 use h2::{Ping, PingPong};
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -15,40 +18,55 @@ pub(super) struct Keepalive {
     interval: Duration,
     timeout: Duration,
     timer: Pin<Box<Sleep>>,
-    /// When the last request or the last response to a ping arrived.
-    pub(super) last_seen: Instant,
+    connection: Connection,
+    /// The reads of the connection, and when their number last changed.
+    reads: u64,
+    last_seen: Instant,
+    /// Whether the timer runs for the timeout.
+    is_overdue: bool,
+    /// Whether a ping is unanswered. h2 sends only one at a time.
     has_pinged: bool,
 }
 
 impl Keepalive {
     /// None if the settings disable it.
-    pub(super) fn new(pings: PingPong, settings: &Http2) -> Option<Keepalive> {
+    pub(super) fn new(pings: PingPong, settings: &Http2, connection: &Connection) -> Option<Keepalive> {
         let (interval, timeout) = (settings.keepalive_interval, settings.keepalive_timeout);
         let timer = (!interval.is_zero()).then(|| Box::pin(sleep(interval)))?;
-        Some(Keepalive { pings, interval, timeout, timer, last_seen: Instant::now(), has_pinged: false })
+        Some(Keepalive {
+            pings,
+            interval,
+            timeout,
+            timer,
+            connection: connection.clone(),
+            reads: 0,
+            last_seen: Instant::now(),
+            is_overdue: false,
+            has_pinged: false,
+        })
     }
 
-    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        loop {
-            if self.has_pinged
-                && let Poll::Ready(pong) = self.pings.poll_pong(context)
-            {
-                pong.map_err(io::Error::other)?;
-                (self.has_pinged, self.last_seen) = (false, Instant::now());
+    /// Call it after the connection has read its socket.
+    pub(super) fn poll(&mut self, context: &mut Context<'_>, now: Instant) -> io::Result<()> {
+        let reads = self.connection.reads();
+        if reads != self.reads {
+            (self.reads, self.last_seen) = (reads, now);
+            if std::mem::take(&mut self.is_overdue) {
                 self.timer.set(sleep(self.interval));
             }
-            if self.timer.as_mut().poll(context).is_pending() {
-                return Ok(());
-            }
-            if self.has_pinged {
+        }
+        while self.timer.as_mut().poll(context).is_ready() {
+            if self.is_overdue {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "no response to a keep-alive ping"));
             }
             let left = self.interval.saturating_sub(self.last_seen.elapsed());
-            self.has_pinged = left.is_zero();
-            if self.has_pinged {
+            self.is_overdue = left.is_zero();
+            if self.is_overdue && (!self.has_pinged || self.pings.poll_pong(context).is_ready()) {
                 self.pings.send_ping(Ping::opaque()).map_err(io::Error::other)?;
+                self.has_pinged = true;
             }
-            self.timer.set(sleep(if self.has_pinged { self.timeout } else { left }));
+            self.timer.set(sleep(if self.is_overdue { self.timeout } else { left }));
         }
+        Ok(())
     }
 }

@@ -58,7 +58,8 @@ pub(crate) async fn serve(
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let mut connection = Box::pin(settings.builder().handshake(socket)).await.map_err(io::Error::other)?;
-    let mut keepalive = connection.ping_pong().and_then(|pings| Keepalive::new(pings, &settings));
+    let mut keepalive =
+        connection.ping_pong().and_then(|pings| Keepalive::new(pings, &settings, &client.connection));
     let mut closing = pin!(closing.fuse());
     let (mut streams, mut requests) = (Streams::new(answer, client, protocols), VecDeque::new());
     // Ready with false once the connection has ended, and with true if it has more to do.
@@ -75,8 +76,7 @@ pub(crate) async fn serve(
             }
             let now = Instant::now();
             if let Some(keepalive) = &mut keepalive {
-                keepalive.last_seen = if requests.is_empty() { keepalive.last_seen } else { now };
-                keepalive.poll(context)?;
+                keepalive.poll(context, now)?;
             }
             // What these send wakes this task through h2.
             streams.poll_timer(context);

@@ -8,12 +8,16 @@ use admission::{Budget, Connection, Mode, Resource};
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use http::{Request, Response};
+use prometheus::{IntCounter, IntGauge};
+use tokio::io::{AsyncWriteExt as _, DuplexStream};
+use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::*;
-use crate::{GrpcRequest, Reply};
+use crate::traffic::Counted;
+use crate::{GrpcRequest, Reply, TrafficCounters};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -50,17 +54,22 @@ fn budget() -> Budget {
     Budget::new(Mode::Enforce, CALL_BYTES, 1)
 }
 
+/// Serves the far end of a pipe.
+fn start(far: DuplexStream, budget: &Budget, settings: Http2) -> JoinHandle<io::Result<()>> {
+    let connection = Connection::new(String::new());
+    let bytes = IntCounter::new("bytes", "bytes").unwrap();
+    let open = IntGauge::new("open", "connections").unwrap();
+    let counters = TrafficCounters { received: bytes.clone(), sent: bytes, open };
+    let socket = Counted::new(far, counters, connection.clone());
+    let client = Arc::new(Client { remote: None, is_secure: false, common_name: None, connection });
+    let (handler, closing) = (Handler(budget.clone()), std::future::pending());
+    tokio::spawn(serve(socket, settings, handler, client, Protocols::All, closing))
+}
+
 /// A client whose streams have this window, and its connection, which reads the socket only while it is polled.
 async fn connect(budget: &Budget, window: u32) -> (SendRequest<Bytes>, impl Future<Output = ()> + use<>) {
     let (near, far) = tokio::io::duplex(64 << 10);
-    let client = Client {
-        remote: None,
-        is_secure: false,
-        common_name: None,
-        connection: Connection::new(String::new()),
-    };
-    let (handler, closing) = (Handler(budget.clone()), std::future::pending());
-    tokio::spawn(serve(far, Http2::default(), handler, Arc::new(client), Protocols::All, closing));
+    start(far, budget, Http2::default());
     let mut builder = h2::client::Builder::new();
     builder.initial_window_size(window).initial_connection_window_size(1 << 30);
     let (client, connection) = builder.handshake(near).await.unwrap();
@@ -138,4 +147,24 @@ async fn responses_count_while_the_socket_is_not_read() {
         assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "0");
     }
     assert_eq!(budget.usage(Resource::Calls).used, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_frame_counts_as_a_response_to_the_keep_alive() {
+    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    const WINDOW_UPDATE: [u8; 13] = [0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+    let (mut near, far) = tokio::io::duplex(64 << 10);
+    let settings =
+        Http2 { keepalive_interval: 3 * SECOND, keepalive_timeout: 10 * SECOND, ..Http2::default() };
+    let server = start(far, &budget(), settings);
+    near.write_all(&[crate::frames::PREFACE, &SETTINGS[..]].concat()).await.unwrap();
+    // The client never reads a ping. The longer pauses end after one was due.
+    for pause in [1, 1, 2, 2, 12, 1, 12, 12, 4] {
+        sleep(pause * SECOND).await;
+        assert!(!server.is_finished());
+        near.write_all(&WINDOW_UPDATE).await.unwrap();
+    }
+    let silent_since = Instant::now();
+    assert_eq!(server.await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+    assert_eq!(silent_since.elapsed().as_secs(), 3 + 10);
 }
