@@ -1,23 +1,30 @@
-//! Reserves memory for a long request before it is received.
+//! Reads the messages of a gRPC request, and reserves memory for a long one before it is received or inflated.
 //!
-//! A gRPC message begins with its length. While a request waits, HTTP/2's window of its stream holds back the rest of it.
+//! A gRPC message begins with its length. While a request waits, HTTP/2's window of its stream holds back the rest of it. A
+//! compressed message ends with its inflated length, and waits for that memory in its compressed form.
 
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use admission::{Connection, Overloaded, Permit, Resource, StreamBuffer};
+use admission::{Budget, Connection, Overloaded, Permit, Resource, StreamBuffer};
 use api::{Method, MethodKind};
 use bytes::{Buf as _, Bytes};
-use http_body::{Body as _, Frame};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use http::HeaderValue;
+use http_body::Body;
+use ports::calls::gzip;
 use ports::http_limits::STREAM_WINDOW;
 use server::Member;
 use service::Call;
 use service::flow::{self, Flow, RequestMemory};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 
+use crate::messages::check_length;
 use crate::segments::PREFIX;
 
 /// A request of at most so many bytes needs no reservation.
@@ -29,100 +36,238 @@ const COPIES: usize = 3;
 /// How long an admitted request may take to arrive while others wait for its memory.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Error = Box<dyn std::error::Error + Send + Sync>;
-type Next = Option<Result<Frame<Bytes>, Error>>;
+/// A message that inflates to more than it announces gets so many times the memory for the next attempt. A permit that only
+/// doubles would not wait for its turn.
+const GROWTH: usize = 4;
 
-/// The body of a gRPC request.
-pub(crate) struct RequestBody {
-    /// The first bytes, and what followed them if that was no data.
-    head: Bytes,
-    after_head: Option<Box<Next>>,
-    rest: ports::RequestBody,
-    timeout: Option<(Pin<Box<Sleep>>, Flow)>,
-    stream: Option<Box<Messages>>,
-}
+/// Inflating so many bytes takes about as long as visiting one key.
+const BYTES_PER_KEY: usize = 32;
 
-/// Finds the length of each message of a stream, and reserves the buffer for it.
-struct Messages {
-    buffer: StreamBuffer,
+/// The messages in the body of a gRPC request.
+pub(crate) struct Requests<B = ports::RequestBody> {
+    body: B,
+    /// What is left of its last frame.
+    data: Bytes,
+    is_gzip: bool,
+    /// The most bytes of a message, before and after it is inflated.
     limit: usize,
-    /// The start of a prefix.
-    prefix: Vec<u8>,
-    /// The bytes of the current message that have not arrived.
-    left: usize,
+    /// Runs while an admitted request arrives.
+    timeout: Option<(Pin<Box<Sleep>>, Budget)>,
 }
 
-impl Messages {
-    fn pass(&mut self, mut data: &[u8]) -> Result<(), Overloaded> {
-        while !data.is_empty() {
-            let skipped = self.left.min(data.len());
-            self.left -= skipped;
-            let (prefix, rest) =
-                data[skipped..].split_at((PREFIX - self.prefix.len()).min(data.len() - skipped));
-            self.prefix.extend_from_slice(prefix);
-            data = rest;
-            if let Some(&[_, length @ ..]) = self.prefix.first_chunk::<PREFIX>() {
-                self.left = u32::from_be_bytes(length) as usize;
-                self.prefix.clear();
-                // tonic refuses a message that is too long, without reading it.
-                self.buffer.fit(if self.left <= self.limit { self.left } else { 0 })?;
+/// The start of a message.
+#[derive(Clone, Copy)]
+struct Prefix {
+    is_compressed: bool,
+    length: usize,
+}
+
+/// The reservation for the messages of a call.
+enum Memory<'a> {
+    /// For a call that may last for days. It never waits.
+    Buffer(StreamBuffer),
+    /// For the only request of any other call. The permit covers a message of `room` bytes.
+    Request { member: &'a Member, call: &'a Call, permit: Permit, room: usize },
+}
+
+impl Memory<'_> {
+    /// Makes room for a message of `length` bytes. The request occupies `held` bytes while it waits.
+    async fn fit(&mut self, length: usize, held: usize) -> Result<(), Status> {
+        match self {
+            Memory::Buffer(buffer) => buffer.fit(length).map_err(overloaded)?,
+            Memory::Request { member, call, permit, room } if length > *room => {
+                let more = COPIES * (length - if permit.is_shared() { *room } else { 0 });
+                let flow = Flow::of(*member, call, b"");
+                *permit = Box::pin(flow.enlarge_request(std::mem::take(permit), held, more)).await?;
+                *room = length;
             }
+            Memory::Request { .. } => {}
         }
         Ok(())
     }
+
+    /// Inflates a message of at most `limit` bytes, once there is room for it.
+    async fn inflate(&mut self, compressed: Bytes, limit: usize) -> Result<Bytes, Status> {
+        let mut length = gzip::announced_length(&compressed).max(SHORT - 1).min(limit);
+        loop {
+            self.fit(length, compressed.len()).await?;
+            if let Memory::Request { member, call, .. } = self {
+                Flow::of(*member, call, b"").pace(length / BYTES_PER_KEY).await;
+            }
+            if let Some(message) = gzip::inflate(&compressed, length)? {
+                if let Memory::Request { permit, .. } = self {
+                    permit.resize(COPIES * message.len());
+                }
+                return Ok(message);
+            }
+            if length == limit {
+                return Err(Status::resource_exhausted(format!(
+                    "Error decompressing: size limit, of {limit} bytes, exceeded while decompressing message"
+                )));
+            }
+            length = length.saturating_mul(GROWTH).min(limit);
+        }
+    }
 }
 
-impl RequestBody {
-    pub(crate) fn new(rest: ports::RequestBody) -> RequestBody {
-        RequestBody { head: Bytes::new(), after_head: None, rest, timeout: None, stream: None }
+impl Requests {
+    /// Waits until there is memory for the only request of a call, and reads it.
+    pub(crate) async fn into_one(
+        mut self,
+        member: &Member,
+        call: &mut Call,
+        connection: &Connection,
+    ) -> Result<(Bytes, Admitted), Status> {
+        let prefix = self.prefix().await?.ok_or_else(|| Status::internal("Missing request message."))?;
+        let mut memory = match waits_long(call.method) {
+            true => Memory::Buffer(stream_buffer(member, connection)),
+            false => Memory::Request { member, call, permit: Permit::default(), room: SHORT - 1 },
+        };
+        memory.fit(prefix.length, prefix.length.min(STREAM_WINDOW as usize)).await?;
+        if prefix.length >= SHORT && !waits_long(call.method) && !self.body.is_end_stream() {
+            self.timeout = Some((Box::pin(sleep(SEND_TIMEOUT)), member.memory().budget().clone()));
+        }
+        let mut message = match self.data.len() == prefix.length {
+            true => std::mem::take(&mut self.data),
+            false => self.copy(prefix.length).await?,
+        };
+        while let Some(ignored) = self.prefix().await? {
+            self.read(ignored.length, |_| ()).await?;
+        }
+        if prefix.is_compressed {
+            message = Box::pin(memory.inflate(message, self.limit)).await?;
+        }
+        let admitted = match memory {
+            Memory::Buffer(buffer) => Admitted { _buffer: Some(Box::new(buffer)), ..Admitted::default() },
+            Memory::Request { permit, .. } if permit.is_shared() => {
+                hold(call, Some(RequestMemory(Arc::new(permit.into()))))
+            }
+            Memory::Request { permit, .. } => Admitted { _allowance: permit, ..Admitted::default() },
+        };
+        Ok((message, admitted))
     }
 
-    /// Takes the only message, if all of the request was read with its length, and it has at most `limit` bytes.
-    pub(crate) fn take_whole(&mut self, limit: usize) -> Option<Bytes> {
-        (self.rest.is_end_stream() && is_one_message(&self.head, limit))
-            .then(|| unframed(std::mem::take(&mut self.head)))
+    /// Reserves the memory of a stream, and reads its requests as they arrive. Streams of renewals count apart from watchers.
+    pub(crate) fn into_stream(
+        self,
+        member: &Member,
+        method: Method,
+        connection: &Connection,
+    ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+        let buffer = stream_buffer(member, connection);
+        let buffer = if method == Method::Watch { buffer } else { buffer.with_priority() };
+        let memory = Memory::Buffer(buffer.with_stream().map_err(overloaded)?);
+        let messages = stream::try_unfold(Box::new((self, memory)), |mut state| async move {
+            let (requests, memory) = &mut *state;
+            Ok(requests.next(memory).await?.map(|message| (message, state)))
+        });
+        Ok(messages.fuse().boxed())
+    }
+}
+
+impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Requests<B> {
+    /// `encoding` is the header `grpc-encoding`.
+    pub(crate) fn new(body: B, encoding: Option<&HeaderValue>, limit: usize) -> Result<Self, Status> {
+        let is_gzip = match encoding.map(HeaderValue::as_bytes) {
+            None | Some(b"identity") => false,
+            Some(b"gzip") => true,
+            Some(other) => {
+                let other = String::from_utf8_lossy(other);
+                let mut status = Status::unimplemented(format!(
+                    "Content is compressed with `{other}` which isn't supported"
+                ));
+                status
+                    .metadata_mut()
+                    .insert("grpc-accept-encoding", MetadataValue::from_static("gzip,identity"));
+                return Err(status);
+            }
+        };
+        Ok(Requests { body, data: Bytes::new(), is_gzip, limit, timeout: None })
     }
 
-    /// The length of the first message with its prefix, if that has been read and announces at most `limit` bytes.
-    pub(crate) fn announced_length(&self, limit: usize) -> Option<usize> {
-        let [_, length @ ..] = *self.head.first_chunk::<PREFIX>()?;
+    /// The next message of a stream. It is a copy, since a watcher would keep the buffer of the connection for days.
+    async fn next(&mut self, memory: &mut Memory<'_>) -> Result<Option<Bytes>, Status> {
+        let Some(Prefix { is_compressed, length }) = self.prefix().await? else { return Ok(None) };
+        memory.fit(length, 0).await?;
+        let message = self.copy(length).await?;
+        Ok(Some(if is_compressed { Box::pin(memory.inflate(message, self.limit)).await? } else { message }))
+    }
+
+    /// Reads and checks the prefix of the next message. None at the end of the body.
+    async fn prefix(&mut self) -> Result<Option<Prefix>, Status> {
+        if !std::future::poll_fn(|context| self.poll_data(context)).await? {
+            return Ok(None);
+        }
+        let (mut prefix, mut filled) = ([0; PREFIX], 0);
+        let fill = |part: &[u8]| {
+            prefix[filled..][..part.len()].copy_from_slice(part);
+            filled += part.len();
+        };
+        self.read(PREFIX, fill).await?;
+        let [flag, length @ ..] = prefix;
+        if flag > 1 {
+            return Err(Status::internal(format!(
+                "protocol error: received message with invalid compression flag: {flag} (valid flags are 0 and 1), \
+                 while sending request"
+            )));
+        }
+        if flag == 1 && !self.is_gzip {
+            return Err(Status::internal(
+                "protocol error: received message with compressed-flag but no grpc-encoding was specified",
+            ));
+        }
         let length = u32::from_be_bytes(length) as usize;
-        (length <= limit).then_some(PREFIX + length)
+        check_length(length, self.limit)?;
+        Ok(Some(Prefix { is_compressed: flag == 1, length }))
     }
 
-    /// The length of the first message, which is `limit` for a compressed one. None if there is no message.
-    async fn message_length(&mut self, limit: usize) -> Option<usize> {
-        while self.head.len() < PREFIX {
-            match std::future::poll_fn(|context| {
-                Pin::new(&mut self.rest).poll_frame(context).map_err(Error::from)
-            })
-            .await
-            {
-                Some(Ok(frame)) if frame.is_data() => {
-                    let data = frame.into_data().ok()?;
-                    self.head =
-                        if self.head.is_empty() { data } else { [&self.head[..], &data].concat().into() };
-                }
-                other => {
-                    self.after_head = Some(Box::new(other));
-                    return None;
-                }
+    async fn copy(&mut self, length: usize) -> Result<Bytes, Status> {
+        let mut message = Vec::with_capacity(length);
+        self.read(length, |part| message.extend_from_slice(part)).await?;
+        Ok(message.into())
+    }
+
+    /// Passes the next `length` bytes to `take`, part by part.
+    async fn read(&mut self, mut length: usize, mut take: impl FnMut(&[u8])) -> Result<(), Status> {
+        while length > 0 {
+            if !std::future::poll_fn(|context| self.poll_data(context)).await? {
+                return Err(Status::internal("Unexpected EOF decoding stream."));
+            }
+            let part = length.min(self.data.len());
+            take(&self.data[..part]);
+            self.data.advance(part);
+            length -= part;
+        }
+        Ok(())
+    }
+
+    /// Waits until there are data. False at the end of the body.
+    fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<bool, Status>> {
+        while self.data.is_empty() {
+            // An empty slice still owns the buffer of the connection.
+            self.data = Bytes::new();
+            match Pin::new(&mut self.body).poll_frame(context) {
+                Poll::Ready(Some(Ok(frame))) => self.data = frame.into_data().unwrap_or_default(),
+                Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(Status::from_error(error.into()))),
+                Poll::Ready(None) => return Poll::Ready(Ok(false)),
+                Poll::Pending => return self.poll_timeout(context).map(Err),
             }
         }
-        let [is_compressed, length @ ..] = *self.head.first_chunk::<PREFIX>()?;
-        Some(if is_compressed == 0 { u32::from_be_bytes(length) as usize } else { limit })
+        Poll::Ready(Ok(true))
     }
-}
 
-/// Whether these bytes are exactly one uncompressed message of at most `limit` bytes.
-fn is_one_message(bytes: &[u8], limit: usize) -> bool {
-    matches!(bytes.split_first_chunk::<PREFIX>(), Some((&[0, length @ ..], message))
-        if u32::from_be_bytes(length) as usize == message.len() && message.len() <= limit)
-}
-
-fn unframed(mut framed: Bytes) -> Bytes {
-    framed.advance(PREFIX);
-    framed
+    fn poll_timeout(&mut self, context: &mut Context<'_>) -> Poll<Status> {
+        while let Some((timeout, budget)) = &mut self.timeout
+            && timeout.as_mut().poll(context).is_ready()
+        {
+            if budget.is_contended(Resource::Requests) {
+                let text = "the request arrives too slowly, and other requests wait for its memory";
+                return Poll::Ready(Status::unavailable(text));
+            }
+            timeout.as_mut().reset(Instant::now() + SEND_TIMEOUT);
+        }
+        Poll::Pending
+    }
 }
 
 /// Takes the only request of a call, if it has arrived completely and needs no reservation.
@@ -130,27 +275,12 @@ pub(crate) fn take_short(method: Method, body: &mut ports::RequestBody) -> Optio
     if method.kind() == MethodKind::BidiStream || waits_long(method) {
         return None;
     }
-    body.take_whole_if(|bytes| is_one_message(bytes, SHORT - 1)).map(unframed)
-}
-
-/// Waits until there is memory for the one message of a request, of at most `limit` bytes. Hold the permit until the request
-/// is executed.
-async fn admit_one(
-    flow: impl FnOnce() -> Flow,
-    body: &mut RequestBody,
-    limit: usize,
-) -> Result<Permit, Status> {
-    // tonic refuses a message that is missing or too long, without reading it.
-    let Some(length) = body.message_length(limit).await.filter(|length| (SHORT..=limit).contains(length))
-    else {
-        return Ok(Permit::default());
-    };
-    let (flow, queued) = (flow(), length.min(STREAM_WINDOW as usize));
-    let permit = Box::pin(flow.reserve(Resource::Requests, COPIES * length, queued)).await?;
-    if body.head.len() < PREFIX + length {
-        body.timeout = Some((Box::pin(sleep(SEND_TIMEOUT)), flow));
-    }
-    Ok(permit)
+    let mut framed = body.take_whole_if(|bytes| {
+        matches!(bytes.split_first_chunk::<PREFIX>(), Some((&[0, length @ ..], message))
+            if u32::from_be_bytes(length) as usize == message.len() && message.len() < SHORT)
+    })?;
+    framed.advance(PREFIX);
+    Some(framed)
 }
 
 fn overloaded(refusal: Overloaded) -> Status {
@@ -174,31 +304,6 @@ fn waits_long(method: Method) -> bool {
     matches!(method, Method::Lock | Method::Campaign)
 }
 
-fn admit_waiting(member: &Member, connection: &Connection, length: usize) -> Result<Admitted, Status> {
-    let mut buffer = stream_buffer(member, connection);
-    buffer.fit(length).map_err(overloaded)?;
-    Ok(Admitted { _buffer: Some(Box::new(buffer)), ..Admitted::default() })
-}
-
-/// Reserves the memory for the only request of a gRPC call, of at most `limit` bytes.
-pub(crate) async fn admit(
-    member: &Member,
-    call: &mut Call,
-    connection: &Connection,
-    body: &mut RequestBody,
-    limit: usize,
-) -> Result<Admitted, Status> {
-    if waits_long(call.method) {
-        let length = body.message_length(limit).await.filter(|&length| length <= limit);
-        return admit_waiting(member, connection, length.unwrap_or(0));
-    }
-    let permit = admit_one(|| Flow::of(member, call, b""), body, limit).await?;
-    if !permit.is_shared() {
-        return Ok(Admitted { _allowance: permit, ..Admitted::default() });
-    }
-    Ok(hold(call, Some(RequestMemory(Arc::new(permit.into())))))
-}
-
 /// Holds the memory of a long request. Only a write gets it as a part of its call, since a stream keeps its call until it ends.
 fn hold(call: &mut Call, memory: Option<RequestMemory>) -> Admitted {
     if matches!(call.method, Method::Put | Method::DeleteRange | Method::Txn) {
@@ -218,75 +323,74 @@ pub(crate) fn admit_received(
     if !waits_long(call.method) {
         return Ok(hold(call, memory));
     }
-    let admitted = admit_waiting(member, connection, length)?;
+    let mut buffer = stream_buffer(member, connection);
+    buffer.fit(length).map_err(overloaded)?;
     if let Some(RequestMemory(of_gateway)) = memory {
         *of_gateway.lock() = Permit::default();
     }
-    Ok(admitted)
-}
-
-/// Makes a stream of gRPC requests reserve its buffer, for messages of at most `limit` bytes. It also reserves its own
-/// memory; streams of renewals count apart from watchers.
-pub(crate) fn admit_stream(
-    member: &Member,
-    method: Method,
-    connection: &Connection,
-    body: &mut RequestBody,
-    limit: usize,
-) -> Result<(), Status> {
-    let buffer = stream_buffer(member, connection);
-    let buffer = if method == Method::Watch { buffer } else { buffer.with_priority() };
-    let buffer = buffer.with_stream().map_err(overloaded)?;
-    body.stream = Some(Box::new(Messages { buffer, limit, prefix: Vec::new(), left: 0 }));
-    Ok(())
-}
-
-impl http_body::Body for RequestBody {
-    type Data = Bytes;
-    type Error = Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Next> {
-        if !self.head.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.head)))));
-        }
-        if let Some(next) = self.after_head.take() {
-            return Poll::Ready(*next);
-        }
-        let next = Pin::new(&mut self.rest).poll_frame(context).map_err(Error::from);
-        if let (Poll::Ready(Some(Ok(frame))), Some(messages)) = (&next, &mut self.stream)
-            && let Some(Err(refusal)) = frame.data_ref().map(|data| messages.pass(data))
-        {
-            return Poll::Ready(Some(Err(overloaded(refusal).into())));
-        }
-        if let (Poll::Pending, Some((timeout, flow))) = (&next, &mut self.timeout) {
-            while timeout.as_mut().poll(context).is_ready() {
-                if flow.is_contended(Resource::Requests) {
-                    let text = "the request arrives too slowly, and other requests wait for its memory";
-                    return Poll::Ready(Some(Err(Status::unavailable(text).into())));
-                }
-                timeout.as_mut().reset(Instant::now() + SEND_TIMEOUT);
-            }
-        }
-        next
-    }
+    Ok(Admitted { _buffer: Some(Box::new(buffer)), ..Admitted::default() })
 }
 
 #[cfg(test)]
 mod tests {
-    use admission::{Budget, Mode};
+    #![allow(clippy::unwrap_used)]
+
+    use admission::Mode;
+    use futures_util::FutureExt as _;
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use tonic::Code;
 
     use super::*;
 
+    /// 20,000 bytes of zeros.
+    const GZIP: &[u8] = b"\x1f\x8b\x08\0\0\0\0\0\x02\x03\xed\xc1\x31\x01\0\0\0\xc2\xa0\xf5\x4f\x6d\x0d\x0f\
+        \xa0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x78\x30\x02\x53\x2f\x97\x20\x4e\0\0";
+
+    fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
+        [&[flag][..], &(message.len() as u32).to_be_bytes(), message].concat()
+    }
+
+    /// Reads a stream in frames of `size` bytes. Returns the lengths of its messages, its status and its reservation.
+    fn read(stream: &[u8], size: usize) -> (Vec<usize>, Code, usize) {
+        let budget = Budget::new(Mode::Enforce, 1 << 20, 1);
+        let mut memory = Memory::Buffer(StreamBuffer::new(&budget, None));
+        let frames = stream.chunks(size).map(|data| Ok(Frame::data(Bytes::copy_from_slice(data))));
+        let (body, gzip) = (StreamBody::new(stream::iter(frames)), HeaderValue::from_static("gzip"));
+        let (mut requests, mut lengths) = (Requests::new(body, Some(&gzip), 40_000).unwrap(), Vec::new());
+        let code = loop {
+            match requests.next(&mut memory).now_or_never().unwrap() {
+                Ok(Some(message)) => lengths.push(message.len()),
+                Ok(None) => break Code::Ok,
+                Err(status) => break status.code(),
+            }
+        };
+        (lengths, code, budget.usage(Resource::Watchers).used)
+    }
+
     #[test]
     fn the_longest_message_of_a_stream_is_found_whatever_the_frames() {
-        let message = |length: u32| [&[0][..], &length.to_be_bytes(), &vec![0xff; length as usize]].concat();
-        let stream = [3, 0, 20_000, 30_000, 7, 40_001, 25_000].map(message).concat();
+        let lengths = [3, 0, 20_000, 30_000, 7, 25_000, 40_001];
+        let stream = lengths.map(|length| framed(0, &vec![0xff; length])).concat();
         for size in [1, 2, 5, 7, 16_384, stream.len()] {
-            let budget = Budget::new(Mode::Enforce, 1 << 20, 1);
-            let buffer = StreamBuffer::new(&budget, None);
-            let mut messages = Messages { buffer, limit: 40_000, prefix: Vec::new(), left: 0 };
-            assert_eq!(stream.chunks(size).try_for_each(|data| messages.pass(data)), Ok(()));
-            assert_eq!(budget.usage(Resource::Watchers).used, 2 * 30_000, "frames of {size} bytes");
+            let expected = (lengths[..6].to_vec(), Code::ResourceExhausted, 2 * 30_000);
+            assert_eq!(read(&stream, size), expected, "frames of {size} bytes");
+        }
+    }
+
+    #[test]
+    fn a_compressed_message_of_a_stream_counts_with_its_inflated_length() {
+        let stream = [framed(1, GZIP), framed(0, b"plain")].concat();
+        assert_eq!(read(&stream, 7), (vec![20_000, 5], Code::Ok, 2 * 20_000));
+        assert_eq!(read(&framed(1, &GZIP.repeat(3)), 7), (vec![], Code::ResourceExhausted, 2 * 40_000));
+    }
+
+    #[test]
+    fn a_malformed_message_ends_the_stream() {
+        let (cut, trailing) = (framed(1, &GZIP[..30]), framed(1, &[GZIP, b"garbage"].concat()));
+        for stream in [&[0, 0][..], &[0, 0, 0, 0, 2, 7], &framed(2, b""), &framed(1, b""), &cut, &trailing] {
+            let (lengths, code, _) = read(stream, 7);
+            assert_eq!((lengths, code), (vec![], Code::Internal), "{stream:?}");
         }
     }
 }

@@ -8,7 +8,7 @@ use api::error::Error as Etcd;
 use api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
-use ports::calls::{self, Messages};
+use ports::calls::Messages;
 use server::Member;
 use service::Call;
 use service::keep_alive::KeepAliveError;
@@ -47,7 +47,7 @@ pub(crate) fn keep_alive(
         service::keep_alive::keep_alive(Arc::clone(&member), call, requests).map(move |response| {
             sent.inc_by(u64::from(response.is_ok()));
             response.map_err(|error| match error {
-                KeepAliveError::Receive(status) => calls::received(status),
+                KeepAliveError::Receive(status) => status,
                 KeepAliveError::Renew(error) => status::of(error),
             })
         });

@@ -6,7 +6,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `services`, `rpcs` | the steps that every call takes, and the function of each RPC |
-//! | `messages`, `codec` | gRPC's framing and compression, and protobuf that is written by hand |
+//! | `messages`, `codec` | gRPC's framing of responses, and protobuf that is written by hand |
 //! | `caller`, `access`, `leader` | a call's metadata: its client, its credentials and `hasleader` |
 //! | `cancel` | work that continues when its call is canceled |
 //! | `status` | errors as gRPC statuses |
@@ -14,7 +14,7 @@
 //! | `watch`, `watch_body`, `lease`, `election` | the streams of Watch, LeaseKeepAlive and Observe |
 //! | `cluster`, `maintenance`, `inspect` | membership, maintenance, and Cairn's own Inspect service |
 //! | `health`, `reflection` | gRPC's standard services |
-//! | `incoming`, `outgoing` | the memory budget for bytes on the way in and out |
+//! | `incoming`, `outgoing` | reading and inflating requests, and the memory budget for bytes on the way in and out |
 //! | `record`, `load`, `stats` | the access log, `cairn top`, and the log of slow calls; `ports::calls` counts |
 //! | `trace`, `otlp` | traces, and their export to a collector |
 

@@ -1,19 +1,17 @@
 //! The encoded messages of a call, and gRPC's framing around them.
 
 use api::codec::buffers;
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
 use http::{HeaderMap, HeaderValue};
 use http_body_util::{BodyExt as _, Full};
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::{BufferSettings, CompressionEncoding, DecodeBuf, Decoder, EncodeBody};
-use tonic::metadata::MetadataValue;
-use tonic::{Response, Status, Streaming};
+use tonic::codec::EncodeBody;
+use tonic::{Response, Status};
 use tonic_prost::ProstEncoder;
 
-use crate::incoming::RequestBody;
 use crate::segments::{PREFIX, prefix};
 
 /// The requests of a call as protobuf, without framing.
@@ -55,55 +53,15 @@ impl RequestMessages {
 }
 
 /// Refuses a message of more than `limit` bytes, in the words of Go's gRPC library.
-pub(crate) fn check_length(message: Bytes, limit: usize) -> Result<Bytes, Status> {
-    match message.len() {
-        length if length <= limit => Ok(message),
-        length => Err(Status::resource_exhausted(format!(
-            "grpc: received message larger than max ({length} vs. {limit})"
-        ))),
+pub(crate) fn check_length(length: usize, limit: usize) -> Result<(), Status> {
+    if length <= limit {
+        return Ok(());
     }
+    Err(Status::resource_exhausted(format!("grpc: received message larger than max ({length} vs. {limit})")))
 }
 
-/// Removes the framing and the compression from a gRPC request. gzip is the only compression that Go's library has by default.
-pub(crate) fn unframe(
-    encoding: Option<&HeaderValue>,
-    body: RequestBody,
-    limit: usize,
-) -> Result<Streaming<Bytes>, Status> {
-    let encoding = match encoding.map(HeaderValue::as_bytes) {
-        None | Some(b"identity") => None,
-        Some(b"gzip") => Some(CompressionEncoding::Gzip),
-        Some(other) => {
-            let other = String::from_utf8_lossy(other);
-            let mut status =
-                Status::unimplemented(format!("Content is compressed with `{other}` which isn't supported"));
-            status.metadata_mut().insert("grpc-accept-encoding", MetadataValue::from_static("gzip,identity"));
-            return Err(status);
-        }
-    };
-    // A buffer that grew with the frames of a long message would copy them again.
-    let length = body.announced_length(limit).filter(|_| encoding.is_none());
-    let buffers = length.map_or_else(buffers, |length| BufferSettings::new(length, length));
-    Ok(Streaming::new_request(RawDecoder(buffers), body, encoding, Some(limit)))
-}
-
-struct RawDecoder(BufferSettings);
-
-impl Decoder for RawDecoder {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        self.0
-    }
-}
-
-/// What the function of an RPC has produced. Responses are not compressed: clients announce that they can read compressed ones
-/// whether or not they want them.
+/// What the function of an RPC has produced. Responses are not compressed: a message begins with its length, and a long one
+/// is never in memory as a whole.
 pub(crate) enum RpcOutput {
     /// A whole response. Its first [`PREFIX`] bytes are gRPC's framing, so that neither transport copies it.
     Message(Bytes),

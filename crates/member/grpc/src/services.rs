@@ -6,6 +6,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use admission::Resource;
 use api::error::Error as Etcd;
 use api::{Method, MethodKind};
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http::header::CONTENT_TYPE;
 use http::{Extensions, HeaderMap, HeaderValue};
@@ -20,7 +21,7 @@ use tonic::{Code, Status};
 use crate::caller::Caller;
 use crate::cluster::ClusterService;
 use crate::health::Health;
-use crate::incoming::{self, Admitted, RequestBody};
+use crate::incoming::{self, Admitted, Requests};
 use crate::inspect::InspectService;
 use crate::leader::{self, LeaderWatch};
 use crate::load::{self, Load};
@@ -256,28 +257,21 @@ impl Handlers {
         let limit = member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD);
         let stream = match input {
             RpcInput::Grpc(body) if call.method.kind() == MethodKind::BidiStream => {
-                let mut body = RequestBody::new(body);
-                incoming::admit_stream(member, call.method, connection, &mut body, limit)?;
-                messages::unframe(encoding, body, limit)?.boxed()
+                Requests::new(body, encoding, limit)?.into_stream(member, call.method, connection)?
             }
             // The JSON gateway has a buffer of its own.
             RpcInput::Messages(RequestMessages::Stream(stream), _) => {
-                stream.map(move |message| messages::check_length(message?, limit)).boxed()
+                let checked =
+                    move |message: Bytes| messages::check_length(message.len(), limit).map(|()| message);
+                stream.map(move |message| checked(message?)).boxed()
             }
             RpcInput::Grpc(body) => {
-                let mut body = RequestBody::new(body);
-                let admitted = incoming::admit(member, call, connection, &mut body, limit).await?;
-                if let Some(message) = encoding.is_none().then(|| body.take_whole(limit)).flatten() {
-                    return Ok((RequestMessages::One(message), admitted));
-                }
-                let mut stream = messages::unframe(encoding, body, limit)?;
-                let message =
-                    stream.message().await?.ok_or_else(|| Status::internal("Missing request message."))?;
-                stream.trailers().await?;
+                let requests = Requests::new(body, encoding, limit)?;
+                let (message, admitted) = requests.into_one(member, call, connection).await?;
                 return Ok((RequestMessages::One(message), admitted));
             }
             RpcInput::Messages(RequestMessages::One(message), memory) => {
-                let message = messages::check_length(message, limit)?;
+                messages::check_length(message.len(), limit)?;
                 let admitted = incoming::admit_received(member, call, connection, memory, message.len())?;
                 return Ok((RequestMessages::One(message), admitted));
             }

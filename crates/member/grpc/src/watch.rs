@@ -19,7 +19,7 @@ use tonic::Status;
 use crate::load::{self, Counts};
 use crate::record::CallRecord;
 use crate::status;
-use ports::calls::{self, Messages};
+use ports::calls::Messages;
 
 /// The requests and responses of a stream that are handled before the other tasks of its thread run.
 const MESSAGES_PER_TURN: usize = 256;
@@ -135,7 +135,7 @@ impl WatchFrames {
                 }
                 Poll::Ready(Some(Err(error))) => {
                     self.messages.failed_to_receive("watch", &error);
-                    return Err(calls::received(error));
+                    return Err(error);
                 }
                 // The client sends no more requests, but still reads.
                 Poll::Ready(None) => self.requests = None,

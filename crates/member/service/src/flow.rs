@@ -139,6 +139,11 @@ impl Flow {
         self.budget.reserve(resource, &self.client, bytes, self.queued(held)).await.map_err(overloaded)
     }
 
+    /// Adds `more` bytes to the permit of a request. `held` is what the request occupies if it has to wait.
+    pub async fn enlarge_request(&self, permit: Permit, held: usize, more: usize) -> Result<Permit, Etcd> {
+        self.budget.enlarge_request(&self.client, permit, held, more).await.map_err(overloaded)
+    }
+
     /// Adds the memory of its decoded form to a request of `length` bytes. Returns the call with that memory.
     pub(crate) async fn reserve_decoded(
         &self,
@@ -147,8 +152,8 @@ impl Flow {
         bytes: usize,
     ) -> Result<Call, Etcd> {
         let received = call.memory.as_ref().map(|memory| std::mem::take(&mut *memory.0.lock()));
-        let permit = self.budget.enlarge_request(&self.client, received.unwrap_or_default(), length, bytes);
-        let memory = RequestMemory(Arc::new(permit.await.map_err(overloaded)?.into()));
+        let permit = self.enlarge_request(received.unwrap_or_default(), length, bytes).await?;
+        let memory = RequestMemory(Arc::new(permit.into()));
         Ok(Call { memory: Some(memory), ..call.clone() })
     }
 

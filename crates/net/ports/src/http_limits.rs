@@ -26,7 +26,7 @@
 //! | hyper: time for a head over HTTP/1.1, with what comes before it | 30 s | `head_timeout` | net: 5 min, without |
 //! | hyper: headers over HTTP/1.1 | 100 | `HEADERS` | any number |
 //! | hyper: a head over HTTP/1.1, bytes | 400 KiB | `HEAD`; above 16 KiB the connection ends after the response | 1 MiB |
-//! | tonic: a message of a client | 4 MiB | `--max-request-bytes` and 512 KiB (`grpc/services.rs`) | the same |
+//! | gRPC: a message of a client | 4 MiB | `--max-request-bytes` and 512 KiB (`grpc/services.rs`) | the same |
 //! | tonic: deadlines | ignored | `calls/deadline.rs` | kept |
 //! | rustls: time for a handshake | any | 10 s (`tls/server.rs`) | grpc: 2 min, net: 5 min |
 //! | rustls: a message of a handshake, such as a chain of certificates | 64 KiB | as it is | 256 KiB |

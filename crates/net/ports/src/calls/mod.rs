@@ -5,6 +5,7 @@
 
 mod cut_short;
 pub mod deadline;
+pub mod gzip;
 mod message;
 mod method;
 mod metrics;
