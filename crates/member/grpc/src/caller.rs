@@ -12,6 +12,7 @@ use service::Credentials;
 
 use crate::access::{self, ClientAddress, ClientCertificate};
 use crate::leader;
+use crate::messages::WantsPreviews;
 use crate::services::Handlers;
 
 /// The header in which a proxy names its client.
@@ -26,6 +27,7 @@ pub(crate) struct Caller {
     pub(crate) has_valid_version: bool,
     /// `grpc-encoding`.
     pub(crate) encoding: Option<HeaderValue>,
+    pub(crate) wants_previews: bool,
     pub(crate) connection: Connection,
     pub(crate) remote: Option<SocketAddr>,
     pub(crate) common_name: Option<String>,
@@ -52,6 +54,7 @@ impl Caller {
             requires_leader: leader::is_required(headers),
             has_valid_version: calls::version_is_text(headers),
             encoding: headers.get("grpc-encoding").cloned(),
+            wants_previews: extensions.get::<WantsPreviews>().is_some(),
             connection: extensions.get().cloned().unwrap_or_else(|| Connection::new(String::new())),
             remote,
             common_name: extensions.get().map(|client: &ClientCertificate| client.common_name.clone()),

@@ -49,7 +49,7 @@ mod watch;
 mod watch_body;
 
 pub use access::{ClientAddress, ClientCertificate};
-pub use messages::{RequestMessages, ResponseMessages};
+pub use messages::{PREVIEW, RequestMessages, ResponseMessages, WantsPreviews};
 pub use service::flow::RequestMemory;
 pub use services::Services;
 

@@ -57,9 +57,13 @@ pub(crate) async fn encoded(
     let (framed, permit) = flow.read(keys, encode).await.map_err(status::of)??;
     Ok(outgoing::watched(member, flow.connection().clone(), |windows| {
         let window = windows.open(permit, LIST_TIMEOUT);
-        let rest = window.charge(framed);
-        outgoing::body(stream::unfold((rest, window), |(mut rest, window)| async move {
-            (!rest.is_empty()).then(|| (Ok(rest.split_to(PIECE.min(rest.len()))), (rest, window)))
+        let framed = window.charge(framed);
+        let preview = flow.wants_previews.then(|| [Bytes::from_static(&crate::PREVIEW), framed.clone()]);
+        let pieces = preview.into_iter().flatten().chain([framed]).flat_map(|mut rest| {
+            std::iter::from_fn(move || (!rest.is_empty()).then(|| rest.split_to(PIECE.min(rest.len()))))
+        });
+        outgoing::body(stream::unfold((pieces, window), |(mut pieces, window)| async move {
+            pieces.next().map(|piece| (Ok(piece), (pieces, window)))
         }))
     }))
 }
@@ -146,7 +150,7 @@ impl LongResponse {
         let LongResponse { segments, flow, permit, part, is_read_here, on_read } = self;
         let window = windows.open(permit, LIST_TIMEOUT);
         let sender = Sender {
-            segments,
+            segments: if flow.wants_previews { segments.with_preview() } else { segments },
             flow,
             window,
             part,

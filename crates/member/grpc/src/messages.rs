@@ -30,6 +30,14 @@ pub enum ResponseMessages {
     Stream(Body),
 }
 
+/// An extension of a call that did not arrive as gRPC. Each of its responses then lies within one frame of the body, or is sent
+/// twice after [`PREVIEW`]. So the caller can read any response twice without keeping it.
+#[derive(Clone, Copy)]
+pub struct WantsPreviews;
+
+/// In place of a message: the next response is sent twice.
+pub const PREVIEW: [u8; PREFIX] = [2, 0, 0, 0, 0];
+
 fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }

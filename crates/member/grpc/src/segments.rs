@@ -41,6 +41,7 @@ pub(crate) fn prefix(length: usize) -> Result<[u8; PREFIX], Status> {
     Ok([0, a, b, c, d])
 }
 
+#[derive(Clone)]
 enum Segment {
     Encoded(Vec<u8>),
     /// The records from position `next` on, each as a field with this number.
@@ -52,7 +53,7 @@ enum Segment {
 }
 
 /// An encoded message, or what is left of it.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Segments {
     segments: VecDeque<Segment>,
     length: usize,
@@ -97,6 +98,11 @@ impl Segments {
     /// As for [`prefix`].
     pub(crate) fn framed(self) -> Result<Segments, Status> {
         Ok(Segments::encoded(prefix(self.length)?.to_vec()).then(self))
+    }
+
+    /// This framed message after a preview of it.
+    pub(crate) fn with_preview(self) -> Segments {
+        Segments::encoded(crate::PREVIEW.to_vec()).then(self.clone()).then(self)
     }
 
     /// Reads and removes about the next `bytes` bytes; more if one record is longer.

@@ -176,6 +176,7 @@ impl Handlers {
         let mut call = Call::new(method, caller.credentials.clone());
         call.deadline = rpc.deadline.map(|deadline| self.member.time_of(deadline));
         call.observer = Some(Arc::clone(&record) as _);
+        call.wants_previews = caller.wants_previews;
 
         let output = match counted.is_expired() {
             true => Err(deadline::exceeded()),

@@ -53,6 +53,7 @@ pub(crate) fn body(member: &Arc<Member>, frames: WatchFrames) -> Body {
             windows,
             window: None,
             long: None,
+            previewed: None,
             rest: Bytes::new(),
             reserved: None,
             pause: None,
@@ -74,6 +75,8 @@ struct Encoder {
     /// What is left of a long frame, and of its last piece.
     long: Option<Pieces>,
     rest: Bytes,
+    /// The frame whose preview is being sent.
+    previewed: Option<Box<Frame>>,
     /// What is left of a piece of it that has a window of its own.
     reserved: Option<(Bytes, Window)>,
     /// What has to happen before the next piece.
@@ -253,10 +256,18 @@ impl Encoder {
                 Some(next) => self.rest = next.map_err(unreadable)?,
                 None => (self.long, self.rest) = (None, Bytes::new()),
             }
+        } else if let Some(frame) = self.previewed.take() {
+            self.begin(*frame, piece, limit)?;
         } else {
             let may_read_history = self.window.as_ref().is_some_and(|open| open.left > 0);
             match std::task::ready!(self.frames.poll_next(context, may_read_history))? {
-                Next::Frame(frame) => self.begin(frame, piece, limit)?,
+                Next::Frame(frame) => {
+                    if self.flow.wants_previews && frame.encoded_len() > limit / 2 {
+                        piece.put_slice(&crate::PREVIEW);
+                        self.previewed = Some(Box::new(frame.clone()));
+                    }
+                    self.begin(frame, piece, limit)?;
+                }
                 Next::NeedsHistory => self.pause = Some(Pause::ForWindow),
                 Next::NeedsRevision(long) => self.pause = Some(Pause::ForRevision(long)),
                 Next::NeedsMeasurement(long) => self.pause = Some(Pause::ForMeasurement(long)),

@@ -28,6 +28,8 @@ pub struct Call {
     pub observer: Option<Arc<dyn CallObserver>>,
     /// The memory of a long request. A write keeps it until it is applied.
     pub memory: Option<RequestMemory>,
+    /// Whether a response that is sent in pieces is sent twice, so that the JSON gateway can measure its text first.
+    pub wants_previews: bool,
     /// Set for the requests inside a lock or an election, whose client is identified once: it may wait longer than its token lives.
     pub(crate) identity: Option<Identity>,
 }
@@ -93,7 +95,15 @@ pub struct CallDetails {
 impl Call {
     /// A call without a deadline or an observer.
     pub fn new(method: Method, credentials: Credentials) -> Call {
-        Call { method, credentials, deadline: None, observer: None, memory: None, identity: None }
+        Call {
+            method,
+            credentials,
+            deadline: None,
+            observer: None,
+            memory: None,
+            wants_previews: false,
+            identity: None,
+        }
     }
 
     /// The observer, except inside a lock or an election: waiting takes many reads, so those record only their writes.

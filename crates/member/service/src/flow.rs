@@ -66,6 +66,8 @@ pub struct Flow {
     client: Client,
     /// False once the call has had an effect or has sent something: then it waits as long as it takes.
     may_be_refused: bool,
+    /// See [`Call::wants_previews`].
+    pub wants_previews: bool,
 }
 
 /// The memory that sending `bytes` occupies at a time, if the longest record has `record` bytes.
@@ -85,13 +87,14 @@ impl Flow {
         let (budget, spawn_blocking) = (settings.budget.clone(), settings.spawn_blocking);
         let Some(observer) = call.direct_observer() else {
             let client = Client { connection: LOCAL.clone(), user: String::new(), class: Class::Priority };
-            return Flow { budget, spawn_blocking, client, may_be_refused: false };
+            return Flow { budget, spawn_blocking, client, may_be_refused: false, wants_previews: false };
         };
         let prefix = settings.priority_prefix.as_bytes();
         let class =
             if !prefix.is_empty() && key.starts_with(prefix) { Class::Priority } else { Class::Normal };
         let (connection, user) = observer.client();
-        Flow { budget, spawn_blocking, client: Client { connection, user, class }, may_be_refused: true }
+        let client = Client { connection, user, class };
+        Flow { budget, spawn_blocking, client, may_be_refused: true, wants_previews: call.wants_previews }
     }
 
     /// The flow of a call that has started, and is no longer refused.

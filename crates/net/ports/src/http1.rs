@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use http::header::CONNECTION;
-use http::{HeaderValue, Request, StatusCode};
+use http::{HeaderValue, Request, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper_util::rt::TokioIo;
@@ -20,6 +20,7 @@ use crate::handler::{self, Client, Protocols, RequestHandler};
 use crate::head_timeout::{self, InFlight};
 use crate::http_limits::{HEAD, HEADERS};
 use crate::http2::{RequestBody, head_bytes};
+use crate::long_chunk::LongChunk;
 
 /// The most bytes of one read. hyper doubles its buffer after a read that fills it, so this keeps it at 16 KiB.
 const MAX_READ: usize = (16 << 10) - 1;
@@ -32,7 +33,12 @@ pub(crate) async fn serve(
     client: Arc<Client>,
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
+    let chunk = socket.chunk.insert(LongChunk::default()).clone();
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
+        let chunk = chunk.clone();
+        if request.version() == Version::HTTP_11 {
+            request.extensions_mut().insert(chunk.clone());
+        }
         let (open, is_long) =
             (in_flight.begin_request(&mut request), head_bytes(request.uri(), request.headers()) > MAX_READ);
         let page = handler::page(
@@ -42,14 +48,13 @@ pub(crate) async fn serve(
             request.map(RequestBody::http1),
         );
         Box::pin(async move {
-            let mut response = page.await;
+            let mut response = page.await.map(|body| chunk.filter(body));
             if is_long && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, Infallible>(head_timeout::hold(response, open))
         })
     });
-    socket.has_short_reads = true;
     let mut builder = Builder::new();
     builder.header_read_timeout(None).max_headers(HEADERS).max_buf_size(HEAD).writev(true);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service).with_upgrades());
@@ -65,13 +70,13 @@ pub(crate) async fn serve(
 pub(crate) struct Resumed<S> {
     first: Vec<u8>,
     socket: S,
-    /// Whether a read returns at most [`MAX_READ`] bytes. That costs a pass over the buffer.
-    has_short_reads: bool,
+    /// Only for HTTP/1.1. Then a read also returns at most [`MAX_READ`] bytes, which costs a pass over the buffer.
+    chunk: Option<LongChunk>,
 }
 
 impl<S> Resumed<S> {
     pub(crate) fn new(first: Vec<u8>, socket: S) -> Self {
-        Resumed { first, socket, has_short_reads: false }
+        Resumed { first, socket, chunk: None }
     }
 }
 
@@ -86,7 +91,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Resumed<S> {
             buffer.put_slice(self.first.drain(..length).as_slice());
             return Poll::Ready(Ok(()));
         }
-        if !self.has_short_reads {
+        if self.chunk.is_none() {
             return Pin::new(&mut self.socket).poll_read(context, buffer);
         }
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(MAX_READ)));
@@ -115,7 +120,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Resumed<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
+        let Resumed { socket, chunk, .. } = &mut *self;
+        if let Some(chunk) = chunk {
+            ready!(chunk.poll_write(Pin::new(&mut *socket) as Pin<&mut dyn AsyncWrite>, context))?;
+        }
+        Pin::new(socket).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -16,7 +16,7 @@
 //! | `listen` | binds sockets |
 //! | `connections` | accepts connections, and finds their version of HTTP |
 //! | `http2` | HTTP/2, with h2: one task runs all calls of a connection |
-//! | `http1` | HTTP/1.1, with hyper |
+//! | `http1`, `long_chunk` | HTTP/1.1, with hyper, and chunks that are longer than a frame of the body |
 //! | `handler` | the interface to the server that responds |
 //! | `http_limits` | the limits that a client can reach |
 //! | `head_timeout` | closes connections whose requests do not arrive |
@@ -49,6 +49,7 @@ mod huffman;
 mod join_frames;
 mod keepalive_limits;
 mod listen;
+mod long_chunk;
 pub mod profile;
 mod thread_times;
 mod traffic;
@@ -59,4 +60,5 @@ pub use head_timeout::OpenRequest;
 pub use http_limits::Http2;
 pub use http2::{RequestBody, RequestHead, StreamHandle, current_stream};
 pub use listen::{bind, bind_to};
+pub use long_chunk::LongChunk;
 pub use traffic::TrafficCounters;

@@ -3,6 +3,9 @@
 //! The budget counts the protobuf of a response, and hyper would buffer a mebibyte of its JSON for a client that does not read.
 //! So a response is converted in short steps, and only while the socket has room. Its piece of protobuf is kept meanwhile, which
 //! lets `grpc` see that the client has stopped reading.
+//!
+//! Over HTTP/1.1 a response is one chunk, which begins with its length. So a response of several steps is converted twice, and the
+//! first pass only counts its text. If it is not in memory as a whole, `grpc` sends it twice.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,10 +14,11 @@ use std::time::Duration;
 use admission::{Budget, Client, PACED_KEYS, Resource};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use grpc::{RequestMemory, RequestMessages, ResponseMessages, Services};
+use grpc::{PREVIEW, RequestMemory, RequestMessages, ResponseMessages, Services, WantsPreviews};
 use http::header::{ACCEPT, AUTHORIZATION, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use http_body::Body as _;
+use ports::LongChunk;
 use prost_reflect::MessageDescriptor;
 use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 use tonic::Status;
@@ -57,7 +61,7 @@ pub(super) async fn begin(
     messages: RequestMessages,
     memory: Option<RequestMemory>,
 ) -> JsonResponses {
-    let empty = JsonResponses::empty(route, budget, admitted::client(request));
+    let empty = JsonResponses::empty(route, budget, request);
     let deadline = match request.headers().get(TIMEOUT).map_or(Ok(None), timeout) {
         // A time beyond the clock's range is no deadline.
         Ok(timeout) => timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
@@ -70,6 +74,9 @@ pub(super) async fn begin(
     let mut extensions = request.extensions().clone();
     if let Some(memory) = memory {
         extensions.insert(memory);
+    }
+    if empty.chunk.is_some() {
+        extensions.insert(WantsPreviews);
     }
     let call = services.call(route.method, metadata, extensions, messages);
     let responses = match deadline {
@@ -141,6 +148,17 @@ pub(super) struct Piece {
     pub(super) text: Vec<u8>,
     /// Whether the response ends with it.
     pub(super) is_last: bool,
+    /// The bytes of the whole response, if it was measured and this is its first piece.
+    pub(super) total: Option<usize>,
+}
+
+/// The first pass over a response.
+#[derive(Default)]
+struct Measurement {
+    /// The bytes of its text so far.
+    text: usize,
+    /// The length, the buffer and the source at its start. None for a preview, after which the response comes again.
+    start: Option<(usize, BytesMut, Bytes)>,
 }
 
 /// The responses of a call as JSON. Dropping this cancels the call.
@@ -148,6 +166,11 @@ pub(super) struct JsonResponses {
     kind: MessageDescriptor,
     /// For a long response that has begun.
     converter: Option<Converter>,
+    /// None if the response has no chunks, so that nothing is measured.
+    pub(super) chunk: Option<LongChunk>,
+    measurement: Option<Box<Measurement>>,
+    /// The bytes of text of the next response, once it is measured.
+    total: Option<usize>,
     refused: Option<Status>,
     /// None once it has ended.
     body: Option<Body>,
@@ -168,11 +191,14 @@ pub(super) struct JsonResponses {
 }
 
 impl JsonResponses {
-    fn empty(route: &Route, budget: &Budget, client: Client) -> Self {
+    fn empty(route: &Route, budget: &Budget, request: &Request<()>) -> Self {
         let (kind, buffer) = (route.output.clone(), BytesMut::new());
         Self {
             kind,
             converter: None,
+            chunk: request.extensions().get().cloned(),
+            measurement: None,
+            total: None,
             refused: None,
             body: None,
             source: Bytes::new(),
@@ -181,7 +207,7 @@ impl JsonResponses {
             gathered: 0,
             pause: None,
             budget: budget.clone(),
-            client,
+            client: admitted::client(request),
             deadline: None,
         }
     }
@@ -197,7 +223,7 @@ impl JsonResponses {
             return Poll::Ready(Some(Err(status)));
         }
         loop {
-            if let Some(piece) = self.convert().transpose() {
+            if let Some(piece) = self.next_piece().transpose() {
                 return Poll::Ready(Some(piece));
             }
             if !self.source.is_empty() {
@@ -263,15 +289,36 @@ impl JsonResponses {
         Poll::Ready(())
     }
 
+    /// The next piece that the buffer yields, beside those of a first pass.
+    fn next_piece(&mut self) -> Result<Option<Piece>, Status> {
+        while let Some(text) = self.convert()? {
+            let is_last = self.converter.is_none();
+            let Some(measurement) = &mut self.measurement else {
+                return Ok(Some(Piece { text, is_last, total: self.total.take() }));
+            };
+            measurement.text += text.len();
+            if let Some(measurement) = self.measurement.take_if(|_| is_last) {
+                self.total = Some(measurement.text);
+                if let Some((length, buffer, source)) = measurement.start {
+                    (self.length, self.buffer, self.source) = (Some(length), buffer, source);
+                }
+            }
+        }
+        Ok(None)
+    }
+
     /// Converts the start of the buffer: a short message if it is complete, or what there is of a long one. Messages are not
     /// compressed, since the call did not accept it.
-    fn convert(&mut self) -> Result<Option<Piece>, Status> {
+    fn convert(&mut self) -> Result<Option<Vec<u8>>, Status> {
         let mut text = Vec::new();
         if self.converter.is_none() {
-            if self.length.is_none()
-                && let Some(&[_, length @ ..]) = self.buffer.first_chunk::<PREFIX>()
+            while self.length.is_none()
+                && let Some(&prefix @ [_, a, b, c, d]) = self.buffer.first_chunk::<PREFIX>()
             {
-                self.length = Some(u32::from_be_bytes(length) as usize);
+                match prefix {
+                    PREVIEW => self.measurement = Some(Box::default()),
+                    _ => self.length = Some(u32::from_be_bytes([a, b, c, d]) as usize),
+                }
                 self.buffer.advance(PREFIX);
             }
             let buffered = self.buffer.len();
@@ -280,6 +327,11 @@ impl JsonResponses {
             else {
                 return Ok(None);
             };
+            let is_unmeasured = self.chunk.is_some() && self.measurement.is_none() && self.total.is_none();
+            if is_unmeasured && (buffered + 1..=buffered + self.source.len()).contains(&length) {
+                let start = Some((length, self.buffer.clone(), self.source.clone()));
+                self.measurement = Some(Box::new(Measurement { text: 0, start }));
+            }
             match length <= LONG {
                 true => text = translate::to_json(&self.kind, self.buffer.split_to(length).freeze())?,
                 false => self.converter = Some(Converter::begin(self.kind.clone(), length, &mut text)),
@@ -295,7 +347,7 @@ impl JsonResponses {
             self.buffer = BytesMut::new();
         }
         self.gathered += text.len();
-        Ok((!text.is_empty()).then_some(Piece { text, is_last: self.converter.is_none() }))
+        Ok((!text.is_empty()).then_some(text))
     }
 }
 

@@ -189,7 +189,7 @@ impl Json {
 /// The answer of a method that has one.
 async fn one(mut responses: JsonResponses) -> Response<Body> {
     match responses.next().await {
-        Some(Ok(Piece { text, is_last: true })) => {
+        Some(Ok(Piece { text, is_last: true, .. })) => {
             json(StatusCode::OK, Body::new(Full::new(Bytes::from(text))))
         }
         Some(Ok(first)) => json(StatusCode::OK, Body::new(Results::new(Some(first), responses, false))),

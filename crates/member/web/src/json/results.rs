@@ -11,7 +11,8 @@ use crate::json::call::{JsonResponses, Piece};
 use crate::json::refusal;
 
 /// For a stream, a line `{"result": …}` for each response, and `{"error": …}` at the end if there was one. Else the one
-/// response. An error in the middle of a response aborts the body, so that no client takes a part for the whole.
+/// response. An error in the middle of a response aborts the body, so that no client takes a part for the whole. Over
+/// HTTP/1.1 each response is one chunk, since some clients parse chunk by chunk.
 pub(super) struct Results {
     first: Option<Piece>,
     /// None after the end.
@@ -27,7 +28,7 @@ impl Results {
     }
 
     fn text(&mut self, piece: Result<Piece, Status>) -> Result<Bytes, Status> {
-        let Piece { text, is_last } = match piece {
+        let Piece { text, is_last, total } = match piece {
             Ok(piece) => piece,
             Err(status) => {
                 self.responses = None;
@@ -39,13 +40,18 @@ impl Results {
             }
         };
         let is_first = !std::mem::replace(&mut self.is_within_response, !is_last);
+        let (before, after): (&[u8], &[u8]) =
+            if self.is_stream { (b"{\"result\":", b"}\n") } else { (b"", b"") };
+        if let Some(total) = total
+            && let Some(chunk) = self.responses.as_ref().and_then(|responses| responses.chunk.as_ref())
+        {
+            chunk.begin(before.len() + total + after.len());
+        }
         if !self.is_stream {
             self.responses.take_if(|_| is_last);
             return Ok(text.into());
         }
-        let before: &[u8] = if is_first { b"{\"result\":" } else { b"" };
-        let after: &[u8] = if is_last { b"}\n" } else { b"" };
-        Ok([before, &text, after].concat().into())
+        Ok([if is_first { before } else { b"" }, &text, if is_last { after } else { b"" }].concat().into())
     }
 }
 
