@@ -4,6 +4,7 @@
 mod access;
 mod common;
 mod console;
+mod encodings;
 mod fairness;
 mod inspect;
 mod json;
