@@ -5,8 +5,9 @@ use std::sync::Arc;
 use mvcc::{KeyRange, RangeQuery};
 
 use crate::Random;
-use crate::crash::{CrashPoint, Image};
+use crate::crash::CrashPoint;
 use crate::disk::Disk;
+use crate::image::Image;
 use crate::member::{Member, Plan, Stopped};
 use crate::model::Model;
 use crate::workload::Workload;
@@ -86,20 +87,19 @@ impl Check {
         history.extend(&member);
         compare(&member, &history.at(member.applied()), &mut random)?;
         drop(member);
-        self.crash(&Image::default(), &disk, &history, 0, effort, &mut random)
+        self.crash(&disk, &history, 0, effort, &mut random)
     }
 
-    /// Tries crashes at the calls that `disk` has recorded since it held `start`.
+    /// Tries crashes at the calls that `disk` has recorded.
     fn crash(
         &mut self,
-        start: &Image,
         disk: &Disk,
         history: &History,
         acknowledged: u64,
         effort: Effort,
         random: &mut Random,
     ) -> Result<(), String> {
-        let mut crash_point = CrashPoint::new(start, disk);
+        let mut crash_point = CrashPoint::new(disk);
         let mut call = 0;
         while crash_point.advance() {
             call += 1;
@@ -156,7 +156,7 @@ impl Check {
         if again {
             let before = self.images;
             let effort = Effort { images: 4, calls: 4, again: 0, singles: false };
-            self.crash(image, &disk, &longer, acknowledged, effort, &mut random)
+            self.crash(&disk, &longer, acknowledged, effort, &mut random)
                 .map_err(|what| format!("{what}, in the run after it"))?;
             self.second += self.images - before;
         }

@@ -1,26 +1,43 @@
-//! Makes the disks that a crash can leave from a record of calls.
+//! What is durable on the simulated disk, and the images that a crash can leave.
 //!
-//! A [`CrashPoint`] moves through a record and separates durable data from unsynced changes: single sectors, sizes and
-//! names. Each of these may survive a crash or not, independently of the others, and a sector that was written twice may be
-//! in any of its states. Most file systems are less cruel, but POSIX allows all of this.
+//! A `Medium` follows the calls to a disk, and separates durable data from unsynced changes: single sectors, sizes and
+//! names. Each of these may survive a crash or not, independently of the others. Most file systems are less cruel, but POSIX
+//! allows all of this.
+//!
+//! A [`CrashPoint`] moves through a record of calls, and makes many images at each. In these, a sector that was written twice
+//! may be in any of its states. A machine of a cluster gets one image from `Medium::lose_power`, and goes on with it.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::Random;
-use crate::disk::{Disk, Inode, Op, PAGE, Page, Pages, SECTOR};
+use crate::disk::Disk;
+use crate::image::{Image, Inode, PAGE, Page, SECTOR};
 
-/// The contents of a disk.
-#[derive(Clone, Debug, Default)]
-pub struct Image {
-    pub(crate) names: BTreeMap<PathBuf, Inode>,
-    pub(crate) files: BTreeMap<Inode, Pages>,
+/// The effect of one call.
+#[derive(Clone, Debug)]
+pub(crate) enum Op {
+    /// These sectors of a file are now as in `pages`, which begin with the page of the first sector.
+    Write { inode: Inode, sectors: Range<u64>, pages: Vec<Arc<Page>> },
+    /// A change of a size or a name.
+    Change(Change),
+    /// The changes of a file are durable.
+    Sync { inode: Inode },
+    /// Data that was not durable before this may never be, even if later syncs succeed.
+    FailedSync { inode: Inode },
+    /// The names in a directory are durable.
+    SyncDir { dir: PathBuf },
+    /// The name of one new file is durable.
+    SyncName { path: PathBuf },
+    /// The entry at this index was acknowledged to a client.
+    Acknowledged { index: u64 },
 }
 
 /// The smallest change that survives a crash or is lost.
 #[derive(Clone, Debug)]
-enum Change {
+pub(crate) enum Change {
     Sector { inode: Inode, sector: u64, page: Arc<Page> },
     Len { inode: Inode, len: u64 },
     Create { path: PathBuf, inode: Inode },
@@ -29,8 +46,12 @@ enum Change {
 }
 
 impl Change {
-    fn is_of(&self, file: Inode) -> bool {
-        matches!(self, Change::Sector { inode, .. } | Change::Len { inode, .. } if *inode == file)
+    /// The file whose contents it changes; none for a change of a name.
+    fn file(&self) -> Option<Inode> {
+        match self {
+            Change::Sector { inode, .. } | Change::Len { inode, .. } => Some(*inode),
+            Change::Create { .. } | Change::Rename { .. } | Change::Remove { .. } => None,
+        }
     }
 
     fn is_in(&self, dir: &Path) -> bool {
@@ -53,7 +74,7 @@ impl Change {
         }
     }
 
-    fn apply(&self, image: &mut Image) {
+    pub(crate) fn apply(&self, image: &mut Image) {
         match self {
             Change::Sector { inode, sector, page } => {
                 if let Some(file) = image.files.get_mut(inode) {
@@ -77,14 +98,11 @@ impl Change {
     }
 }
 
-/// A point of a record at which the power may fail.
-#[derive(Clone, Debug)]
-pub struct CrashPoint {
-    record: Arc<Vec<Op>>,
-    at: usize,
-    durable: Image,
+/// The durable contents of a disk, and the changes that no sync has covered.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Medium {
+    pub(crate) durable: Image,
     pending: Vec<Pending>,
-    acknowledged: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -94,11 +112,135 @@ struct Pending {
     sync_failed: bool,
 }
 
+impl Medium {
+    pub(crate) fn new(durable: Image) -> Medium {
+        Medium { durable, pending: Vec::new() }
+    }
+
+    pub(crate) fn apply(&mut self, op: &Op) {
+        match op {
+            Op::Write { inode, sectors, pages } => {
+                // A write needs the size of its file. If the sync of that size failed, the size becomes pending again.
+                let is_failed_size = |pending: &&Pending| {
+                    pending.sync_failed
+                        && matches!(pending.change, Change::Len { inode: of, .. } if of == *inode)
+                };
+                if let Some(size) = self.pending.iter().rfind(is_failed_size) {
+                    self.push(size.change.clone());
+                }
+                for sector in sectors.clone() {
+                    let number = sector * SECTOR / PAGE - sectors.start * SECTOR / PAGE;
+                    self.push(Change::Sector { inode: *inode, sector, page: pages[number as usize].clone() });
+                }
+            }
+            Op::Change(change) => {
+                if let Change::Create { inode, .. } = change {
+                    // The inode exists at once. Only its name is unsynced.
+                    self.durable.files.entry(*inode).or_default();
+                }
+                self.push(change.clone());
+            }
+            Op::Sync { inode } => self.sync(|change| change.file() == Some(*inode)),
+            Op::FailedSync { inode } => {
+                let of_file = self.pending.iter_mut().filter(|pending| pending.change.file() == Some(*inode));
+                of_file.for_each(|pending| pending.sync_failed = true);
+            }
+            Op::SyncDir { dir } => self.sync(|change| change.is_in(dir)),
+            Op::SyncName { path } => {
+                self.sync(|change| matches!(change, Change::Create { path: new, .. } if new == path));
+            }
+            Op::Acknowledged { .. } => {}
+        }
+    }
+
+    fn push(&mut self, change: Change) {
+        self.pending.push(Pending { change, sync_failed: false });
+    }
+
+    fn sync(&mut self, covers: impl Fn(&Change) -> bool) {
+        let mut any_failed = false;
+        for pending in std::mem::take(&mut self.pending) {
+            if pending.sync_failed || !covers(&pending.change) {
+                any_failed |= pending.sync_failed;
+                self.pending.push(pending);
+                continue;
+            }
+            if any_failed {
+                // Earlier changes of the same place can no longer reach the disk.
+                self.pending.retain(|earlier| !pending.change.supersedes(&earlier.change));
+            }
+            pending.change.apply(&mut self.durable);
+        }
+    }
+
+    /// Drops the files that `cache` does not have.
+    pub(crate) fn retain_files(&mut self, cache: &Image) {
+        self.durable.files.retain(|inode, _| cache.files.contains_key(inode));
+        self.pending
+            .retain(|pending| pending.change.file().is_none_or(|inode| cache.files.contains_key(&inode)));
+    }
+
+    /// Reverts none, all or a random part of the unsynced names, sizes and sectors of `cache`. The result is durable.
+    pub(crate) fn lose_power(&mut self, cache: &mut Image, random: &mut Random) {
+        let kind = random.below(4);
+        let permille = (kind > 1).then(|| random.below(1000));
+        let mut survives = || permille.map_or(kind == 1, |permille| random.below(1000) < permille);
+        for Pending { change, .. } in &self.pending {
+            if change.file().is_none() && survives() {
+                change.apply(&mut self.durable);
+            }
+        }
+        cache.names = self.durable.names.clone();
+        for (inode, file) in &mut cache.files {
+            let durable = &self.durable.files[inode];
+            if !survives() {
+                file.set_len(durable.len);
+            }
+            for offset in self.unsynced_sectors(*inode).into_iter().map(|sector| sector * SECTOR) {
+                if !survives() && offset < file.len {
+                    let mut old = vec![0; SECTOR.min(file.len - offset) as usize];
+                    durable.read(offset, &mut old);
+                    file.write(offset, &old);
+                }
+            }
+        }
+        *self = Medium::new(cache.clone());
+    }
+
+    /// The sectors of a file that were written or cut off since its last sync.
+    fn unsynced_sectors(&self, inode: Inode) -> BTreeSet<u64> {
+        let (mut sectors, mut before) = (BTreeSet::new(), self.durable.files[&inode].len);
+        for pending in self.pending.iter().filter(|pending| pending.change.file() == Some(inode)) {
+            match pending.change {
+                Change::Sector { sector, .. } => _ = sectors.insert(sector),
+                Change::Len { len, .. } => {
+                    if len < before {
+                        sectors.extend(len / SECTOR..before.div_ceil(SECTOR));
+                    }
+                    before = len;
+                }
+                _ => {}
+            }
+        }
+        sectors
+    }
+}
+
+/// A point of a record at which the power may fail.
+#[derive(Clone, Debug)]
+pub struct CrashPoint {
+    record: Vec<Op>,
+    at: usize,
+    medium: Medium,
+    acknowledged: u64,
+}
+
 impl CrashPoint {
-    /// The point before the first call that `disk` has recorded since it was made from `start`.
-    pub fn new(start: &Image, disk: &Disk) -> CrashPoint {
-        let record = Arc::new(disk.record());
-        CrashPoint { record, at: 0, durable: start.clone(), pending: Vec::new(), acknowledged: 0 }
+    /// The point before the first call that `disk` has recorded.
+    pub fn new(disk: &Disk) -> CrashPoint {
+        let state = disk.state();
+        let record = state.record.clone().unwrap_or_default();
+        CrashPoint { record, at: 0, medium: state.medium.clone(), acknowledged: 0 }
     }
 
     /// The last index that was acknowledged before this point, 0 if none.
@@ -113,73 +255,24 @@ impl CrashPoint {
 
     /// The number of unsynced changes.
     pub fn pending(&self) -> usize {
-        self.pending.len()
+        self.medium.pending.len()
     }
 
     /// Moves past the next call. False at the end of the record.
     pub fn advance(&mut self) -> bool {
-        let record = self.record.clone();
-        let Some(op) = record.get(self.at) else { return false };
+        let Some(op) = self.record.get(self.at) else { return false };
         self.at += 1;
-        match op {
-            Op::Write { inode, first, last, page, pages } => {
-                // A write needs the size of its file. If the sync of that size failed, the size becomes pending again.
-                let size = |pending: &&Pending| match &pending.change {
-                    Change::Len { inode: other, .. } => pending.sync_failed && other == inode,
-                    _ => false,
-                };
-                if let Some(change) = self.pending.iter().filter(size).map(|p| p.change.clone()).next_back() {
-                    self.push(change);
-                }
-                for sector in *first..*last {
-                    let number = sector * SECTOR as u64 / PAGE as u64 - page;
-                    let page = pages[number as usize].clone();
-                    self.push(Change::Sector { inode: *inode, sector, page });
-                }
-            }
-            Op::Len { inode, len } => self.push(Change::Len { inode: *inode, len: *len }),
-            Op::Sync { inode } => self.sync(|change| change.is_of(*inode)),
-            Op::FailedSync { inode } => {
-                let of_file = self.pending.iter_mut().filter(|pending| pending.change.is_of(*inode));
-                of_file.for_each(|pending| pending.sync_failed = true);
-            }
-            Op::Create { path, inode } => {
-                // The inode exists at once. Its name is an unsynced change.
-                self.durable.files.entry(*inode).or_default();
-                self.push(Change::Create { path: path.clone(), inode: *inode });
-            }
-            Op::Rename { from, to, inode } => {
-                self.push(Change::Rename { from: from.clone(), to: to.clone(), inode: *inode });
-            }
-            Op::Remove { path } => self.push(Change::Remove { path: path.clone() }),
-            Op::SyncDir { dir } => self.sync(|change| change.is_in(dir)),
-            Op::Acknowledged { index } => self.acknowledged = self.acknowledged.max(*index),
+        self.medium.apply(op);
+        if let Op::Acknowledged { index } = op {
+            self.acknowledged = self.acknowledged.max(*index);
         }
         true
     }
 
-    fn push(&mut self, change: Change) {
-        self.pending.push(Pending { change, sync_failed: false });
-    }
-
-    fn sync(&mut self, covers: impl Fn(&Change) -> bool) {
-        let mut left = Vec::new();
-        for pending in std::mem::take(&mut self.pending) {
-            if pending.sync_failed || !covers(&pending.change) {
-                left.push(pending);
-                continue;
-            }
-            // Earlier changes of the same place can no longer reach the disk, even if their own sync failed.
-            left.retain(|earlier| !pending.change.supersedes(&earlier.change));
-            pending.change.apply(&mut self.durable);
-        }
-        self.pending = left;
-    }
-
     /// The disk after a crash that only the changes with these numbers survive.
     pub fn image(&self, keep: impl Fn(usize) -> bool) -> Image {
-        let mut image = self.durable.clone();
-        for (number, pending) in self.pending.iter().enumerate() {
+        let mut image = self.medium.durable.clone();
+        for (number, pending) in self.medium.pending.iter().enumerate() {
             if keep(number) {
                 pending.change.apply(&mut image);
             }
@@ -190,7 +283,7 @@ impl CrashPoint {
     /// At most `limit` disks that a crash here can leave: with no unsynced change, all, a prefix, a suffix, all but one, only
     /// one, and random subsets.
     pub fn images(&self, limit: usize, random: &mut Random) -> Vec<Image> {
-        let n = self.pending.len();
+        let n = self.pending();
         let mut images = vec![self.image(|_| false)];
         if n > 0 {
             images.push(self.image(|_| true));
@@ -216,6 +309,6 @@ impl CrashPoint {
 
     /// Every disk with exactly one unsynced change, or with all but one.
     pub fn single_images(&self) -> impl Iterator<Item = Image> + '_ {
-        (0..self.pending.len()).flat_map(|one| [self.image(move |i| i != one), self.image(move |i| i == one)])
+        (0..self.pending()).flat_map(|one| [self.image(move |i| i != one), self.image(move |i| i == one)])
     }
 }

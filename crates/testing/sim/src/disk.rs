@@ -1,394 +1,363 @@
-//! A disk in memory that records every call, and fails on demand.
+//! The simulated disk of one machine, which fails on demand.
 //!
-//! It behaves as a page cache does: written data can be read at once. What would survive a crash is computed from the
-//! record by [`crate::crash`].
+//! It behaves as a page cache does: written data can be read at once. [`crate::crash`] decides what of it is durable.
+//!
+//! | made by | keeps | a crash is |
+//! |---|---|---|
+//! | [`Disk::new`] | a record of every call | any image of any [`crate::CrashPoint`] of the record |
+//! | `Disk::without_record` | only the unsynced changes, so that a long run needs little memory | `Disk::lose_power`, at random |
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
-use crate::crash::Image;
-use crate::file::{self, File};
+use crate::Random;
+use crate::crash::{Change, Medium, Op};
+use crate::file::File;
+use crate::image::{Image, Inode, PAGE, Pages, SECTOR};
 
-/// The number of a file, which does not change with its name.
-pub type Inode = u64;
+/// What long values of simulated clients end with.
+const PADDING: &[u8] = b"................";
 
-/// Bytes that reach the disk together or not at all.
-pub const SECTOR: usize = 512;
-pub(crate) const PAGE: usize = 4096;
-
-pub(crate) type Page = [u8; PAGE];
-
-/// Bytes in pages that are shared until they are written to, so that a crash image costs little.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Pages {
-    pub(crate) len: u64,
-    pages: BTreeMap<u64, Arc<Page>>,
+/// The next failure of a disk. A number counts the calls of that kind that succeed before it.
+///
+/// Later calls succeed again, as on real disks, but the caller must not rely on them. A write that fails, or in which the
+/// process is killed, has written the whole sectors of its first half.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DiskFailure {
+    /// Every call succeeds.
+    #[default]
+    None,
+    /// A call of any kind fails.
+    Call(u64),
+    /// A call fails that is not one to a file from [`Disk::storage`].
+    LogCall(u64),
+    /// A write fails.
+    Write(u64),
+    /// A sync of a file or directory fails.
+    Sync(u64),
+    /// The process is killed in a call of any kind.
+    KillInCall(u64),
+    /// The process is killed in a sync.
+    KillInSync(u64),
+    /// No file can grow until another failure is set. A write that needs space writes nothing.
+    Full,
+    /// As `Full`, but such a write fails half-way.
+    FullInWrite,
 }
 
-impl Pages {
-    fn read(&self, mut offset: u64, mut out: &mut [u8]) {
-        while !out.is_empty() {
-            let (page, at) = (offset / PAGE as u64, (offset % PAGE as u64) as usize);
-            let take = out.len().min(PAGE - at);
-            let (now, later) = out.split_at_mut(take);
-            match self.pages.get(&page) {
-                Some(bytes) => now.copy_from_slice(&bytes[at..at + take]),
-                None => now.fill(0),
-            }
-            out = later;
-            offset += take as u64;
-        }
-    }
-
-    fn write(&mut self, mut offset: u64, mut data: &[u8]) {
-        self.len = self.len.max(offset + data.len() as u64);
-        while !data.is_empty() {
-            let (page, at) = (offset / PAGE as u64, (offset % PAGE as u64) as usize);
-            let take = data.len().min(PAGE - at);
-            let page = self.pages.entry(page).or_insert_with(|| Arc::new([0; PAGE]));
-            Arc::make_mut(page)[at..at + take].copy_from_slice(&data[..take]);
-            data = &data[take..];
-            offset += take as u64;
-        }
-    }
-
-    /// Bytes that are cut off read as zeros if the file grows again.
-    pub(crate) fn set_len(&mut self, len: u64) {
-        if len < self.len {
-            self.pages.retain(|&page, _| page * (PAGE as u64) < len);
-            let (page, at) = (len / PAGE as u64, (len % PAGE as u64) as usize);
-            if let Some(bytes) = self.pages.get_mut(&page) {
-                Arc::make_mut(bytes)[at..].fill(0);
-            }
-        }
-        self.len = len;
-    }
-
-    /// Copies one sector from a page.
-    pub(crate) fn set_sector(&mut self, sector: u64, from: &Arc<Page>) {
-        let offset = sector * SECTOR as u64;
-        if offset < self.len {
-            let at = (offset % PAGE as u64) as usize;
-            let page = self.pages.entry(offset / PAGE as u64).or_insert_with(|| Arc::new([0; PAGE]));
-            Arc::make_mut(page)[at..at + SECTOR].copy_from_slice(&from[at..at + SECTOR]);
-        }
-    }
-
-    fn page(&self, page: u64) -> Arc<Page> {
-        self.pages.get(&page).cloned().unwrap_or_else(|| Arc::new([0; PAGE]))
-    }
+/// The kind of a call. Calls that may need space have the file and the size that it needs.
+#[derive(Clone, Copy)]
+pub(crate) enum Call {
+    Write(Inode, u64),
+    Resize(Inode, u64),
+    Sync,
+    Other,
 }
 
-/// One entry of the record.
-#[derive(Clone, Debug)]
-pub(crate) enum Op {
-    /// Sectors `first..last` of a file are now as in these pages; `page` is the number of the first.
-    Write {
-        inode: Inode,
-        first: u64,
-        last: u64,
-        page: u64,
-        pages: Vec<Arc<Page>>,
-    },
-    Len {
-        inode: Inode,
-        len: u64,
-    },
-    Sync {
-        inode: Inode,
-    },
-    /// Data that was not durable before this may never be, even if later syncs succeed.
-    FailedSync {
-        inode: Inode,
-    },
-    Create {
-        path: PathBuf,
-        inode: Inode,
-    },
-    Rename {
-        from: PathBuf,
-        to: PathBuf,
-        inode: Inode,
-    },
-    Remove {
-        path: PathBuf,
-    },
-    SyncDir {
-        dir: PathBuf,
-    },
-    /// The entry at this index was acknowledged to a client.
-    Acknowledged {
-        index: u64,
-    },
-}
-
-/// The disk, as one process sees it. Clones are the same disk.
+/// The disk, as one process sees it. Clones are the same disk and the same process.
 #[derive(Clone)]
 pub struct Disk {
     state: Arc<Mutex<State>>,
     process: u64,
 }
 
-struct State {
-    names: BTreeMap<PathBuf, Inode>,
-    files: BTreeMap<Inode, Pages>,
+#[derive(Clone, Default)]
+pub(crate) struct State {
+    pub(crate) cache: Image,
+    /// What is durable, and what is unsynced, before the calls of `record`.
+    pub(crate) medium: Medium,
+    pub(crate) record: Option<Vec<Op>>,
     next_inode: Inode,
     locked: BTreeSet<PathBuf>,
-    record: Vec<Op>,
     calls: u64,
-    log_calls: u64,
-    fail_at: Option<u64>,
-    fail_log_at: Option<u64>,
-    kill_at: Option<u64>,
-    full: bool,
+    pub(crate) next_failure: DiskFailure,
+    /// A call has failed since the last start.
+    pub(crate) failed: bool,
+    /// A sync of the store has failed since the last loss of power.
+    pub(crate) cache_is_stale: bool,
+    is_damaged: bool,
     /// The running process. Calls of earlier ones fail.
     process: u64,
 }
 
 impl fmt::Debug for Disk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = self.state.lock();
-        f.debug_struct("Disk")
-            .field("names", &state.names)
-            .field("calls", &state.calls)
-            .finish_non_exhaustive()
+        f.debug_struct("Disk").field("process", &self.process).finish_non_exhaustive()
     }
 }
 
 impl Disk {
-    /// A disk with the contents of an image, and an empty record.
+    /// A disk with the contents of an image, which records every call.
     pub fn new(image: &Image) -> Disk {
-        let next_inode = image.files.keys().next_back().map_or(1, |last| last + 1);
         let state = State {
-            names: image.names.clone(),
-            files: image.files.clone(),
-            next_inode,
-            locked: BTreeSet::new(),
-            record: Vec::new(),
-            calls: 0,
-            log_calls: 0,
-            fail_at: None,
-            fail_log_at: None,
-            kill_at: None,
-            full: false,
-            process: 0,
+            cache: image.clone(),
+            medium: Medium::new(image.clone()),
+            record: Some(Vec::new()),
+            next_inode: image.files.keys().next_back().map_or(0, |last| last + 1),
+            ..State::default()
         };
         Disk { state: Arc::new(Mutex::new(state)), process: 0 }
     }
 
-    /// The page cache: what the next process finds if this one is killed.
-    pub fn image(&self) -> Image {
-        let state = self.state.lock();
-        let kept = |inode: &Inode| state.names.values().any(|named| named == inode);
-        let files = state.files.iter().filter(|(inode, _)| kept(inode));
-        Image {
-            names: state.names.clone(),
-            files: files.map(|(&inode, pages)| (inode, pages.clone())).collect(),
-        }
+    /// An empty disk that records no calls.
+    pub(crate) fn without_record() -> Disk {
+        Disk { state: Arc::default(), process: 0 }
     }
 
-    pub(crate) fn record(&self) -> Vec<Op> {
-        self.state.lock().record.clone()
+    /// An independent copy, with the page cache, as in a snapshot of a virtual machine.
+    pub(crate) fn copy(&self) -> Disk {
+        Disk { state: Arc::new(Mutex::new(self.state().clone())), process: self.process }
     }
+
+    /// The page cache: what the next process finds if this one is killed.
+    pub fn image(&self) -> Image {
+        let mut image = self.state().cache.clone();
+        image.drop_unnamed();
+        image
+    }
+
+    /// Opens a file of the store. Creates it if it does not exist; its name is durable at once.
+    pub fn storage(&self, path: &Path) -> File {
+        let mut state = self.state();
+        let inode = state.cache.names.get(path).copied().unwrap_or_else(|| {
+            let inode = state.create(path);
+            state.note(Op::SyncName { path: path.into() });
+            inode
+        });
+        File { disk: self.clone(), inode, is_log: false }
+    }
+
+    /// The contents of a file, if it exists.
+    pub(crate) fn read(&self, path: &Path) -> Option<Vec<u8>> {
+        let cache = &self.state().cache;
+        cache.files.get(cache.names.get(path)?).map(Pages::to_vec)
+    }
+
+    /// Writes a file, which is durable when this returns.
+    pub(crate) fn write_whole(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        use wal::Disk as _;
+        if self.state().cache.names.contains_key(path) {
+            self.remove(path)?;
+        }
+        let file = self.create(path)?;
+        file.write_at(bytes, 0)?;
+        file.sync_data()?;
+        self.sync_dir(path.parent().unwrap_or(Path::new("/")))
+    }
+
+    // ---- the record ----
 
     /// Records that an entry was acknowledged to a client, unless the process was killed.
     pub fn acknowledge(&self, index: u64) {
-        let mut state = self.state.lock();
-        if state.check_process(self.process).is_ok() {
-            state.record.push(Op::Acknowledged { index });
+        if let Ok(mut state) = self.state_if_running() {
+            state.note(Op::Acknowledged { index });
         }
     }
 
     /// The last acknowledged index, 0 if there is none.
     pub fn acknowledged(&self) -> u64 {
-        let state = self.state.lock();
         let index = |op: &Op| if let Op::Acknowledged { index } = op { Some(*index) } else { None };
-        state.record.iter().rev().find_map(index).unwrap_or(0)
-    }
-
-    /// The number of calls that could have failed.
-    pub fn calls(&self) -> u64 {
-        self.state.lock().calls
-    }
-
-    /// Makes the `n`-th call fail, counted from 1. Later calls succeed, as on real disks, but the caller must not rely on
-    /// them.
-    pub fn fail_at(&self, n: u64) {
-        self.state.lock().fail_at = Some(n);
-    }
-
-    /// As [`Disk::fail_at`], but counts only calls of the log, not those to files from [`Disk::storage`].
-    pub fn fail_log_at(&self, n: u64) {
-        self.state.lock().fail_log_at = Some(n);
-    }
-
-    /// Kills the process in its `n`-th call. Written data stays in the page cache.
-    pub fn kill_at(&self, n: u64) {
-        self.state.lock().kill_at = Some(n);
-    }
-
-    /// The same disk and page cache, for the process that is started next.
-    pub fn restart(&self) -> Disk {
-        let mut state = self.state.lock();
-        state.process += 1;
-        state.kill_at = None;
-        state.fail_at = None;
-        state.fail_log_at = None;
-        state.locked.clear();
-        Disk { state: self.state.clone(), process: state.process }
+        self.state().record.iter().flatten().rev().find_map(index).unwrap_or(0)
     }
 
     /// The length of the record; see [`crate::CrashPoint::position`].
     pub fn position(&self) -> usize {
-        self.state.lock().record.len()
+        self.state().record.as_ref().map_or(0, Vec::len)
     }
 
-    /// While set, no file can grow.
-    pub fn set_full(&self, full: bool) {
-        self.state.lock().full = full;
+    /// The number of calls that could have failed.
+    pub fn calls(&self) -> u64 {
+        self.state().calls
     }
 
-    /// True if the call that was to fail has been made.
+    // ---- faults ----
+
+    /// Replaces the next failure.
+    pub fn set_failure(&self, failure: DiskFailure) {
+        self.state().next_failure = failure;
+    }
+
+    /// True if a call has failed since the last start, other than by the end of its process.
     pub fn has_failed(&self) -> bool {
-        let state = self.state.lock();
-        state.fail_at.is_some_and(|n| state.calls >= n)
+        self.state().failed
     }
 
-    /// Opens a file of the store. Creates it if it does not exist; its name is durable at once.
-    pub fn storage(&self, path: &Path) -> File<Handle> {
-        let mut state = self.state.lock();
-        let inode = match state.names.get(path) {
-            Some(&inode) => inode,
-            None => {
-                let inode = state.create(path);
-                let dir = path.parent().unwrap_or(Path::new("/")).to_owned();
-                state.record.push(Op::SyncDir { dir });
-                inode
-            }
-        };
-        File(Handle { disk: self.clone(), inode, is_log: false })
+    /// True if a sync of the store has failed: only a loss of power makes the page cache equal to the disk again.
+    pub(crate) fn is_cache_stale(&self) -> bool {
+        self.state().cache_is_stale
+    }
+
+    /// Kills the process. What it wrote stays in the page cache; its later calls fail.
+    pub(crate) fn kill(&self) {
+        self.state().kill();
+    }
+
+    /// The same disk and page cache, for the process that is started next.
+    pub fn restart(&self) -> Disk {
+        let state = &mut *self.state();
+        state.kill();
+        (state.next_failure, state.failed) = (DiskFailure::None, false);
+        state.cache.drop_unnamed();
+        if state.record.is_none() {
+            state.medium.retain_files(&state.cache);
+        }
+        Disk { state: self.state.clone(), process: state.process }
+    }
+
+    /// Cuts the power. A random part of the unsynced changes survives.
+    pub(crate) fn lose_power(&self, random: &mut Random) {
+        let state = &mut *self.state();
+        assert!(state.record.is_none(), "the crashes of a disk with a record come from a CrashPoint");
+        state.kill();
+        state.medium.lose_power(&mut state.cache, random);
+        state.cache_is_stale = false;
+    }
+
+    /// Flips a few bits in the WAL, or in rows of the store. Zeros are space that is not in use.
+    pub(crate) fn damage(&self, random: &mut Random) {
+        let mut state = self.state();
+        state.is_damaged = true;
+        let rows = state.find(PADDING, false);
+        let places = if rows.is_empty() || random.one_in(2) { state.find(b"", true) } else { rows };
+        for _ in 0..1 + random.below(4) {
+            let Some(&place) = places.get(random.below(places.len().max(1) as u64) as usize) else { return };
+            state.flip(place, 1 << random.below(8));
+        }
+    }
+
+    /// Flips a bit in each copy of `bytes` in the WAL, or else in the store. Returns false if there is none.
+    pub(crate) fn corrupt(&self, bytes: &[u8], in_wal: bool) -> bool {
+        let mut state = self.state();
+        for place in state.find(bytes, in_wal) {
+            state.flip(place, 1);
+            state.is_damaged = true;
+        }
+        state.is_damaged
+    }
+
+    /// Whether it was damaged since the last call.
+    pub(crate) fn take_damage(&self) -> bool {
+        std::mem::take(&mut self.state().is_damaged)
+    }
+
+    // ---- calls ----
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    /// The state, unless this process was killed.
+    pub(crate) fn state_if_running(&self) -> io::Result<MutexGuard<'_, State>> {
+        let state = self.state();
+        if state.process == self.process { Ok(state) } else { Err(killed()) }
+    }
+
+    /// Counts a call, and returns the state unless the call fails.
+    pub(crate) fn call(&self, call: Call, is_log: bool) -> io::Result<MutexGuard<'_, State>> {
+        let mut state = self.state_if_running()?;
+        state.count(call, is_log)?;
+        Ok(state)
     }
 }
 
+fn killed() -> io::Error {
+    io::Error::other("the process was killed")
+}
+
 impl State {
-    fn check_process(&self, process: u64) -> io::Result<()> {
-        if process == self.process { Ok(()) } else { Err(io::Error::other("the process was killed")) }
-    }
-
-    /// Counts a call; an error if it is the one that is to fail.
-    fn call(&mut self, process: u64, is_log: bool) -> io::Result<()> {
-        self.check_process(process)?;
+    /// Counts a call. Returns an error if it is the one that is to fail.
+    pub(crate) fn count(&mut self, call: Call, is_log: bool) -> io::Result<()> {
+        use DiskFailure as Failure;
         self.calls += 1;
-        self.log_calls += u64::from(is_log);
-        if self.kill_at == Some(self.calls) {
-            self.process += 1;
-            return Err(io::Error::other("the process was killed"));
+        let (left, kills) = match (&mut self.next_failure, call) {
+            (Failure::Full | Failure::FullInWrite, Call::Write(inode, len) | Call::Resize(inode, len)) => {
+                let grows = self.cache.files.get(&inode).is_some_and(|file| len > file.len);
+                self.failed |= grows;
+                return if grows { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) };
+            }
+            (Failure::LogCall(left), _) if is_log => (left, false),
+            (Failure::Call(left), _)
+            | (Failure::Write(left), Call::Write(..))
+            | (Failure::Sync(left), Call::Sync) => (left, false),
+            (Failure::KillInCall(left), _) | (Failure::KillInSync(left), Call::Sync) => (left, true),
+            _ => return Ok(()),
+        };
+        if *left > 0 {
+            *left -= 1;
+            return Ok(());
         }
-        let fails = self.fail_at == Some(self.calls) || is_log && self.fail_log_at == Some(self.log_calls);
-        if fails { Err(io::Error::other("the disk failed, as the test demands")) } else { Ok(()) }
+        self.next_failure = Failure::None;
+        if kills {
+            self.kill();
+            return Err(killed());
+        }
+        self.failed = true;
+        Err(io::Error::other("the disk failed"))
     }
 
-    /// Fails if the disk is full and a file would grow to this size.
-    fn check_space(&self, inode: Inode, len: u64) -> io::Result<()> {
-        let grows = self.files.get(&inode).is_some_and(|file| len > file.len);
-        if self.full && grows { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    /// Passes the effect of a call on to the record, or else to the medium.
+    pub(crate) fn note(&mut self, op: Op) {
+        match &mut self.record {
+            Some(record) => record.push(op),
+            None => self.medium.apply(&op),
+        }
+    }
+
+    /// Makes a change in the page cache.
+    pub(crate) fn change(&mut self, change: Change) {
+        change.apply(&mut self.cache);
+        self.note(Op::Change(change));
+    }
+
+    /// Writes to the page cache. The sector in which a write begins is unsynced even if no byte of it was written.
+    pub(crate) fn write(&mut self, inode: Inode, offset: u64, data: &[u8]) {
+        let Some(file) = self.cache.files.get_mut(&inode) else { return };
+        let (before, end) = (file.len, offset + data.len() as u64);
+        file.write(offset, data);
+        let pages = (offset / PAGE..end.div_ceil(PAGE)).map(|page| file.page(page)).collect();
+        if end > before {
+            self.note(Op::Change(Change::Len { inode, len: end }));
+        }
+        self.note(Op::Write { inode, sectors: offset / SECTOR..end.div_ceil(SECTOR), pages });
     }
 
     fn create(&mut self, path: &Path) -> Inode {
         let inode = self.next_inode;
         self.next_inode += 1;
-        self.files.insert(inode, Pages::default());
-        self.names.insert(path.into(), inode);
-        self.record.push(Op::Create { path: path.into(), inode });
+        self.cache.files.insert(inode, Pages::default());
+        self.change(Change::Create { path: path.into(), inode });
         inode
     }
 
-    fn write(&mut self, inode: Inode, offset: u64, data: &[u8]) {
-        if data.is_empty() {
-            return;
+    fn inode(&self, path: &Path) -> io::Result<Inode> {
+        self.cache.names.get(path).copied().ok_or(io::ErrorKind::NotFound.into())
+    }
+
+    fn kill(&mut self) {
+        self.process += 1;
+        self.locked.clear();
+    }
+
+    /// The places of `pattern` in the WAL, or else in the other files.
+    fn find(&self, pattern: &[u8], in_wal: bool) -> Vec<(Inode, u64)> {
+        let mut places = Vec::new();
+        for (path, &inode) in &self.cache.names {
+            let is_wal = path.extension().is_some_and(|kind| kind == "wal");
+            if let Some(file) = self.cache.files.get(&inode).filter(|_| is_wal == in_wal) {
+                places.extend(file.find(pattern).into_iter().map(|offset| (inode, offset)));
+            }
         }
-        let Some(file) = self.files.get_mut(&inode) else { return };
-        let (before, end) = (file.len, offset + data.len() as u64);
-        file.write(offset, data);
-        if end > before {
-            self.record.push(Op::Len { inode, len: end });
+        places
+    }
+
+    fn flip(&mut self, (inode, offset): (Inode, u64), mask: u8) {
+        for image in [&mut self.cache, &mut self.medium.durable] {
+            image.files.entry(inode).and_modify(|file| file.flip(offset, mask));
         }
-        let (page, last_page) = (offset / PAGE as u64, (end - 1) / PAGE as u64);
-        let pages = (page..=last_page).map(|page| file.page(page)).collect();
-        let (first, last) = (offset / SECTOR as u64, end.div_ceil(SECTOR as u64));
-        self.record.push(Op::Write { inode, first, last, page, pages });
-    }
-
-    fn set_len(&mut self, inode: Inode, len: u64) {
-        if let Some(file) = self.files.get_mut(&inode).filter(|file| file.len != len) {
-            file.set_len(len);
-            self.record.push(Op::Len { inode, len });
-        }
-    }
-}
-
-/// An open file.
-#[derive(Clone, Debug)]
-pub struct Handle {
-    disk: Disk,
-    inode: Inode,
-    is_log: bool,
-}
-
-impl file::Handle for Handle {
-    fn size(&self) -> io::Result<u64> {
-        let mut state = self.disk.state.lock();
-        state.call(self.disk.process, self.is_log)?;
-        Ok(state.files.get(&self.inode).map_or(0, |file| file.len))
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let mut state = self.disk.state.lock();
-        state.call(self.disk.process, self.is_log)?;
-        let file = state.files.get(&self.inode).ok_or(io::ErrorKind::NotFound)?;
-        if offset + out.len() as u64 > file.len {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        file.read(offset, out);
-        Ok(())
-    }
-
-    /// A write that fails has written the whole sectors of its first half.
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut state = self.disk.state.lock();
-        state.check_process(self.disk.process)?;
-        let called = state
-            .call(self.disk.process, self.is_log)
-            .and_then(|()| state.check_space(self.inode, offset + data.len() as u64));
-        let half = (offset + data.len() as u64 / 2) / SECTOR as u64 * SECTOR as u64;
-        let done = if called.is_ok() { data.len() } else { half.saturating_sub(offset) as usize };
-        state.write(self.inode, offset, &data[..done]);
-        called
-    }
-
-    fn set_size(&self, len: u64) -> io::Result<()> {
-        let mut state = self.disk.state.lock();
-        state.call(self.disk.process, self.is_log)?;
-        state.check_space(self.inode, len)?;
-        state.set_len(self.inode, len);
-        Ok(())
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        let mut state = self.disk.state.lock();
-        let called = state.call(self.disk.process, self.is_log);
-        let inode = self.inode;
-        if called.is_ok() {
-            state.record.push(Op::Sync { inode });
-        } else if state.check_process(self.disk.process).is_ok() {
-            state.record.push(Op::FailedSync { inode });
-        }
-        called
     }
 }
 
@@ -402,9 +371,8 @@ impl wal::Guard for DirLock {}
 
 impl Drop for DirLock {
     fn drop(&mut self) {
-        let mut state = self.disk.state.lock();
         // The locks of a killed process are released already, and the next process may have this one.
-        if state.check_process(self.disk.process).is_ok() {
+        if let Ok(mut state) = self.disk.state_if_running() {
             state.locked.remove(&self.dir);
         }
     }
@@ -412,62 +380,50 @@ impl Drop for DirLock {
 
 impl wal::Disk for Disk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let mut state = self.state.lock();
-        state.call(self.process, true)?;
-        let inside = state.names.keys().filter(|path| path.parent() == Some(dir));
+        let state = self.call(Call::Other, true)?;
+        let inside = state.cache.names.keys().filter(|path| path.parent() == Some(dir));
         Ok(inside.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect())
     }
 
     /// Does nothing: a directory exists as soon as a file is in it.
     fn create_dir(&self, _: &Path) -> io::Result<()> {
-        self.state.lock().call(self.process, true)
+        self.call(Call::Other, true).map(drop)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn wal::DiskFile>> {
-        let mut state = self.state.lock();
-        state.call(self.process, true)?;
-        if state.names.contains_key(path) {
+        let mut state = self.call(Call::Other, true)?;
+        if state.cache.names.contains_key(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        let inode = state.create(path);
-        Ok(Box::new(File(Handle { disk: self.clone(), inode, is_log: true })))
+        Ok(Box::new(File { disk: self.clone(), inode: state.create(path), is_log: true }))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn wal::DiskFile>> {
-        let mut state = self.state.lock();
-        state.call(self.process, true)?;
-        let inode = *state.names.get(path).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(File(Handle { disk: self.clone(), inode, is_log: true })))
+        let inode = self.call(Call::Other, true)?.inode(path)?;
+        Ok(Box::new(File { disk: self.clone(), inode, is_log: true }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.state.lock();
-        state.call(self.process, true)?;
-        let inode = state.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
-        state.names.insert(to.into(), inode);
-        state.record.push(Op::Rename { from: from.into(), to: to.into(), inode });
+        let mut state = self.call(Call::Other, true)?;
+        let inode = state.inode(from)?;
+        state.change(Change::Rename { from: from.into(), to: to.into(), inode });
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state.lock();
-        state.call(self.process, true)?;
-        state.names.remove(path).ok_or(io::ErrorKind::NotFound)?;
-        state.record.push(Op::Remove { path: path.into() });
+        let mut state = self.call(Call::Other, true)?;
+        state.inode(path)?;
+        state.change(Change::Remove { path: path.into() });
         Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.state.lock();
-        state.call(self.process, true)?;
-        state.record.push(Op::SyncDir { dir: dir.into() });
+        self.call(Call::Sync, true)?.note(Op::SyncDir { dir: dir.into() });
         Ok(())
     }
 
     fn lock(&self, dir: &Path) -> io::Result<Box<dyn wal::Guard>> {
-        let mut state = self.state.lock();
-        state.call(self.process, true)?;
-        match state.locked.insert(dir.into()) {
+        match self.call(Call::Other, true)?.locked.insert(dir.into()) {
             true => Ok(Box::new(DirLock { disk: self.clone(), dir: dir.into() })),
             false => Err(io::ErrorKind::WouldBlock.into()),
         }

@@ -1,68 +1,72 @@
-//! An open file of a simulated disk, as the log and the store use it.
+//! An open file of the simulated disk, as the WAL and the store use it.
 
-use std::fmt::Debug;
 use std::io;
 
-/// A simulated disk implements this for its open files.
-pub trait Handle: Debug + Send + Sync + 'static {
-    /// The number of bytes.
-    ///
-    /// # Errors
-    /// The process was killed, or this call is to fail. That holds for all methods.
-    fn size(&self) -> io::Result<u64>;
+use wal::DiskFile;
 
-    /// Fills `out` with the bytes at `offset`, all of which must exist.
-    ///
-    /// # Errors
-    /// As above.
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
-
-    /// Writes at `offset`. The file grows if necessary.
-    ///
-    /// # Errors
-    /// As above, or the disk is full.
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
-
-    /// Truncates the file, or extends it with zeros.
-    ///
-    /// # Errors
-    /// As above, or the disk is full.
-    fn set_size(&self, len: u64) -> io::Result<()>;
-
-    /// Makes all written bytes durable.
-    ///
-    /// # Errors
-    /// As above.
-    fn sync(&self) -> io::Result<()>;
-}
+use crate::crash::{Change, Op};
+use crate::disk::{Call, Disk, DiskFailure};
+use crate::image::{Inode, SECTOR};
 
 /// An open file.
 #[derive(Debug)]
-pub struct File<H>(pub(crate) H);
+pub struct File {
+    pub(crate) disk: Disk,
+    pub(crate) inode: Inode,
+    /// False for a file of the store.
+    pub(crate) is_log: bool,
+}
 
-impl<H: Handle> wal::DiskFile for File<H> {
+impl DiskFile for File {
     fn size(&self) -> io::Result<u64> {
-        self.0.size()
+        let state = self.disk.call(Call::Other, self.is_log)?;
+        Ok(state.cache.files.get(&self.inode).map_or(0, |file| file.len))
     }
 
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.0.read(offset, buf)
+    fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        let state = self.disk.call(Call::Other, self.is_log)?;
+        let file = state.cache.files.get(&self.inode).ok_or(io::ErrorKind::NotFound)?;
+        if offset + out.len() as u64 > file.len {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        file.read(offset, out);
+        Ok(())
     }
 
-    fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write(offset, buf)
+    fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        let mut state = self.disk.state_if_running()?;
+        let result = state.count(Call::Write(self.inode, offset + data.len() as u64), self.is_log);
+        if result.is_ok() {
+            state.write(self.inode, offset, data);
+        } else if state.next_failure != DiskFailure::Full {
+            let half = (offset + data.len() as u64 / 2) / SECTOR * SECTOR;
+            state.write(self.inode, offset, &data[..half.saturating_sub(offset) as usize]);
+        }
+        result
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync()
+        let mut state = self.disk.state_if_running()?;
+        let result = state.count(Call::Sync, self.is_log);
+        if result.is_ok() {
+            state.note(Op::Sync { inode: self.inode });
+        } else if state.failed {
+            state.note(Op::FailedSync { inode: self.inode });
+            state.cache_is_stale |= !self.is_log;
+        }
+        result
     }
 
     fn allocate(&self, size: u64) -> io::Result<()> {
-        if size > self.0.size()? { self.0.set_size(size) } else { Ok(()) }
+        if size > self.size()? { self.set_len(size) } else { Ok(()) }
     }
 
-    fn set_len(&self, size: u64) -> io::Result<()> {
-        self.0.set_size(size)
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let mut state = self.disk.call(Call::Resize(self.inode, len), self.is_log)?;
+        if state.cache.files.get(&self.inode).is_some_and(|file| file.len != len) {
+            state.change(Change::Len { inode: self.inode, len });
+        }
+        Ok(())
     }
 
     fn claim(&self) -> io::Result<()> {
@@ -70,24 +74,24 @@ impl<H: Handle> wal::DiskFile for File<H> {
     }
 }
 
-impl<H: Handle> redb::StorageBackend for File<H> {
+impl redb::StorageBackend for File {
     fn len(&self) -> io::Result<u64> {
-        self.0.size()
+        self.size()
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(offset, out)
+        self.read_at(out, offset)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_size(len)
+        DiskFile::set_len(self, len)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync()
+        DiskFile::sync_data(self)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(offset, data)
+        self.write_at(data, offset)
     }
 }

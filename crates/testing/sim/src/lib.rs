@@ -26,10 +26,11 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `disk` | the simulated disk: calls, durable data, failures on demand |
+//! | `image` | the contents of a disk, in pages that copies share |
+//! | `disk` | the simulated disk, also of the machines of a cluster: calls, failures on demand, damage |
 //! | `file` | its files, as the log and the store use them |
-//! | `crash` | makes the images that a crash can leave from a record of calls |
-//! | `member` | WAL, node, state machine and backend, driven as the server's threads drive them |
+//! | `crash` | what is durable, and the images that a crash can leave |
+//! | `member` | a member that is recovered as those of a cluster are, and whose threads the test steps |
 //! | `workload` | seeded commands |
 //! | `model` | what commands do, as simply as possible |
 //! | `checker` | starts members on images, and compares them with the model |
@@ -46,6 +47,7 @@ pub mod crash;
 pub mod disk;
 pub mod file;
 pub mod hunt;
+pub mod image;
 pub mod linearizability;
 pub mod member;
 pub mod model;
@@ -53,8 +55,9 @@ pub mod replicas;
 pub mod workload;
 
 pub use checker::{Check, History};
-pub use crash::{CrashPoint, Image};
-pub use disk::Disk;
+pub use crash::CrashPoint;
+pub use disk::{Disk, DiskFailure};
+pub use image::Image;
 pub use member::{Member, Plan, Stopped};
 pub use model::Model;
 pub use testkit::Random;

@@ -1,26 +1,25 @@
-//! A member on a simulated disk. One thread calls the steps of the shipping pipeline; where threads would compete, chance
+//! A lone member on a simulated disk. One thread calls the steps of the shipping pipeline; where threads would compete, chance
 //! decides.
+//!
+//! It is recovered by the same code as a member of a cluster. It has no shards, duties or simulated threads: tests choose each
+//! step, also after an error at which a server would exit, and start tens of thousands of members.
 
 use std::cell::{Cell, RefCell};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use apply::snapshot::Installed;
 use apply::{Failure, Machine, Shared};
-use backend::{Backend, Storage};
+use duties::startup::{self, StoredMember};
 use engine::{
-    AppliedEntry, Engine, Error, FlushPolicy, Flusher, Host, Leadership, LogWriter, Node, Parts, Pause,
-    Settings, Synced,
+    AppliedEntry, Engine, Error, FlushPolicy, Flusher, Host, Leadership, LogWriter, Parts, Pause, Settings,
+    Synced,
 };
-use prost::Message as _;
-use raft::{
-    Entry, EntryKind, HardState, Index, Message, NodeId, Proposal, Raft, Ready, Refusal, Snapshot,
-    SnapshotMeta, Term,
-};
-use wal::{DiskFile, Wal};
+use raft::{EntryKind, Message, NodeId, Proposal, Raft, Ready, Refusal, Snapshot};
+use wal::DiskFile;
 
 use crate::Random;
+use crate::cluster::member::{Halt, Identity, MemberFiles, lone_settings, loss_record};
 use crate::disk::Disk;
 
 const ID: u64 = 0x8e9e_05c5_2164_694d;
@@ -30,8 +29,6 @@ const ID: u64 = 0x8e9e_05c5_2164_694d;
 pub struct Plan {
     /// Bytes of a segment of the log.
     pub segment_bytes: u64,
-    /// Bytes that the backend caches.
-    pub cache_bytes: usize,
     /// Rows and changes in one flush.
     pub flush_rows: usize,
     /// Applied entries that a flush leaves in the log.
@@ -40,7 +37,7 @@ pub struct Plan {
 
 impl Default for Plan {
     fn default() -> Plan {
-        Plan { segment_bytes: 4096, cache_bytes: 1 << 20, flush_rows: 16, catch_up: 2 }
+        Plan { segment_bytes: 4096, flush_rows: 16, catch_up: 2 }
     }
 }
 
@@ -71,8 +68,13 @@ pub struct Member {
     written: RefCell<Vec<(u64, Arc<[u8]>)>>,
 }
 
-fn wal_dir() -> PathBuf {
-    PathBuf::from("/member/wal")
+impl From<Halt> for Stopped {
+    fn from(halt: Halt) -> Stopped {
+        match halt {
+            Halt::Stopped(why) => Stopped(why),
+            Halt::Removed | Halt::Violation(_) => panic!("no fault of a disk may cause {halt:?}"),
+        }
+    }
 }
 
 impl Member {
@@ -81,49 +83,24 @@ impl Member {
     /// # Errors
     /// The disk failed, or what it holds was refused.
     pub fn start(disk: &Disk, plan: &Plan, seed: u64) -> Result<Member, Stopped> {
-        let storage = disk.storage(Path::new("/member/store"));
-        let options = backend::Options {
-            cache_bytes: plan.cache_bytes,
-            flush_rows: plan.flush_rows,
-            // The values of simulated clients are short, and some must be stored apart from their rows.
-            apart_bytes: 12,
-            ..backend::Options::default()
-        };
-        let backend = Backend::open(Storage::Custom(Box::new(storage)), options)?;
-        let applied = Index(backend.consistent().index);
-
-        let shared_disk: Arc<dyn wal::Disk> = Arc::new(disk.clone());
-        let wal_options = wal::Options { segment_bytes: plan.segment_bytes };
-        if !Wal::exists(disk, &wal_dir())? {
-            if applied > Index(0) {
-                return Err(Stopped(format!("entry {applied} was applied, and there is no log")));
-            }
-            let (hard_state, entry) = bootstrap_entry();
-            let wal_options = wal_options.clone();
-            let disk = shared_disk.clone();
-            drop(Wal::bootstrap(disk, &wal_dir(), b"sim", wal_options, Some(&hard_state), &[entry])?);
-        }
-        let (wal, found) = Wal::open_with(shared_disk, &wal_dir(), applied, wal_options)?;
-        let recovered = found.begins_after.0 + found.entries.len() as u64;
-        let (machine, shared) = Machine::open(backend.clone(), apply::Options::default())?;
-        let snapshot = match applied {
-            Index(0) => SnapshotMeta::default(),
-            index => SnapshotMeta {
-                conf_state: machine.conf_state().clone(),
-                index,
-                term: Term(backend.consistent().term),
-            },
-        };
-        let restored =
-            raft::Restored { hard_state: found.hard_state, snapshot, entries: found.entries, applied };
-        let node = Node::new(raft::Config::new(NodeId(ID), seed), restored)?;
+        let peer_urls = vec!["http://localhost:2380".into()];
+        let founders = vec![apply::Member { id: ID, peer_urls, ..apply::Member::default() }];
+        let identity = &Identity { id: ID, founders, name: None };
+        let files =
+            MemberFiles { disk, identity, segment_bytes: plan.segment_bytes, flush_rows: plan.flush_rows };
+        let flags = lone_settings();
+        let (backend, stored) = files.recover(&flags, apply::Options::default())?;
+        let StoredMember { cluster_id, machine, shared, wal, log, log_start, .. } = stored;
+        let recovered = log.begins_after.0 + log.entries.len() as u64;
+        let config = raft::Config::new(NodeId(ID), seed);
+        let node = startup::restore_node(config, &machine, (log_start, log), &loss_record(disk), &flags)?;
         let mut random = Random::new(seed);
         let settings = Settings { run: 1 + random.below(4) as usize, ..Settings::default() };
         let member = Member {
             disk: disk.clone(),
             engine: Engine::new(Parts {
                 id: ID,
-                cluster_id: 1,
+                cluster_id,
                 backend,
                 machine,
                 shared,
@@ -332,19 +309,4 @@ impl Host for Member {
         let entries = ready.persist.iter().flat_map(|persist| &persist.entries);
         self.written.borrow_mut().extend(entries.map(|entry| (entry.index.0, entry.data.clone())));
     }
-}
-
-/// The first entry of a new member's log, with its hard state.
-fn bootstrap_entry() -> (HardState, Entry) {
-    let founder =
-        apply::Member { id: ID, peer_urls: vec!["http://localhost:2380".into()], ..apply::Member::default() };
-    let change = api::raftpb::ConfChange {
-        id: None,
-        r#type: Some(api::raftpb::ConfChangeType::ConfChangeAddNode.into()),
-        node_id: Some(ID),
-        context: Some(apply::to_json(&founder)),
-    };
-    let data = change.encode_to_vec().into();
-    let entry = Entry { term: Term(1), index: Index(1), kind: EntryKind::ConfChange, data };
-    (HardState { term: Term(1), vote: None, commit: Index(1) }, entry)
 }

@@ -2,7 +2,7 @@
 //! acknowledged entries.
 
 use sim::checker::{compare, run_workload};
-use sim::{Check, CrashPoint, Disk, History, Image, Member, Plan, Random, Stopped};
+use sim::{Check, CrashPoint, Disk, DiskFailure, History, Image, Member, Plan, Random, Stopped};
 
 const COMMANDS: u64 = 40;
 
@@ -19,7 +19,7 @@ struct FailedRun {
 /// Runs a member whose `n`-th call fails.
 fn fail_at(n: u64, start: &Image, before: &History, seed: u64) -> FailedRun {
     let disk = Disk::new(start);
-    disk.fail_at(n);
+    disk.set_failure(DiskFailure::Call(n - 1));
     let mut history = before.clone();
     let mut member = match Member::start(&disk, &Plan::default(), seed) {
         Ok(member) => member,
@@ -52,10 +52,10 @@ fn check_refusals(member: &mut Member, disk: &Disk, stopped: &Stopped, n: u64) {
 }
 
 /// Starts members on the page cache, and on what a power failure would leave. All acknowledged entries must be there.
-fn check_next_starts(run: &FailedRun, start: &Image, acknowledged_before: u64, n: u64) -> u64 {
+fn check_next_starts(run: &FailedRun, acknowledged_before: u64, n: u64) -> u64 {
     let acknowledged = run.disk.acknowledged().max(acknowledged_before);
     let mut check = Check::new(Plan::default());
-    let mut crash_point = CrashPoint::new(start, &run.disk);
+    let mut crash_point = CrashPoint::new(&run.disk);
     while crash_point.advance() {}
     let mut images = crash_point.images(4, &mut Random::new(n));
     images.push(run.disk.image());
@@ -80,7 +80,7 @@ fn each_call_of_a_run_fails_once() {
                 break;
             }
             assert_eq!(run.error.is_some(), run.before_close, "call {n} failed without an error");
-            images += check_next_starts(&run, &Image::default(), 0, n);
+            images += check_next_starts(&run, 0, n);
         }
         println!("seed {seed}: each of {} calls failed once, {images} starts after it", n - 1);
         assert!(n > 100, "only {n} calls");
@@ -93,7 +93,7 @@ fn each_call_of_a_recovery_fails_once() {
     let first = fail_at(u64::MAX, &Image::default(), &History::default(), seed);
     let acknowledged = first.disk.acknowledged();
     // The crash loses half of the unsynced changes, so that the recovery has to repair and replay the log.
-    let mut crash_point = CrashPoint::new(&Image::default(), &first.disk);
+    let mut crash_point = CrashPoint::new(&first.disk);
     let mut start = Image::default();
     while crash_point.advance() {
         if crash_point.acknowledged() == acknowledged && crash_point.pending() > 8 {
@@ -110,7 +110,7 @@ fn each_call_of_a_recovery_fails_once() {
             break;
         }
         assert_eq!(run.error.is_some(), run.before_close, "call {n} failed without an error");
-        images += check_next_starts(&run, &start, acknowledged, n);
+        images += check_next_starts(&run, acknowledged, n);
     }
     println!("seed {seed}: each of {} calls after a crash failed once, {images} starts after it", n - 1);
 }
@@ -123,7 +123,7 @@ fn a_full_disk_stops_the_member_and_not_its_next_start() {
     let mut random = Random::new(seed);
     let mut member = Member::start(&disk, &Plan::default(), seed).unwrap();
     run_workload(&mut member, &mut random, 20, seed).unwrap();
-    disk.set_full(true);
+    disk.set_failure(DiskFailure::FullInWrite);
     let stopped = (0..1000).find_map(|i| run_workload(&mut member, &mut random, 10, seed + i).err());
     let stopped = stopped.expect("writing without end fills a disk").0;
     assert!(stopped.contains("full") || stopped.contains("space"), "{stopped}");
@@ -135,14 +135,14 @@ fn a_full_disk_stops_the_member_and_not_its_next_start() {
     // The log can be opened on a full disk, and loses no entry by that.
     let log = wal::Options { segment_bytes: Plan::default().segment_bytes };
     let full = Disk::new(&disk.image());
-    full.set_full(true);
+    full.set_failure(DiskFailure::FullInWrite);
     let shared = std::sync::Arc::new(full.clone());
     let begin = wal::Wal::open_with(shared, "/member/wal".as_ref(), raft::Index(0), log);
     assert!(matches!(begin, Ok(_) | Err(wal::WalError::Gap { .. })), "{begin:?}");
     drop(begin);
 
     // Once there is space again, all acknowledged entries are there.
-    full.set_full(false);
+    full.set_failure(DiskFailure::None);
     let member = Member::start(&full, &Plan::default(), seed).unwrap();
     assert!(member.recovered() >= acknowledged);
     compare(&member, &history.at(member.recovered()), &mut random).unwrap();

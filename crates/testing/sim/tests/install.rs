@@ -13,7 +13,7 @@ use backend::{Backend, Options, Storage, Target};
 use prost::Message as _;
 use raft::{Entry, EntryKind, HardState, Index, SnapshotMeta, Term};
 use sim::workload::Workload;
-use sim::{CrashPoint, Disk, Image, Random};
+use sim::{CrashPoint, Disk, DiskFailure, Image, Random};
 use wal::{Disk as _, Wal};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
@@ -277,7 +277,7 @@ fn the_power_fails_at_every_call() {
         let reference = Reference::new(seed, 40);
         let disk = Disk::new(&Image::default());
         drop(run(&disk, &reference, &mut Random::new(seed)).unwrap());
-        let mut crash_point = CrashPoint::new(&Image::default(), &disk);
+        let mut crash_point = CrashPoint::new(&disk);
         let mut random = Random::new(!seed);
         while crash_point.advance() {
             for image in crash_point.images(8, &mut random) {
@@ -289,7 +289,7 @@ fn the_power_fails_at_every_call() {
                     continue;
                 }
                 // The power fails again during the recovery.
-                let mut second_crash = CrashPoint::new(&image, &second);
+                let mut second_crash = CrashPoint::new(&second);
                 while second_crash.advance() {
                     for image in second_crash.images(2, &mut random) {
                         again += 1;
@@ -320,7 +320,7 @@ fn every_call_fails_once() {
     let mut noticed = 0;
     for call in 1..=calls {
         let disk = Disk::new(&Image::default());
-        disk.fail_at(call);
+        disk.set_failure(DiskFailure::Call(call - 1));
         let failed = run(&disk, &reference, &mut Random::new(seed)).is_err();
         noticed += u64::from(failed);
         let acknowledged = disk.acknowledged();

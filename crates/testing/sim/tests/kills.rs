@@ -2,7 +2,7 @@
 //! fails.
 
 use sim::checker::{compare, run_workload};
-use sim::{Check, CrashPoint, Disk, History, Image, Member, Plan, Random};
+use sim::{Check, CrashPoint, Disk, DiskFailure, History, Image, Member, Plan, Random};
 
 const COMMANDS: u64 = 40;
 
@@ -21,8 +21,8 @@ fn end_at(n: u64, end: End, seed: u64) -> Option<u64> {
     let plan = Plan { catch_up: seed % 3, ..Plan::default() };
     let disk = Disk::new(&Image::default());
     match end {
-        End::Killed => disk.kill_at(n),
-        End::LogFailed => disk.fail_log_at(n),
+        End::Killed => disk.set_failure(DiskFailure::KillInCall(n - 1)),
+        End::LogFailed => disk.set_failure(DiskFailure::LogCall(n - 1)),
     }
     let mut history = History::default();
     if let Ok(mut member) = Member::start(&disk, &plan, seed) {
@@ -52,7 +52,7 @@ fn end_at(n: u64, end: End, seed: u64) -> Option<u64> {
     drop(member);
 
     let mut check = Check::new(plan);
-    let mut crash_point = CrashPoint::new(&Image::default(), &disk);
+    let mut crash_point = CrashPoint::new(&disk);
     while crash_point.advance() {
         if crash_point.position() >= second && random.one_in(6) {
             for image in crash_point.images(3, &mut random) {

@@ -14,13 +14,13 @@ use joining::{ClusterToJoin, Grant};
 use peer::client::ClientError;
 
 use super::checks::LogMirror;
-use super::disk::Disk;
 use super::duty_host::RecordFile;
 use super::event::{PendingResponse, ProcessId};
 use super::member::Identity;
 use super::network::machine_at;
 use super::pending::{Pending, Task, poll};
 use super::plan::Time;
+use crate::disk::Disk;
 
 /// The id of the only cluster.
 pub(crate) const CLUSTER: u64 = 1;

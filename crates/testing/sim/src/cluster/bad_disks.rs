@@ -185,7 +185,7 @@ impl World {
         let followers: Vec<usize> = self.up().into_iter().filter(|machine| *machine != leader).collect();
         let original = followers[0];
         self.power_off(original, random.one_in(2));
-        self.slots[SPARE].disk = self.slots[original].disk.image();
+        self.slots[SPARE].disk = self.slots[original].disk.copy();
         self.slots[SPARE].identity = self.slots[original].identity.clone();
         self.slots[SPARE].first_unsynced = self.slots[original].first_unsynced;
         self.env.checks.durable[SPARE] = self.env.checks.durable[original].clone();

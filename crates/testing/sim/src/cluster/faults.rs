@@ -3,13 +3,13 @@
 use api::etcdserverpb::CompactionRequest;
 use duties::{leadership, membership};
 
-use super::disk::DiskFailure;
 use super::event::{Event, MemberEvent, Repair};
 use super::member::Identity;
 use super::network::{Link, peer_url};
 use super::plan::{Fault, MILLISECOND, SECOND, Time};
 use super::requests::ClientRequest;
 use super::world::{LATE_RETURN, MACHINES, World};
+use crate::disk::DiskFailure;
 
 /// How long a burst of requests lasts when links or members fail.
 const BURST: Time = 3 * SECOND;

@@ -25,7 +25,6 @@ use raft::NodeId;
 
 use super::applicants::{CLUSTER, Joining, Outcome, RemovedDisk, Search, SearchHost, Wait};
 use super::checks::{Checked, LogMirror, ensure};
-use super::disk::Disk;
 use super::duty_host;
 use super::env::Env;
 use super::event::{Event, JoinEvent, MemberEvent, PendingResponse, ProcessId};
@@ -34,6 +33,7 @@ use super::member::Identity;
 use super::network::peer_url;
 use super::plan::SECOND;
 use super::world::World;
+use crate::disk::Disk;
 
 /// Runs machines without data until they are members, and takes disks away.
 pub(crate) struct JoinDriver<'a> {
@@ -307,7 +307,7 @@ impl JoinDriver<'_> {
         let slot = &mut self.world.slots[machine];
         slot.removed = false;
         let first_unsynced = slot.first_unsynced.take();
-        let disk = std::mem::replace(&mut slot.disk, Disk::new());
+        let disk = std::mem::replace(&mut slot.disk, Disk::without_record());
         let identity = slot.identity.take()?;
         let durable = std::mem::take(&mut self.world.env.checks.durable[machine]);
         self.world.env.checks.removed_disks.insert(identity.id, durable.clone());

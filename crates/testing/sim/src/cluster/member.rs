@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use apply::Shared;
 use backend::{Backend, Storage, Target};
+use duties::DutySettings;
 use duties::compaction::compactor::Compactor;
 use duties::leadership::Ticker;
 use duties::leadership::lost_entries::LossRecord;
@@ -23,7 +24,6 @@ use wal::{LogReader, Wal};
 use watch::Hub;
 
 use super::checks::{LogMirror, Violation, ensure};
-use super::disk::Disk;
 use super::duty_host::{self, DutyState};
 use super::env::Env;
 use super::event::ProcessId;
@@ -31,6 +31,7 @@ use super::executor::{TaskQueue, TaskWaiter};
 use super::pending::WakeFlag;
 use super::plan::{Fault, Plan, Time};
 use crate::Random;
+use crate::disk::Disk;
 
 /// Why a member, or the run, stops.
 #[derive(Debug)]
@@ -198,10 +199,35 @@ pub(crate) fn loss_record(disk: &Disk) -> LossRecord<'_> {
 }
 
 /// The files of a member that starts.
-struct MemberFiles<'a> {
-    disk: &'a Disk,
-    identity: &'a Identity,
-    segment_bytes: u64,
+pub(crate) struct MemberFiles<'a> {
+    pub(crate) disk: &'a Disk,
+    pub(crate) identity: &'a Identity,
+    /// Bytes of a segment of the WAL.
+    pub(crate) segment_bytes: u64,
+    /// Rows and changes in one flush of the store.
+    pub(crate) flush_rows: usize,
+}
+
+impl MemberFiles<'_> {
+    /// Opens the store and the WAL, or creates them, as a server does.
+    pub(crate) fn recover(
+        mut self,
+        flags: &DutySettings,
+        machine_options: apply::Options,
+    ) -> Result<(Backend, StoredMember), Halt> {
+        let options = backend::Options {
+            cache_bytes: 1 << 20,
+            flush_rows: self.flush_rows,
+            // The values of simulated clients are short, and some must be stored apart from their rows.
+            apart_bytes: 12,
+            ..backend::Options::default()
+        };
+        let backend = Backend::open(Storage::Custom(Box::new(self.disk.storage(Path::new(STORE)))), options)?;
+        let stored = startup::recover(&mut self, flags, &backend, machine_options)?;
+        let id = self.identity.id;
+        ensure!(stored.id == id, "member {id} finds the WAL of member {}", stored.id);
+        Ok((backend, stored))
+    }
 }
 
 impl DataDirectory for MemberFiles<'_> {
@@ -235,6 +261,11 @@ impl DataDirectory for MemberFiles<'_> {
     }
 }
 
+/// The settings of a member that has no peers.
+pub(crate) fn lone_settings() -> DutySettings {
+    duty_host::settings(&Plan::quiet(0, 1), 0, None)
+}
+
 pub(crate) fn min_ttl(plan: &Plan) -> i64 {
     lease::Config::min_ttl_for(plan.election_ticks, Duration::from_micros(plan.tick))
 }
@@ -251,25 +282,16 @@ impl Member {
     ) -> Result<Member, Halt> {
         let Env { plan, random, checks, records, .. } = env;
         let plan = &*plan;
-        let options = backend::Options {
-            cache_bytes: 1 << 20,
-            flush_rows: 8 + random.below(64) as usize,
-            // The values of simulated clients are short, and some must be stored apart from their rows.
-            apart_bytes: 12,
-            ..backend::Options::default()
-        };
-        let storage = Storage::Custom(Box::new(disk.storage(Path::new(STORE))));
-        let backend = Backend::open(storage, options)?;
+        let flush_rows = 8 + random.below(64) as usize;
         let lease = lease::Config {
             checkpoint_interval: Some(Duration::from_micros(plan.checkpoint)),
             ..lease::Config::for_elections(plan.election_ticks, Duration::from_micros(plan.tick))
         };
         let machine_options = apply::Options { lease, ..apply::Options::default() };
         let flags = duty_host::settings(plan, process_id.0, identity.name.as_deref());
-        let mut files = MemberFiles { disk: &disk, identity, segment_bytes: plan.segment_bytes };
-        let StoredMember { id, cluster_id, machine, shared, mut wal, log: recovered, log_start } =
-            startup::recover(&mut files, &flags, &backend, machine_options)?;
-        ensure!(id == identity.id, "member {} finds the WAL of member {id}", identity.id);
+        let files = MemberFiles { disk: &disk, identity, segment_bytes: plan.segment_bytes, flush_rows };
+        let (backend, stored) = files.recover(&flags, machine_options)?;
+        let StoredMember { cluster_id, machine, shared, mut wal, log: recovered, log_start, .. } = stored;
         wal.keep(plan.log_kept);
         let applied = machine.applied().0;
 

@@ -44,7 +44,7 @@
 //! | file | what |
 //! |---|---|
 //! | `plan` | what a seed decides |
-//! | `disk`, `network`, `queue`, `pending` | the simulated disk, network and clock, and `async` code in simulated time |
+//! | `network`, `queue`, `pending` | the simulated network and clock, and `async` code in simulated time; the disk is [`crate::disk`] |
 //! | `permissions`, `checks` | invariants |
 //! | `requests`, `event` | requests of clients, and all other events |
 //! | `env` | the state that all threads share |
@@ -82,7 +82,6 @@ mod authentication;
 mod backups;
 mod bad_disks;
 mod checks;
-mod disk;
 mod duty_host;
 mod env;
 mod event;
@@ -97,7 +96,7 @@ mod lease_clients;
 pub mod links;
 mod lock_host;
 mod locks;
-mod member;
+pub(crate) mod member;
 mod network;
 mod pending;
 mod permissions;

@@ -16,7 +16,6 @@ pub use run::Report;
 
 use super::applicants::Joining;
 use super::checks::{Checked, Checks, Violation, ensure};
-use super::disk::{Disk, DiskFailure};
 use super::env::Env;
 use super::event::{Event, JoinEvent, MemberEvent, ThreadName};
 use super::lease_clients::LeaseClient;
@@ -28,6 +27,7 @@ use super::sim_thread::{SimThread, Thread};
 use super::tasks;
 use super::watchers::Watcher;
 use crate::Random;
+use crate::disk::{Disk, DiskFailure};
 use crate::linearizability::{History, RequestId};
 
 /// The number of machines, including those of members that are added later.
@@ -134,7 +134,7 @@ impl World {
             |id| apply::Member { id, peer_urls: vec![peer_url(id as usize - 1)], ..apply::Member::default() };
         let founders: Vec<apply::Member> = (1..=plan.members as u64).map(founder).collect();
         let slots = (0..MACHINES).map(|number| Slot {
-            disk: Disk::new(),
+            disk: Disk::without_record(),
             identity: founders.get(number).map(|founder| Identity {
                 id: founder.id,
                 founders: founders.clone(),
@@ -407,11 +407,11 @@ impl World {
             drop(threads);
             // The process may end in the middle of a write.
             if syncs && self.env.random.one_in(2) {
-                slot.disk.set_failure(DiskFailure::Kill(0));
+                slot.disk.set_failure(DiskFailure::KillInSync(0));
                 let _ = member.log_writer.borrow_mut().sync();
             } else if flushes && self.env.random.one_in(2) {
                 self.env.fault_counts.count(Fault::TornFlush);
-                slot.disk.set_failure(DiskFailure::Kill(self.env.random.below(3)));
+                slot.disk.set_failure(DiskFailure::KillInSync(self.env.random.below(3)));
                 let _ = member.engine.backend().flush();
             }
             slot.disk.kill();
