@@ -51,6 +51,7 @@ pub mod image;
 pub mod linearizability;
 pub mod member;
 pub mod model;
+mod queue;
 pub mod replicas;
 pub mod workload;
 

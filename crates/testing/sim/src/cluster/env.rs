@@ -9,8 +9,8 @@ use super::duty_host::RecordFile;
 use super::event::{Event, ProcessId};
 use super::network::Network;
 use super::plan::{FaultCounts, Plan, SECOND, Time};
-use super::queue::Queue;
 use crate::Random;
+use crate::queue::Queue;
 
 /// What a machine knows about its damaged data.
 #[derive(Clone, Copy, Debug)]

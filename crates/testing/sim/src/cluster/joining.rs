@@ -366,6 +366,9 @@ impl JoinDriver<'_> {
 
     /// Checks the configurations that a member has just applied first.
     pub(crate) fn check_conf_changes(&mut self) -> Checked {
+        if self.world.env.added.is_empty() && self.world.env.checks.changed_confs.is_empty() {
+            return Ok(());
+        }
         for (id, machine) in std::mem::take(&mut self.world.env.added) {
             if self.world.joining.is_none() {
                 self.world.faults().start_added_member(id, machine);

@@ -44,7 +44,7 @@
 //! | file | what |
 //! |---|---|
 //! | `plan` | what a seed decides |
-//! | `network`, `queue`, `pending` | the simulated network and clock, and `async` code in simulated time; the disk is [`crate::disk`] |
+//! | `network`, `pending` | the simulated network, and `async` code in simulated time; the disk and the clock are `crate::{disk, queue}` |
 //! | `permissions`, `checks` | invariants |
 //! | `requests`, `event` | requests of clients, and all other events |
 //! | `env` | the state that all threads share |
@@ -101,7 +101,6 @@ mod network;
 mod pending;
 mod permissions;
 mod plan;
-mod queue;
 mod repairs;
 mod request_handler;
 mod requests;

@@ -2,8 +2,6 @@
 
 mod faults;
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use engine::Inbox;
@@ -17,6 +15,7 @@ use super::fault_rates::{Fault, FaultCounts, FaultRates};
 use super::member::{Member, Work};
 use super::{ELECTION, TICK};
 use crate::Random;
+use crate::queue::Queue;
 
 const MILLISECOND: u64 = 1_000;
 
@@ -38,37 +37,6 @@ enum Event {
     Read,
 }
 
-/// Events by time; in the order of scheduling where times are equal.
-#[derive(Default)]
-struct EventQueue {
-    order: BinaryHeap<Reverse<(u64, u64, usize)>>,
-    events: Vec<Option<Event>>,
-    free: Vec<usize>,
-    scheduled: u64,
-}
-
-impl EventQueue {
-    fn schedule(&mut self, at: u64, event: Event) {
-        let slot = self.free.pop().unwrap_or_else(|| {
-            self.events.push(None);
-            self.events.len() - 1
-        });
-        self.events[slot] = Some(event);
-        self.scheduled += 1;
-        self.order.push(Reverse((at, self.scheduled, slot)));
-    }
-
-    fn next(&mut self, end: u64) -> Option<(u64, Event)> {
-        let Reverse((at, _, slot)) = *self.order.peek()?;
-        if at > end {
-            return None;
-        }
-        self.order.pop();
-        self.free.push(slot);
-        self.events[slot].take().map(|event| (at, event))
-    }
-}
-
 /// One link, in one direction.
 #[derive(Clone, Copy, Default)]
 struct Link {
@@ -84,7 +52,7 @@ pub struct World {
     random: Random,
     rates: FaultRates,
     members: Vec<Member>,
-    event_queue: EventQueue,
+    event_queue: Queue<Event>,
     links: Vec<Link>,
     checker: Checker,
     fault_counts: FaultCounts,
@@ -116,7 +84,7 @@ impl World {
             random,
             rates,
             members,
-            event_queue: EventQueue::default(),
+            event_queue: Queue::new(),
             links: vec![Link::default(); count * count],
             checker: Checker::new(voters as u64, outsiders == 0),
             fault_counts,
@@ -128,7 +96,7 @@ impl World {
         for at in 0..count {
             world.start(at);
             let first = world.random.below(2 * world.rates.flush + 1);
-            world.event_queue.schedule(first, Event::Flush { at });
+            world.event_queue.at(first, Event::Flush { at });
         }
         world.faults().schedule_faults();
         world
@@ -138,15 +106,15 @@ impl World {
     fn schedule_next(&mut self, mean: u64, event: Event) {
         if mean > 0 {
             let at = self.now + 1 + self.random.below(2 * mean);
-            self.event_queue.schedule(at, event);
+            self.event_queue.at(at, event);
         }
     }
 
     /// Handles all events of the next `micros` microseconds.
     pub fn run(&mut self, micros: u64) {
         let end = self.now + micros;
-        while let Some((at, event)) = self.event_queue.next(end) {
-            self.now = at;
+        while let Some(event) = self.event_queue.next(end) {
+            self.now = self.event_queue.now;
             self.handle(event);
         }
         self.now = end;
@@ -159,11 +127,9 @@ impl World {
                 let member = &self.members[at];
                 if member.paused_until > self.now {
                     // Missed ticks count as one, after the messages that wait.
-                    return self
-                        .event_queue
-                        .schedule(member.paused_until + 1, Event::Tick { at, incarnation });
+                    return self.event_queue.at(member.paused_until + 1, Event::Tick { at, incarnation });
                 }
-                self.event_queue.schedule(self.now + member.tick, Event::Tick { at, incarnation });
+                self.event_queue.at(self.now + member.tick, Event::Tick { at, incarnation });
                 self.note(1, at as u64);
                 self.tell(at, |inbox| inbox.tick(1, false));
             }
@@ -237,7 +203,7 @@ impl World {
         let until = self.members[at].paused_until;
         let waits = until > self.now;
         if waits {
-            self.event_queue.schedule(until, event());
+            self.event_queue.at(until, event());
         }
         waits
     }
@@ -327,7 +293,7 @@ impl World {
         if role == RoleKind::Leader && self.chance(self.rates.leader_loss) {
             let incarnation = self.members[at].incarnation;
             let when = self.now + self.random.below(10 * MILLISECOND);
-            self.event_queue.schedule(when, Event::LeaderLoss { at, incarnation });
+            self.event_queue.at(when, Event::LeaderLoss { at, incarnation });
         }
     }
 
@@ -337,7 +303,7 @@ impl World {
         let (incarnation, slow) = (member.incarnation, member.slow_disk_until > self.now);
         let most = if slow { 2000 * MILLISECOND } else { 3 * MILLISECOND };
         let took = 200 + self.random.below(most);
-        self.event_queue.schedule(self.now + took, Event::Synced { at, incarnation });
+        self.event_queue.at(self.now + took, Event::Synced { at, incarnation });
     }
 
     fn queue(&mut self, at: usize, work: Work) {
@@ -353,7 +319,7 @@ impl World {
         let (incarnation, slow) = (member.incarnation, member.slow_apply_until > self.now);
         let most = if slow { 2000 * MILLISECOND } else { MILLISECOND };
         let took = 20 + self.random.below(most);
-        self.event_queue.schedule(self.now + took, Event::WorkDone { at, incarnation });
+        self.event_queue.at(self.now + took, Event::WorkDone { at, incarnation });
     }
 
     fn link(&mut self, from: usize, to: usize) -> &mut Link {
@@ -393,7 +359,7 @@ impl World {
         if is_snapshot {
             // Snapshots have a connection of their own.
             arrives += self.random.below(1000 * MILLISECOND);
-            return self.event_queue.schedule(arrives, Event::Arrive(message));
+            return self.event_queue.at(arrives, Event::Arrive(message));
         }
         if self.chance(self.rates.delay) {
             self.fault_counts.count(Fault::Delay);
@@ -407,7 +373,7 @@ impl World {
             arrives = arrives.max(link.last);
             link.last = arrives;
         }
-        self.event_queue.schedule(arrives, Event::Arrive(message));
+        self.event_queue.at(arrives, Event::Arrive(message));
     }
 
     /// Reports late, or never, whether a snapshot has arrived.
@@ -418,7 +384,7 @@ impl World {
         if !self.random.one_in(3) {
             let incarnation = self.members[at].incarnation;
             let when = self.now + self.random.below(1500 * MILLISECOND);
-            self.event_queue.schedule(when, Event::SnapshotSent { at, incarnation, to, arrived });
+            self.event_queue.at(when, Event::SnapshotSent { at, incarnation, to, arrived });
         }
     }
 
@@ -435,7 +401,7 @@ impl World {
         }
         if member.paused_until > self.now {
             // The message waits in a socket's buffer until the member resumes.
-            return self.event_queue.schedule(member.paused_until, Event::Arrive(message));
+            return self.event_queue.at(member.paused_until, Event::Arrive(message));
         }
         self.note(5, message.term.0 ^ (message.from.0 << 40) ^ (message.to.0 << 48));
         self.tell(to, |inbox| _ = inbox.receive(&mut vec![message]));
@@ -468,7 +434,7 @@ impl World {
         let (incarnation, tick) = (self.members[at].incarnation, self.members[at].tick);
         self.members[at].resumed_at = self.now;
         let first = self.now + self.random.below(tick);
-        self.event_queue.schedule(first, Event::Tick { at, incarnation });
+        self.event_queue.at(first, Event::Tick { at, incarnation });
         self.tell(at, |_| {});
     }
 

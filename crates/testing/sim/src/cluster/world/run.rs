@@ -117,11 +117,9 @@ impl World {
 
     /// Handles all events up to a time.
     pub(crate) fn until(&mut self, end: Time) -> Checked {
-        while self.env.queue.next_time().is_some_and(|time| time <= end) {
-            if let Some(event) = self.env.queue.next() {
-                self.handle(event)?;
-                self.joins().check_conf_changes()?;
-            }
+        while let Some(event) = self.env.queue.next(end) {
+            self.handle(event)?;
+            self.joins().check_conf_changes()?;
         }
         self.env.queue.now = end;
         Ok(())

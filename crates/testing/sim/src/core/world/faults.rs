@@ -122,7 +122,7 @@ impl FaultInjector<'_> {
             self.world.fault_counts.count(Fault::Unsynced);
         }
         let down = self.world.random.below([MILLISECOND, 4 * ELECTION][chance as usize >> 1 & 1]);
-        self.world.event_queue.schedule(self.world.now + down, Event::Start { at });
+        self.world.event_queue.at(self.world.now + down, Event::Start { at });
         // Its connections are closed, and some members notice.
         if self.world.random.one_in(2) {
             for other in 0..self.world.members.len() {
@@ -132,9 +132,7 @@ impl FaultInjector<'_> {
                 );
                 if other != at && !self.world.random.one_in(4) {
                     self.world.fault_counts.count(Fault::Hint);
-                    self.world
-                        .event_queue
-                        .schedule(when, Event::LeaderGone { at: other, incarnation, leader: id });
+                    self.world.event_queue.at(when, Event::LeaderGone { at: other, incarnation, leader: id });
                 }
             }
         }
@@ -151,7 +149,7 @@ impl FaultInjector<'_> {
             self.world.link(other, at).cut = true;
         }
         let until = self.world.now + self.world.random.below(4 * ELECTION);
-        self.world.event_queue.schedule(until, Event::Heal);
+        self.world.event_queue.at(until, Event::Heal);
     }
 
     fn pause(&mut self, at: usize) {
@@ -161,7 +159,7 @@ impl FaultInjector<'_> {
             member.paused_until = until;
             self.world.fault_counts.count(Fault::Pause);
             let incarnation = member.incarnation;
-            self.world.event_queue.schedule(until, Event::Resume { at, incarnation, since: now });
+            self.world.event_queue.at(until, Event::Resume { at, incarnation, since: now });
         }
     }
 
