@@ -1,0 +1,33 @@
+"""What the suites share: the report of parts that cannot run, and ports.
+
+A suite exits with 0 only if everything that was requested has run and passed. For each part that lacks a tool or a privilege, it
+prints `SKIPPED: REASON`, and unless another part fails, it exits with 77. Suites in shell do the same.
+"""
+
+import socket
+import sys
+from typing import NoReturn
+
+SKIPPED = 77
+skipped: list[str] = []
+reserved: list[socket.socket] = []
+
+
+def skip(reason: str) -> None:
+    """Reports a part that cannot run here."""
+    skipped.append(reason)
+    print(f"SKIPPED: {reason}", flush=True)
+
+
+def finish(failed: bool = False) -> NoReturn:
+    sys.exit(1 if failed else SKIPPED if skipped else 0)
+
+
+def free_port() -> int:
+    """A port that stays bound, so that no outgoing connection takes it. A server can still listen on it."""
+    probe = socket.socket()
+    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    probe.bind(("127.0.0.1", 0))
+    reserved.append(probe)
+    number: int = probe.getsockname()[1]
+    return number
