@@ -52,16 +52,12 @@ impl Drop for Prometheus {
 }
 
 /// Returns the number of queries with different results, and prints them.
-pub(crate) async fn run() -> Result<usize> {
-    let Some(binary) = std::env::var_os("CAIRN_PROMETHEUS").filter(|binary| !binary.is_empty()) else {
-        eprintln!("SKIPPED: alerts and dashboards were not compared; see scripts/install/prometheus.");
-        return Ok(0);
-    };
+pub(crate) async fn run(binary: &Path) -> Result<usize> {
     let pair = tokio::task::spawn_blocking(|| Pair::start(&["--metrics", "extensive"])).await??;
     let directory = tempfile::tempdir()?;
     let parties = [&pair.etcd, &pair.cairn];
     let targets = parties.map(|system| system.endpoints[0].trim_start_matches("http://"));
-    let prometheus = Prometheus::start(Path::new(&binary), directory.path(), targets)?;
+    let prometheus = Prometheus::start(binary, directory.path(), targets)?;
     // A rate needs samples from before the calls.
     prometheus.has_scraped(0.0, 3.0).await?;
     let mut open = Vec::new();

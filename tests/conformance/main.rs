@@ -6,7 +6,7 @@
 //! - Sequences are some hundred random requests each over gRPC. Every field of every answer and error must be equal.
 //! - `json.txt` has requests to the JSON gateway.
 //! - The metrics after the same calls must be equal.
-//! - The results of etcd's alerts and dashboards must be equal.
+//! - The results of etcd's alerts and dashboards must be equal. This part runs with `--prometheus BINARY`.
 //!
 //! `differences.txt` has the allowed differences, each with its reason. Any other difference fails, and rules that
 //! were not needed are reported.
@@ -14,8 +14,7 @@
 //! With `CAIRN_TEST_MEMBERS=3` both systems are clusters, and each request goes to the next member. Ids and URLs of
 //! members are then hidden, and `differences-cluster.txt` allows some more differences.
 //!
-//! `scripts/test/conformance` runs all parts. Without `CAIRN_ETCD_BIN_DIR` this test prints that it was skipped, and
-//! passes.
+//! `scripts/test/conformance` runs all parts. All of them need etcd in `CAIRN_ETCD_BIN_DIR`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -34,6 +33,7 @@ mod watching;
 mod workload;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
@@ -50,6 +50,8 @@ struct Options {
     seed: Option<u64>,
     route: Route,
     commands: bool,
+    /// The Prometheus binary, with which alerts and dashboards are compared too.
+    prometheus: Option<PathBuf>,
     /// Everything runs, so unused rules are errors.
     all: bool,
 }
@@ -62,16 +64,10 @@ const ALL_PROXIED: u64 = 60;
 const ALL_OF_SEVERAL: u64 = 30;
 
 const USAGE: &str = "options: --seeds N, --proxied N (more of them, through the proxy), --operations N, --seed N (one alone, \
-                     told in full), --through-proxy cairn|etcd (that one), --no-commands";
+                     told in full), --through-proxy cairn|etcd (that one), --no-commands, --prometheus BINARY";
 
 fn main() -> ExitCode {
     fields::check();
-    if tests::etcd_directory().is_none() {
-        eprintln!(
-            "SKIPPED: nothing was compared with etcd. scripts/test/conformance installs etcd and compares."
-        );
-        return ExitCode::SUCCESS;
-    }
     match options().and_then(|options| run(&options)) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,
@@ -82,7 +78,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// A plain `cargo test` runs few seeds. The script runs all.
+/// Without options, few seeds run. `scripts/test/conformance` runs all.
 fn options() -> Result<Options> {
     let mut options = Options {
         seeds: 12,
@@ -91,6 +87,7 @@ fn options() -> Result<Options> {
         seed: None,
         route: Route::Direct,
         commands: true,
+        prometheus: None,
         all: false,
     };
     let mut arguments = std::env::args().skip(1);
@@ -107,6 +104,7 @@ fn options() -> Result<Options> {
             "--seed" => options.seed = Some(number()?),
             "--all" if pair::members() > 1 => (options.all, options.seeds) = (true, ALL_OF_SEVERAL),
             "--all" => (options.all, options.seeds, options.proxied) = (true, ALL, ALL_PROXIED),
+            "--prometheus" => options.prometheus = Some(arguments.next().context(USAGE)?.into()),
             "--no-commands" => options.commands = false,
             // Arguments that cargo passes to every test, such as --quiet or a filter.
             _ => {}
@@ -117,6 +115,7 @@ fn options() -> Result<Options> {
 
 /// Runs the selected parts. Returns the number of failed comparisons.
 fn run(options: &Options) -> Result<usize> {
+    tests::etcd_directory().context("CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd")?;
     let rules = Rules::read();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     if let Some(seed) = options.seed {
@@ -139,7 +138,9 @@ fn run(options: &Options) -> Result<usize> {
         // The metrics are those of 3.7.
         if !pair::reference_is_3_5() {
             failed += runtime.block_on(metrics::run(&rules))?;
-            failed += runtime.block_on(dashboards::run())?;
+            if let Some(prometheus) = &options.prometheus {
+                failed += runtime.block_on(dashboards::run(prometheus))?;
+            }
         }
     }
     let mut operations = 0;

@@ -27,20 +27,19 @@ const INTENDED: [(&str, &str); 5] = [
 ];
 
 #[test]
+#[ignore = "needs etcd"]
 fn both_clients_print_the_same_with_cairn() -> Result<()> {
     compare(false)
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn both_clients_print_the_same_with_etcd() -> Result<()> {
     compare(true)
 }
 
 fn compare(is_etcd: bool) -> Result<()> {
-    let Some(directory) = tests::etcd_directory() else {
-        println!("SKIPPED: CAIRN_ETCD_BIN_DIR does not name etcd's binaries");
-        return Ok(());
-    };
+    let directory = tests::etcd_binaries();
     let sections = with_each(read(SCRIPT), 2, |(title, section)| {
         let (mut lines, mut different) = (0, Vec::new());
         let mut theirs = Client::start(Some(&directory), is_etcd)?;

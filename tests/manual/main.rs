@@ -4,8 +4,7 @@
 //! A block of `console` has commands after `$ ` and their output. A block of `sh` is a script, which must succeed.
 //! Blocks that cannot run here are listed in [`NOT_REPLAYED`] with the reason.
 //!
-//! The pages use default ports, so each page runs in a network namespace of its own. Without the permission to create
-//! one this test prints that it was skipped.
+//! The pages use default ports, so each page runs in a network namespace of its own.
 
 #![allow(clippy::unwrap_used)]
 
@@ -148,13 +147,8 @@ fn code_on_the_page_about_tests_is_that_of_the_examples() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_block_of_the_pages_gives_the_shown_output() {
-    if !Shell::can_have_ports() {
-        eprintln!(
-            "SKIPPED: the manual is replayed in network namespaces, which this user or machine has not"
-        );
-        return;
-    }
     let mut wrong = Vec::new();
     let mut replayed = 0;
     for (pages, serves) in PAGES {

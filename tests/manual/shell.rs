@@ -32,11 +32,6 @@ fn namespaces() -> Command {
 }
 
 impl Shell {
-    pub(crate) fn can_have_ports() -> bool {
-        let tried = namespaces().args(["-c", "ip link set lo up"]).output();
-        tried.is_ok_and(|output| output.status.success())
-    }
-
     pub(crate) fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let binary = std::path::absolute(tests::binary()).unwrap();
@@ -57,7 +52,8 @@ impl Shell {
             BufReader::new(output).lines().map_while(Result::ok).all(|line| told.send(line).is_ok())
         });
         let mut shell = Self { process, input, lines, _directory: directory };
-        shell.run("ip link set lo up").unwrap();
+        let loopback = shell.run("ip link set lo up").expect("this user may create namespaces");
+        assert_eq!(loopback.status, 0, "{}", loopback.output);
         shell
     }
 

@@ -9,211 +9,201 @@ use etcd_client::{
     Client, CompactionOptions, ConnectOptions, GetOptions, LeaderKey, LockOptions, Permission, PutOptions,
 };
 use tests::support::refusal;
-use tests::{Cluster, Plan, Proxy, Server, wait_for};
+use tests::{Cluster, Plan, Proxy, Server, System, wait_for};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::{each, metric};
+use crate::{Proxied, metric};
 
 async fn channel(endpoint: String) -> Result<Channel> {
     Ok(Endpoint::from_shared(endpoint)?.connect().await?)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_service_is_there() -> Result<()> {
-    for proxied in each(&[], &[])? {
-        let mut client = proxied.proxy.client().await?;
-        client.put("k", "v", None).await?;
-        assert_eq!(client.get("k", None).await?.kvs()[0].value(), b"v");
-        assert_eq!(client.member_list().await?.members().len(), 1);
-        assert_eq!(client.status().await?.version(), "3.7.5");
-        assert!(
-            client
-                .alarm(etcd_client::AlarmAction::Get, etcd_client::AlarmType::None, None)
-                .await?
-                .alarms()
-                .is_empty()
-        );
-        client.role_add("r").await?;
-        assert_eq!(client.role_list().await?.roles(), ["r"]);
+crate::test_with_both!(every_service_is_there);
+async fn every_service_is_there(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &[], &[])?;
+    let mut client = proxied.proxy.client().await?;
+    client.put("k", "v", None).await?;
+    assert_eq!(client.get("k", None).await?.kvs()[0].value(), b"v");
+    assert_eq!(client.member_list().await?.members().len(), 1);
+    assert_eq!(client.status().await?.version(), "3.7.5");
+    assert!(
+        client
+            .alarm(etcd_client::AlarmAction::Get, etcd_client::AlarmType::None, None)
+            .await?
+            .alarms()
+            .is_empty()
+    );
+    client.role_add("r").await?;
+    assert_eq!(client.role_list().await?.roles(), ["r"]);
 
-        let mut snapshot = client.snapshot().await?;
-        let mut bytes = 0;
-        while let Some(part) = snapshot.message().await? {
-            bytes += part.blob().len();
-        }
-        assert!(bytes > 4096, "{bytes} bytes");
-
-        let lock = client.lock("l", None).await?;
-        let mut other = proxied.proxy.client().await?;
-        let waits = tokio::spawn(async move { other.lock("l", Some(LockOptions::new())).await });
-        client.unlock(lock.key()).await?;
-        assert_ne!(waits.await??.key(), lock.key());
-
-        let lease = client.lease_grant(60, None).await?.id();
-        let mut observer = proxied.proxy.client().await?.observe("e").await?;
-        let leader: LeaderKey =
-            client.campaign("e", "one", lease).await?.leader().context("a leader")?.clone();
-        assert_eq!(observer.message().await?.context("a leader")?.kv().context("a key")?.value(), b"one");
-        assert_eq!(client.leader("e").await?.kv().context("a key")?.key(), leader.key());
-
-        let mut kv = KvClient::new(channel(proxied.proxy.endpoint()).await?);
-        let range = RangeRequest { key: "k".into(), ..Default::default() };
-        let part = kv.range_stream(range).await?.into_inner().message().await?.context("a part")?;
-        assert_eq!(part.range_response.context("keys")?.kvs[0].value, "v");
-        let large = PutRequest { key: "k".into(), value: vec![0; 2 << 20].into(), ..Default::default() };
-        let refused = kv.put(large).await.unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::ResourceExhausted, "{refused:?}");
-        assert!(refused.message().starts_with("trying to send message larger than max"), "{refused:?}");
-        let refused = kv.range(RangeRequest::default()).await.unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::InvalidArgument, "the code is the member's: {refused:?}");
-
-        let calls = metric(
-            proxied.proxy.client_port(),
-            "/proxy/metrics",
-            r#"grpc_server_started_total{grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#,
-        )?;
-        assert_eq!(calls, 2.0);
+    let mut snapshot = client.snapshot().await?;
+    let mut bytes = 0;
+    while let Some(part) = snapshot.message().await? {
+        bytes += part.blob().len();
     }
+    assert!(bytes > 4096, "{bytes} bytes");
+
+    let lock = client.lock("l", None).await?;
+    let mut other = proxied.proxy.client().await?;
+    let waits = tokio::spawn(async move { other.lock("l", Some(LockOptions::new())).await });
+    client.unlock(lock.key()).await?;
+    assert_ne!(waits.await??.key(), lock.key());
+
+    let lease = client.lease_grant(60, None).await?.id();
+    let mut observer = proxied.proxy.client().await?.observe("e").await?;
+    let leader: LeaderKey = client.campaign("e", "one", lease).await?.leader().context("a leader")?.clone();
+    assert_eq!(observer.message().await?.context("a leader")?.kv().context("a key")?.value(), b"one");
+    assert_eq!(client.leader("e").await?.kv().context("a key")?.key(), leader.key());
+
+    let mut kv = KvClient::new(channel(proxied.proxy.endpoint()).await?);
+    let range = RangeRequest { key: "k".into(), ..Default::default() };
+    let part = kv.range_stream(range).await?.into_inner().message().await?.context("a part")?;
+    assert_eq!(part.range_response.context("keys")?.kvs[0].value, "v");
+    let large = PutRequest { key: "k".into(), value: vec![0; 2 << 20].into(), ..Default::default() };
+    let refused = kv.put(large).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::ResourceExhausted, "{refused:?}");
+    assert!(refused.message().starts_with("trying to send message larger than max"), "{refused:?}");
+    let refused = kv.range(RangeRequest::default()).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::InvalidArgument, "the code is the member's: {refused:?}");
+
+    let calls = metric(
+        proxied.proxy.client_port(),
+        "/proxy/metrics",
+        r#"grpc_server_started_total{grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#,
+    )?;
+    assert_eq!(calls, 2.0);
     Ok(())
 }
 
+crate::test_with_both!(cached_answers_are_never_older_than_returned_revisions);
 /// The proxy answers serializable reads from its cache until it has returned a newer revision.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cached_answers_are_never_older_than_returned_revisions() -> Result<()> {
-    for proxied in each(&[], &[])? {
-        let (mut client, mut direct) = (proxied.proxy.client().await?, proxied.server.client().await?);
-        let serializable = GetOptions::new().with_serializable();
-        let hits =
-            || metric(proxied.proxy.client_port(), "/proxy/metrics", "etcd_grpc_proxy_cache_hits_total");
-        // etcd's proxy does not invalidate an open range after a write above its first key.
-        let open = || serializable.clone().with_from_key();
-        for number in 1..50 {
-            let value = number.to_string();
-            client.put("m", value.clone(), None).await?;
-            for _ in 0..2 {
-                let found = client.get("a", Some(open())).await?;
-                assert_eq!(found.kvs()[0].value_str()?, value);
-                let found = client.get("m", Some(serializable.clone())).await?;
-                assert_eq!(found.kvs()[0].value_str()?, value);
-            }
-            let keys = client.get("m", Some(serializable.clone().with_keys_only())).await?;
-            assert!(keys.kvs()[0].value().is_empty(), "the whole question counts");
+async fn cached_answers_are_never_older_than_returned_revisions(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &[], &[])?;
+    let (mut client, mut direct) = (proxied.proxy.client().await?, proxied.server.client().await?);
+    let serializable = GetOptions::new().with_serializable();
+    let hits = || metric(proxied.proxy.client_port(), "/proxy/metrics", "etcd_grpc_proxy_cache_hits_total");
+    // etcd's proxy does not invalidate an open range after a write above its first key.
+    let open = || serializable.clone().with_from_key();
+    for number in 1..50 {
+        let value = number.to_string();
+        client.put("m", value.clone(), None).await?;
+        for _ in 0..2 {
+            let found = client.get("a", Some(open())).await?;
+            assert_eq!(found.kvs()[0].value_str()?, value);
+            let found = client.get("m", Some(serializable.clone())).await?;
+            assert_eq!(found.kvs()[0].value_str()?, value);
         }
-        assert!(hits()? > 0.0);
-
-        // A newer revision in any answer invalidates the cache, not only that of a write.
-        let revision = direct.put("m", "elsewhere", None).await?.header().context("a header")?.revision();
-        let linearizable = client.get("?", None).await?;
-        assert!(linearizable.header().context("a header")?.revision() >= revision);
-        assert_eq!(client.get("m", Some(serializable.clone())).await?.kvs()[0].value(), b"elsewhere");
-        // Writes that do not pass the proxy become visible after a while.
-        direct.put("m", "unseen", None).await?;
-        wait_for("a write of others is seen", async || {
-            let found = client.get("m", Some(serializable.clone())).await.ok()?;
-            (found.kvs()[0].value() == b"unseen").then_some(())
-        })
-        .await?;
-
-        let old = || Some(serializable.clone().with_revision(2));
-        assert_eq!(client.get("m", old()).await?.kvs()[0].value(), b"1");
-        client.compact(20, Some(CompactionOptions::new())).await?;
-        let (_, words) = refusal(client.get("m", old()).await);
-        assert_eq!(words, "etcdserver: mvcc: required revision has been compacted");
+        let keys = client.get("m", Some(serializable.clone().with_keys_only())).await?;
+        assert!(keys.kvs()[0].value().is_empty(), "the whole question counts");
     }
+    assert!(hits()? > 0.0);
+
+    // A newer revision in any answer invalidates the cache, not only that of a write.
+    let revision = direct.put("m", "elsewhere", None).await?.header().context("a header")?.revision();
+    let linearizable = client.get("?", None).await?;
+    assert!(linearizable.header().context("a header")?.revision() >= revision);
+    assert_eq!(client.get("m", Some(serializable.clone())).await?.kvs()[0].value(), b"elsewhere");
+    // Writes that do not pass the proxy become visible after a while.
+    direct.put("m", "unseen", None).await?;
+    wait_for("a write of others is seen", async || {
+        let found = client.get("m", Some(serializable.clone())).await.ok()?;
+        (found.kvs()[0].value() == b"unseen").then_some(())
+    })
+    .await?;
+
+    let old = || Some(serializable.clone().with_revision(2));
+    assert_eq!(client.get("m", old()).await?.kvs()[0].value(), b"1");
+    client.compact(20, Some(CompactionOptions::new())).await?;
+    let (_, words) = refusal(client.get("m", old()).await);
+    assert_eq!(words, "etcdserver: mvcc: required revision has been compacted");
     Ok(())
 }
 
+crate::test_with_both!(permissions_apply_to_cached_answers);
 /// The cluster checks the permissions of every read.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn permissions_apply_to_cached_answers() -> Result<()> {
-    for proxied in each(&[], &[])? {
-        let mut client = proxied.proxy.client().await?;
-        client.put("secret", "1", None).await?;
-        client.put("open", "1", None).await?;
-        for user in ["root", "ann"] {
-            client.user_add(user, "pass", None).await?;
-            client.role_add(user).await?;
-            client.user_grant_role(user, user).await?;
-        }
-        client.role_grant_permission("ann", Permission::read("open")).await?;
-        client.auth_enable().await?;
-        let user = async |name: &str| {
-            let options = ConnectOptions::new().with_user(name, "pass");
-            Client::connect([proxied.proxy.endpoint()], Some(options)).await
-        };
-        let (mut root, mut ann) = (user("root").await?, user("ann").await?);
-        let serializable = || Some(GetOptions::new().with_serializable());
-        for _ in 0..3 {
-            assert_eq!(root.get("secret", serializable()).await?.kvs().len(), 1);
-            assert_eq!(ann.get("open", serializable()).await?.kvs().len(), 1);
-            assert_eq!(refusal(ann.get("secret", serializable()).await).1, "etcdserver: permission denied");
-            assert_eq!(
-                refusal(client.get("secret", serializable()).await).1,
-                "etcdserver: user name is empty"
-            );
-        }
-        root.role_revoke_permission("ann", "open", None).await?;
-        assert_eq!(refusal(ann.get("open", serializable()).await).1, "etcdserver: permission denied");
-        assert_eq!(tests::support::get(proxied.proxy.client_port(), "/health")?.status, 200);
+async fn permissions_apply_to_cached_answers(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &[], &[])?;
+    let mut client = proxied.proxy.client().await?;
+    client.put("secret", "1", None).await?;
+    client.put("open", "1", None).await?;
+    for user in ["root", "ann"] {
+        client.user_add(user, "pass", None).await?;
+        client.role_add(user).await?;
+        client.user_grant_role(user, user).await?;
     }
+    client.role_grant_permission("ann", Permission::read("open")).await?;
+    client.auth_enable().await?;
+    let user = async |name: &str| {
+        let options = ConnectOptions::new().with_user(name, "pass");
+        Client::connect([proxied.proxy.endpoint()], Some(options)).await
+    };
+    let (mut root, mut ann) = (user("root").await?, user("ann").await?);
+    let serializable = || Some(GetOptions::new().with_serializable());
+    for _ in 0..3 {
+        assert_eq!(root.get("secret", serializable()).await?.kvs().len(), 1);
+        assert_eq!(ann.get("open", serializable()).await?.kvs().len(), 1);
+        assert_eq!(refusal(ann.get("secret", serializable()).await).1, "etcdserver: permission denied");
+        assert_eq!(refusal(client.get("secret", serializable()).await).1, "etcdserver: user name is empty");
+    }
+    root.role_revoke_permission("ann", "open", None).await?;
+    assert_eq!(refusal(ann.get("open", serializable()).await).1, "etcdserver: permission denied");
+    assert_eq!(tests::support::get(proxied.proxy.client_port(), "/health")?.status, 200);
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_hides_all_other_keys() -> Result<()> {
-    for proxied in each(&[], &["--namespace", "n/"])? {
-        let (mut client, mut direct) = (proxied.proxy.client().await?, proxied.server.client().await?);
-        direct.put("k", "outside", None).await?;
-        direct.put("n0", "behind it", None).await?;
-        let mut watch = client.watch("", Some(etcd_client::WatchOptions::new().with_from_key())).await?;
-        assert!(watch.message().await?.context("created")?.created());
-        client.put("k", "inside", None).await?;
-        assert_eq!(direct.get("n/k", None).await?.kvs()[0].value(), b"inside");
-        let all = client.get("\0", Some(GetOptions::new().with_from_key())).await?;
-        assert_eq!(all.kvs().iter().map(|pair| pair.key()).collect::<Vec<_>>(), [b"k"]);
-        let told = watch.message().await?.context("an event")?;
-        assert_eq!(told.events()[0].kv().context("a pair")?.key(), b"k");
-        let previous = client.put("k", "2", Some(PutOptions::new().with_prev_key())).await?;
-        assert_eq!(previous.prev_key().context("a pair")?.key(), b"k");
-        let lock = client.lock("l", None).await?;
-        assert!(lock.key().starts_with(b"l/"));
-        assert_eq!(direct.get([b"n/", lock.key()].concat(), None).await?.kvs().len(), 1);
-        client.unlock(lock.key()).await?;
-        client.delete("\0", Some(etcd_client::DeleteOptions::new().with_from_key())).await?;
-        let left = direct.get("\0", Some(GetOptions::new().with_from_key())).await?;
-        assert_eq!(left.kvs().iter().map(|pair| pair.key()).collect::<Vec<_>>(), [&b"k"[..], b"n0"]);
-    }
+crate::test_with_both!(a_namespace_hides_all_other_keys);
+async fn a_namespace_hides_all_other_keys(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &[], &["--namespace", "n/"])?;
+    let (mut client, mut direct) = (proxied.proxy.client().await?, proxied.server.client().await?);
+    direct.put("k", "outside", None).await?;
+    direct.put("n0", "behind it", None).await?;
+    let mut watch = client.watch("", Some(etcd_client::WatchOptions::new().with_from_key())).await?;
+    assert!(watch.message().await?.context("created")?.created());
+    client.put("k", "inside", None).await?;
+    assert_eq!(direct.get("n/k", None).await?.kvs()[0].value(), b"inside");
+    let all = client.get("\0", Some(GetOptions::new().with_from_key())).await?;
+    assert_eq!(all.kvs().iter().map(|pair| pair.key()).collect::<Vec<_>>(), [b"k"]);
+    let told = watch.message().await?.context("an event")?;
+    assert_eq!(told.events()[0].kv().context("a pair")?.key(), b"k");
+    let previous = client.put("k", "2", Some(PutOptions::new().with_prev_key())).await?;
+    assert_eq!(previous.prev_key().context("a pair")?.key(), b"k");
+    let lock = client.lock("l", None).await?;
+    assert!(lock.key().starts_with(b"l/"));
+    assert_eq!(direct.get([b"n/", lock.key()].concat(), None).await?.kvs().len(), 1);
+    client.unlock(lock.key()).await?;
+    client.delete("\0", Some(etcd_client::DeleteOptions::new().with_from_key())).await?;
+    let left = direct.get("\0", Some(GetOptions::new().with_from_key())).await?;
+    assert_eq!(left.kvs().iter().map(|pair| pair.key()).collect::<Vec<_>>(), [&b"k"[..], b"n0"]);
     Ok(())
 }
 
+crate::test_with_both!(leases_expire_without_their_client);
 /// etcd's proxy renews leases by itself, also for disconnected clients.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_expire_without_their_client() -> Result<()> {
-    for proxied in each(&[], &[])? {
-        let mut lease = LeaseClient::new(channel(proxied.proxy.endpoint()).await?);
-        let mut client = proxied.server.client().await?;
-        let id = client.lease_grant(2, None).await?.id();
-        let (renew, renewals) = mpsc::unbounded_channel();
-        renew.send(LeaseKeepAliveRequest { id })?;
-        let mut answers = lease.lease_keep_alive(UnboundedReceiverStream::new(renewals)).await?.into_inner();
-        assert!(answers.message().await?.context("an answer")?.ttl >= 2);
-        let left = client.lease_time_to_live(id, None).await?.ttl();
-        assert!(left > 0, "{left}");
-        client.lease_revoke(id).await?;
-        renew.send(LeaseKeepAliveRequest { id })?;
-        assert_eq!(answers.message().await?.context("an answer")?.ttl, 0);
+async fn leases_expire_without_their_client(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &[], &[])?;
+    let mut lease = LeaseClient::new(channel(proxied.proxy.endpoint()).await?);
+    let mut client = proxied.server.client().await?;
+    let id = client.lease_grant(2, None).await?.id();
+    let (renew, renewals) = mpsc::unbounded_channel();
+    renew.send(LeaseKeepAliveRequest { id })?;
+    let mut answers = lease.lease_keep_alive(UnboundedReceiverStream::new(renewals)).await?.into_inner();
+    assert!(answers.message().await?.context("an answer")?.ttl >= 2);
+    let left = client.lease_time_to_live(id, None).await?.ttl();
+    assert!(left > 0, "{left}");
+    client.lease_revoke(id).await?;
+    renew.send(LeaseKeepAliveRequest { id })?;
+    assert_eq!(answers.message().await?.context("an answer")?.ttl, 0);
 
-        let id = client.lease_grant(1, None).await?.id();
-        renew.send(LeaseKeepAliveRequest { id })?;
-        assert!(answers.message().await?.context("an answer")?.ttl > 0);
-        drop((renew, answers));
-        wait_for("the lease has ended", async || {
-            (client.lease_time_to_live(id, None).await.ok()?.ttl() < 0).then_some(())
-        })
-        .await?;
-    }
+    let id = client.lease_grant(1, None).await?.id();
+    renew.send(LeaseKeepAliveRequest { id })?;
+    assert!(answers.message().await?.context("an answer")?.ttl > 0);
+    drop((renew, answers));
+    wait_for("the lease has ended", async || {
+        (client.lease_time_to_live(id, None).await.ok()?.ttl() < 0).then_some(())
+    })
+    .await?;
     Ok(())
 }
 

@@ -12,9 +12,8 @@ fn run(program: &Path, line: &str) -> Result<(String, String, Option<i32>)> {
     Ok((String::from_utf8(stdout)?, String::from_utf8(stderr)?, status.code()))
 }
 
-/// Called as `etcd`, the binary prints etcd's help.
 #[test]
-fn help_is_etcds() -> Result<()> {
+fn help_names_the_program_that_was_called() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let own = directory.path().join("etcd");
     symlink(tests::binary(), &own)?;
@@ -26,10 +25,16 @@ fn help_is_etcds() -> Result<()> {
     assert_eq!(code, Some(0));
     let (of_cairn, ..) = run(tests::binary(), "gateway start --help")?;
     assert_eq!(of_cairn, help.replace("etcd gateway start", "cairn gateway start"));
-    let Some(etcd) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: no etcd to compare with");
-        return Ok(());
-    };
+    Ok(())
+}
+
+/// Called as `etcd`, the binary prints etcd's help.
+#[test]
+#[ignore = "needs etcd"]
+fn help_is_etcds() -> Result<()> {
+    let (etcd, directory) = (tests::etcd_binaries(), tempfile::tempdir()?);
+    let own = directory.path().join("etcd");
+    symlink(tests::binary(), &own)?;
     for line in [
         "gateway",
         "gateway --help",

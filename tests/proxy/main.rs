@@ -1,4 +1,4 @@
-//! The proxies in front of Cairn, and of real etcd if this machine has it.
+//! The proxies in front of Cairn and of real etcd.
 #![allow(clippy::unwrap_used)]
 
 mod calls;
@@ -8,10 +8,27 @@ mod gateway;
 mod settings;
 mod watches;
 
-use std::path::Path;
-
 use anyhow::Result;
-use tests::{Proxy, Server, etcd_directory};
+use tests::{Proxy, Server, System};
+
+/// Declares the tests `NAME::cairn` and `NAME::etcd`, which call the function `NAME` with the system behind the proxy.
+macro_rules! test_with_both {
+    ($name:ident) => {
+        mod $name {
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn cairn() -> anyhow::Result<()> {
+                super::$name(tests::System::Cairn).await
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "needs etcd"]
+            async fn etcd() -> anyhow::Result<()> {
+                super::$name(tests::System::Etcd).await
+            }
+        }
+    };
+}
+use test_with_both;
 
 /// A proxy in front of a new server.
 struct Proxied {
@@ -20,21 +37,15 @@ struct Proxied {
     directory: tempfile::TempDir,
 }
 
-/// Starts one for each available kind of server.
-fn each(server_flags: &[&str], proxy_flags: &[&str]) -> Result<Vec<Proxied>> {
-    type Start = fn(&Path, &[&str]) -> Result<Server>;
-    let mut starts: Vec<Start> = vec![Server::start];
-    match etcd_directory() {
-        Some(_) => starts.push(Server::start_etcd),
-        None => eprintln!("SKIPPED: no etcd behind the proxy; see scripts/install/etcd"),
-    }
-    let started = starts.into_iter().map(|start| {
+impl Proxied {
+    fn start(system: System, server_flags: &[&str], proxy_flags: &[&str]) -> Result<Self> {
+        let start = if system == System::Etcd { Server::start_etcd } else { Server::start };
         let directory = tempfile::tempdir()?;
-        let server = start(directory.path(), &[&["--unsafe-no-fsync"], server_flags].concat())?;
+        let server =
+            start(directory.path(), &[&["--unsafe-no-fsync", "--bcrypt-cost=4"], server_flags].concat())?;
         let proxy = Proxy::start("grpc-proxy", &[server.endpoint()], proxy_flags)?;
-        Ok(Proxied { server, proxy, directory })
-    });
-    started.collect()
+        Ok(Self { server, proxy, directory })
+    }
 }
 
 /// The value of a metric without labels at a path of a port.

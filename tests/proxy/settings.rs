@@ -9,10 +9,10 @@ use api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::Request
 use etcd_client::GetOptions;
 use tests::authority::{Authority, Subject};
 use tests::support::{get, request};
-use tests::{Cluster, Plan, Port, Proxy, Server, wait_for};
+use tests::{Cluster, Plan, Port, Proxy, Server, System, wait_for};
 use tonic::transport::Endpoint;
 
-use crate::each;
+use crate::Proxied;
 
 /// Runs `etcdctl` of this binary. Returns true if it succeeded, and its output with its errors.
 fn ctl(endpoint: &str, flags: &[&str], line: &str) -> Result<(bool, String)> {
@@ -135,62 +135,50 @@ async fn the_proxy_generates_a_certificate_on_request() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn health_is_that_of_the_cluster() -> Result<()> {
-    for proxied in each(&[], &["--enable-pprof"])? {
-        let port = proxied.proxy.client_port();
-        for path in ["/health", "/proxy/health"] {
-            let healthy = get(port, path)?;
-            assert_eq!((healthy.status, healthy.body.as_str()), (200, r#"{"health":"true","reason":""}"#));
-            assert_eq!(request(port, "POST", path)?.status, 405);
-        }
-        assert!(get(port, "/debug/pprof/cmdline")?.body.contains("grpc-proxy"));
-        assert!(get(port, "/metrics")?.body.contains("etcd_server_has_leader 1"));
-        assert_eq!(get(port, "/nosuch")?.status, 404);
-        let _stopped = proxied.server.kill()?;
-        let ill = get(port, "/health")?;
-        assert!(
-            ill.status == 503 && ill.body.starts_with(r#"{"health":"false","reason":"GET ERROR:"#),
-            "{ill:?}"
-        );
-        assert_eq!(get(port, "/metrics")?.status, 500);
-        drop(proxied.directory);
+crate::test_with_both!(health_is_that_of_the_cluster);
+async fn health_is_that_of_the_cluster(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &[], &["--enable-pprof"])?;
+    let port = proxied.proxy.client_port();
+    for path in ["/health", "/proxy/health"] {
+        let healthy = get(port, path)?;
+        assert_eq!((healthy.status, healthy.body.as_str()), (200, r#"{"health":"true","reason":""}"#));
+        assert_eq!(request(port, "POST", path)?.status, 405);
     }
+    assert!(get(port, "/debug/pprof/cmdline")?.body.contains("grpc-proxy"));
+    assert!(get(port, "/metrics")?.body.contains("etcd_server_has_leader 1"));
+    assert_eq!(get(port, "/nosuch")?.status, 404);
+    let _stopped = proxied.server.kill()?;
+    let ill = get(port, "/health")?;
+    assert!(
+        ill.status == 503 && ill.body.starts_with(r#"{"health":"false","reason":"GET ERROR:"#),
+        "{ill:?}"
+    );
+    assert_eq!(get(port, "/metrics")?.status, 500);
+    drop(proxied.directory);
     Ok(())
 }
 
+crate::test_with_both!(a_proxy_registers_and_leaves);
 /// The entry has the format of etcd's resolver, and is deleted when the proxy stops.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proxy_registers_and_leaves() -> Result<()> {
+async fn a_proxy_registers_and_leaves(system: System) -> Result<()> {
     let url = "127.0.0.1:4242";
     let flags = ["--resolver-prefix", "___proxies", "--resolver-ttl", "60", "--advertise-client-url", url];
-    for proxied in each(&[], &flags)? {
-        let mut direct = proxied.server.client().await?;
-        let mut entries = async || {
-            let found = direct.get("___proxies/", Some(GetOptions::new().with_prefix())).await.ok()?;
-            Some(
-                found
-                    .kvs()
-                    .iter()
-                    .map(|pair| (pair.key().to_vec(), pair.value().to_vec()))
-                    .collect::<Vec<_>>(),
-            )
-        };
-        let found =
-            wait_for("the proxy is there", async || entries().await.filter(|found| !found.is_empty()))
-                .await?;
-        let [(key, value)] = &found[..] else { panic!("{found:?}") };
-        assert_eq!(key, b"___proxies/127.0.0.1:4242");
-        let value = String::from_utf8(value.clone())?;
-        assert!(value.starts_with(r#"{"Op":0,"Addr":"127.0.0.1:4242","Metadata":"{\"name\":\""#), "{value}");
-        let members = proxied.proxy.client().await?.member_list().await?;
-        assert_eq!(
-            members.members().iter().flat_map(|member| member.client_urls()).collect::<Vec<_>>(),
-            [url]
-        );
-        assert!(proxied.proxy.terminate()?.success());
-        assert_eq!(entries().await, Some(Vec::new()));
-    }
+    let proxied = Proxied::start(system, &[], &flags)?;
+    let mut direct = proxied.server.client().await?;
+    let mut entries = async || {
+        let found = direct.get("___proxies/", Some(GetOptions::new().with_prefix())).await.ok()?;
+        Some(found.kvs().iter().map(|pair| (pair.key().to_vec(), pair.value().to_vec())).collect::<Vec<_>>())
+    };
+    let found =
+        wait_for("the proxy is there", async || entries().await.filter(|found| !found.is_empty())).await?;
+    let [(key, value)] = &found[..] else { panic!("{found:?}") };
+    assert_eq!(key, b"___proxies/127.0.0.1:4242");
+    let value = String::from_utf8(value.clone())?;
+    assert!(value.starts_with(r#"{"Op":0,"Addr":"127.0.0.1:4242","Metadata":"{\"name\":\""#), "{value}");
+    let members = proxied.proxy.client().await?.member_list().await?;
+    assert_eq!(members.members().iter().flat_map(|member| member.client_urls()).collect::<Vec<_>>(), [url]);
+    assert!(proxied.proxy.terminate()?.success());
+    assert_eq!(entries().await, Some(Vec::new()));
     Ok(())
 }
 

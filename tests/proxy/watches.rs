@@ -10,13 +10,13 @@ use api::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use etcd_client::{Client, CompactionOptions, ConnectOptions, Permission};
-use tests::{Cluster, Plan, Proxy, resident_bytes, wait_for};
+use tests::{Cluster, Plan, Proxy, System, resident_bytes, wait_for};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::{each, metric};
+use crate::{Proxied, metric};
 
 /// A stream of watchers.
 struct Stream {
@@ -76,162 +76,157 @@ async fn channel(endpoint: String) -> Result<Channel> {
     Ok(Endpoint::from_shared(endpoint)?.connect().await?)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_equal_watchers_share_one_watch() -> Result<()> {
+crate::test_with_both!(ten_thousand_equal_watchers_share_one_watch);
+async fn ten_thousand_equal_watchers_share_one_watch(system: System) -> Result<()> {
     const STREAMS: usize = 100;
     const EACH: usize = 100;
-    for proxied in each(&[], &[])? {
-        let mut streams = Vec::new();
-        for number in 0..STREAMS {
-            if number % 20 == 0 {
-                streams.push((channel(proxied.proxy.endpoint()).await?, Vec::new()));
-            }
-            let (channel, of_channel) = streams.last_mut().context("a channel")?;
-            let stream = Stream::open(channel).await?;
-            (0..EACH).try_for_each(|_| stream.ask(RequestUnion::CreateRequest(of("k", 0))))?;
-            of_channel.push(stream);
+    let proxied = Proxied::start(system, &[], &[])?;
+    let mut streams = Vec::new();
+    for number in 0..STREAMS {
+        if number % 20 == 0 {
+            streams.push((channel(proxied.proxy.endpoint()).await?, Vec::new()));
         }
-        let mut streams: Vec<Stream> = streams.into_iter().flat_map(|(_, streams)| streams).collect();
-        for stream in &mut streams {
-            for id in 0..EACH as i64 {
-                let answer = stream.next().await?;
-                assert!(answer.created && answer.watch_id == id, "{answer:?}");
-            }
-        }
-        let watchers =
-            || metric(proxied.server.client_port(), "/metrics", "etcd_debugging_mvcc_watcher_total");
-        assert_eq!(watchers()?, 1.0);
-        let coalesced = "etcd_grpc_proxy_watchers_coalescing_total";
-        let port = proxied.proxy.client_port();
-        assert_eq!(metric(port, "/proxy/metrics", coalesced)?, (STREAMS * EACH - 1) as f64);
-        let mut client = proxied.proxy.client().await?;
-        let revision = client.put("k", "v", None).await?.header().context("a header")?.revision();
-        for stream in &mut streams {
-            let mut told = [false; EACH];
-            for _ in 0..EACH {
-                let answer = stream.next().await?;
-                assert_eq!(revisions(&answer), [revision]);
-                assert!(!std::mem::replace(&mut told[usize::try_from(answer.watch_id)?], true));
-            }
-        }
-        drop(streams);
-        wait_for("the cluster has none left", async || (watchers().ok()? == 0.0).then_some(())).await?;
+        let (channel, of_channel) = streams.last_mut().context("a channel")?;
+        let stream = Stream::open(channel).await?;
+        (0..EACH).try_for_each(|_| stream.ask(RequestUnion::CreateRequest(of("k", 0))))?;
+        of_channel.push(stream);
     }
+    let mut streams: Vec<Stream> = streams.into_iter().flat_map(|(_, streams)| streams).collect();
+    for stream in &mut streams {
+        for id in 0..EACH as i64 {
+            let answer = stream.next().await?;
+            assert!(answer.created && answer.watch_id == id, "{answer:?}");
+        }
+    }
+    let watchers = || metric(proxied.server.client_port(), "/metrics", "etcd_debugging_mvcc_watcher_total");
+    assert_eq!(watchers()?, 1.0);
+    let coalesced = "etcd_grpc_proxy_watchers_coalescing_total";
+    let port = proxied.proxy.client_port();
+    assert_eq!(metric(port, "/proxy/metrics", coalesced)?, (STREAMS * EACH - 1) as f64);
+    let mut client = proxied.proxy.client().await?;
+    let revision = client.put("k", "v", None).await?.header().context("a header")?.revision();
+    for stream in &mut streams {
+        let mut told = [false; EACH];
+        for _ in 0..EACH {
+            let answer = stream.next().await?;
+            assert_eq!(revisions(&answer), [revision]);
+            assert!(!std::mem::replace(&mut told[usize::try_from(answer.watch_id)?], true));
+        }
+    }
+    drop(streams);
+    wait_for("the cluster has none left", async || (watchers().ok()? == 0.0).then_some(())).await?;
     Ok(())
 }
 
+crate::test_with_both!(late_watchers_get_every_event_once);
 /// Watchers are created during events for others, from the current revision or from a given one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_watchers_get_every_event_once() -> Result<()> {
+async fn late_watchers_get_every_event_once(system: System) -> Result<()> {
     const PUTS: i64 = 600;
-    for proxied in each(&[], &[])? {
-        let mut client = proxied.proxy.client().await?;
-        let first = client.put("k", "0", None).await?.header().context("a header")?.revision();
-        let last = first + PUTS;
-        let writing = tokio::spawn(async move {
-            for number in 0..PUTS {
-                client.put("k", number.to_string(), None).await?;
-            }
-            anyhow::Ok(())
-        });
-        let mut reader = proxied.proxy.client().await?;
-        let mut watchers = Vec::new();
-        let channel = channel(proxied.proxy.endpoint()).await?;
-        for number in 0..60 {
-            let channel = channel.clone();
-            let found = reader.get("k", None).await?;
-            let current = found.header().context("a header")?.revision();
-            watchers.push(tokio::spawn(async move {
-                let mut stream = Stream::open(&channel).await?;
-                let start = match number % 4 {
-                    0 => 0,
-                    1 => current + 1,
-                    2 => current,
-                    _ => first,
-                };
-                let created = stream.create(of("k", start)).await?;
-                let told = created.header.context("a header")?.revision;
-                ensure!(told >= current, "{told} after {current}");
-                let begin = if start == 0 { told + 1 } else { start };
-                let expected: Vec<i64> = (begin..=last).collect();
-                ensure!(stream.revisions(expected.len()).await? == expected, "from {begin} on");
-                Ok(())
-            }));
+    let proxied = Proxied::start(system, &[], &[])?;
+    let mut client = proxied.proxy.client().await?;
+    let first = client.put("k", "0", None).await?.header().context("a header")?.revision();
+    let last = first + PUTS;
+    let writing = tokio::spawn(async move {
+        for number in 0..PUTS {
+            client.put("k", number.to_string(), None).await?;
         }
-        writing.await??;
-        for watcher in watchers {
-            watcher.await??;
-        }
+        anyhow::Ok(())
+    });
+    let mut reader = proxied.proxy.client().await?;
+    let mut watchers = Vec::new();
+    let channel = channel(proxied.proxy.endpoint()).await?;
+    for number in 0..60 {
+        let channel = channel.clone();
+        let found = reader.get("k", None).await?;
+        let current = found.header().context("a header")?.revision();
+        watchers.push(tokio::spawn(async move {
+            let mut stream = Stream::open(&channel).await?;
+            let start = match number % 4 {
+                0 => 0,
+                1 => current + 1,
+                2 => current,
+                _ => first,
+            };
+            let created = stream.create(of("k", start)).await?;
+            let told = created.header.context("a header")?.revision;
+            ensure!(told >= current, "{told} after {current}");
+            let begin = if start == 0 { told + 1 } else { start };
+            let expected: Vec<i64> = (begin..=last).collect();
+            ensure!(stream.revisions(expected.len()).await? == expected, "from {begin} on");
+            Ok(())
+        }));
+    }
+    writing.await??;
+    for watcher in watchers {
+        watcher.await??;
     }
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_read_delays_no_other_and_loses_nothing() -> Result<()> {
+crate::test_with_both!(a_client_that_does_not_read_delays_no_other_and_loses_nothing);
+async fn a_client_that_does_not_read_delays_no_other_and_loses_nothing(system: System) -> Result<()> {
     const PUTS: usize = 200;
     let value = vec![b'x'; 256 << 10];
-    for proxied in each(&["--quota-backend-bytes", "0"], &[])? {
-        let mut client = proxied.proxy.client().await?;
-        let (stalled, reading) =
-            (channel(proxied.proxy.endpoint()).await?, channel(proxied.proxy.endpoint()).await?);
-        let (mut stalled, mut reading) = (Stream::open(&stalled).await?, Stream::open(&reading).await?);
-        stalled.create(of("k", 0)).await?;
-        reading.create(of("k", 0)).await?;
-        let before = resident_bytes(proxied.proxy.pid())?;
-        let mut all = Vec::new();
-        for _ in 0..PUTS {
-            let put = client.put("k", value.clone(), None).await?;
-            all.push(put.header().context("a header")?.revision());
-            assert_eq!(reading.revisions(1).await?, all[all.len() - 1..]);
-        }
-        let grown = resident_bytes(proxied.proxy.pid())?.saturating_sub(before) >> 20;
-        assert!(grown < 40, "50 MiB have passed, and the proxy grew by {grown} MiB");
-        assert_eq!(stalled.revisions(PUTS).await?, all);
+    let proxied = Proxied::start(system, &["--quota-backend-bytes", "0"], &[])?;
+    let mut client = proxied.proxy.client().await?;
+    let (stalled, reading) =
+        (channel(proxied.proxy.endpoint()).await?, channel(proxied.proxy.endpoint()).await?);
+    let (mut stalled, mut reading) = (Stream::open(&stalled).await?, Stream::open(&reading).await?);
+    stalled.create(of("k", 0)).await?;
+    reading.create(of("k", 0)).await?;
+    let before = resident_bytes(proxied.proxy.pid())?;
+    let mut all = Vec::new();
+    for _ in 0..PUTS {
+        let put = client.put("k", value.clone(), None).await?;
+        all.push(put.header().context("a header")?.revision());
+        assert_eq!(reading.revisions(1).await?, all[all.len() - 1..]);
     }
+    let grown = resident_bytes(proxied.proxy.pid())?.saturating_sub(before) >> 20;
+    assert!(grown < 40, "50 MiB have passed, and the proxy grew by {grown} MiB");
+    assert_eq!(stalled.revisions(PUTS).await?, all);
     Ok(())
 }
 
+crate::test_with_both!(many_clients_that_do_not_read_delay_no_other);
 /// Events and snapshots that wait for slow clients must not fill the connection that all clients share.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_clients_that_do_not_read_delay_no_other() -> Result<()> {
+async fn many_clients_that_do_not_read_delay_no_other(system: System) -> Result<()> {
     const STALLED: usize = 8;
     const PUTS: usize = 20;
     let value = vec![b'x'; 256 << 10];
-    for proxied in each(&["--quota-backend-bytes", "0"], &[])? {
-        let mut stalled = Vec::new();
-        for number in 0..STALLED {
-            let mut stream = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
-            stream.create(of(&format!("k{number}"), 0)).await?;
-            stalled.push((stream, Vec::new()));
+    let proxied = Proxied::start(system, &["--quota-backend-bytes", "0"], &[])?;
+    let mut stalled = Vec::new();
+    for number in 0..STALLED {
+        let mut stream = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
+        stream.create(of(&format!("k{number}"), 0)).await?;
+        stalled.push((stream, Vec::new()));
+    }
+    let mut client = proxied.server.client().await?;
+    for _ in 0..PUTS {
+        for (number, (_, revisions)) in stalled.iter_mut().enumerate() {
+            let put = client.put(format!("k{number}"), value.clone(), None).await?;
+            revisions.push(put.header().context("a header")?.revision());
         }
-        let mut client = proxied.server.client().await?;
-        for _ in 0..PUTS {
-            for (number, (_, revisions)) in stalled.iter_mut().enumerate() {
-                let put = client.put(format!("k{number}"), value.clone(), None).await?;
-                revisions.push(put.header().context("a header")?.revision());
-            }
-        }
-        let are_gone = async || {
-            let port = proxied.server.client_port();
-            let watchers = metric(port, "/metrics", "etcd_debugging_mvcc_watcher_total").ok()?;
-            (watchers == 0.0).then_some(())
-        };
-        wait_for("the cluster keeps nothing for them", are_gone).await?;
-        let mut snapshots = Vec::new();
-        for _ in 0..8 {
-            let mut client = proxied.proxy.client().await?;
-            let begun = tokio::time::timeout(tests::TIMEOUT, client.snapshot()).await;
-            snapshots.push(begun.context("others wait")??);
-        }
-        let mut other = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
-        other.create(of("other", 0)).await?;
+    }
+    let are_gone = async || {
+        let port = proxied.server.client_port();
+        let watchers = metric(port, "/metrics", "etcd_debugging_mvcc_watcher_total").ok()?;
+        (watchers == 0.0).then_some(())
+    };
+    wait_for("the cluster keeps nothing for them", are_gone).await?;
+    let mut snapshots = Vec::new();
+    for _ in 0..8 {
         let mut client = proxied.proxy.client().await?;
-        let put = client.put("other", "v", None);
-        let put = tokio::time::timeout(tests::TIMEOUT, put).await.context("others wait")??;
-        assert_eq!(other.revisions(1).await?, [put.header().context("a header")?.revision()]);
-        for (stream, revisions) in &mut stalled {
-            assert_eq!(stream.revisions(PUTS).await?, *revisions);
-        }
+        let begun = tokio::time::timeout(tests::TIMEOUT, client.snapshot()).await;
+        snapshots.push(begun.context("others wait")??);
+    }
+    let mut other = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
+    other.create(of("other", 0)).await?;
+    let mut client = proxied.proxy.client().await?;
+    let put = client.put("other", "v", None);
+    let put = tokio::time::timeout(tests::TIMEOUT, put).await.context("others wait")??;
+    assert_eq!(other.revisions(1).await?, [put.header().context("a header")?.revision()]);
+    for (stream, revisions) in &mut stalled {
+        assert_eq!(stream.revisions(PUTS).await?, *revisions);
     }
     Ok(())
 }
@@ -281,107 +276,103 @@ async fn a_watch_survives_its_member() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_compacted_watcher_is_canceled_and_may_resume() -> Result<()> {
-    for proxied in each(&[], &[])? {
-        let mut client = proxied.proxy.client().await?;
-        for _ in 0..10 {
-            client.put("k", "v", None).await?;
-        }
-        client.compact(8, Some(CompactionOptions::new().with_physical())).await?;
-        let mut stream = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
-        let mut fine = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
-        fine.create(of("k", 8)).await?;
-        assert_eq!(fine.revisions(4).await?, [8, 9, 10, 11]);
-        for _ in 0..2 {
-            let id = stream.create(of("k", 3)).await?.watch_id;
-            let end = stream.next().await?;
-            assert_eq!((end.watch_id, end.canceled, end.compact_revision), (id, true, 8));
-            // As clients do after a cancellation.
-            let back = stream.create(of("k", end.compact_revision)).await?.watch_id;
-            assert_eq!(stream.revisions(4).await?, [8, 9, 10, 11]);
-            stream.ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: back }))?;
-            assert!(stream.next().await?.canceled);
-        }
+crate::test_with_both!(a_compacted_watcher_is_canceled_and_may_resume);
+async fn a_compacted_watcher_is_canceled_and_may_resume(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &[], &[])?;
+    let mut client = proxied.proxy.client().await?;
+    for _ in 0..10 {
         client.put("k", "v", None).await?;
-        assert_eq!(fine.revisions(1).await?, [12]);
     }
+    client.compact(8, Some(CompactionOptions::new().with_physical())).await?;
+    let mut stream = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
+    let mut fine = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
+    fine.create(of("k", 8)).await?;
+    assert_eq!(fine.revisions(4).await?, [8, 9, 10, 11]);
+    for _ in 0..2 {
+        let id = stream.create(of("k", 3)).await?.watch_id;
+        let end = stream.next().await?;
+        assert_eq!((end.watch_id, end.canceled, end.compact_revision), (id, true, 8));
+        // As clients do after a cancellation.
+        let back = stream.create(of("k", end.compact_revision)).await?.watch_id;
+        assert_eq!(stream.revisions(4).await?, [8, 9, 10, 11]);
+        stream.ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: back }))?;
+        assert!(stream.next().await?.canceled);
+    }
+    client.put("k", "v", None).await?;
+    assert_eq!(fine.revisions(1).await?, [12]);
     Ok(())
 }
 
+crate::test_with_both!(progress_never_precedes_events_and_never_decreases);
 /// Kubernetes requests progress ten times a second, and waits for the revision that it has read.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn progress_never_precedes_events_and_never_decreases() -> Result<()> {
-    for proxied in each(&[], &[])? {
-        let mut client = proxied.proxy.client().await?;
-        client.put("busy", "v", None).await?;
-        let mut stream = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
-        stream.create(of("busy", 1)).await?;
-        stream.create(of("silent", 0)).await?;
-        stream.create(WatchCreateRequest { range_end: "z".into(), ..of("a", 0) }).await?;
-        let mut writer = proxied.server.client().await?;
-        let writing = tokio::spawn(async move {
-            for _ in 0..300 {
-                writer.put("busy", "v", None).await?;
-            }
-            anyhow::Ok(())
-        });
-        let (mut told, mut events) = (0, BTreeMap::<i64, i64>::new());
-        for _ in 0..40 {
-            let read = client.get("busy", None).await?.header().context("a header")?.revision();
-            stream.ask(RequestUnion::ProgressRequest(WatchProgressRequest {}))?;
-            loop {
-                let answer = stream.next().await?;
-                let revision = answer.header.context("a header")?.revision;
-                if answer.watch_id == -1 {
-                    ensure!(revision >= read && revision >= told, "{revision} after {told}, read {read}");
-                    told = revision;
-                    break;
-                }
-                let seen = revisions(&answer);
-                ensure!(seen.iter().all(|revision| *revision > told), "{seen:?} after {told}");
-                events.insert(answer.watch_id, *seen.last().context("an event")?);
-            }
-            ensure!(events.values().all(|revision| *revision <= told), "{events:?} before {told}");
+async fn progress_never_precedes_events_and_never_decreases(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &[], &[])?;
+    let mut client = proxied.proxy.client().await?;
+    client.put("busy", "v", None).await?;
+    let mut stream = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
+    stream.create(of("busy", 1)).await?;
+    stream.create(of("silent", 0)).await?;
+    stream.create(WatchCreateRequest { range_end: "z".into(), ..of("a", 0) }).await?;
+    let mut writer = proxied.server.client().await?;
+    let writing = tokio::spawn(async move {
+        for _ in 0..300 {
+            writer.put("busy", "v", None).await?;
         }
-        writing.await??;
-    }
-    Ok(())
-}
-
-/// The cluster tells at regular times that all is well, and clients take silence for a dead connection.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn notices_of_progress_come_while_nobody_writes() -> Result<()> {
-    for proxied in each(&["--watch-progress-notify-interval=1s"], &[])? {
-        let mut stream = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
-        let create = || WatchCreateRequest { progress_notify: true, ..of("idle", 0) };
-        let made = [stream.create(create()).await?.watch_id, stream.create(create()).await?.watch_id];
-        let mut told = BTreeMap::<i64, usize>::new();
-        while made.iter().any(|id| told.get(id).is_none_or(|times| *times < 2)) {
+        anyhow::Ok(())
+    });
+    let (mut told, mut events) = (0, BTreeMap::<i64, i64>::new());
+    for _ in 0..40 {
+        let read = client.get("busy", None).await?.header().context("a header")?.revision();
+        stream.ask(RequestUnion::ProgressRequest(WatchProgressRequest {}))?;
+        loop {
             let answer = stream.next().await?;
-            ensure!(answer.events.is_empty() && !answer.canceled, "{answer:?}");
-            *told.entry(answer.watch_id).or_default() += 1;
+            let revision = answer.header.context("a header")?.revision;
+            if answer.watch_id == -1 {
+                ensure!(revision >= read && revision >= told, "{revision} after {told}, read {read}");
+                told = revision;
+                break;
+            }
+            let seen = revisions(&answer);
+            ensure!(seen.iter().all(|revision| *revision > told), "{seen:?} after {told}");
+            events.insert(answer.watch_id, *seen.last().context("an event")?);
         }
+        ensure!(events.values().all(|revision| *revision <= told), "{events:?} before {told}");
+    }
+    writing.await??;
+    Ok(())
+}
+
+crate::test_with_both!(notices_of_progress_come_while_nobody_writes);
+/// The cluster tells at regular times that all is well, and clients take silence for a dead connection.
+async fn notices_of_progress_come_while_nobody_writes(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &["--watch-progress-notify-interval=1s"], &[])?;
+    let mut stream = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
+    let create = || WatchCreateRequest { progress_notify: true, ..of("idle", 0) };
+    let made = [stream.create(create()).await?.watch_id, stream.create(create()).await?.watch_id];
+    let mut told = BTreeMap::<i64, usize>::new();
+    while made.iter().any(|id| told.get(id).is_none_or(|times| *times < 2)) {
+        let answer = stream.next().await?;
+        ensure!(answer.events.is_empty() && !answer.canceled, "{answer:?}");
+        *told.entry(answer.watch_id).or_default() += 1;
     }
     Ok(())
 }
 
+crate::test_with_both!(a_watch_from_now_works_after_a_restore_to_an_older_revision);
 /// A cluster that was restored from a backup may have a lower revision than before.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_from_now_works_after_a_restore_to_an_older_revision() -> Result<()> {
-    for proxied in each(&[], &[])? {
-        let mut client = proxied.proxy.client().await?;
-        for _ in 0..10 {
-            client.put("k", "v", None).await?;
-        }
-        let stopped = proxied.server.kill()?;
-        std::fs::remove_dir_all(stopped.directory())?;
-        let server = stopped.start()?;
-        let mut stream = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
-        assert_eq!(stream.create(of("k", 0)).await?.header.context("a header")?.revision, 1);
-        server.client().await?.put("k", "v", None).await?;
-        assert_eq!(stream.revisions(1).await?, [2]);
+async fn a_watch_from_now_works_after_a_restore_to_an_older_revision(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &[], &[])?;
+    let mut client = proxied.proxy.client().await?;
+    for _ in 0..10 {
+        client.put("k", "v", None).await?;
     }
+    let stopped = proxied.server.kill()?;
+    std::fs::remove_dir_all(stopped.directory())?;
+    let server = stopped.start()?;
+    let mut stream = Stream::open(&channel(proxied.proxy.endpoint()).await?).await?;
+    assert_eq!(stream.create(of("k", 0)).await?.header.context("a header")?.revision, 1);
+    server.client().await?.put("k", "v", None).await?;
+    assert_eq!(stream.revisions(1).await?, [2]);
     Ok(())
 }
 
@@ -417,35 +408,34 @@ async fn watches_that_require_a_leader_end_without_one() -> Result<()> {
     Ok(())
 }
 
+crate::test_with_both!(watches_need_a_valid_token_and_permissions);
 /// After its token has expired, a client needs a new one for new watches. Existing watches go on.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_need_a_valid_token_and_permissions() -> Result<()> {
-    for proxied in each(&["--auth-token-ttl", "1"], &[])? {
-        let mut client = proxied.proxy.client().await?;
-        for user in ["root", "ann", "bob"] {
-            client.user_add(user, "pass", None).await?;
-            client.role_add(user).await?;
-            client.user_grant_role(user, user).await?;
-        }
-        client.role_grant_permission("ann", Permission::read_write("k")).await?;
-        client.auth_enable().await?;
-        let user = async |name: &str| {
-            let options = ConnectOptions::new().with_user(name, "pass");
-            Client::connect([proxied.proxy.endpoint()], Some(options)).await
-        };
-        let mut first = user("ann").await?.watch("k", None).await?;
-        assert!(first.message().await?.context("an answer")?.created());
-        // Longer than the TTL of a token.
-        tokio::time::sleep(Duration::from_millis(2_500)).await;
-        let mut second = user("ann").await?.watch("k", None).await?;
-        assert!(second.message().await?.context("an answer")?.created());
-        let mut refused = user("bob").await?.watch("k", None).await?;
-        let refusal = refused.message().await?.context("an answer")?;
-        assert!(refusal.canceled() && refusal.cancel_reason().contains("permission denied"), "{refusal:?}");
-        user("ann").await?.put("k", "v", None).await?;
-        for watch in [&mut first, &mut second] {
-            assert_eq!(watch.message().await?.context("an event")?.events().len(), 1);
-        }
+async fn watches_need_a_valid_token_and_permissions(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &["--auth-token-ttl", "1"], &[])?;
+    let mut client = proxied.proxy.client().await?;
+    for user in ["root", "ann", "bob"] {
+        client.user_add(user, "pass", None).await?;
+        client.role_add(user).await?;
+        client.user_grant_role(user, user).await?;
+    }
+    client.role_grant_permission("ann", Permission::read_write("k")).await?;
+    client.auth_enable().await?;
+    let user = async |name: &str| {
+        let options = ConnectOptions::new().with_user(name, "pass");
+        Client::connect([proxied.proxy.endpoint()], Some(options)).await
+    };
+    let mut first = user("ann").await?.watch("k", None).await?;
+    assert!(first.message().await?.context("an answer")?.created());
+    // Longer than the TTL of a token.
+    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    let mut second = user("ann").await?.watch("k", None).await?;
+    assert!(second.message().await?.context("an answer")?.created());
+    let mut refused = user("bob").await?.watch("k", None).await?;
+    let refusal = refused.message().await?.context("an answer")?;
+    assert!(refusal.canceled() && refusal.cancel_reason().contains("permission denied"), "{refusal:?}");
+    user("ann").await?.put("k", "v", None).await?;
+    for watch in [&mut first, &mut second] {
+        assert_eq!(watch.message().await?.context("an event")?.events().len(), 1);
     }
     Ok(())
 }

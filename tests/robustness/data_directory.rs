@@ -92,11 +92,8 @@ async fn a_file_is_not_a_directory() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_directory_of_real_etcd_is_left_alone_on_request() -> Result<()> {
-    if tests::etcd_directory().is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR does not name real etcd's binaries");
-        return Ok(());
-    }
     let directory = tempfile::tempdir()?;
     let etcd = Server::start_etcd(directory.path(), &[])?;
     etcd.client().await?.put("k", "v", None).await?;
@@ -194,11 +191,8 @@ async fn restored_data_of_etcd_refuse_the_log_of_another_life() -> Result<()> {
 
 /// Root starts the member of a service that runs as another user.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn new_files_belong_to_the_owner_of_the_directory() -> Result<()> {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: only root can give files to others");
-        return Ok(());
-    }
     const OWNER: u32 = 4711;
     let directory = tempfile::tempdir()?;
     chown(directory.path(), Some(OWNER), Some(OWNER))?;

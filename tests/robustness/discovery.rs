@@ -102,10 +102,7 @@ async fn three_members_find_each_other_at_a_cairn() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn three_members_find_each_other_at_an_etcd() -> Result<()> {
-    if tests::etcd_directory().is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-        return Ok(());
-    }
     three_meet(|directory| Server::start_etcd(directory, &[])).await
 }

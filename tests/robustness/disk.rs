@@ -25,8 +25,8 @@ struct Disk {
 
 impl Disk {
     /// Mounts a file system with the shell command `mount`, which gets the directory as `$1` and a directory for
-    /// other files as `$2`. `None` if this process may not mount.
-    fn mount(mount: &str) -> Result<Option<Self>> {
+    /// other files as `$2`.
+    fn mount(mount: &str) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let mounted = directory.path().join("disk");
         std::fs::create_dir(&mounted)?;
@@ -34,43 +34,32 @@ impl Disk {
         let script = format!(
             "trap '' TERM INT HUP; {mount} && echo mounted && cat; fsfreeze -u \"$1\" 2> /dev/null; umount \"$1\""
         );
-        let holder = Command::new("unshare")
+        let mut holder = Command::new("unshare")
             .args(["--mount", "--propagation", "private", "sh", "-c", &script, "sh"])
             .args([&mounted, &directory.path().join("image")])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .spawn();
-        let mut holder = match holder {
-            Ok(holder) => holder,
-            Err(error) => return Self::skip(&format!("unshare: {error}")),
-        };
+            .spawn()
+            .context("starting unshare")?;
         let mut line = String::new();
         BufReader::new(holder.stdout.take().context("a pipe")?).read_line(&mut line)?;
         if line.trim() != "mounted" {
             let words = std::io::read_to_string(holder.stderr.take().context("a pipe")?)?;
             holder.wait()?;
-            return Self::skip(&words);
+            bail!("mounting a file system needs root and Linux: {words}");
         }
         let hold = holder.stdin.take();
-        Ok(Some(Self { holder, hold, mounted, _directory: directory }))
-    }
-
-    fn skip(words: &str) -> Result<Option<Self>> {
-        if std::env::var_os("CAIRN_TEST_NAMESPACES").is_some_and(|needed| needed != "0") {
-            bail!("no file system can be mounted: {words}");
-        }
-        println!("SKIPPED: mounting a file system needs root and Linux: {words}");
-        Ok(None)
+        Ok(Self { holder, hold, mounted, _directory: directory })
     }
 
     /// A tmpfs of this size.
-    fn small(kib: u32) -> Result<Option<Self>> {
+    fn small(kib: u32) -> Result<Self> {
         Self::mount(&format!("mount -t tmpfs -o size={kib}k tmpfs \"$1\""))
     }
 
     /// An ext4 file system.
-    fn usual() -> Result<Option<Self>> {
+    fn usual() -> Result<Self> {
         Self::mount("truncate -s 200M \"$2\" && mkfs.ext4 -q -F \"$2\" && mount -o loop \"$2\" \"$1\"")
     }
 
@@ -112,9 +101,10 @@ impl Drop for Disk {
 
 /// A copy of the store would take the space that the next writes need.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_defragmentation_leaves_space_for_writes() -> Result<()> {
     // Too small for the copies that a member makes by itself.
-    let Some(disk) = Disk::small(200 << 10)? else { return Ok(()) };
+    let disk = Disk::small(200 << 10)?;
     let server = Server::start(&disk.path().join("data"), &[])?;
     let mut client = server.client().await?;
     for number in 0..8 {
@@ -138,13 +128,10 @@ async fn a_defragmentation_leaves_space_for_writes() -> Result<()> {
 
 /// A start on etcd's files and a restore check the free space before they write anything.
 #[tokio::test]
+#[ignore = "needs etcd, root"]
 async fn a_disk_without_space_is_reported_before_files_are_written() -> Result<()> {
-    if tests::etcd_directory().is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-        return Ok(());
-    }
     // etcd reserves 128 MiB for its log.
-    let Some(disk) = Disk::small(300 << 10)? else { return Ok(()) };
+    let disk = Disk::small(300 << 10)?;
     let (data, restored) = (disk.path().join("data"), disk.path().join("restored"));
     let etcd = Server::start_etcd(&data, &[])?;
     etcd.client().await?.put("k0000", vec![b'v'; 100], None).await?;
@@ -227,8 +214,9 @@ async fn stops_and_comes_back(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_store_on_a_full_disk_stops_the_member_and_loses_nothing() -> Result<()> {
-    let Some(disk) = Disk::small(32 << 10)? else { return Ok(()) };
+    let disk = Disk::small(32 << 10)?;
     let wal = tempfile::tempdir()?;
     let server = one(&disk.path().join("data"), &wal.path().join("wal"))?;
     disk.fill(512)?;
@@ -237,9 +225,10 @@ async fn a_store_on_a_full_disk_stops_the_member_and_loses_nothing() -> Result<(
 
 /// The disk has space for the first segment of the log, but not for a second one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_log_on_a_full_disk_stops_the_member_and_loses_nothing() -> Result<()> {
     // 64,000,000 bytes for the first segment, and little more.
-    let Some(disk) = Disk::small(64 << 10)? else { return Ok(()) };
+    let disk = Disk::small(64 << 10)?;
     let data = tempfile::tempdir()?;
     let server = one(&data.path().join("data"), &disk.path().join("wal"))?;
     let bigger = ["mount", "-o", "remount,size=256m"];
@@ -248,8 +237,9 @@ async fn a_log_on_a_full_disk_stops_the_member_and_loses_nothing() -> Result<()>
 
 /// ext4 becomes read-only by itself when its device fails.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_disk_that_becomes_read_only_stops_the_member_and_loses_nothing() -> Result<()> {
-    let Some(disk) = Disk::usual()? else { return Ok(()) };
+    let disk = Disk::usual()?;
     let server = one(&disk.path().join("data"), &disk.path().join("wal"))?;
     let mut client = server.client().await?;
     client.put("k0000", vec![b'v'; 9], None).await?;
@@ -271,10 +261,11 @@ async fn a_disk_that_becomes_read_only_stops_the_member_and_loses_nothing() -> R
 
 /// A leader cannot know whether its disk will answer again, so it does not wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_leader_with_a_stalled_disk_transfers_its_leadership() -> Result<()> {
     let mut cluster = Cluster::prepare(Plan::of(3))?;
     // Thawed first, also if the test fails: processes that wait for a frozen disk cannot be killed.
-    let Some(disk) = Disk::usual()? else { return Ok(()) };
+    let disk = Disk::usual()?;
     std::fs::create_dir(disk.path().join("data"))?;
     std::os::unix::fs::symlink(disk.path().join("data"), cluster.data_directory(0))?;
     for index in cluster.indexes() {
@@ -316,10 +307,11 @@ async fn a_leader_with_a_stalled_disk_transfers_its_leadership() -> Result<()> {
 
 /// The member still hears its leader, so only its own disk can tell it that the watch gets no events.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_member_with_a_stalled_disk_ends_watches_that_require_a_leader() -> Result<()> {
     let mut cluster = Cluster::prepare(Plan::of(3))?;
     // Thawed first, also if the test fails.
-    let Some(disk) = Disk::usual()? else { return Ok(()) };
+    let disk = Disk::usual()?;
     std::fs::create_dir(disk.path().join("data"))?;
     std::os::unix::fs::symlink(disk.path().join("data"), cluster.data_directory(0))?;
     for index in cluster.indexes() {
@@ -352,10 +344,11 @@ async fn a_member_with_a_stalled_disk_ends_watches_that_require_a_leader() -> Re
 /// A member needs space for a snapshot twice: for the received file and for its store. Without space for either it
 /// refuses the snapshot and goes on, and it catches up once there is space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_snapshot_is_installed_once_there_is_space() -> Result<()> {
     const KEYS: usize = 16;
     // 64,000,000 bytes for the log, and some.
-    let Some(disk) = Disk::small(70 << 10)? else { return Ok(()) };
+    let disk = Disk::small(70 << 10)?;
     let old = Cluster::start(Plan::of(1)).await?;
     let mut client = old.client(&[0]).await?;
     for number in 0..KEYS {

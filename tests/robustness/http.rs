@@ -254,11 +254,9 @@ async fn metrics_have_etcds_names_and_change() -> Result<()> {
 
 /// etcd's clients then send the path as the authority.
 #[test]
+#[ignore = "needs etcd"]
 fn etcdctl_reaches_a_socket_by_its_path() -> Result<()> {
-    let Some(binaries) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-        return Ok(());
-    };
+    let binaries = tests::etcd_binaries();
     let directory = tempfile::tempdir()?;
     let url = format!("unix://{}", directory.path().join("socket").display());
     let _server = Server::start(
