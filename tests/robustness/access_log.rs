@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::{
-    Client, Compare, CompareOp, ConnectOptions, DeleteOptions, EventType, LockOptions, PutOptions, Txn,
-    TxnOp, WatchOptions,
+    Client, Compare, CompareOp, DeleteOptions, EventType, GetOptions, PutOptions, Txn, TxnOp, WatchOptions,
 };
 use serde_json::Value;
 use tests::support::{Rng, get};
@@ -98,28 +96,34 @@ async fn every_change_of_a_key_has_its_line() -> Result<()> {
     let flag = format!("--access-log={}", log.display());
     let server = Server::start(&directory.path().join("data"), &[&flag])?;
     let mut client = server.client().await?;
-    let lease = client.lease_grant(1, None).await?.id();
-    client.put("/leased", SECRET, Some(PutOptions::new().with_lease(lease))).await?;
+    // The lease may expire before the put on a busy machine.
+    let lease = wait_for("a key has a short lease", async || {
+        let lease = client.lease_grant(1, None).await.ok()?.id();
+        client.put("/leased", SECRET, Some(PutOptions::new().with_lease(lease))).await.ok().map(|_| lease)
+    })
+    .await?;
     let loads: Vec<_> = (0..8).map(|seed| tokio::spawn(write(client.clone(), seed))).collect();
     for load in loads {
         load.await??;
     }
     put_json(server.client_port())?;
-    // Whoever waits no longer for a lock leaves a key, which is deleted after the call.
-    let held = client.lock("/lock", None).await?;
-    let short = ConnectOptions::new().with_timeout(Duration::from_millis(300));
-    let mut impatient = Client::connect([server.endpoint()], Some(short)).await?;
-    ensure!(impatient.lock("/lock", Some(LockOptions::new())).await.is_err(), "two hold the lock");
-    client.unlock(held.key()).await?;
-    let rest = async |client: &mut Client, key: &str| -> Option<i64> {
-        let found = client.get(key, Some(etcd_client::GetOptions::new().with_prefix())).await.ok()?;
-        found.kvs().is_empty().then(|| found.header().map_or(0, |header| header.revision()))
+    // Returns the revision if a prefix has so many keys.
+    let has_keys = async |prefix: &str, keys: i64| -> Option<i64> {
+        let found = client.clone().get(prefix, Some(GetOptions::new().with_prefix())).await.ok()?;
+        Some(found.header()?.revision()).filter(|_| found.count() == keys)
     };
-    wait_for("the lease expires", async || rest(&mut client.clone(), "/leased").await).await?;
-    let until =
-        wait_for("the places are given back", async || rest(&mut client.clone(), "/lock").await).await?;
+    // The server deletes the key of a canceled lock request after the call.
+    let (mut holder, mut waiter) = (client.clone(), client.clone());
+    let held = holder.lock("/lock", None).await?;
+    tokio::select! {
+        locked = waiter.lock("/lock", None) => anyhow::bail!("the second lock did not wait: {locked:?}"),
+        waits = wait_for("the second lock waits", async || has_keys("/lock", 2).await) => waits?,
+    };
+    wait_for("its key is deleted", async || has_keys("/lock", 1).await).await?;
+    holder.unlock(held.key()).await?;
+    let until = wait_for("the lease expires", async || has_keys("/leased", 0).await).await?;
     let events = history(&mut client, until).await?;
-    drop((client, impatient));
+    drop((client, holder, waiter));
     server.terminate()?;
 
     let lines = lines(&log)?;
@@ -143,9 +147,9 @@ async fn every_change_of_a_key_has_its_line() -> Result<()> {
     let puts = events.iter().filter(|(_, kind, _)| *kind == EventType::Put).count() as i64;
     assert_eq!(count("put", |_| 1), puts);
     assert_eq!(count("delete", |one| one["deleted"].as_i64().unwrap_or(0)), events.len() as i64 - puts);
-    let expired =
-        lines.iter().find(|line| line["method"] == "lease-expired").context("the end of the lease")?;
-    assert_eq!((&expired["key"], &expired["lease"]), (&"/leased".into(), &format!("{lease:016x}").into()));
+    let is_expiry = |line: &&Value| line["method"] == "lease-expired" && line["key"] == "/leased";
+    let expired = lines.iter().find(is_expiry).context("the end of the lease")?;
+    assert_eq!(expired["lease"], format!("{lease:016x}"));
     let json = lines.iter().find(|line| line["key"] == "/json").context("the JSON request")?;
     ensure!(json["user-agent"] == "a-browser" && json["remote"].is_string(), "{json}");
     Ok(())

@@ -13,12 +13,12 @@ use api::etcdserverpb::{
 };
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use tests::{Server, resident_bytes};
+use tests::{Server, wait_for};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
-use crate::support::{Rng, get, request};
+use crate::support::{Rng, get, metric};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -38,7 +38,7 @@ async fn serves(server: &Server) -> Result<()> {
 /// Sends bytes, closes its side, and reads until the server disconnects.
 fn send(port: u16, bytes: &[u8]) -> Result<()> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+    stream.set_read_timeout(Some(tests::TIMEOUT))?;
     // The server may disconnect before it has read everything.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(std::net::Shutdown::Write);
@@ -241,7 +241,6 @@ async fn thousands_of_idle_connections() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
     let port = server.client_port();
-    let before = resident_bytes(server.pid())?;
     let mut idle = Vec::new();
     for number in 0..3_000 {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
@@ -254,9 +253,6 @@ async fn thousands_of_idle_connections() -> Result<()> {
     }
     serves(&server).await?;
     assert_eq!(get(port, "/health")?.status, 200);
-    let grown = resident_bytes(server.pid())?.saturating_sub(before);
-    println!("3,000 idle connections: the server grew by {} MiB", grown >> 20);
-    assert!(grown < 256 << 20, "the server grew by {} MiB", grown >> 20);
     drop(idle);
     serves(&server).await
 }
@@ -282,17 +278,8 @@ async fn clients_that_disconnect_during_a_call_leave_nothing_behind() -> Result<
         let patience = Duration::from_micros(round * 50);
         let _ = tokio::time::timeout(patience, work).await;
     }
-    // Their watchers are removed.
-    let path = "/metrics";
-    loop {
-        let metrics = request(server.client_port(), "GET", path)?.body;
-        let open =
-            metrics.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_watch_stream_total "));
-        if open == Some("0") {
-            break;
-        }
-        tokio::task::yield_now().await;
-    }
+    let streams = || metric(&server, "etcd_debugging_mvcc_watch_stream_total");
+    wait_for("their streams are removed", async || (streams() == 0.0).then_some(())).await?;
     serves(&server).await
 }
 

@@ -102,12 +102,15 @@ impl Client {
 
     /// Watches a key. Returns once the watcher is created.
     fn watch(&mut self, headers: &[(&str, &str)]) -> Result<u32> {
-        let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
-        let watch = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let stream = self.call(headers, &watch.encode_to_vec(), 0)?;
+        let stream = self.call(headers, &create_watcher(), 0)?;
         self.wait_for(|client| client.data.contains_key(&stream))?;
         Ok(stream)
     }
+}
+
+fn create_watcher() -> Vec<u8> {
+    let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
+    WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec()
 }
 
 fn with<'a>(path: &'a str, name: &'a str, value: &'a str) -> Vec<(&'a str, &'a str)> {
@@ -208,7 +211,8 @@ async fn a_call_ends_at_its_deadline() -> Result<()> {
     let server = Server::start(directory.path(), &[])?;
     let mut client = Client::connect(&server)?;
     let began = Instant::now();
-    let watch = client.watch(&with(WATCH, "grpc-timeout", "700m"))?;
+    // The deadline may pass before the watcher is created.
+    let watch = client.call(&with(WATCH, "grpc-timeout", "700m"), &create_watcher(), 0)?;
     client.wait_for(|client| client.ended.contains(&watch))?;
     assert!(began.elapsed() >= Duration::from_millis(700));
     assert!(client.reads(&with(RANGE, "grpc-timeout", "99999999H"))?);

@@ -1,34 +1,52 @@
 //! Expiry of leases, also after restarts.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
-use etcd_client::{EventType, GetOptions, LeaseGrantOptions, PutOptions, WatchOptions};
-use tests::{Server, Signal};
+use anyhow::{Context as _, Result, bail};
+use etcd_client::{Client, EventType, GetOptions, LeaseTimeToLiveOptions, PutOptions, WatchOptions};
+use tests::{Server, Signal, wait_for};
+
+use crate::support::start_dev;
+
+/// A TTL that does not pass in real time.
+const HOUR: i64 = 3_600;
+
+fn on(lease: i64) -> Option<PutOptions> {
+    Some(PutOptions::new().with_lease(lease))
+}
+
+/// The keys that the first revision after `revision` has deleted, in the order of their events.
+async fn deleted_after(client: &mut Client, revision: i64) -> Result<Vec<String>> {
+    let options = WatchOptions::new().with_all_keys().with_start_revision(revision + 1);
+    let mut watch = client.watch("", Some(options)).await?;
+    let mut keys = Vec::new();
+    while keys.is_empty() {
+        for event in watch.message().await?.context("the watch goes on")?.events() {
+            let kv = event.kv().context("a key")?;
+            assert_eq!((event.event_type(), kv.mod_revision()), (EventType::Delete, revision + 1));
+            keys.push(kv.key_str()?.to_owned());
+        }
+    }
+    Ok(keys)
+}
+
+/// Moves keys between two leases, until `short` has `a` and `b`, and `long` has `c`. Returns the last revision.
+async fn move_keys(client: &mut Client, short: i64, long: i64) -> Result<i64> {
+    for (key, lease) in [("a", short), ("b", long), ("c", short), ("d", short), ("b", short), ("c", long)] {
+        client.put(key, "v", on(lease)).await?;
+    }
+    Ok(client.put("d", "v", None).await?.header().context("a header")?.revision())
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_an_expired_lease_are_deleted_in_one_revision_in_key_order() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &[])?;
-    let mut client = server.client().await?;
-    let lease = client.lease_grant(5, None).await?.id();
+    let (cluster, mut client) = start_dev().await?;
+    let lease = client.lease_grant(HOUR, None).await?.id();
     for key in ["c", "a", "b"] {
-        client.put(key, "v", Some(PutOptions::new().with_lease(lease))).await?;
+        client.put(key, "v", on(lease)).await?;
     }
-    let from = WatchOptions::new().with_range("d").with_start_revision(5);
-    let mut watch = client.watch("a", Some(from)).await?;
-    let deleted = loop {
-        let message = watch.message().await?.expect("the watch goes on");
-        if !message.events().is_empty() {
-            break message;
-        }
-    };
-    let keys: Vec<&str> =
-        deleted.events().iter().map(|event| event.kv().unwrap().key_str().unwrap()).collect();
-    assert_eq!(keys, ["a", "b", "c"]);
-    let revisions: Vec<i64> =
-        deleted.events().iter().map(|event| event.kv().unwrap().mod_revision()).collect();
-    assert!(revisions.iter().all(|revision| *revision == revisions[0]), "{revisions:?}");
+    cluster.advance(Duration::from_secs(HOUR as u64))?;
+    assert_eq!(deleted_after(&mut client, 4).await?, ["a", "b", "c"]);
     Ok(())
 }
 
@@ -37,77 +55,74 @@ async fn a_restart_keeps_leases_and_never_shows_more_time_than_was_granted() -> 
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let mut client = server.client().await?;
-    let lease = client.lease_grant(300, Some(LeaseGrantOptions::new().with_id(77))).await?.id();
-    client.put("kept", "v", Some(PutOptions::new().with_lease(lease))).await?;
+    let began = Instant::now();
+    let short = client.lease_grant(HOUR, None).await?.id();
+    let long = client.lease_grant(10 * HOUR, None).await?.id();
+    let last = move_keys(&mut client, short, long).await?;
+    let shortest = client.lease_grant(1, None).await?.id();
     let server = server.kill()?.start()?;
     let mut client = server.client().await?;
-    let left = client
-        .lease_time_to_live(lease, Some(etcd_client::LeaseTimeToLiveOptions::new().with_keys()))
-        .await?;
-    assert_eq!(left.granted_ttl(), 300);
-    assert!((290..=301).contains(&left.ttl()), "{} s left", left.ttl());
-    assert_eq!(left.keys(), [b"kept".to_vec()]);
-    client.lease_revoke(lease).await?;
-    assert!(client.get("kept", Some(GetOptions::new().with_count_only())).await?.count() == 0);
-    Ok(())
+    let left = client.lease_time_to_live(short, Some(LeaseTimeToLiveOptions::new().with_keys())).await?;
+    let passed = i64::try_from(began.elapsed().as_secs())? + 1;
+    assert_eq!(left.granted_ttl(), HOUR);
+    assert!((HOUR - passed..=HOUR + 1).contains(&left.ttl()), "{} s left after {passed} s", left.ttl());
+    assert_eq!(left.keys(), [b"a", b"b"]);
+    client.lease_revoke(short).await?;
+    assert_eq!(deleted_after(&mut client, last).await?, ["a", "b"]);
+    // Leases that were recovered from the WAL expire.
+    wait_for("the shortest lease expires", async || {
+        (client.lease_time_to_live(shortest, None).await.ok()?.ttl() == -1).then_some(())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_expires_after_a_restart_with_its_current_keys() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &[])?;
-    let mut client = server.client().await?;
-    let short = client.lease_grant(6, None).await?.id();
-    let long = client.lease_grant(300, None).await?.id();
-    let on = |lease| Some(PutOptions::new().with_lease(lease));
-    for (key, lease) in [("a", short), ("b", long), ("c", short), ("d", short)] {
-        client.put(key, "v", on(lease)).await?;
+    let (cluster, mut client) = start_dev().await?;
+    let short = client.lease_grant(HOUR, None).await?.id();
+    let long = client.lease_grant(10 * HOUR, None).await?.id();
+    let last = move_keys(&mut client, short, long).await?;
+    for member in cluster.status()?.members {
+        cluster.kill(&member.name)?;
     }
-    // `b` moves to the short lease, `c` to the long one, and `d` to none.
-    client.put("b", "v", on(short)).await?;
-    client.put("c", "v", on(long)).await?;
-    let last = client.put("d", "v", None).await?.header().unwrap().revision();
-    let server = server.kill()?.start()?;
-    let mut client = server.client().await?;
-    let from = WatchOptions::new().with_range("e").with_start_revision(last + 1);
-    let mut watch = client.watch("a", Some(from)).await?;
-    let deleted = loop {
-        let message = watch.message().await?.expect("the watch goes on");
-        if !message.events().is_empty() {
-            break message;
-        }
-    };
-    let keys: Vec<&str> =
-        deleted.events().iter().map(|event| event.kv().unwrap().key_str().unwrap()).collect();
-    assert_eq!(keys, ["a", "b"]);
+    cluster.restart()?;
+    cluster.advance(Duration::from_secs(2 * HOUR as u64))?;
+    let mut client = Client::connect(cluster.endpoints(), None).await?;
+    assert_eq!(deleted_after(&mut client, last).await?, ["a", "b"]);
     assert_eq!(client.leases().await?.leases().iter().map(|lease| lease.id()).collect::<Vec<_>>(), [long]);
     Ok(())
 }
 
-/// A member that is stopped, or whose machine is suspended or moved, can renew nothing meanwhile.
+/// A member that is stopped, or whose machine is suspended or moved, can renew nothing meanwhile. The subject is real time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn time_in_which_the_member_sleeps_counts_for_no_lease() -> Result<()> {
-    const TTL: i64 = 6;
+    const TTL: Duration = Duration::from_secs(3);
+    // More than the part of a pause that counts.
+    const SLACK: Duration = Duration::from_secs(1);
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let mut client = server.client().await?;
-    let lease = client.lease_grant(TTL, None).await?.id();
-    let put = client.put("kept", "v", Some(PutOptions::new().with_lease(lease))).await?;
-    server.signal(Signal::STOP)?;
-    tokio::time::sleep(Duration::from_secs(9)).await;
-    server.signal(Signal::CONT)?;
-    let (mut keeper, mut renewals) = client.lease_keep_alive(lease).await?;
-    keeper.keep_alive().await?;
-    assert_eq!(renewals.message().await?.context("an answer")?.ttl(), TTL);
-    // It ends all the same, once nobody renews it.
-    let from = put.header().context("a header")?.revision() + 1;
-    let mut watch = client.watch("kept", Some(WatchOptions::new().with_start_revision(from))).await?;
-    let deleted = loop {
-        let message = watch.message().await?.context("the watch goes on")?;
-        if let Some(event) = message.events().first() {
-            break event.event_type();
+    for _ in 0..5 {
+        let began = Instant::now();
+        let lease = client.lease_grant(TTL.as_secs() as i64, None).await?.id();
+        let put = client.put("kept", "v", on(lease)).await;
+        server.signal(Signal::STOP)?;
+        let stopped = Instant::now();
+        tokio::time::sleep(TTL + SLACK).await;
+        let paused = stopped.elapsed();
+        server.signal(Signal::CONT)?;
+        // This renews the lease once, and fails if it has expired.
+        if let Err(error) = client.lease_keep_alive(lease).await {
+            // If this test was stalled while the member ran, the lease may have expired rightly.
+            assert!(began.elapsed() - paused + SLACK >= TTL, "the pause has counted: {error}");
+            continue;
         }
-    };
-    assert_eq!(deleted, EventType::Delete);
-    Ok(())
+        put?;
+        return wait_for("the lease expires without renewals", async || {
+            let found = client.get("kept", Some(GetOptions::new().with_count_only())).await.ok()?;
+            (found.count() == 0).then_some(())
+        })
+        .await;
+    }
+    bail!("the test was stalled in every attempt")
 }

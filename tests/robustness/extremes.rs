@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use prost_reflect::prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, Value};
-use tests::Server;
+use tests::{Server, TIMEOUT};
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
@@ -92,8 +92,19 @@ fn with_broken_text(kind: &MessageDescriptor, depth: usize) -> Vec<Vec<u8>> {
     all
 }
 
-/// Sends a request. Returns the gRPC code, or `None` for a stream that stays open.
-async fn ask(channel: &Channel, server: &Server, path: &str, body: Vec<u8>) -> Result<Option<i32>> {
+/// Sends a request. Returns the gRPC code.
+async fn ask(channel: &Channel, server: &Server, path: &str, body: Vec<u8>) -> Result<i32> {
+    ask_within(TIMEOUT, channel, server, path, body).await?.context("the response does not end")
+}
+
+/// As [`ask`]. Returns `None` if the response is still open so long after its headers.
+async fn ask_within(
+    limit: Duration,
+    channel: &Channel,
+    server: &Server,
+    path: &str,
+    body: Vec<u8>,
+) -> Result<Option<i32>> {
     let request = http::Request::post(format!("{}{path}", server.endpoint()))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -104,8 +115,7 @@ async fn ask(channel: &Channel, server: &Server, path: &str, body: Vec<u8>) -> R
     if let Some(status) = tonic::Status::from_header_map(answer.headers()) {
         return Ok(Some(status.code() as i32));
     }
-    let Ok(body) = tokio::time::timeout(Duration::from_millis(100), answer.into_body().collect()).await
-    else {
+    let Ok(body) = tokio::time::timeout(limit, answer.into_body().collect()).await else {
         return Ok(None);
     };
     let body = body?;
@@ -124,8 +134,10 @@ async fn extreme_values_in_every_field_of_every_request() -> Result<()> {
     for service in pool.services() {
         for method in service.methods().filter(|method| !SKIPPED_METHODS.contains(&method.name())) {
             let path = format!("/{}/{}", service.full_name(), method.name());
+            // A stream may stay open.
+            let limit = if method.is_server_streaming() { Duration::from_millis(100) } else { TIMEOUT };
             for bytes in with_extremes(&method.input(), 2) {
-                let code = ask(&channel, &server, &path, message(&bytes.encode_to_vec())).await;
+                let code = ask_within(limit, &channel, &server, &path, message(&bytes.encode_to_vec())).await;
                 let code = code.with_context(|| format!("{path} {bytes:?}"))?;
                 asked += 1;
                 refused += usize::from(code.is_some_and(|code| code != 0));
@@ -133,14 +145,14 @@ async fn extreme_values_in_every_field_of_every_request() -> Result<()> {
             for bytes in with_broken_text(&method.input(), 2) {
                 let code = ask(&channel, &server, &path, message(&bytes)).await;
                 let code = code.with_context(|| format!("{path} {bytes:?}"))?;
-                assert!(code.is_some_and(|code| code != 0), "{path}: {bytes:?} was taken for text");
+                assert_ne!(code, 0, "{path}: {bytes:?} was taken for text");
                 asked += 1;
             }
         }
     }
     println!("{asked} requests, {refused} of those with odd numbers refused");
     assert!(asked > 400 && refused > 100);
-    other.end("extremes", 128 * MIB).await?;
+    other.end_bounded("extremes", 128 * MIB).await?;
     no_panics(&server);
     Ok(())
 }
@@ -169,16 +181,16 @@ async fn deep_and_compressed_requests_are_bounded() -> Result<()> {
     let other = OtherClient::start(&server).await?;
     let channel = Endpoint::from_shared(server.endpoint())?.connect().await?;
     // Low depths are accepted, high ones are refused, and none overflows the stack.
-    for (depth, code) in [(1, 0), (10, 0), (40, 0), (60, 0), (128, 0)] {
+    for depth in [1, 10, 40, 60, 128] {
         assert_eq!(
             ask(&channel, &server, "/etcdserverpb.KV/Txn", message(&nested(depth))).await?,
-            Some(code),
+            0,
             "{depth}"
         );
     }
     for depth in [129, 300, 1_000, 100_000] {
         let code = ask(&channel, &server, "/etcdserverpb.KV/Txn", message(&nested(depth))).await?;
-        assert!(code.is_some_and(|code| code != 0), "{depth}");
+        assert_ne!(code, 0, "{depth}");
     }
     for body in
         [r#"{"success":[{"request_txn":"#.repeat(50_000), "[".repeat(2 << 20), r#"{"a":"#.repeat(300_000)]
@@ -215,7 +227,7 @@ async fn deep_and_compressed_requests_are_bounded() -> Result<()> {
         assert!(status.code() != tonic::Code::Ok, "{status:?}");
         println!("{:?} {}", status.code(), status.message());
     }
-    other.end("depth and bombs", 128 * MIB).await?;
+    other.end_bounded("depth and bombs", 128 * MIB).await?;
     no_panics(&server);
     Ok(())
 }
@@ -224,7 +236,7 @@ async fn deep_and_compressed_requests_are_bounded() -> Result<()> {
 fn json(server: &Server, path: &str, body: &str) -> Result<String> {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", server.client_port()))?;
-    stream.set_read_timeout(Some(Duration::from_secs(20)))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let length = body.len();
     // The server may answer before it has read everything.
     let head =

@@ -45,7 +45,7 @@ async fn floods_of_frames_delay_no_other_client() -> Result<()> {
         let other = OtherClient::start(&server).await?;
         let (rounds, cut) = Http2::connect(port, &[])?.flood(1000, |number| reset(headers, number));
         println!("rapid reset of {what}: {rounds} hundred, cut: {cut}");
-        other.end("rapid reset", 64 * MIB).await?;
+        other.end_bounded("rapid reset", 64 * MIB).await?;
     }
 
     // CVE-2024-27316: headers without an end, with large and with empty frames.
@@ -56,7 +56,7 @@ async fn floods_of_frames_delay_no_other_client() -> Result<()> {
         let (frames, cut) = connection.flood(1_000_000, |_| frame(CONTINUATION, 0, 1, &piece));
         println!("continuations of {} bytes: {frames}, cut: {cut}", piece.len());
         assert!(cut, "{frames} frames of headers");
-        other.end("endless headers", 64 * MIB).await?;
+        other.end_bounded("endless headers", 64 * MIB).await?;
     }
 
     // Frames that each need an answer, which the client never reads, and frames without effect.
@@ -74,7 +74,7 @@ async fn floods_of_frames_delay_no_other_client() -> Result<()> {
         let many = bytes.repeat(500);
         let (rounds, cut) = Http2::connect(port, &[])?.flood(2_000, |_| many.clone());
         println!("{what}: {} cut: {cut}", 500 * rounds);
-        other.end(what, 64 * MIB).await?;
+        other.end_bounded(what, 64 * MIB).await?;
     }
 
     // Empty data frames in an open call.
@@ -84,7 +84,7 @@ async fn floods_of_frames_delay_no_other_client() -> Result<()> {
     let (rounds, cut) = connection.flood(1_000_000, |_| frame(DATA, 0, 1, &[]).repeat(100));
     println!("empty data: {rounds} hundred, cut: {cut}");
     assert!(cut);
-    other.end("empty data", 64 * MIB).await?;
+    other.end_bounded("empty data", 64 * MIB).await?;
 
     // A header that is sent once and referred to ten thousand times.
     let other = OtherClient::start(&server).await?;
@@ -97,7 +97,7 @@ async fn floods_of_frames_delay_no_other_client() -> Result<()> {
     let (rounds, cut) =
         connection.flood(200, |number| frame(HEADERS, END_HEADERS | END_STREAM, stream(number), &bomb));
     println!("header bombs: {rounds} cut: {cut}");
-    other.end("header bombs", 64 * MIB).await?;
+    other.end_bounded("header bombs", 64 * MIB).await?;
     no_panics(&server);
     Ok(())
 }
@@ -126,7 +126,7 @@ async fn open_calls_delay_no_other_client() -> Result<()> {
         });
         println!("{path}: {} calls, cut: {cut}", 100 * rounds);
         other.served(ROUNDS).await?;
-        other.end(path, 512 * MIB).await?;
+        other.end_bounded(path, 512 * MIB).await?;
     }
     no_panics(&server);
     Ok(())
@@ -178,7 +178,7 @@ async fn floods_over_tls_delay_no_other_client() -> Result<()> {
         let (rounds, cut) = Http2::connect_tls(port, Arc::clone(&client))?.flood(100_000, reset);
         println!("rapid reset: {rounds} streams, cut: {cut}");
     }
-    other.end("rapid reset", 64 * MIB).await?;
+    other.end_bounded("rapid reset", 64 * MIB).await?;
 
     for (what, bytes) in [
         ("pings", frame(PING, 0, 0, &[7; 8]).repeat(500)),
@@ -189,7 +189,7 @@ async fn floods_over_tls_delay_no_other_client() -> Result<()> {
         let other = OtherClient::start(&server).await?;
         let (rounds, cut) = Http2::connect_tls(port, Arc::clone(&client))?.flood(10_000, |_| bytes.clone());
         println!("{what}: {rounds} times {} bytes, cut: {cut}", bytes.len());
-        other.end(what, 64 * MIB).await?;
+        other.end_bounded(what, 64 * MIB).await?;
     }
 
     // Key updates, each of which must be answered with another one.
@@ -200,14 +200,14 @@ async fn floods_over_tls_delay_no_other_client() -> Result<()> {
         updates += 1;
     }
     println!("key updates: {updates}");
-    other.end("key updates", 64 * MIB).await?;
+    other.end_bounded("key updates", 64 * MIB).await?;
 
     // Handshakes followed by a disconnect.
     let other = OtherClient::start(&server).await?;
     for _ in 0..200 {
         drop(tls(port, Arc::clone(&client))?);
     }
-    other.end("handshakes", 64 * MIB).await?;
+    other.end_bounded("handshakes", 64 * MIB).await?;
     no_panics(&server);
     Ok(())
 }

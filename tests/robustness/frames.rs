@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 use std::net::TcpStream;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -131,13 +131,9 @@ impl Http2 {
     /// Sends `bytes` up to `times` times, without reading answers. Returns the number, and true if the server has
     /// disconnected or stopped reading.
     pub(crate) fn flood(&mut self, times: usize, mut bytes: impl FnMut(usize) -> Vec<u8>) -> (usize, bool) {
-        let end = Instant::now() + Duration::from_secs(3);
         for number in 0..times {
             if self.send(&bytes(number)).is_err() {
                 return (number, true);
-            }
-            if Instant::now() >= end {
-                return (number, false);
             }
         }
         (times, false)

@@ -100,7 +100,7 @@ fn samples(port: u16) -> Result<BTreeMap<String, f64>> {
     Ok(samples)
 }
 
-/// Samples that grow by at least so much while [`exercise`] runs.
+/// Samples that grow by at least so much during the calls of the test.
 const MOVING: &[(&str, f64)] = &[
     ("etcd_debugging_lease_granted_total", 2.0),
     ("etcd_debugging_lease_renewed_total", 1.0),
@@ -188,6 +188,23 @@ const PRESENT: &[&str] = &[
     "etcd_snap_fsync_duration_seconds_count",
 ];
 
+/// Describes the samples that are missing, or have not grown enough.
+fn unrecorded(before: &BTreeMap<String, f64>, after: &BTreeMap<String, f64>) -> Vec<String> {
+    let mut missing = Vec::new();
+    for (name, least) in MOVING {
+        match (before.get(*name).copied().unwrap_or_default(), after.get(*name)) {
+            (_, None) => missing.push(format!("{name} is not there")),
+            (from, Some(to)) if *to < from + least => {
+                missing.push(format!("{name} went from {from} to {to}"))
+            }
+            _ => {}
+        }
+    }
+    let absent = PRESENT.iter().filter(|name| !after.contains_key(**name));
+    missing.extend(absent.map(|name| format!("{name} is not there")));
+    missing
+}
+
 #[tokio::test]
 async fn metrics_have_etcds_names_and_change() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -221,34 +238,17 @@ async fn metrics_have_etcds_names_and_change() -> Result<()> {
         seen += watch.message().await?.context("the watch goes on")?.events().len();
     }
 
-    // The compactor has a low priority, and records its metrics after the client has its response.
-    let is_recorded = |now: &BTreeMap<String, f64>| {
-        let names = MOVING.iter().filter(|(name, _)| name.contains("_db_compaction_"));
-        names.map(|(name, _)| now.get(*name)).all(|value| value.is_some_and(|value| *value > 0.0))
-    };
-    tests::wait_for("the compaction is recorded", async || samples(port).ok().filter(is_recorded)).await?;
-    let after = samples(port)?;
-    let mut missing = Vec::new();
-    for (name, least) in MOVING {
-        let value = |samples: &BTreeMap<String, f64>| samples.get(*name).copied();
-        match (value(&before).unwrap_or_default(), value(&after)) {
-            (_, None) => missing.push(format!("{name} is not there")),
-            (from, Some(to)) if to < from + least => missing.push(format!("{name} went from {from} to {to}")),
-            _ => {}
-        }
-    }
-    missing.extend(
-        PRESENT.iter().filter(|name| !after.contains_key(**name)).map(|name| format!("{name} is not there")),
-    );
-    assert!(
-        missing.is_empty(),
-        "{}\n{:#?}",
-        missing.join("\n"),
-        after.keys().filter(|name| !name.contains("_bucket")).collect::<Vec<_>>()
-    );
+    // Some metrics are recorded after the client has its response, for example by the compactor.
+    let (mut after, mut missing) = (BTreeMap::new(), Vec::new());
+    let recorded = tests::wait_for("all metrics are recorded", async || {
+        after = samples(port).ok()?;
+        missing = unrecorded(&before, &after);
+        (missing.is_empty() && after["etcd_server_proposals_pending"] == 0.0).then_some(())
+    })
+    .await;
+    recorded.with_context(|| missing.join("\n"))?;
     assert_eq!(after["etcd_debugging_mvcc_keys_total"], 2.0);
     assert_eq!(after["etcd_server_is_leader"], 1.0);
-    assert_eq!(after["etcd_server_proposals_pending"], 0.0);
     Ok(())
 }
 
@@ -266,6 +266,7 @@ fn etcdctl_reaches_a_socket_by_its_path() -> Result<()> {
     for (line, printed) in [("put k v", "OK\n"), ("get k", "k\nv\n")] {
         let output = Command::new(binaries.join("etcdctl"))
             .env("ETCDCTL_ENDPOINTS", &url)
+            .args(["--dial-timeout=1m", "--command-timeout=1m"])
             .args(line.split(' '))
             .output()?;
         assert_eq!(

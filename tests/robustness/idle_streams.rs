@@ -6,12 +6,12 @@ use api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::Request
 use tests::{Server, resident_bytes};
 use tonic::transport::Endpoint;
 
+use crate::support::metric;
+
 const CONNECTIONS: usize = 20;
 const STREAMS: usize = 200;
 
-/// The most bytes for a stream with a watcher, which needs about 6 KiB. The budget reserves 8 KiB for it, and etcd needs 36 KiB.
-const EACH: u64 = 7 << 10;
-
+/// The budget bounds the memory of streams only if it reserves as much as they use.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_streams_with_a_watcher_each() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -32,9 +32,11 @@ async fn thousands_of_streams_with_a_watcher_each() -> Result<()> {
             open.push(answers);
         }
     }
-    let each = resident_bytes(server.pid())?.saturating_sub(before) / open.len() as u64;
-    println!("{} streams, {each} bytes each", open.len());
-    assert!(each < EACH, "a stream costs {each} bytes");
+    let grown = resident_bytes(server.pid())?.saturating_sub(before);
+    let reserved = metric(&server, "cairn_budget_used{resource=\"watcher_bytes\"}") as u64;
+    println!("{} streams use {grown} bytes, and reserve {reserved}", open.len());
+    assert!(reserved < open.len() as u64 * (9 << 10), "each reserves 8 KiB, and 600 bytes for its watcher");
+    assert!(grown < reserved, "the streams use {grown} bytes, and reserve {reserved}");
     Ok(())
 }
 

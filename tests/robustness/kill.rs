@@ -14,7 +14,7 @@ use etcd_client::{
     Client, CompactionOptions, Compare, CompareOp, DeleteOptions, GetOptions, LeaseGrantOptions, PutOptions,
     Txn, TxnOp, WatchOptions,
 };
-use tests::Server;
+use tests::{Server, wait_for};
 
 const ROUNDS: u64 = 15;
 const WRITERS: i64 = 8;
@@ -317,11 +317,8 @@ async fn a_resumed_watcher_misses_nothing_and_saw_only_durable_events() -> Resul
             watch(client, &mut seen, i64::MAX).await?;
             anyhow::Ok(seen)
         });
-        while done.load(Ordering::Relaxed) < 60 + 50 * round
-            && writers.iter().any(|writer| !writer.is_finished())
-        {
-            tokio::task::yield_now().await;
-        }
+        let is_enough = || done.load(Ordering::Relaxed) >= 60 + 50 * round;
+        wait_for("puts are acknowledged", async || is_enough().then_some(())).await?;
         let stopped = server.kill()?;
         seen = watcher.await??;
         for writer in writers {

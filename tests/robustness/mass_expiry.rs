@@ -1,100 +1,81 @@
-//! Very many leases that expire in the same second are revoked in batches, while puts go on.
+//! Very many leases that expire at the same moment are revoked in batches, while puts go on.
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use etcd_client::{EventType, GetOptions, LeaseGrantOptions, PutOptions, WatchOptions};
-use tests::Server;
+use anyhow::{Context as _, Result, bail};
+use etcd_client::{Client, EventType, GetOptions, PutOptions, WatchOptions};
 
-use crate::support::count;
+use crate::support::{count, start_dev};
 
 /// The number of tasks that grant leases.
 const GRANTERS: usize = 64;
 
-/// The longest time for a put while leases are revoked. A put waits for all entries before it in the log, which would
-/// be all revocations without batches.
-const LONGEST: Duration = Duration::from_secs(3);
+/// A TTL that does not pass in real time.
+const TTL: Duration = Duration::from_secs(3_600);
 
-/// Grants leases with these numbers and attaches a key to each. `ttl` computes the TTL from the time of the grant.
-async fn grant(server: &Server, numbers: Range<usize>, ttl: impl Fn(Instant) -> u64) -> Result<()> {
-    let mut granting = Vec::new();
-    for granter in 0..GRANTERS {
-        let mut client = server.client().await?;
-        let (numbers, ttl) = (numbers.clone().skip(granter).step_by(GRANTERS), &ttl);
-        granting.push(async move {
-            for number in numbers {
-                let (ttl, id) = (i64::try_from(ttl(Instant::now()))?, i64::try_from(number + 1)?);
-                client.lease_grant(ttl, Some(LeaseGrantOptions::new().with_id(id))).await?;
-                let key = format!("leased/{number:07}");
-                client.put(key, "v", Some(PutOptions::new().with_lease(id))).await?;
-            }
-            anyhow::Ok(())
-        });
-    }
-    futures_util::future::try_join_all(granting).await?;
+/// Grants so many leases, and attaches a key to each.
+async fn grant(client: &Client, prefix: &str, leases: usize, ttl: Duration) -> Result<()> {
+    let granter = async |first: usize| {
+        let mut client = client.clone();
+        for number in (first..leases).step_by(GRANTERS) {
+            let id = client.lease_grant(i64::try_from(ttl.as_secs())?, None).await?.id();
+            client.put(format!("{prefix}{number:07}"), "v", Some(PutOptions::new().with_lease(id))).await?;
+        }
+        anyhow::Ok(())
+    };
+    futures_util::future::try_join_all((0..GRANTERS).map(granter)).await?;
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_that_expire_in_the_same_second_do_not_block_puts() -> Result<()> {
-    let leases = count("CAIRN_TEST_LEASES", 12_000);
-    let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--quota-backend-bytes", "-1"])?;
-
-    // A trial measures how long the grants take. Then the TTL of each lease is chosen so that all expire in the same
-    // second.
-    let began = Instant::now();
-    let trial = leases / 10 + GRANTERS;
-    grant(&server, leases..leases + trial, |_| 1_000).await?;
-    let whole = began.elapsed().mul_f64(2.5 * leases as f64 / trial as f64);
-    let until = Instant::now() + whole + Duration::from_secs(5);
-    grant(&server, 0..leases, |now| (until - now).as_secs()).await?;
-    anyhow::ensure!(Instant::now() < until, "granting took so long that leases have run out meanwhile");
-    let granted = until - Instant::now();
-    let mut client = server.client().await?;
-    let end = format!("leased/{leases:07}");
-    let counted = || GetOptions::new().with_range(end.clone()).with_count_only();
-    assert_eq!(client.get("leased/", Some(counted())).await?.count(), i64::try_from(leases)?);
-
-    let stop = Arc::new(AtomicBool::new(false));
-    let putter = tokio::spawn({
-        let (mut client, stop) = (server.client().await?, Arc::clone(&stop));
-        async move {
-            let (mut puts, mut longest) = (0_u64, Duration::ZERO);
-            while !stop.load(Ordering::Relaxed) {
-                let began = Instant::now();
-                client.put("other", puts.to_string(), None).await?;
-                longest = longest.max(began.elapsed());
-                puts += 1;
-            }
-            anyhow::Ok((puts, longest))
-        }
-    });
-    let mut watch = server.client().await?.watch("leased/", Some(WatchOptions::new().with_prefix())).await?;
-    let (mut deleted, mut last, mut first) = (0, 0, None);
-    while deleted < leases {
-        let message = watch.message().await?.context("the watch goes on")?;
-        for event in message.events() {
-            let revision = event.kv().context("a key")?.mod_revision();
+/// Reads the deletions of so many keys from a revision on. Returns the span of their revisions.
+async fn deletions(client: &Client, from: i64, keys: usize) -> Result<Range<i64>> {
+    let options = WatchOptions::new().with_prefix().with_start_revision(from);
+    let mut watch = client.clone().watch("leased/", Some(options)).await?;
+    let mut revisions = Vec::new();
+    while revisions.len() < keys {
+        for event in watch.message().await?.context("the watch goes on")?.events() {
             assert_eq!(event.event_type(), EventType::Delete);
-            assert!(revision > last, "revision {revision} after {last}: one revision for each lease");
-            (deleted, last) = (deleted + 1, revision);
-            first.get_or_insert_with(Instant::now);
+            revisions.push(event.kv().context("a key")?.mod_revision());
         }
     }
-    let took = first.map(|first| first.elapsed()).unwrap_or_default();
-    stop.store(true, Ordering::Relaxed);
-    let (puts, longest) = putter.await??;
-    println!(
-        "{leases} leases, granted {granted:?} before their end, were gone {took:?} after the first; \
-         {puts} puts meanwhile, the slowest {longest:?}"
-    );
-    assert!(longest < LONGEST.max(took / 2), "a put took {longest:?}, all of it {took:?}");
-    assert_eq!(client.get("leased/", Some(counted())).await?.count(), 0);
-    assert_eq!(client.leases().await?.leases().len(), trial, "the others are still there");
-    assert_eq!(client.get("other", None).await?.kvs()[0].version(), i64::try_from(puts)?);
-    Ok(())
+    assert!(revisions.is_sorted_by(|one, next| one < next), "each lease has a revision of its own");
+    Ok(revisions[0]..revisions[keys - 1])
+}
+
+/// Without batches, all revocations would enter the log together, and no put could get a revision between them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_that_expire_in_the_same_second_do_not_block_puts() -> Result<()> {
+    const KEPT: usize = 1_000;
+    let leases = count("CAIRN_TEST_LEASES", 12_000);
+    let (cluster, mut client) = start_dev().await?;
+    let cluster = Arc::new(cluster);
+    grant(&client, "kept/", KEPT, 100 * TTL).await?;
+    let counted = || Some(GetOptions::new().with_prefix().with_count_only());
+    // An attempt shows nothing if this test is stalled during all revocations.
+    for _ in 0..5 {
+        grant(&client, "leased/", leases, TTL).await?;
+        let before = client.get("leased/", counted()).await?;
+        assert_eq!(before.count(), i64::try_from(leases)?);
+        let from = before.header().context("a header")?.revision() + 1;
+
+        let cluster = Arc::clone(&cluster);
+        let expiry = tokio::task::spawn_blocking(move || cluster.advance(TTL));
+        let (mut putter, mut puts) = (client.clone(), Vec::new());
+        let putting = async {
+            while !expiry.is_finished() {
+                puts.push(putter.put("other", "v", None).await?.header().context("a header")?.revision());
+            }
+            Ok(())
+        };
+        let (span, ()) = tokio::try_join!(deletions(&client, from, leases), putting)?;
+        assert_eq!(expiry.await??.expired_leases, leases);
+        assert_eq!(client.get("leased/", counted()).await?.count(), 0);
+        assert_eq!(client.leases().await?.leases().len(), KEPT, "the others are still there");
+        if puts.iter().any(|revision| span.contains(revision)) {
+            return Ok(());
+        }
+    }
+    bail!("every put waited for all revocations")
 }

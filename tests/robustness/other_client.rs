@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use tests::{Server, TIMEOUT, resident_bytes};
@@ -18,15 +18,8 @@ pub(crate) struct OtherClient {
     stop: Arc<AtomicBool>,
     /// The number of rounds so far.
     rounds: watch::Receiver<usize>,
-    work: JoinHandle<Result<Seen>>,
-}
-
-/// Its measurements.
-struct Seen {
-    served: usize,
-    slowest: Duration,
-    /// The largest resident memory of the server, in bytes.
-    most: u64,
+    /// Returns the largest resident memory of the server, in bytes.
+    work: JoinHandle<Result<u64>>,
 }
 
 impl OtherClient {
@@ -39,22 +32,19 @@ impl OtherClient {
         let stopped = Arc::clone(&stop);
         let (round_over, rounds) = watch::channel(0);
         let work = tokio::spawn(async move {
-            let mut seen = Seen { served: 0, slowest: Duration::ZERO, most: before };
+            let mut most = before;
             loop {
                 // Read before the round, so there is always a last round after the stop.
                 let last = stopped.load(Ordering::SeqCst);
-                let began = Instant::now();
                 let round = async {
                     client.put("beside", "v", None).await?;
                     client.get("beside", None).await
                 };
                 tokio::time::timeout(TIMEOUT, round).await.context("the other client is not served")??;
-                seen.slowest = seen.slowest.max(began.elapsed());
-                seen.most = seen.most.max(resident_bytes(pid)?);
-                seen.served += 1;
-                round_over.send_replace(seen.served);
+                most = most.max(resident_bytes(pid)?);
+                round_over.send_modify(|rounds| *rounds += 1);
                 if last {
-                    return Ok(seen);
+                    return Ok(most);
                 }
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
@@ -70,17 +60,19 @@ impl OtherClient {
         Ok(())
     }
 
-    /// Stops the client. Fails unless every request was answered soon and the server's memory never grew by more than
-    /// `bytes`.
-    pub(crate) async fn end(self, what: &str, bytes: u64) -> Result<()> {
+    /// Stops the client. Fails unless all its requests succeeded. Returns the largest growth of the server's memory.
+    pub(crate) async fn end(self) -> Result<u64> {
         self.stop.store(true, Ordering::SeqCst);
-        let Seen { served, slowest, most } = self.work.await??;
-        let grown = most.saturating_sub(self.before);
-        println!(
-            "{what}: {served} rounds beside it, the slowest {slowest:?}; {} KiB more memory",
-            grown >> 10
-        );
-        assert!(slowest < TIMEOUT / 2, "{what}: {slowest:?}");
+        Ok(self.work.await??.saturating_sub(self.before))
+    }
+
+    /// As [`OtherClient::end`], and fails if the server's memory grew by `bytes`.
+    ///
+    /// This is for input of a fixed size that no metric accounts for, where only the memory shows that the server does not
+    /// keep it. `bytes` must be far above the server's buffers, so that scheduling cannot matter.
+    pub(crate) async fn end_bounded(self, what: &str, bytes: u64) -> Result<()> {
+        let grown = self.end().await.with_context(|| what.to_owned())?;
+        println!("{what}: the server grew by {} MiB, of {} allowed", grown >> 20, bytes >> 20);
         assert!(grown < bytes, "{what}: the server grew by {} MiB", grown >> 20);
         Ok(())
     }

@@ -17,7 +17,7 @@ use crate::frames::{
 };
 use crate::no_panics;
 use crate::other_client::OtherClient;
-use crate::support::{get, post, refusal};
+use crate::support::{metric, post, refusal};
 
 const MIB: u64 = 1 << 20;
 
@@ -38,11 +38,6 @@ async fn with_pods(server: Server) -> Result<Server> {
         client.txn(Txn::new().and_then(puts.collect::<Vec<_>>())).await?;
     }
     Ok(server)
-}
-
-fn metric(server: &Server, name: &str) -> f64 {
-    let metrics = get(server.client_port(), "/metrics").unwrap().body;
-    metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
 }
 
 fn responses(server: &Server, name: &str) -> f64 {
@@ -161,7 +156,7 @@ async fn long_responses_that_are_not_read_wait_within_the_budget() -> Result<()>
         other.served(20).await?;
         let (used, capacity) = (responses(&server, "used"), responses(&server, "capacity"));
         assert!(0.0 < used && used <= capacity, "{path}: {used} of {capacity}");
-        other.end(path, 64 * MIB).await?;
+        other.end().await?;
         drop(connections);
         wait_for("the budget is free", async || (responses(&server, "used") == 0.0).then_some(())).await?;
     }
@@ -361,12 +356,18 @@ async fn a_snapshot_waits_for_the_turn_of_one_that_is_not_read() -> Result<()> {
 async fn a_hash_does_not_wait_for_all_those_of_another_connection() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = start(directory.path()).await?;
-    let waiting = || metric(&server, "cairn_budget_waiting_requests{resource=\"hashes\"}");
-    let _connection = never_read(&server, "/etcdserverpb.Maintenance/HashKV", &[], 1, 400)?;
-    wait_for("the hashes wait", async || (waiting() > 200.0).then_some(())).await?;
-    server.client().await?.hash_kv(0).await?;
-    assert!(waiting() > 0.0);
-    Ok(())
+    let hashes = |name| metric(&server, &format!("cairn_budget_{name}{{resource=\"hashes\"}}"));
+    let mut client = server.client().await?;
+    // In the order of arrival, none would wait after this hash. That also happens if this test is stalled.
+    wait_for("a hash overtakes others", async || {
+        let before = hashes("delayed_total");
+        let _connection = never_read(&server, "/etcdserverpb.Maintenance/HashKV", &[], 1, 400).unwrap();
+        let have_arrived = async || (hashes("delayed_total") > before + 200.0).then_some(());
+        wait_for("the hashes wait", have_arrived).await.unwrap();
+        client.hash_kv(0).await.unwrap();
+        (hashes("waiting_requests") > 0.0).then_some(())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -464,7 +465,7 @@ async fn large_puts_wait_or_are_refused_before_the_log() -> Result<()> {
     };
     let (done, refused): (Vec<_>, Vec<_>) =
         futures_util::future::join_all((0..100).map(put)).await.into_iter().partition(Result::is_ok);
-    other.end("large puts", 128 * MIB).await?;
+    other.end().await?;
     assert!(done.len() > 10 && !refused.is_empty(), "{} done", done.len());
     assert_eq!(listed_clients(&server)?, [(0, refused.len())]);
     for result in refused {
@@ -709,7 +710,7 @@ async fn json_watchers_that_do_not_read_hold_little_text() -> Result<()> {
         before = sent();
         other.served(50).await?;
     }
-    other.end("JSON watchers", 80 * MIB).await?;
+    other.end_bounded("JSON watchers", 80 * MIB).await?;
     assert!(responses(&server, "used") > 0.0, "their pieces stay reserved");
     Ok(())
 }

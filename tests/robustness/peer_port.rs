@@ -34,7 +34,7 @@ pub(crate) fn post(
     body: &[u8],
 ) -> Result<Option<u16>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(Duration::from_secs(20)))?;
+    stream.set_read_timeout(Some(tests::TIMEOUT))?;
     // The server may answer or disconnect before it has read everything.
     let _ = stream
         .write_all(head("POST", path, headers, length).as_bytes())
@@ -75,7 +75,7 @@ async fn forged_requests_on_the_peer_port_are_refused() -> Result<()> {
     }
     for stream in ["message", "msgapp"] {
         let mut connection = TcpStream::connect(("127.0.0.1", port))?;
-        connection.set_read_timeout(Some(Duration::from_secs(20)))?;
+        connection.set_read_timeout(Some(tests::TIMEOUT))?;
         let path = format!("/raft/stream/{stream}/77");
         connection.write_all(head("GET", &path, &stranger, 0).as_bytes())?;
         assert_eq!(status(&mut connection)?, Some(412));
@@ -107,7 +107,7 @@ async fn forged_requests_on_the_peer_port_are_refused() -> Result<()> {
             [("X-Etcd-Cluster-ID", cluster.as_str()), ("X-Server-From", &from), ("X-PeerURLs", &urls)];
         post(port, "/raft", &[&versions[..], &headers].concat(), 1, b"a")?;
     }
-    other.end("strangers", 64 * MIB).await?;
+    other.end_bounded("strangers", 64 * MIB).await?;
 
     // Too large messages, many at once.
     let other = OtherClient::start(&server).await?;
@@ -125,7 +125,7 @@ async fn forged_requests_on_the_peer_port_are_refused() -> Result<()> {
     }
     println!("{} of them are still heard", open.len());
     drop(open);
-    other.end("gigantic messages", 400 * MIB).await?;
+    other.end_bounded("gigantic messages", 400 * MIB).await?;
 
     let left = std::fs::read_dir(directory.path().join("member").join("snap")).map_or(0, Iterator::count);
     assert_eq!(left, 0, "files of snapshots that never came");

@@ -3,7 +3,7 @@
 //!
 //! `CAIRN_TEST_REQUESTS_TURNS` sets the number of runs, and `CAIRN_TEST_REQUESTS_SEED` the first seed.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use api::raftpb::{self, MessageType};
@@ -26,17 +26,20 @@ use crate::support::{Rng, count, get};
 pub(crate) struct Caller {
     endpoint: String,
     channel: Channel,
-    patience: Duration,
 }
 
 impl Caller {
     pub(crate) async fn new(endpoint: &str) -> Result<Self> {
         let channel = Endpoint::from_shared(endpoint.to_owned())?.connect().await?;
-        Ok(Self { endpoint: endpoint.to_owned(), channel, patience: TIMEOUT })
+        Ok(Self { endpoint: endpoint.to_owned(), channel })
     }
 
     /// The gRPC code of the answer, or `None` after a timeout.
     pub(crate) async fn call(&self, path: &str, message: &[u8]) -> Result<Option<i32>> {
+        self.call_within(TIMEOUT, path, message).await
+    }
+
+    async fn call_within(&self, limit: Duration, path: &str, message: &[u8]) -> Result<Option<i32>> {
         let request = http::Request::post(format!("{}/{path}", self.endpoint))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -51,7 +54,7 @@ impl Caller {
             let trailers = body.trailers().context("an answer without an end")?;
             Ok(tonic::Status::from_header_map(trailers).context("an end without a status")?.code() as i32)
         };
-        tokio::time::timeout(self.patience, answer).await.ok().transpose()
+        tokio::time::timeout(limit, answer).await.ok().transpose()
     }
 }
 
@@ -242,9 +245,7 @@ impl Storm {
     /// Sends requests of clients, several at a time.
     async fn clients(&mut self) -> Result<()> {
         let index = self.random.0.below(self.cluster.size() as u64) as usize;
-        // Some calls never end, such as the wait for a lock.
-        let patience = Duration::from_millis(500);
-        let caller = Caller { patience, ..Caller::new(&self.cluster.endpoint(index)).await? };
+        let caller = Caller::new(&self.cluster.endpoint(index)).await?;
         let requests: Vec<_> = (0..24)
             .map(|_| {
                 // Half of them are about keys.
@@ -255,11 +256,15 @@ impl Storm {
                     false => self.methods.iter().filter(of_keys).nth(at % 5).unwrap_or(&self.methods[at]),
                 };
                 let path = format!("{}/{}", method.parent_service().full_name(), method.name());
-                (path, self.random.message(&method.input(), 4).encode_to_vec())
+                // These calls may never end.
+                let may_wait = method.is_server_streaming() || ["Lock", "Campaign"].contains(&method.name());
+                let limit = if may_wait { Duration::from_millis(500) } else { TIMEOUT };
+                (limit, path, self.random.message(&method.input(), 4).encode_to_vec())
             })
             .collect();
         // Any answer is allowed. The members are checked afterwards.
-        let answers = join_all(requests.iter().map(|(path, message)| caller.call(path, message))).await;
+        let calls = requests.iter().map(|(limit, path, message)| caller.call_within(*limit, path, message));
+        let answers = join_all(calls).await;
         self.asked += answers.len();
         self.done += answers.iter().filter(|code| matches!(code, Ok(Some(0)))).count();
         Ok(())
@@ -321,7 +326,6 @@ impl Storm {
 }
 
 async fn storm(size: usize, seed: u64) -> Result<()> {
-    let began = Instant::now();
     let mut storm = Storm::new(size, seed).await?;
     for round in 0..8 {
         storm.clients().await?;
@@ -344,7 +348,7 @@ async fn storm(size: usize, seed: u64) -> Result<()> {
         ensure!(!storm.cluster.log(index).contains("panicked"), "seed {seed}: {}", storm.cluster.log_tails());
     }
     let Storm { asked, done, .. } = storm;
-    println!("seed {seed}, {size} members: {done} of {asked} requests done, {:?}", began.elapsed());
+    println!("seed {seed}, {size} members: {done} of {asked} requests done");
     ensure!(done * 10 > asked, "seed {seed}: only {done} of {asked} requests had an effect");
     Ok(())
 }

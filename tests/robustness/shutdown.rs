@@ -1,17 +1,13 @@
-//! A stop by a signal: soon, with exit code 0, and without losing data.
+//! A stop by a signal: without waiting for clients, with exit code 0, and without losing data.
 
 use std::io::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use etcd_client::GetOptions;
 use rustix::process::Signal;
-use tests::Server;
-
-/// The longest time for a stop with many open connections. A server that waited for its clients would never stop.
-const LONGEST_SHUTDOWN: Duration = Duration::from_secs(15);
+use tests::{Server, wait_for};
 
 /// Puts to a key that was put once, until the server stops. Returns the number of all its acknowledged puts.
 async fn put(mut client: etcd_client::Client, key: String, total: Arc<AtomicUsize>) -> usize {
@@ -27,7 +23,7 @@ async fn ends_well(signal: Signal) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let mut client = server.client().await?;
-    let lease = client.lease_grant(100, None).await?.id();
+    let lease = client.lease_grant(3_600, None).await?.id();
     let (mut watches, mut keepers) = (Vec::new(), Vec::new());
     for _ in 0..20 {
         let mut client = server.client().await?;
@@ -57,16 +53,13 @@ async fn ends_well(signal: Signal) -> Result<()> {
         client.put(key.clone(), "1", None).await?;
         writers.push(tokio::spawn(put(client, key, Arc::clone(&total))));
     }
-    while total.load(Ordering::Relaxed) < 200 {
-        anyhow::ensure!(writers.iter().any(|writer| !writer.is_finished()), "every writer was refused");
-        tokio::task::yield_now().await;
-    }
+    wait_for("puts are acknowledged", async || (total.load(Ordering::Relaxed) >= 200).then_some(())).await?;
 
-    let began = Instant::now();
-    let (stopped, status) = tokio::task::spawn_blocking(move || server.end(signal)).await??;
-    let took = began.elapsed();
+    server.signal(signal)?;
+    let (stopped, status, log) = server.fails().await?;
     assert_eq!(status.code(), Some(0), "{status}");
-    assert!(took < LONGEST_SHUTDOWN, "it took {took:?} to end");
+    // The clients stay connected, so a server that waited for them would give up, and exit without this line.
+    assert!(log.iter().any(|line| line.contains("closed etcd server")), "{log:#?}");
     let mut acknowledged = Vec::new();
     for writer in writers {
         acknowledged.push(writer.await?);
@@ -88,12 +81,12 @@ async fn ends_well(signal: Signal) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sigterm_stops_the_server_soon() -> Result<()> {
+async fn sigterm_stops_the_server_although_clients_stay() -> Result<()> {
     ends_well(Signal::TERM).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sigint_stops_the_server_soon() -> Result<()> {
+async fn sigint_stops_the_server_although_clients_stay() -> Result<()> {
     ends_well(Signal::INT).await
 }
 

@@ -4,7 +4,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use api::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
 use prost::Message as _;
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -57,12 +57,12 @@ async fn clients_that_do_not_finish_a_request_are_disconnected() -> Result<()> {
     for (what, port, first, drops) in openings {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.write_all(first)?;
-        open.push((what, stream, drops.iter().copied().cycle().take(60 * drops.len())));
+        open.push((what, stream, drops.iter().copied().cycle()));
     }
     // One byte every half second, so that no pause is long.
     let began = Instant::now();
     while !open.is_empty() {
-        if began.elapsed() > Duration::from_secs(25) {
+        if began.elapsed() > tests::TIMEOUT {
             bail!("still open: {:?}", open.iter().map(|(what, ..)| what).collect::<Vec<_>>());
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -80,7 +80,7 @@ async fn clients_that_do_not_finish_a_request_are_disconnected() -> Result<()> {
         }
         open = left;
     }
-    other.end("slow clients", 64 * MIB).await?;
+    other.end().await?;
     no_panics(&server);
     Ok(())
 }
@@ -122,7 +122,7 @@ async fn large_answers_to_clients_that_do_not_read() -> Result<()> {
             connection.send(&call)?;
         }
         other.served(ROUNDS).await?;
-        other.end(what, 256 * MIB).await?;
+        other.end().await.context(what)?;
     }
     no_panics(&server);
     Ok(())
@@ -166,7 +166,7 @@ async fn ten_thousand_connections() -> Result<()> {
     // New connections are served too.
     let mut client = server.client().await?;
     assert!(client.get("beside", None).await?.count() > 0);
-    other.end(&format!("{wanted} connections"), 1024 * MIB).await?;
+    other.end_bounded(&format!("{wanted} connections"), 1024 * MIB).await?;
     drop(open);
     no_panics(&server);
     Ok(())

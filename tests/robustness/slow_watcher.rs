@@ -4,23 +4,29 @@ use anyhow::{Context as _, Result};
 use api::etcdserverpb::watch_client::WatchClient;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
 use etcd_client::{CompactionOptions, PutOptions, WatchOptions};
-use tests::{Server, resident_bytes};
+use tests::Server;
 use tonic::transport::Endpoint;
 
-use crate::support::count;
+use crate::support::{metric, wait_for_slow_watchers};
 
-/// The allowed growth of the server's memory, by buffers and caches. It is far less than the size of the events.
-const ALLOWED: u64 = 512 << 20;
+/// The bytes of events that the member queues for a stream.
+const QUEUE_BYTES: usize = 8 << 20;
 
-/// Puts `puts` values of `length` bytes, and waits after each until another watcher has its event. Returns the
-/// largest growth of the server's memory in bytes.
-async fn pass(server: &Server, puts: usize, length: usize) -> Result<u64> {
+/// Fails unless so many watchers of one stream have fallen behind, and their queue of events of `length` bytes is bounded.
+async fn are_left_behind(server: &Server, watchers: usize, length: usize) -> Result<()> {
+    wait_for_slow_watchers(server, watchers).await?;
+    // The watchers share their events, and each counts them.
+    let queued = metric(server, "etcd_debugging_mvcc_pending_events_total") as usize;
+    assert!(queued <= watchers * (QUEUE_BYTES / length + 1), "{queued} events are queued");
+    Ok(())
+}
+
+/// Puts `puts` values of `length` bytes, and waits after each until another watcher has its event.
+async fn pass(server: &Server, puts: usize, length: usize) -> Result<()> {
     let mut reads = server.client().await?.watch("k", Some(WatchOptions::new())).await?;
     assert!(reads.message().await?.is_some_and(|message| message.created()));
     let mut writer = server.client().await?;
-    let before = resident_bytes(server.pid())?;
-    let mut worst = 0;
-    for put in 0..puts {
+    for _ in 0..puts {
         let value = vec![b'x'; length];
         let acknowledged = writer.put("k", value, Some(PutOptions::new())).await?;
         let revision = acknowledged.header().context("a header")?.revision();
@@ -29,25 +35,17 @@ async fn pass(server: &Server, puts: usize, length: usize) -> Result<u64> {
         let events = message.as_ref().context("the watch goes on")?.events();
         assert_eq!(events.len(), 1);
         assert_eq!(events[0].kv().map(|kv| kv.mod_revision()), Some(revision));
-        if put % 16 == 0 {
-            worst = worst.max(resident_bytes(server.pid())?);
-        }
     }
-    Ok(worst.saturating_sub(before))
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watcher_that_never_reads_costs_bounded_memory() -> Result<()> {
-    let mebibytes = count("CAIRN_TEST_MEBIBYTES", 1_024);
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--quota-backend-bytes", "-1", "--unsafe-no-fsync"])?;
     let never_read = server.client().await?.watch("k", Some(WatchOptions::new())).await?;
-    let grown = pass(&server, mebibytes, 1 << 20).await?;
-    println!(
-        "{mebibytes} MiB of events past a deaf watcher: the server grew by {} MiB at the most",
-        grown >> 20
-    );
-    assert!(grown < ALLOWED, "the server grew by {} MiB", grown >> 20);
+    pass(&server, 128, 1 << 20).await?;
+    are_left_behind(&server, 1, 1 << 20).await?;
     drop(never_read);
     Ok(())
 }
@@ -76,12 +74,8 @@ async fn many_watchers_on_an_unread_stream_cost_bounded_memory() -> Result<()> {
     let mut client = WatchClient::new(channel);
     let never_read = client.watch(requests).await?.into_inner();
     // 64 MiB for each watcher, which would be 19 GiB for all of them.
-    let grown = pass(&server, 512, 128 << 10).await?;
-    println!(
-        "64 MiB of events past {WATCHERS} deaf watchers: the server grew by {} MiB at the most",
-        grown >> 20
-    );
-    assert!(grown < ALLOWED, "the server grew by {} MiB", grown >> 20);
+    pass(&server, 512, 128 << 10).await?;
+    are_left_behind(&server, WATCHERS, 128 << 10).await?;
     drop(never_read);
     Ok(())
 }

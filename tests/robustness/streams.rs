@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::io::{BufReader, Read, Write as _};
 use std::net::TcpStream;
 use std::sync::mpsc;
-use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use api::etcdserverpb::lease_client::LeaseClient;
@@ -62,23 +61,19 @@ async fn a_hundred_thousand_watches_on_one_stream() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
     let other = OtherClient::start(&server).await?;
-    let begun = Instant::now();
     let mut watches = WatchClient::new(channel(&server).await?);
     let mut answers = watches.watch(flood(MANY, create)).await?.into_inner();
     for number in 0..MANY {
         let answer = next(&mut answers).await?;
         ensure!(answer.created && !answer.canceled, "{number}: {answer:?}");
     }
-    println!("{MANY} watches in {:?}", begun.elapsed());
     // One put is an event for all of them.
-    let begun = Instant::now();
     server.client().await?.put("watched", "v", None).await?;
     let mut told = 0;
     while told < MANY {
         told += next(&mut answers).await?.events.len();
     }
-    println!("{MANY} are told of a change in {:?}", begun.elapsed());
-    other.end("watches", 512 * MIB).await?;
+    other.end().await?;
     drop(answers);
 
     // The same from a client that reads no answers. The server reads its requests only as long as it has space for
@@ -86,7 +81,7 @@ async fn a_hundred_thousand_watches_on_one_stream() -> Result<()> {
     let mut other = OtherClient::start(&server).await?;
     let answers = watches.watch(flood(MANY, create)).await?;
     other.served(ROUNDS).await?;
-    other.end("watches without a reader", 256 * MIB).await?;
+    other.end_bounded("watches without a reader", 256 * MIB).await?;
     drop(answers);
     no_panics(&server);
     Ok(())
@@ -205,7 +200,6 @@ async fn hundreds_of_thousands_of_small_messages_on_one_connection() -> Result<(
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
     let other = OtherClient::start(&server).await?;
-    let begun = Instant::now();
     let port = server.client_port();
     let create = |number| create(number).encode_to_vec();
     let watches = move || at_once(port, "/etcdserverpb.Watch/Watch", STREAMS, MANY, create);
@@ -215,8 +209,7 @@ async fn hundreds_of_thousands_of_small_messages_on_one_connection() -> Result<(
             ensure!(answer.created && !answer.canceled, "{number}: {answer:?}");
         }
     }
-    println!("{} watches in {:?}", STREAMS * MANY, begun.elapsed());
-    other.end("watches on three streams", 1024 * MIB).await?;
+    other.end().await?;
     no_panics(&server);
     Ok(())
 }
@@ -231,28 +224,25 @@ async fn many_renewals_and_grants_at_once() -> Result<()> {
     // its leases. Every second one is for an unknown lease.
     let of = move |number: usize| if number.is_multiple_of(2) { (id, 600) } else { (i64::MAX, 0) };
     let other = OtherClient::start(&server).await?;
-    let begun = Instant::now();
     let port = server.client_port();
     let renewal = move |number| LeaseKeepAliveRequest { id: of(number).0 }.encode_to_vec();
     let renewals = move || at_once(port, "/etcdserverpb.Lease/LeaseKeepAlive", 1, RENEWALS, renewal);
     let answers = tokio::task::spawn_blocking(renewals).await??.remove(0);
-    println!("{RENEWALS} renewals in {:?}", begun.elapsed());
     for (number, answer) in answers.iter().enumerate() {
         let answer = LeaseKeepAliveResponse::decode(answer.as_slice())?;
         assert_eq!((answer.id, answer.ttl), of(number), "{number}");
     }
-    other.end("renewals", 64 * MIB).await?;
+    other.end_bounded("renewals", 64 * MIB).await?;
 
     let renewal = move |number| LeaseKeepAliveRequest { id: of(number).0 };
     let mut other = OtherClient::start(&server).await?;
     let unread = leases.lease_keep_alive(flood(MANY, renewal)).await?;
     other.served(ROUNDS).await?;
-    other.end("renewals without a reader", 64 * MIB).await?;
+    other.end_bounded("renewals without a reader", 64 * MIB).await?;
     drop(unread);
 
     // Simultaneous grants on one connection. Each succeeds, or fails with "too many requests".
     let other = OtherClient::start(&server).await?;
-    let begun = Instant::now();
     let mut grants = JoinSet::new();
     for _ in 0..GRANTS {
         let mut leases = leases.clone();
@@ -265,11 +255,10 @@ async fn many_renewals_and_grants_at_once() -> Result<()> {
             Err(refusal) => ensure!(refusal.message() == "etcdserver: too many requests", "{refusal}"),
         }
     }
-    println!("{granted} of {GRANTS} leases granted in {:?}", begun.elapsed());
     ensure!(granted > 0, "none is granted");
     let there = leases.lease_leases(api::etcdserverpb::LeaseLeasesRequest {}).await?.into_inner();
     assert_eq!(there.leases.len(), granted + 1);
-    other.end("leases", 256 * MIB).await?;
+    other.end().await?;
     no_panics(&server);
     Ok(())
 }
