@@ -1,13 +1,16 @@
 //! Leases through the generated client: many on one keep-alive stream, unknown and expired ones, and queries about
 //! them.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use api::etcdserverpb::lease_client::LeaseClient;
 use api::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
-use etcd_client::{PutOptions, WatchOptions};
+use etcd_client::{Client, PutOptions, WatchOptions};
 use tests::Server;
+use tests::support::count;
 
 use crate::channel;
 
@@ -17,7 +20,7 @@ async fn one_stream_keeps_many_leases_alive_and_answers_in_order() -> Result<()>
     let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
     let mut client = LeaseClient::new(channel(&server).await?);
     for id in 1..=50 {
-        client.lease_grant(LeaseGrantRequest { id, ttl: 100 + id }).await?;
+        client.lease_grant(LeaseGrantRequest { id, ttl: 1_000 + id }).await?;
     }
     // Some of them were never granted. Their answer is a TTL of 0, not an error.
     let asked: Vec<i64> = (1..=50).chain([999]).cycle().take(300).collect();
@@ -25,7 +28,7 @@ async fn one_stream_keeps_many_leases_alive_and_answers_in_order() -> Result<()>
     let mut answers = client.lease_keep_alive(requests).await?.into_inner();
     for id in asked {
         let answer = answers.message().await?.expect("an answer to every request");
-        assert_eq!((answer.id, answer.ttl), (id, if id == 999 { 0 } else { 100 + id }));
+        assert_eq!((answer.id, answer.ttl), (id, if id == 999 { 0 } else { 1_000 + id }));
         assert!(answer.header.is_some());
     }
     assert!(answers.message().await?.is_none(), "the stream ends when the client has ended its side");
@@ -47,11 +50,11 @@ async fn one_stream_keeps_many_leases_alive_and_answers_in_order() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expired_lease_is_not_found() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &[])?;
-    let mut keys = server.client().await?;
-    let mut client = LeaseClient::new(channel(&server).await?);
-    client.lease_grant(LeaseGrantRequest { id: 5, ttl: 5 }).await?;
+    let cluster = cairntest::Cluster::start_binary(tests::binary(), count("CAIRN_TEST_MEMBERS", 1))?;
+    let endpoint = cluster.endpoints()[0].clone();
+    let mut keys = Client::connect([&endpoint], None).await?;
+    let mut client = LeaseClient::new(tonic::transport::Endpoint::from_shared(endpoint)?.connect().await?);
+    client.lease_grant(LeaseGrantRequest { id: 5, ttl: 3_600 }).await?;
     keys.put("k1", "v", Some(PutOptions::new().with_lease(5))).await?;
     keys.put("k2", "v", Some(PutOptions::new().with_lease(5))).await?;
     let left = client.lease_time_to_live(LeaseTimeToLiveRequest { id: 5, keys: true }).await?.into_inner();
@@ -61,6 +64,7 @@ async fn an_expired_lease_is_not_found() -> Result<()> {
     assert!(bare.keys.is_empty());
 
     let mut watch = keys.watch("k1", Some(WatchOptions::new().with_start_revision(2))).await?;
+    cluster.advance(Duration::from_secs(3_600))?;
     let mut deleted = false;
     while !deleted {
         let message = watch.message().await?.expect("the watch goes on");

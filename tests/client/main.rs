@@ -82,10 +82,10 @@ async fn leases_members_and_status() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let mut client = server.client().await?;
-    let lease = client.lease_grant(60, None).await?.id();
+    let lease = client.lease_grant(600, None).await?.id();
     let (mut keeper, mut answers) = client.lease_keep_alive(lease).await?;
     keeper.keep_alive().await?;
-    assert_eq!(answers.message().await?.unwrap().ttl(), 60);
+    assert_eq!(answers.message().await?.unwrap().ttl(), 600);
     assert_eq!(client.leases().await?.leases().len(), 1);
     assert_eq!(client.member_list().await?.members().len(), tests::support::count("CAIRN_TEST_MEMBERS", 1));
     let status = client.status().await?;

@@ -1,8 +1,6 @@
 //! Compares the metrics of both servers after the same calls: names, types, labels, buckets and values must be equal,
 //! except for those in `differences.txt`.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result};
 use tests::support::get;
 
@@ -12,10 +10,6 @@ use crate::pair::{Pair, TestedSystem};
 use crate::rules::Rules;
 use crate::workload;
 
-/// Both servers count a disconnected stream a moment later, so the metrics are read until they agree.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const POLLS: usize = 100;
-
 /// Returns the number of differences, and prints them.
 pub(crate) async fn run(rules: &Rules) -> Result<usize> {
     let pair = tokio::task::spawn_blocking(|| Pair::start(&["--metrics", "extensive"])).await??;
@@ -24,12 +18,14 @@ pub(crate) async fn run(rules: &Rules) -> Result<usize> {
         open.push(workload::run(&mut Side::connect(system.clone()).await?).await?);
     }
     let mut differences = Vec::new();
-    for _ in 0..POLLS {
-        differences = rules.compare(&scrape(&pair.etcd)?, &scrape(&pair.cairn)?);
-        if differences.is_empty() {
-            break;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    // Both servers count a disconnected stream a moment later, so the metrics are read until they agree.
+    let agreed = tests::wait_for("the metrics agree", async || {
+        differences = rules.compare(&scrape(&pair.etcd).ok()?, &scrape(&pair.cairn).ok()?);
+        differences.is_empty().then_some(())
+    })
+    .await;
+    if differences.is_empty() {
+        agreed?;
     }
     differences.iter().for_each(|difference| println!("{difference}"));
     Ok(differences.len())

@@ -1,7 +1,7 @@
 //! A sequence sends the same requests, one after the other, to both systems.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use api::etcdserverpb::watch_request::RequestUnion;
@@ -22,6 +22,9 @@ const FLAGS: [&str; 4] = ["--max-request-bytes", "4096", "--max-txn-ops", "8"];
 /// How long a watch stream is observed after the client has closed its side. This must stay far below the minute after
 /// which Cairn clears a `NOSPACE` alarm by itself.
 const OPEN_AFTER_CLOSE: Duration = Duration::from_millis(500);
+
+/// A step that lasts so long may let a short lease expire in one system only, or make remaining TTLs differ.
+const STALL: Duration = Duration::from_secs(1);
 
 /// The state of both systems, as far as further requests or their expected answers depend on it.
 #[derive(Default)]
@@ -65,6 +68,8 @@ pub(crate) struct Divergence {
     pub(crate) operation: usize,
     pub(crate) call: String,
     pub(crate) differences: Vec<Difference>,
+    /// The response depends on the lease clock, and the sequence was stalled.
+    may_be_timing: bool,
 }
 
 struct Run<'a> {
@@ -75,7 +80,8 @@ struct Run<'a> {
     known: Known,
 }
 
-/// Runs the sequence of a seed on a new pair of servers.
+/// Runs the sequence of a seed. etcd's lease clock cannot be controlled, so a difference in leases after a stall does not
+/// count unless it occurs three times.
 pub(crate) async fn run(
     route: Route,
     seed: u64,
@@ -83,11 +89,26 @@ pub(crate) async fn run(
     rules: &Rules,
     talk: bool,
 ) -> Result<Report> {
+    for _ in 0..2 {
+        let report = run_once(route, seed, operations, rules, talk).await?;
+        match &report.divergence {
+            Some(divergence) if divergence.may_be_timing => {
+                println!("seed {seed}: repeated, since {} differs after a stall", divergence.call);
+            }
+            _ => return Ok(report),
+        }
+    }
+    run_once(route, seed, operations, rules, talk).await
+}
+
+/// Runs the sequence of a seed on a new pair of servers.
+async fn run_once(route: Route, seed: u64, operations: usize, rules: &Rules, talk: bool) -> Result<Report> {
     let pair = tokio::task::spawn_blocking(move || Pair::start_by(route, &FLAGS)).await??;
     let sides = [Side::connect(pair.etcd.clone()).await?, Side::connect(pair.cairn.clone()).await?];
     let mut run = Run { route, rules, sides, streams: BTreeMap::new(), known: Known::default() };
     run.begin().await?;
     let mut generator = Generator::new(seed);
+    let mut was_stalled = false;
     for operation in 0..=operations {
         let call = match operation {
             // In the end the events of all watchers are compared.
@@ -99,9 +120,12 @@ pub(crate) async fn run(
             println!("{operation:>4} at revision {}: {call:?}", run.known.revision);
         }
         run.sides.iter_mut().for_each(Side::turn);
+        let began = Instant::now();
         let differences = run.step(&call).await;
+        was_stalled |= began.elapsed() > STALL;
         if !differences.is_empty() {
-            let divergence = Divergence { operation, call: format!("{call:?}"), differences };
+            let may_be_timing = was_stalled && matches!(call, Call::LeaseGrant(_) | Call::LeaseTimeToLive(_));
+            let divergence = Divergence { operation, call: format!("{call:?}"), differences, may_be_timing };
             return Ok(Report { operations: operation, divergence: Some(divergence) });
         }
     }

@@ -8,10 +8,11 @@ use anyhow::{Context as _, Result, ensure};
 use tests::Server;
 use tests::authority::{Authority, Subject};
 
-/// A command line of `etcdctl` for an endpoint.
+/// A command line of `etcdctl` for an endpoint, with timeouts that only end a hang.
 fn ctl(endpoint: &str, line: &str) -> Command {
     let mut command = Command::new(tests::binary());
     command.arg("ctl").args(line.split(' ')).env("ETCDCTL_ENDPOINTS", endpoint);
+    command.envs([("ETCDCTL_DIAL_TIMEOUT", "1m"), ("ETCDCTL_COMMAND_TIMEOUT", "1m")]);
     command
 }
 
@@ -57,7 +58,7 @@ fn endpoints_may_have_quotes_and_users() -> Result<()> {
     for endpoints in
         [format!("\"{url}\""), format!("\"{url}\",\"{url}\""), url.replace("://", "://ann:word@")]
     {
-        succeeds(&endpoints, "put a b --command-timeout=20s").with_context(|| endpoints)?;
+        succeeds(&endpoints, "put a b").with_context(|| endpoints)?;
     }
     Ok(())
 }
@@ -105,9 +106,7 @@ fn a_port_that_speaks_tls_is_named_once() -> Result<()> {
     let (_server, url) = secure(directory.path(), &Authority::new("x"))?;
     let address = url.replace("https://", "");
     for line in ["get a", "put a b", "watch a"] {
-        // The diagnosis needs a TLS handshake within these timeouts.
-        let patient = format!("{line} --dial-timeout=1m --command-timeout=1m");
-        let Output { status, stderr, .. } = ctl(&address, &patient).output()?;
+        let Output { status, stderr, .. } = ctl(&address, line).output()?;
         let said = String::from_utf8(stderr)?;
         // A watch says in a second line that it is over.
         ensure!(!status.success() && said.lines().count() <= 2 && said.contains(&url), "{line}: {said}");
@@ -123,7 +122,12 @@ fn authorities_in_a_folder_are_trusted() -> Result<()> {
     let (_server, url) = secure(directory.path(), &authority)?;
     authority.write(&folder.path().join("ours.pem"));
     for (variable, trusts) in [(folder.path(), true), (empty.path(), false)] {
-        let tried = ctl(&url, "put a b --command-timeout=5s").env("SSL_CERT_DIR", variable).output()?;
+        let mut command = ctl(&url, "put a b");
+        if !trusts {
+            // A failed handshake is retried until the timeout.
+            command.env("ETCDCTL_COMMAND_TIMEOUT", "5s");
+        }
+        let tried = command.env("SSL_CERT_DIR", variable).output()?;
         assert_eq!(tried.status.success(), trusts, "{}", String::from_utf8_lossy(&tried.stderr));
     }
     Ok(())

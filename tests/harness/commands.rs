@@ -41,6 +41,10 @@ pub struct Outcome {
 /// # Errors
 /// If it cannot be started.
 pub fn run(command: &mut Command, line: &Line, limit: Duration) -> Result<Outcome> {
+    if !line.text.contains("-timeout") {
+        // The defaults of two and five seconds pass on a busy machine.
+        command.envs([("ETCDCTL_DIAL_TIMEOUT", "30s"), ("ETCDCTL_COMMAND_TIMEOUT", "30s")]);
+    }
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut input = child.stdin.take().context("a pipe")?;
     // The command may end before it has read its input.

@@ -6,7 +6,6 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use tests::Server;
 use tests::support::get;
@@ -114,15 +113,11 @@ fn exported() -> BTreeMap<String, Metric> {
     let server = Server::start(&directory.path().join("data"), &flags).unwrap();
     // The health check metrics exist after the first probe, and the cluster version after the first election.
     get(server.client_port(), "/readyz").unwrap();
-    let started = Instant::now();
-    let text = loop {
-        let text = get(server.client_port(), "/metrics").unwrap().body;
-        if text.contains("\netcd_cluster_version{") && text.contains("\netcd_server_is_leader 1") {
-            break text;
-        }
-        assert!(started.elapsed() < tests::TIMEOUT, "the member has no cluster version:\n{text}");
-        std::thread::sleep(Duration::from_millis(20));
-    };
+    let mut text = String::new();
+    testkit::wait_until("the member has a cluster version", || {
+        text = get(server.client_port(), "/metrics").unwrap().body;
+        text.contains("\netcd_cluster_version{") && text.contains("\netcd_server_is_leader 1")
+    });
 
     let mut metrics: BTreeMap<String, Metric> = BTreeMap::new();
     for family in text.split("# HELP ").skip(1) {

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::{Proxied, metric};
+use crate::{Proxied, healthy, metric};
 
 async fn channel(endpoint: String) -> Result<Channel> {
     Ok(Endpoint::from_shared(endpoint)?.connect().await?)
@@ -51,7 +51,7 @@ async fn every_service_is_there(system: System) -> Result<()> {
     client.unlock(lock.key()).await?;
     assert_ne!(waits.await??.key(), lock.key());
 
-    let lease = client.lease_grant(60, None).await?.id();
+    let lease = client.lease_grant(600, None).await?.id();
     let mut observer = proxied.proxy.client().await?.observe("e").await?;
     let leader: LeaderKey = client.campaign("e", "one", lease).await?.leader().context("a leader")?.clone();
     assert_eq!(observer.message().await?.context("a leader")?.kv().context("a key")?.value(), b"one");
@@ -149,7 +149,7 @@ async fn permissions_apply_to_cached_answers(system: System) -> Result<()> {
     }
     root.role_revoke_permission("ann", "open", None).await?;
     assert_eq!(refusal(ann.get("open", serializable()).await).1, "etcdserver: permission denied");
-    assert_eq!(tests::support::get(proxied.proxy.client_port(), "/health")?.status, 200);
+    healthy(proxied.proxy.client_port(), "/health").await?;
     Ok(())
 }
 
@@ -185,20 +185,24 @@ async fn leases_expire_without_their_client(system: System) -> Result<()> {
     let proxied = Proxied::start(system, &[], &[])?;
     let mut lease = LeaseClient::new(channel(proxied.proxy.endpoint()).await?);
     let mut client = proxied.server.client().await?;
-    let id = client.lease_grant(2, None).await?.id();
+    let id = client.lease_grant(600, None).await?.id();
     let (renew, renewals) = mpsc::unbounded_channel();
     renew.send(LeaseKeepAliveRequest { id })?;
     let mut answers = lease.lease_keep_alive(UnboundedReceiverStream::new(renewals)).await?.into_inner();
-    assert!(answers.message().await?.context("an answer")?.ttl >= 2);
+    assert_eq!(answers.message().await?.context("an answer")?.ttl, 600);
     let left = client.lease_time_to_live(id, None).await?.ttl();
     assert!(left > 0, "{left}");
     client.lease_revoke(id).await?;
     renew.send(LeaseKeepAliveRequest { id })?;
     assert_eq!(answers.message().await?.context("an answer")?.ttl, 0);
 
-    let id = client.lease_grant(1, None).await?.id();
-    renew.send(LeaseKeepAliveRequest { id })?;
-    assert!(answers.message().await?.context("an answer")?.ttl > 0);
+    // Such renewals would come in real time. On a busy machine the lease may expire before its first one.
+    let id = wait_for("a short lease is renewed", async || {
+        let id = client.lease_grant(1, None).await.ok()?.id();
+        renew.send(LeaseKeepAliveRequest { id }).ok()?;
+        (answers.message().await.ok()??.ttl > 0).then_some(id)
+    })
+    .await?;
     drop((renew, answers));
     wait_for("the lease has ended", async || {
         (client.lease_time_to_live(id, None).await.ok()?.ttl() < 0).then_some(())

@@ -1,10 +1,9 @@
 //! The proxy's connections to clients and to members: TLS settings, keepalive and limits.
 
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use rustls::pki_types::pem::PemObject as _;
@@ -79,10 +78,9 @@ fn a_client_that_answers_no_ping_is_disconnected() -> Result<()> {
     silent.set_read_timeout(Some(tests::TIMEOUT))?;
     // HTTP/2's preface and empty settings.
     silent.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")?;
-    // The connection ends, or is reset, before the timeout.
-    let began = Instant::now();
-    let _ = silent.read_to_end(&mut Vec::new());
-    assert!(began.elapsed() < tests::TIMEOUT);
+    if let Err(error) = silent.read_to_end(&mut Vec::new()) {
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset, "the connection stays open");
+    }
     Ok(())
 }
 
@@ -100,9 +98,7 @@ async fn a_member_that_answers_no_ping_is_replaced_by_another() -> Result<()> {
     hanging.signal(Signal::STOP)?;
     // The proxy is connected to one of them.
     for _ in 0..2 {
-        tokio::time::timeout(Duration::from_secs(40), client.get("k", None))
-            .await
-            .context("it hangs, too")??;
+        tokio::time::timeout(tests::TIMEOUT, client.get("k", None)).await.context("it hangs, too")??;
     }
     hanging.signal(Signal::CONT)?;
     Ok(())

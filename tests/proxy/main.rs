@@ -54,3 +54,9 @@ fn metric(port: u16, path: &str, name: &str) -> Result<f64> {
     let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     Ok(line.unwrap_or_default().parse().unwrap_or(f64::NAN))
 }
+
+/// Waits until a path returns 200, and returns its body. The proxy gives the cluster only a second for a health check.
+async fn healthy(port: u16, path: &str) -> Result<String> {
+    let check = async || tests::support::get(port, path).ok().filter(|response| response.status == 200);
+    Ok(tests::wait_for(path, check).await?.body)
+}

@@ -12,7 +12,7 @@ use tests::support::{get, request};
 use tests::{Cluster, Plan, Port, Proxy, Server, System, wait_for};
 use tonic::transport::Endpoint;
 
-use crate::Proxied;
+use crate::{Proxied, healthy};
 
 /// Runs `etcdctl` of this binary. Returns true if it succeeded, and its output with its errors.
 fn ctl(endpoint: &str, flags: &[&str], line: &str) -> Result<(bool, String)> {
@@ -107,12 +107,9 @@ async fn both_sides_of_the_proxy_use_tls() -> Result<()> {
     assert!(is_refused(&endpoint, &bob.each_ref().map(String::as_str))?, "that certificate is revoked");
     assert!(is_refused(&endpoint, &[&format!("--cacert={}", path("outer.crt"))])?, "nobody in particular");
     // Health of the cluster, which the proxy asks with its certificate, and of the proxy.
-    assert!(get(metrics.number(), "/metrics")?.body.contains("etcd_server_has_leader 1"));
+    assert!(healthy(metrics.number(), "/metrics").await?.contains("etcd_server_has_leader 1"));
     assert!(get(metrics.number(), "/proxy/metrics")?.body.contains("etcd_grpc_proxy_cache_hits_total"));
-    wait_for("the proxy is healthy", async || {
-        get(metrics.number(), "/proxy/health").ok()?.body.contains("\"true\"").then_some(())
-    })
-    .await?;
+    assert!(healthy(metrics.number(), "/proxy/health").await?.contains("\"true\""));
     assert_eq!(get(metrics.number(), "/debug/pprof/")?.status, 404);
     // Clients of a proxy that was not told of TLS are told why they get nothing.
     let told_nothing = Proxy::start("grpc-proxy", &[secure.replace("https://", "")], &[])?;
@@ -140,12 +137,11 @@ async fn health_is_that_of_the_cluster(system: System) -> Result<()> {
     let proxied = Proxied::start(system, &[], &["--enable-pprof"])?;
     let port = proxied.proxy.client_port();
     for path in ["/health", "/proxy/health"] {
-        let healthy = get(port, path)?;
-        assert_eq!((healthy.status, healthy.body.as_str()), (200, r#"{"health":"true","reason":""}"#));
+        assert_eq!(healthy(port, path).await?, r#"{"health":"true","reason":""}"#);
         assert_eq!(request(port, "POST", path)?.status, 405);
     }
     assert!(get(port, "/debug/pprof/cmdline")?.body.contains("grpc-proxy"));
-    assert!(get(port, "/metrics")?.body.contains("etcd_server_has_leader 1"));
+    assert!(healthy(port, "/metrics").await?.contains("etcd_server_has_leader 1"));
     assert_eq!(get(port, "/nosuch")?.status, 404);
     let _stopped = proxied.server.kill()?;
     let ill = get(port, "/health")?;
@@ -162,7 +158,7 @@ crate::test_with_both!(a_proxy_registers_and_leaves);
 /// The entry has the format of etcd's resolver, and is deleted when the proxy stops.
 async fn a_proxy_registers_and_leaves(system: System) -> Result<()> {
     let url = "127.0.0.1:4242";
-    let flags = ["--resolver-prefix", "___proxies", "--resolver-ttl", "60", "--advertise-client-url", url];
+    let flags = ["--resolver-prefix", "___proxies", "--resolver-ttl", "600", "--advertise-client-url", url];
     let proxied = Proxied::start(system, &[], &flags)?;
     let mut direct = proxied.server.client().await?;
     let mut entries = async || {

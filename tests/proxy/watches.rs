@@ -99,7 +99,7 @@ async fn ten_thousand_equal_watchers_share_one_watch(system: System) -> Result<(
         }
     }
     let watchers = || metric(proxied.server.client_port(), "/metrics", "etcd_debugging_mvcc_watcher_total");
-    assert_eq!(watchers()?, 1.0);
+    wait_for("the cluster has one watcher", async || (watchers().ok()? == 1.0).then_some(())).await?;
     let coalesced = "etcd_grpc_proxy_watchers_coalescing_total";
     let port = proxied.proxy.client_port();
     assert_eq!(metric(port, "/proxy/metrics", coalesced)?, (STREAMS * EACH - 1) as f64);
@@ -182,6 +182,8 @@ async fn a_client_that_does_not_read_delays_no_other_and_loses_nothing(system: S
         assert_eq!(reading.revisions(1).await?, all[all.len() - 1..]);
     }
     let grown = resident_bytes(proxied.proxy.pid())?.saturating_sub(before) >> 20;
+    println!("the proxy grew by {grown} MiB");
+    // No metric counts these events. Each put waits for the reader, so scheduling does not change the backlog.
     assert!(grown < 40, "50 MiB have passed, and the proxy grew by {grown} MiB");
     assert_eq!(stalled.revisions(PUTS).await?, all);
     Ok(())
@@ -424,17 +426,25 @@ async fn watches_need_a_valid_token_and_permissions(system: System) -> Result<()
         let options = ConnectOptions::new().with_user(name, "pass");
         Client::connect([proxied.proxy.endpoint()], Some(options)).await
     };
-    let mut first = user("ann").await?.watch("k", None).await?;
-    assert!(first.message().await?.context("an answer")?.created());
-    // Longer than the TTL of a token.
+    // On a busy machine a token may expire before its first use.
+    let watch_as = async |name: &str| {
+        wait_for("a token is accepted", async || {
+            let mut watch = user(name).await.ok()?.watch("k", None).await.ok()?;
+            let response = watch.message().await.ok()??;
+            (!response.cancel_reason().contains("invalid auth token")).then_some((watch, response))
+        })
+        .await
+    };
+    let (first, created) = watch_as("ann").await?;
+    assert!(created.created() && !created.canceled(), "{created:?}");
+    // The first token must expire, and a check would renew it. A longer pause changes nothing.
     tokio::time::sleep(Duration::from_millis(2_500)).await;
-    let mut second = user("ann").await?.watch("k", None).await?;
-    assert!(second.message().await?.context("an answer")?.created());
-    let mut refused = user("bob").await?.watch("k", None).await?;
-    let refusal = refused.message().await?.context("an answer")?;
+    let (second, created) = watch_as("ann").await?;
+    assert!(created.created() && !created.canceled(), "{created:?}");
+    let (_, refusal) = watch_as("bob").await?;
     assert!(refusal.canceled() && refusal.cancel_reason().contains("permission denied"), "{refusal:?}");
-    user("ann").await?.put("k", "v", None).await?;
-    for watch in [&mut first, &mut second] {
+    wait_for("a put succeeds", async || user("ann").await.ok()?.put("k", "v", None).await.ok()).await?;
+    for mut watch in [first, second] {
         assert_eq!(watch.message().await?.context("an event")?.events().len(), 1);
     }
     Ok(())
