@@ -34,7 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .extern_path(".etcdserverpb.TxnRequest", "crate::txn_request::TxnRequest")
         .codec_path("crate::codec::MessageCodec")
         .build_client(true)
-        .build_server(true)
+        .build_server(false)
         .build_transport(false)
         .compile_fds(descriptors)?;
     Ok(())
@@ -51,7 +51,7 @@ fn write_descriptors(mut descriptors: FileDescriptorSet) -> Result<(), Box<dyn s
     Ok(())
 }
 
-/// Lists every RPC for `src/method.rs`: its variant, service, name and kind.
+/// Lists every RPC for `src/method.rs`: its variant, service, name and kind, and the types of a unary one.
 fn write_methods(descriptors: &FileDescriptorSet) -> Result<(), Box<dyn std::error::Error>> {
     let mut rows = String::new();
     for file in &descriptors.file {
@@ -64,7 +64,16 @@ fn write_methods(descriptors: &FileDescriptorSet) -> Result<(), Box<dyn std::err
                     (true, false) => return Err(format!("{}: no transport serves it", method.name()).into()),
                 };
                 let (package, service, name) = (file.package(), service.name(), method.name());
-                writeln!(rows, "{name} \"{package}.{service}\" \"{name}\" {kind};")?;
+                write!(rows, "{name} \"{package}.{service}\" \"{name}\" {kind}")?;
+                if kind == "Unary" {
+                    write!(
+                        rows,
+                        " {} => {}",
+                        rust_type(method.input_type()),
+                        rust_type(method.output_type())
+                    )?;
+                }
+                rows.push_str(";\n");
             }
         }
     }
@@ -74,4 +83,9 @@ fn write_methods(descriptors: &FileDescriptorSet) -> Result<(), Box<dyn std::err
     }
     let to = PathBuf::from(std::env::var("OUT_DIR")?).join("methods.rs");
     Ok(std::fs::write(to, format!("methods! {{\n{rows}}}\n"))?)
+}
+
+/// The path of a message such as `.etcdserverpb.HashKVRequest`. prost writes an acronym as a word.
+fn rust_type(message: &str) -> String {
+    format!("crate{}", message.replace('.', "::").replace("KV", "Kv"))
 }

@@ -17,8 +17,8 @@
 //!
 //! # Generated code
 //!
-//! `build.rs` compiles `proto/` with protox and prost, so no protoc is needed. Each protobuf package is a module, with clients
-//! and servers for its services. Two properties of the types matter:
+//! `build.rs` compiles `proto/` with protox and prost, so no protoc is needed. Each protobuf package is a module. Its tonic
+//! clients are for tests and benchmarks; the product routes and sends RPCs by [`Method`]. Two properties of the types matter:
 //!
 //! - Fields of type `bytes` are [`bytes::Bytes`]. In a decoded request they are slices of the connection's read buffer, and
 //!   keep that whole buffer in memory. Copy them before storing them.
@@ -51,7 +51,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 pub use error::{Code, Error};
 pub use key_range::KeyRange;
-pub use method::{Method, MethodKind, Requirement};
+pub use method::{Method, MethodKind, Requirement, UnaryRequest};
 
 /// Users, roles and permissions as they are stored.
 #[allow(missing_docs, unreachable_pub, clippy::all)]

@@ -1,7 +1,18 @@
 //! The table of all RPCs.
 //!
-//! `build.rs` generates [`Method`] from `proto/`, with each method's service, name and kind. The rest is one row in
-//! `Method::row`. That match has no wildcard, so an RPC without a row does not compile.
+//! `build.rs` generates [`Method`] from `proto/`, with each method's service, name and kind, and implements
+//! [`UnaryRequest`] for the request types. The rest is one row in `Method::row`. That match has no wildcard, so an RPC without a
+//! row does not compile.
+
+use prost::Message;
+
+/// The request of a unary RPC.
+pub trait UnaryRequest: Message {
+    /// The type of the response.
+    type Response: Message + Default;
+    /// The RPC.
+    const METHOD: Method;
+}
 
 /// Which sides of an RPC are streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,9 +48,18 @@ const LEARNER: u8 = 1 << 2;
 const NO_WAIT: u8 = 1 << 3;
 /// The read-only console may call it.
 const CONSOLE: u8 = 1 << 4;
+/// It operates the members, so a replica refuses it.
+const MEMBER: u8 = 1 << 5;
+/// A client may repeat it if its outcome is unknown.
+const REPEAT: u8 = 1 << 6;
 
 macro_rules! methods {
-    ($($variant:ident $service:literal $name:literal $kind:ident;)+) => {
+    ($($variant:ident $service:literal $name:literal $kind:ident $($request:ty => $response:ty)?;)+) => {
+        $($(impl UnaryRequest for $request {
+            type Response = $response;
+            const METHOD: Method = Method::$variant;
+        })?)+
+
         /// An RPC of the client API.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Method {
@@ -90,82 +110,82 @@ impl Method {
         use Method::*;
         use Requirement::*;
         match self {
-            Range                => (PerRequest, LEARNER | CONSOLE,           &["kv/range"]),
-            RangeStream          => (PerRequest, 0,                           &[]),
-            Put                  => (PerRequest, WRITES,                      &["kv/put"]),
-            DeleteRange          => (PerRequest, WRITES,                      &["kv/deleterange"]),
-            Txn                  => (PerRequest, WRITES,                      &["kv/txn"]),
-            Compact              => (Root,       WRITES,                      &["kv/compaction"]),
+            Range                => (PerRequest, LEARNER | CONSOLE | REPEAT,           &["kv/range"]),
+            RangeStream          => (PerRequest, 0,                                    &[]),
+            Put                  => (PerRequest, WRITES,                               &["kv/put"]),
+            DeleteRange          => (PerRequest, WRITES,                               &["kv/deleterange"]),
+            Txn                  => (PerRequest, WRITES,                               &["kv/txn"]),
+            Compact              => (Root,       WRITES,                               &["kv/compaction"]),
 
-            Watch                => (PerRequest, 0,                           &["watch"]),
+            Watch                => (PerRequest, 0,                                    &["watch"]),
 
-            LeaseGrant           => (User,       WRITES,                      &["lease/grant"]),
-            LeaseRevoke          => (User,       WRITES,                      &["lease/revoke", "kv/lease/revoke"]),
-            LeaseKeepAlive       => (PerRequest, 0,                           &["lease/keepalive"]),
-            LeaseTimeToLive      => (User,       CONSOLE,                     &["lease/timetolive", "kv/lease/timetolive"]),
-            LeaseLeases          => (User,       CONSOLE,                     &["lease/leases", "kv/lease/leases"]),
+            LeaseGrant           => (User,       WRITES | REPEAT,                      &["lease/grant"]),
+            LeaseRevoke          => (User,       WRITES | REPEAT,                      &["lease/revoke", "kv/lease/revoke"]),
+            LeaseKeepAlive       => (PerRequest, 0,                                    &["lease/keepalive"]),
+            LeaseTimeToLive      => (User,       CONSOLE | REPEAT,                     &["lease/timetolive", "kv/lease/timetolive"]),
+            LeaseLeases          => (User,       CONSOLE | REPEAT,                     &["lease/leases", "kv/lease/leases"]),
 
-            MemberAdd            => (Root,       WRITES,                      &["cluster/member/add"]),
-            MemberRemove         => (Root,       WRITES,                      &["cluster/member/remove"]),
-            MemberUpdate         => (Root,       WRITES,                      &["cluster/member/update"]),
-            MemberList           => (PerRequest, CONSOLE,                     &["cluster/member/list"]),
-            MemberPromote        => (Root,       WRITES,                      &["cluster/member/promote"]),
+            MemberAdd            => (Root,       WRITES | MEMBER,                      &["cluster/member/add"]),
+            MemberRemove         => (Root,       WRITES | MEMBER,                      &["cluster/member/remove"]),
+            MemberUpdate         => (Root,       WRITES | MEMBER,                      &["cluster/member/update"]),
+            MemberList           => (PerRequest, CONSOLE | REPEAT,                     &["cluster/member/list"]),
+            MemberPromote        => (Root,       WRITES | MEMBER,                      &["cluster/member/promote"]),
 
-            Alarm                => (User,       WRITES,                      &["maintenance/alarm"]),
-            Status               => (User,       LEARNER | NO_WAIT | CONSOLE, &["maintenance/status"]),
-            Defragment           => (Root,       WRITES,                      &["maintenance/defragment"]),
-            Hash                 => (Root,       0,                           &["maintenance/hash"]),
-            HashKV               => (Root,       0,                           &["maintenance/hashkv"]),
-            Snapshot             => (Root,       LEARNER,                     &["maintenance/snapshot"]),
-            MoveLeader           => (Root,       WRITES,                      &["maintenance/transfer-leadership"]),
-            Downgrade            => (Root,       WRITES,                      &["maintenance/downgrade"]),
+            Alarm                => (User,       WRITES | REPEAT,                      &["maintenance/alarm"]),
+            Status               => (User,       LEARNER | NO_WAIT | CONSOLE | REPEAT, &["maintenance/status"]),
+            Defragment           => (Root,       WRITES,                               &["maintenance/defragment"]),
+            Hash                 => (Root,       REPEAT,                               &["maintenance/hash"]),
+            HashKV               => (Root,       REPEAT,                               &["maintenance/hashkv"]),
+            Snapshot             => (Root,       LEARNER,                              &["maintenance/snapshot"]),
+            MoveLeader           => (Root,       WRITES | MEMBER | REPEAT,             &["maintenance/transfer-leadership"]),
+            Downgrade            => (Root,       WRITES | MEMBER,                      &["maintenance/downgrade"]),
 
-            Lock                 => (PerRequest, WRITES | BLOCKS,             &["lock/lock"]),
-            Unlock               => (PerRequest, WRITES,                      &["lock/unlock"]),
+            Lock                 => (PerRequest, WRITES | BLOCKS,                      &["lock/lock"]),
+            Unlock               => (PerRequest, WRITES,                               &["lock/unlock"]),
 
-            Campaign             => (PerRequest, WRITES | BLOCKS,             &["election/campaign"]),
-            Proclaim             => (PerRequest, WRITES,                      &["election/proclaim"]),
-            Leader               => (PerRequest, 0,                           &["election/leader"]),
-            Observe              => (PerRequest, 0,                           &["election/observe"]),
-            Resign               => (PerRequest, WRITES,                      &["election/resign"]),
+            Campaign             => (PerRequest, WRITES | BLOCKS,                      &["election/campaign"]),
+            Proclaim             => (PerRequest, WRITES,                               &["election/proclaim"]),
+            Leader               => (PerRequest, 0,                                    &["election/leader"]),
+            Observe              => (PerRequest, 0,                                    &["election/observe"]),
+            Resign               => (PerRequest, WRITES,                               &["election/resign"]),
 
-            AuthEnable           => (PerRequest, WRITES,                      &["auth/enable"]),
-            AuthDisable          => (PerRequest, WRITES,                      &["auth/disable"]),
-            AuthStatus           => (PerRequest, NO_WAIT,                     &["auth/status"]),
-            Authenticate         => (Open,       NO_WAIT | CONSOLE,           &["auth/authenticate"]),
-            UserAdd              => (PerRequest, WRITES,                      &["auth/user/add"]),
-            UserGet              => (PerRequest, CONSOLE,                     &["auth/user/get"]),
-            UserList             => (PerRequest, 0,                           &["auth/user/list"]),
-            UserDelete           => (PerRequest, WRITES,                      &["auth/user/delete"]),
-            UserChangePassword   => (PerRequest, WRITES,                      &["auth/user/changepw"]),
-            UserGrantRole        => (PerRequest, WRITES,                      &["auth/user/grant"]),
-            UserRevokeRole       => (PerRequest, WRITES,                      &["auth/user/revoke"]),
-            RoleAdd              => (PerRequest, WRITES,                      &["auth/role/add"]),
-            RoleGet              => (PerRequest, CONSOLE,                     &["auth/role/get"]),
-            RoleList             => (PerRequest, 0,                           &["auth/role/list"]),
-            RoleDelete           => (PerRequest, WRITES,                      &["auth/role/delete"]),
-            RoleGrantPermission  => (PerRequest, WRITES,                      &["auth/role/grant"]),
-            RoleRevokePermission => (PerRequest, WRITES,                      &["auth/role/revoke"]),
+            AuthEnable           => (PerRequest, WRITES,                               &["auth/enable"]),
+            AuthDisable          => (PerRequest, WRITES,                               &["auth/disable"]),
+            AuthStatus           => (PerRequest, NO_WAIT,                              &["auth/status"]),
+            Authenticate         => (Open,       NO_WAIT | CONSOLE,                    &["auth/authenticate"]),
+            UserAdd              => (PerRequest, WRITES,                               &["auth/user/add"]),
+            UserGet              => (PerRequest, CONSOLE | REPEAT,                     &["auth/user/get"]),
+            UserList             => (PerRequest, REPEAT,                               &["auth/user/list"]),
+            UserDelete           => (PerRequest, WRITES,                               &["auth/user/delete"]),
+            UserChangePassword   => (PerRequest, WRITES,                               &["auth/user/changepw"]),
+            UserGrantRole        => (PerRequest, WRITES,                               &["auth/user/grant"]),
+            UserRevokeRole       => (PerRequest, WRITES,                               &["auth/user/revoke"]),
+            RoleAdd              => (PerRequest, WRITES,                               &["auth/role/add"]),
+            RoleGet              => (PerRequest, CONSOLE | REPEAT,                     &["auth/role/get"]),
+            RoleList             => (PerRequest, REPEAT,                               &["auth/role/list"]),
+            RoleDelete           => (PerRequest, WRITES,                               &["auth/role/delete"]),
+            RoleGrantPermission  => (PerRequest, WRITES,                               &["auth/role/grant"]),
+            RoleRevokePermission => (PerRequest, WRITES,                               &["auth/role/revoke"]),
 
-            Overview             => (Root,       LEARNER | NO_WAIT,           &["inspect/overview"]),
-            BackUp               => (Root,       LEARNER,                     &["inspect/backup"]),
-            Usage                => (Root,       LEARNER | CONSOLE,           &["inspect/usage"]),
-            Largest              => (Root,       LEARNER | CONSOLE,           &["inspect/largest"]),
-            Search               => (Root,       LEARNER | CONSOLE,           &["inspect/search"]),
-            Members              => (Root,       LEARNER | NO_WAIT | CONSOLE, &["inspect/members"]),
-            Render               => (User,       LEARNER | CONSOLE,           &["inspect/render"]),
-            History              => (Root,       LEARNER | CONSOLE,           &["inspect/history"]),
-            Moment               => (Root,       LEARNER,                     &["inspect/moment"]),
-            Diff                 => (Root,       LEARNER,                     &["inspect/diff"]),
-            Log                  => (Root,       LEARNER | CONSOLE,           &["inspect/log"]),
-            Locks                => (Root,       LEARNER | CONSOLE,           &["inspect/locks"]),
-            Top                  => (Root,       LEARNER | NO_WAIT | CONSOLE, &["inspect/top"]),
-            Curves               => (Root,       LEARNER | NO_WAIT | CONSOLE, &["inspect/curves"]),
+            Overview             => (Root,       LEARNER | NO_WAIT | REPEAT,           &["inspect/overview"]),
+            BackUp               => (Root,       LEARNER | MEMBER,                     &["inspect/backup"]),
+            Usage                => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/usage"]),
+            Largest              => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/largest"]),
+            Search               => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/search"]),
+            Members              => (Root,       LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/members"]),
+            Render               => (User,       LEARNER | CONSOLE,                    &["inspect/render"]),
+            History              => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/history"]),
+            Moment               => (Root,       LEARNER | REPEAT,                     &["inspect/moment"]),
+            Diff                 => (Root,       LEARNER,                              &["inspect/diff"]),
+            Log                  => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/log"]),
+            Locks                => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/locks"]),
+            Top                  => (Root,       LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/top"]),
+            Curves               => (Root,       LEARNER | NO_WAIT | CONSOLE,          &["inspect/curves"]),
 
-            PromoteReplica       => (PerRequest, WRITES | NO_WAIT,            &["inspect/promotereplica"]),
-            HealthCheck          => (Open,       0,                           &[]),
-            HealthList           => (Open,       0,                           &[]),
-            HealthWatch          => (Open,       0,                           &[]),
+            PromoteReplica       => (PerRequest, WRITES | NO_WAIT,                     &["inspect/promotereplica"]),
+            HealthCheck          => (Open,       0,                                    &[]),
+            HealthList           => (Open,       0,                                    &[]),
+            HealthWatch          => (Open,       0,                                    &[]),
         }
     }
 
@@ -195,11 +215,12 @@ impl Method {
 
     /// Whether a replica refuses it, because it operates the members.
     pub const fn needs_member(self) -> bool {
-        use Method::*;
-        matches!(
-            self,
-            MemberAdd | MemberRemove | MemberUpdate | MemberPromote | MoveLeader | Downgrade | BackUp
-        )
+        self.has(MEMBER)
+    }
+
+    /// Whether a client may repeat it if its outcome is unknown, so that it may be executed twice.
+    pub const fn is_repeatable(self) -> bool {
+        self.has(REPEAT)
     }
 
     /// Whether a learner serves it.
@@ -251,6 +272,14 @@ mod tests {
         assert_eq!(
             names(|method| method.requirement() == Requirement::Open),
             "Authenticate Check List Watch"
+        );
+    }
+
+    #[test]
+    fn only_four_writes_are_repeatable() {
+        assert_eq!(
+            names(|method| method.is_repeatable() && method.writes()),
+            "Alarm LeaseGrant LeaseRevoke MoveLeader"
         );
     }
 

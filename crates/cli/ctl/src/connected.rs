@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use api::UnaryRequest;
 use tokio::time::Instant;
 
-use crate::client::calls::Question;
 use crate::client::{Client, Error, Settings, settings};
 use crate::command::Call;
 use crate::failure::{BAD_CONNECTION, Failure};
@@ -59,7 +59,7 @@ impl Connected {
     ///
     /// # Errors
     /// Those of [`Client::ask`].
-    pub(crate) async fn ask<Q: Question>(&self, question: Q) -> Result<Q::Response, Error> {
+    pub(crate) async fn ask<Q: UnaryRequest>(&self, question: Q) -> Result<Q::Response, Error> {
         self.client.ask(question, self.until).await
     }
 
@@ -67,7 +67,10 @@ impl Connected {
     ///
     /// # Errors
     /// Those of [`Client::ask`].
-    pub(crate) async fn ask_without_timeout<Q: Question>(&self, question: Q) -> Result<Q::Response, Error> {
+    pub(crate) async fn ask_without_timeout<Q: UnaryRequest>(
+        &self,
+        question: Q,
+    ) -> Result<Q::Response, Error> {
         self.client.ask(question, None).await
     }
 

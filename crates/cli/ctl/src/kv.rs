@@ -3,8 +3,11 @@
 use std::io::{self, Read as _};
 use std::time::Duration;
 
+use api::Method;
 use api::etcdserverpb::range_request::{SortOrder, SortTarget};
-use api::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse};
+use api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RangeStreamResponse,
+};
 use api::key_range::prefix_end;
 use bytes::Bytes;
 use futures_util::stream;
@@ -172,9 +175,8 @@ async fn get_stream(connected: &Connected, request: RangeRequest) -> Result<Rang
     use crate::client::Error;
     let reading = async {
         let question = stream::iter([request]);
-        let path = "/etcdserverpb.KV/RangeStream";
         let mut pieces =
-            connected.client.open::<_, api::etcdserverpb::RangeStreamResponse>(path, question, false).await?;
+            connected.client.open::<_, RangeStreamResponse>(Method::RangeStream, question, false).await?;
         let mut all = RangeResponse::default();
         while let Some(piece) = pieces.message().await.map_err(Error::Refused)? {
             let Some(piece) = piece.range_response else { continue };

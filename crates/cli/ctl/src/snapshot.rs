@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use api::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use api::human_size;
+use api::{Method, human_size};
 use futures_util::stream;
 use go::{show_duration, system_words};
 use sha2::{Digest as _, Sha256};
@@ -70,8 +70,7 @@ async fn download(settings: &Settings, path: &Path) -> Result<String, String> {
         .map_err(|error| format!("could not open {shown} (open {shown}: {})", system_words(&error)))?;
     info("created temporary db file", &[("path", Field::Text(&shown))]);
     let start = Instant::now();
-    let opening =
-        client.open("/etcdserverpb.Maintenance/Snapshot", stream::iter([SnapshotRequest {}]), false);
+    let opening = client.open(Method::Snapshot, stream::iter([SnapshotRequest {}]), false);
     let mut pieces = opening.await.map_err(|error: Error| error.to_string())?;
     info("fetching snapshot", &[("endpoint", Field::Text(endpoint))]);
     let failed = |error: &io::Error| format!("could not write snapshot: {}", system_words(error));

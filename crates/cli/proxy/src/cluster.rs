@@ -1,8 +1,8 @@
 //! `MemberList`: returns the proxies in place of the members, so that clients stay with them.
 
+use api::Method;
 use api::etcdserverpb::{Member, MemberListRequest, MemberListResponse};
 use bytes::Bytes;
-use http::uri::PathAndQuery;
 use prost::Message as _;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -22,14 +22,9 @@ pub(crate) struct Members {
 
 impl Members {
     /// Asks the cluster in any case, since it checks the client's permission.
-    pub(crate) async fn list(
-        &self,
-        path: &PathAndQuery,
-        metadata: &MetadataMap,
-        question: Bytes,
-    ) -> Result<Bytes, Status> {
+    pub(crate) async fn list(&self, metadata: &MetadataMap, question: Bytes) -> Result<Bytes, Status> {
         decode::<MemberListRequest>(question.clone())?;
-        let answer = self.upstream.pass(path, metadata, question).await?;
+        let answer = self.upstream.pass(Method::MemberList, metadata, question).await?;
         if self.advertised.is_empty() {
             return Ok(answer);
         }

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use api::etcdserverpb::{RangeRequest, RangeResponse};
+use api::etcdserverpb::RangeRequest;
 use bytes::Bytes;
-use http::uri::PathAndQuery;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
@@ -32,15 +31,10 @@ impl Ranges {
     ///
     /// # Errors
     /// Those of the cluster, or no member is new enough.
-    pub(crate) async fn range(
-        &self,
-        path: &PathAndQuery,
-        metadata: &MetadataMap,
-        question: Bytes,
-    ) -> Result<Bytes, Status> {
+    pub(crate) async fn range(&self, metadata: &MetadataMap, question: Bytes) -> Result<Bytes, Status> {
         let request: RangeRequest = decode(question.clone())?;
         if !request.serializable {
-            return self.upstream.ask::<RangeRequest, RangeResponse>(path, metadata, question).await;
+            return self.upstream.ask::<RangeRequest>(metadata, question).await;
         }
         let may_cache = !has_credentials(metadata);
         if let Some(answer) = self.cache.get(&question, self.upstream.seen.revision()).filter(|_| may_cache) {
@@ -49,7 +43,7 @@ impl Ranges {
         }
         self.metrics.cache_misses.inc();
         let generation = self.cache.generation();
-        let answer = self.ask_serializable(path, metadata, &question).await?;
+        let answer = self.ask_serializable(metadata, &question).await?;
         if may_cache {
             let kept = self.cache.put(&question, &answer, header_of(&answer).revision, generation);
             self.metrics.cache_keys.set(i64::try_from(kept).unwrap_or(i64::MAX));
@@ -58,16 +52,10 @@ impl Ranges {
     }
 
     /// With `in_order`, skips members that are behind earlier answers.
-    async fn ask_serializable(
-        &self,
-        path: &PathAndQuery,
-        metadata: &MetadataMap,
-        question: &Bytes,
-    ) -> Result<Bytes, Status> {
+    async fn ask_serializable(&self, metadata: &MetadataMap, question: &Bytes) -> Result<Bytes, Status> {
         let newest = if self.in_order { self.upstream.seen.revision() } else { 0 };
         for _ in 0..=ROUNDS * self.upstream.client.endpoints().len() {
-            let answer =
-                self.upstream.ask::<RangeRequest, RangeResponse>(path, metadata, question.clone()).await?;
+            let answer = self.upstream.ask::<RangeRequest>(metadata, question.clone()).await?;
             if header_of(&answer).revision >= newest {
                 return Ok(answer);
             }

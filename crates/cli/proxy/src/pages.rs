@@ -6,11 +6,9 @@ use std::time::Duration;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use bytes::Bytes;
-use client::calls::Question as _;
 use client::{Settings, web};
 use futures_util::{StreamExt as _, stream};
 use go::page::{TEXT, error, not_allowed, not_found, reply, to_clean_path};
-use http::uri::PathAndQuery;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use ports::{GrpcRequest, Http2, Reply, RequestBody, RequestHandler, profile};
@@ -89,10 +87,9 @@ impl Pages {
     /// # Errors
     /// It does not, for this reason.
     pub(crate) async fn read(&self) -> Result<(), String> {
-        let path = PathAndQuery::from_static(RangeRequest::PATH);
         let question = RangeRequest { key: KEY, keys_only: true, ..RangeRequest::default() };
         let metadata = MetadataMap::new();
-        let reading = self.ranges.range(&path, &metadata, question.encode_to_vec().into());
+        let reading = self.ranges.range(&metadata, question.encode_to_vec().into());
         match timeout(READ, reading).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) if is_refusal(&status) => Ok(()),

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use api::Method;
 use bytes::Bytes;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
 use tonic::Status;
@@ -18,15 +19,15 @@ impl Payloads {
         Payloads(DescriptorPool::decode(api::DESCRIPTORS).expect("this very build has written them"))
     }
 
-    /// The logger for a call of the method at a path.
-    pub(crate) fn of_call(self: Arc<Payloads>, path: &str, remote: Option<SocketAddr>) -> CallLog {
-        let (service, method) = path.trim_start_matches('/').rsplit_once('/').unwrap_or_default();
+    /// The logger for a call of a method.
+    pub(crate) fn of_call(self: Arc<Payloads>, method: Method, remote: Option<SocketAddr>) -> CallLog {
+        let (service, method) = (method.service(), method.name());
         let known = self.0.get_service_by_name(service);
         let known = known.and_then(|service| service.methods().find(|known| known.name() == method));
         let messages = known.map(|method| (method.input(), method.output()));
         CallLog(Arc::new(About {
-            service: service.to_owned(),
-            method: method.to_owned(),
+            service,
+            method,
             remote: remote.map(|remote| remote.to_string()).unwrap_or_default(),
             messages,
         }))
@@ -38,8 +39,8 @@ impl Payloads {
 pub(crate) struct CallLog(Arc<About>);
 
 struct About {
-    service: String,
-    method: String,
+    service: &'static str,
+    method: &'static str,
     remote: String,
     messages: Option<(MessageDescriptor, MessageDescriptor)>,
 }
@@ -97,22 +98,19 @@ mod tests {
     #[test]
     fn messages_are_json_without_secrets() {
         let payloads = Arc::new(Payloads::new());
-        let content = |path: &str, is_answer: bool, bytes: Vec<u8>| {
-            let log = Arc::clone(&payloads).of_call(path, None);
+        let content = |method: Method, is_answer: bool, bytes: Vec<u8>| {
+            let log = Arc::clone(&payloads).of_call(method, None);
             let (question, answer) = log.0.messages.clone().unwrap();
             json(if is_answer { &answer } else { &question }, &bytes.into())
         };
         let put = PutRequest { key: "k".into(), lease: 7, ..PutRequest::default() };
-        assert_eq!(
-            content("/etcdserverpb.KV/Put", false, put.encode_to_vec()),
-            r#"{"key":"aw==","lease":"7"}"#
-        );
+        assert_eq!(content(Method::Put, false, put.encode_to_vec()), r#"{"key":"aw==","lease":"7"}"#);
         let user = AuthUserAddRequest { name: "u".into(), password: "hush".into(), ..Default::default() };
-        let text = content("/etcdserverpb.Auth/UserAdd", false, user.encode_to_vec());
+        let text = content(Method::UserAdd, false, user.encode_to_vec());
         assert!(text.contains("\"u\"") && !text.contains("hush"), "{text}");
         let token = AuthenticateResponse { token: "hush".into(), ..Default::default() };
-        let text = content("/etcdserverpb.Auth/Authenticate", true, token.encode_to_vec());
+        let text = content(Method::Authenticate, true, token.encode_to_vec());
         assert!(text.contains("token") && !text.contains("hush"), "{text}");
-        assert!(Arc::clone(&payloads).of_call("/no.Such/Method", None).0.messages.is_none());
+        assert!(Arc::clone(&payloads).of_call(Method::HealthCheck, None).0.messages.is_none());
     }
 }

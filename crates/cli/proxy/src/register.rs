@@ -9,9 +9,7 @@ use std::time::Duration;
 use api::etcdserverpb::{LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse};
 use api::key_range::prefix_end;
 use bytes::Bytes;
-use client::calls::Question;
 use client::lease::Session;
-use http::uri::PathAndQuery;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -88,9 +86,8 @@ impl Registry {
         let key = self.entries();
         let range_end = prefix_end(&key);
         let request = RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() };
-        let path = PathAndQuery::from_static(RangeRequest::PATH);
         let question = request.encode_to_vec().into();
-        let answer = self.upstream.ask::<RangeRequest, RangeResponse>(&path, metadata, question).await;
+        let answer = self.upstream.ask::<RangeRequest>(metadata, question).await;
         let found = answer.ok().and_then(|answer| RangeResponse::decode(answer).ok()).unwrap_or_default();
         found.kvs.iter().filter_map(|pair| read(&pair.value)).collect()
     }

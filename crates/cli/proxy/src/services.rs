@@ -7,20 +7,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use api::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest, PutResponse, RangeRequest,
-    RangeStreamResponse, TxnRequest, TxnResponse,
+    DeleteRangeRequest, LeaseTimeToLiveResponse, PutRequest, RangeRequest, RangeStreamResponse, TxnRequest,
 };
-use api::v3electionpb::{
-    CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
-    ResignRequest, ResignResponse,
-};
-use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use api::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest};
+use api::v3lockpb::{LockRequest, UnlockRequest};
+use api::{Method, MethodKind};
 use bytes::Bytes;
 use client::Raw;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use http::uri::PathAndQuery;
 use http_body_util::Full;
-use ports::calls::{Call, Messages, RpcMetrics, deadline, refused, unknown};
+use ports::calls::{Messages, RpcMetrics, deadline, refused, unknown};
 use ports::{Client, GrpcRequest, Reply, RequestBody, RequestHandler};
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -98,7 +94,7 @@ impl Services {
         let call = counters.start(began, deadline);
         let response = match call.is_expired() {
             true => deadline::exceeded().into_http(),
-            false => self.dispatch(remote, http::Request::from_parts(head.parts.clone(), body), &call).await,
+            false => self.dispatch(remote, http::Request::from_parts(head.parts.clone(), body)).await,
         };
         call.finish(refused(response))
     }
@@ -107,33 +103,32 @@ impl Services {
         &self,
         remote: Option<SocketAddr>,
         request: http::Request<RequestBody>,
-        call: &Call<'_>,
     ) -> http::Response<Body> {
-        let Some(path) = request.uri().path_and_query().cloned() else {
+        let Some(path) = request.uri().path_and_query() else {
             return Status::unimplemented("malformed method name: \"\"").into_http();
         };
-        if !call.is_known() {
+        let Some(method) = Method::from_path(path.path()) else {
             let (service, method) = path.path().trim_start_matches('/').rsplit_once('/').unwrap_or_default();
             return unknown(service, method).into_http();
-        }
-        if path.path().starts_with("/cairnpb.") && !self.0.upstream.namespace.is_none() {
+        };
+        if method.service().starts_with("cairnpb.") && !self.0.upstream.namespace.is_none() {
             let why =
                 "a proxy with a namespace does not forward requests that cover all keys; connect to a member";
             return Status::unimplemented(why).into_http();
         }
-        let log = self.0.payloads.clone().map(|payloads| payloads.of_call(path.path(), remote));
+        let log = self.0.payloads.clone().map(|payloads| payloads.of_call(method, remote));
         let limit = self.0.upstream.max_send.saturating_add(512 << 10).max(LEAST_LIMIT);
         let mut grpc = Grpc::new(Raw).max_decoding_message_size(limit).accept_compressed(GZIP);
         let services = self.clone();
-        if call.is_unary() {
+        if method.kind() == MethodKind::Unary {
             let answer = service_fn(move |request: Request<Bytes>| {
-                let (services, path, log) = (services.clone(), path.clone(), log.clone());
+                let (services, log) = (services.clone(), log.clone());
                 async move {
                     let (metadata, _, question) = request.into_parts();
                     if let Some(log) = &log {
                         log.request(&question);
                     }
-                    let answer = services.answer(&path, &passed_on(metadata), question).await;
+                    let answer = services.answer(method, &passed_on(metadata), question).await;
                     if let Some(log) = &log {
                         log.response(&answer);
                     }
@@ -143,10 +138,10 @@ impl Services {
             return grpc.unary(answer, request).await;
         }
         let answer = service_fn(move |request: Request<Streaming<Bytes>>| {
-            let (services, path, log) = (services.clone(), path.clone(), log.clone());
+            let (services, log) = (services.clone(), log.clone());
             async move {
                 let (metadata, _, questions) = request.into_parts();
-                let answers = services.stream(path, passed_on(metadata), questions, log.clone()).await?;
+                let answers = services.stream(method, passed_on(metadata), questions, log.clone()).await?;
                 let answers = match log {
                     Some(log) => answers.inspect(move |answer| log.response(answer)).boxed(),
                     None => answers,
@@ -158,55 +153,48 @@ impl Services {
     }
 
     /// Answers a unary call.
-    async fn answer(
-        &self,
-        path: &PathAndQuery,
-        metadata: &MetadataMap,
-        question: Bytes,
-    ) -> Result<Bytes, Status> {
+    async fn answer(&self, method: Method, metadata: &MetadataMap, question: Bytes) -> Result<Bytes, Status> {
         let Inner { upstream, ranges, members, .. } = &*self.0;
-        macro_rules! ask {
-            ($question:ty => $answer:ty) => {
-                upstream.ask::<$question, $answer>(path, metadata, question).await
-            };
-        }
-        match path.path() {
-            "/etcdserverpb.KV/Range" => ranges.range(path, metadata, question).await,
-            "/etcdserverpb.KV/Put" => ask!(PutRequest => PutResponse),
-            "/etcdserverpb.KV/DeleteRange" => ask!(DeleteRangeRequest => DeleteRangeResponse),
-            "/etcdserverpb.KV/Txn" => ask!(TxnRequest => TxnResponse),
-            "/etcdserverpb.Lease/LeaseTimeToLive" => {
-                let answer = upstream.pass(path, metadata, question).await?;
+        match method {
+            Method::Range => ranges.range(metadata, question).await,
+            Method::Put => upstream.ask::<PutRequest>(metadata, question).await,
+            Method::DeleteRange => upstream.ask::<DeleteRangeRequest>(metadata, question).await,
+            Method::Txn => upstream.ask::<TxnRequest>(metadata, question).await,
+            Method::LeaseTimeToLive => {
+                let answer = upstream.pass(method, metadata, question).await?;
                 upstream.namespace.answer::<LeaseTimeToLiveResponse>(answer)
             }
-            "/etcdserverpb.Cluster/MemberList" => members.list(path, metadata, question).await,
-            "/v3lockpb.Lock/Lock" => ask!(LockRequest => LockResponse),
-            "/v3lockpb.Lock/Unlock" => ask!(UnlockRequest => UnlockResponse),
-            "/v3electionpb.Election/Campaign" => ask!(CampaignRequest => CampaignResponse),
-            "/v3electionpb.Election/Proclaim" => ask!(ProclaimRequest => ProclaimResponse),
-            "/v3electionpb.Election/Leader" => ask!(LeaderRequest => LeaderResponse),
-            "/v3electionpb.Election/Resign" => ask!(ResignRequest => ResignResponse),
-            other => {
-                let answer = upstream.pass(path, metadata, question).await;
+            Method::MemberList => members.list(metadata, question).await,
+            Method::Lock => upstream.ask::<LockRequest>(metadata, question).await,
+            Method::Unlock => upstream.ask::<UnlockRequest>(metadata, question).await,
+            Method::Campaign => upstream.ask::<CampaignRequest>(metadata, question).await,
+            Method::Proclaim => upstream.ask::<ProclaimRequest>(metadata, question).await,
+            Method::Leader => upstream.ask::<LeaderRequest>(metadata, question).await,
+            Method::Resign => upstream.ask::<ResignRequest>(metadata, question).await,
+            Method::Compact
+            | Method::AuthEnable
+            | Method::AuthDisable
+            | Method::AuthStatus
+            | Method::Authenticate => {
+                let answer = upstream.pass(method, metadata, question).await;
                 // Cached answers may be compacted, or no longer permitted.
-                if other == "/etcdserverpb.KV/Compact" || other.starts_with("/etcdserverpb.Auth/Auth") {
-                    ranges.clear_cache();
-                }
+                ranges.clear_cache();
                 answer
             }
+            _ => upstream.pass(method, metadata, question).await,
         }
     }
 
     /// Answers a call with a stream of requests or answers.
     async fn stream(
         &self,
-        path: PathAndQuery,
+        method: Method,
         metadata: MetadataMap,
         mut questions: Streaming<Bytes>,
         log: Option<CallLog>,
     ) -> Result<Answers, Status> {
         let Inner { upstream, feeds, calls, .. } = &*self.0;
-        if let method @ ("/etcdserverpb.Watch/Watch" | "/etcdserverpb.Lease/LeaseKeepAlive") = path.path() {
+        if method.kind() == MethodKind::BidiStream {
             let Messages { received, sent, .. } = calls.messages(method);
             let questions = questions.inspect_ok(move |question| {
                 received.inc();
@@ -214,10 +202,10 @@ impl Services {
                     log.request(question);
                 }
             });
-            let answers = if method == "/etcdserverpb.Watch/Watch" {
+            let answers = if method == Method::Watch {
                 watch::answers(Arc::clone(feeds), &metadata, questions.boxed())
             } else {
-                upstream.converse(path, metadata, questions.boxed())
+                upstream.converse(method, metadata, questions.boxed())
             };
             return Ok(answers.inspect_ok(move |_| sent.inc()).boxed());
         }
@@ -226,14 +214,14 @@ impl Services {
         if let Some(log) = &log {
             log.request(&question);
         }
-        match path.path() {
-            "/etcdserverpb.KV/RangeStream" => {
-                upstream.stream_keys::<RangeRequest, RangeStreamResponse>(path, metadata, question)
+        match method {
+            Method::RangeStream => {
+                upstream.stream_keys::<RangeRequest, RangeStreamResponse>(method, metadata, question)
             }
-            "/v3electionpb.Election/Observe" => {
-                upstream.stream_keys::<LeaderRequest, LeaderResponse>(path, metadata, question)
+            Method::Observe => {
+                upstream.stream_keys::<LeaderRequest, LeaderResponse>(method, metadata, question)
             }
-            _ => Ok(upstream.stream(path, metadata, question)),
+            _ => Ok(upstream.stream(method, metadata, question)),
         }
     }
 }

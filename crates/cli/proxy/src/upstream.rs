@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use api::{Method, UnaryRequest};
 use bytes::Bytes;
 use client::Client;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use http::uri::PathAndQuery;
 use tonic::metadata::MetadataMap;
 use tonic::{Status, Streaming};
 
@@ -33,7 +33,7 @@ impl Upstream {
     /// Those of the cluster, or it cannot be reached.
     pub(crate) async fn pass(
         &self,
-        path: &PathAndQuery,
+        method: Method,
         metadata: &MetadataMap,
         question: Bytes,
     ) -> Result<Bytes, Status> {
@@ -43,7 +43,7 @@ impl Upstream {
                 "trying to send message larger than max ({size} vs. {most})"
             )));
         }
-        let answer = self.client.forward(path, metadata, question).await?.into_inner();
+        let answer = self.client.forward(method, metadata, question).await?.into_inner();
         self.seen.note(&header_of(&answer));
         Ok(answer)
     }
@@ -52,42 +52,41 @@ impl Upstream {
     ///
     /// # Errors
     /// As those of [`Upstream::pass`].
-    pub(crate) async fn ask<Q: Inward, A: Outward>(
+    pub(crate) async fn ask<Q: Inward + UnaryRequest<Response: Outward>>(
         &self,
-        path: &PathAndQuery,
         metadata: &MetadataMap,
         question: Bytes,
     ) -> Result<Bytes, Status> {
         let question = self.namespace.request::<Q>(question)?;
-        self.namespace.answer::<A>(self.pass(path, metadata, question).await?)
+        self.namespace.answer::<Q::Response>(self.pass(Q::METHOD, metadata, question).await?)
     }
 
     /// Forwards a request for a stream of answers, without waiting for the first.
-    pub(crate) fn stream(&self, path: PathAndQuery, metadata: MetadataMap, question: Bytes) -> Answers {
+    pub(crate) fn stream(&self, method: Method, metadata: MetadataMap, question: Bytes) -> Answers {
         let client = self.client.clone();
-        let opened = async move { client.forward_answers(&path, &metadata, question).await.map(plain) };
+        let opened = async move { client.forward_answers(method, &metadata, question).await.map(plain) };
         stream::once(opened).try_flatten().boxed()
     }
 
     /// As [`Upstream::stream`], for a request with keys.
     pub(crate) fn stream_keys<Q: Inward, A: Outward>(
         &self,
-        path: PathAndQuery,
+        method: Method,
         metadata: MetadataMap,
         question: Bytes,
     ) -> Result<Answers, Status> {
         let question = self.namespace.request::<Q>(question)?;
         let namespace = self.namespace.clone();
-        let answers = self.stream(path, metadata, question);
+        let answers = self.stream(method, metadata, question);
         Ok(answers.map(move |answer| namespace.answer::<A>(answer?)).boxed())
     }
 
     /// Forwards a stream of requests. It ends with the client's stream.
-    pub(crate) fn converse(&self, path: PathAndQuery, metadata: MetadataMap, questions: Answers) -> Answers {
+    pub(crate) fn converse(&self, method: Method, metadata: MetadataMap, questions: Answers) -> Answers {
         let client = self.client.clone();
         let questions = questions.take_while(|question| std::future::ready(question.is_ok()));
         let questions = questions.filter_map(|question| std::future::ready(question.ok())).boxed();
-        let opened = async move { client.forward_stream(&path, &metadata, questions).await.map(plain) };
+        let opened = async move { client.forward_stream(method, &metadata, questions).await.map(plain) };
         stream::once(opened).try_flatten().boxed()
     }
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderName};
-use service::{Call, Credentials};
+use service::Credentials;
 
 /// The name in a client's certificate, which the handshake has verified. The gateway puts it among the extensions of the
 /// client's requests. It counts only with `--client-cert-auth`.
@@ -33,11 +33,6 @@ pub(crate) fn credentials(headers: &HeaderMap, extensions: &Extensions) -> Crede
     });
     let certificate = extensions.get::<ClientCertificate>().filter(|_| !headers.contains_key(GATEWAY));
     Credentials { token, common_name: certificate.map(|certificate| certificate.common_name.clone()) }
-}
-
-/// The call of a request to a generated service.
-pub(crate) fn call(extensions: &Extensions) -> &Call {
-    extensions.get().expect("`rpcs` adds the call to each request")
 }
 
 #[cfg(test)]

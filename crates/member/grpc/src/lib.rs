@@ -52,6 +52,3 @@ pub use access::{ClientAddress, ClientCertificate};
 pub use messages::{PREVIEW, RequestMessages, ResponseMessages, WantsPreviews};
 pub use service::flow::RequestMemory;
 pub use services::Services;
-
-/// What a method of a generated service returns.
-pub(crate) type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;

@@ -93,7 +93,7 @@ impl RpcOutput {
         Self::written(message.encoded_len(), |buffer| message.encode_raw(buffer))
     }
 
-    /// The response of a generated service.
+    /// A response with its metadata.
     pub(crate) fn response(response: Response<impl Message>) -> Result<Self, Status> {
         let (metadata, message, _) = response.into_parts();
         Ok(match Self::message(&message)? {

@@ -2,25 +2,18 @@
 
 use std::sync::Arc;
 
-use admission::{Permit, Resource};
 use api::Method;
-use api::cairnpb::inspect_server::Inspect as _;
 use api::etcdserverpb::PutRequest;
-use api::etcdserverpb::cluster_server::Cluster as _;
-use api::etcdserverpb::maintenance_server::Maintenance as _;
+use futures_util::future::BoxFuture;
 use prost::Message;
-use service::flow::Flow;
 use service::locks::{self, election};
 use service::{Call, CallObserver as _, cost, leases, users};
-use tonic::{Request, Status};
+use tonic::Status;
 
-use crate::messages::{RequestMessages, RpcOutput, stream_body};
+use crate::messages::{RequestMessages, RpcOutput};
 use crate::record::CallRecord;
 use crate::services::Handlers;
-use crate::{cancel, kv, lease, outgoing, status, stream_range, watch, watch_body};
-
-/// The memory of a `Diff` while it is sent: a response as it is read, decoded and encoded, and the one before it.
-const DIFF_WINDOW: usize = 4 << 20;
+use crate::{cancel, cluster, inspect, kv, lease, maintenance, status, stream_range, watch, watch_body};
 
 /// Calls a function of `service` that continues after its call is canceled, if it says that it must finish.
 macro_rules! to_the_end {
@@ -67,26 +60,36 @@ pub(crate) async fn call(
         }
         Method::LeaseGrant => message(leases::grant(member, call, requests.into_one()?).await),
         Method::LeaseRevoke => message(leases::revoke(member, call, requests.into_one()?).await),
-        _ => Box::pin(call_other(handlers, call, record, requests)).await,
+        _ => call_other(handlers, call, record, requests).await,
     }
 }
 
+/// Each RPC has a boxed future of its own, so it is compiled only here and not in the crates that await [`call`].
+///
 /// The match has no wildcard, so an RPC without a function does not compile.
-async fn call_other(
-    handlers: &Handlers,
-    call: &Call,
-    record: &Arc<CallRecord>,
+fn call_other<'a>(
+    handlers: &'a Handlers,
+    call: &'a Call,
+    record: &'a Arc<CallRecord>,
     requests: RequestMessages,
-) -> Result<RpcOutput, Status> {
+) -> BoxFuture<'a, Result<RpcOutput, Status>> {
     let (shared, member) = (&handlers.member, &*handlers.member);
+    // The function is in `service`, and returns a message.
     macro_rules! unary {
         ($host:expr, $function:path) => {
-            message(Box::pin($function($host, call, requests.into_one()?)).await)
+            Box::pin(async move { message($function($host, call, requests.into_one()?).await) })
         };
     }
-    macro_rules! generated {
-        ($service:ident.$function:ident) => {
-            RpcOutput::response(handlers.$service.$function(request(call, requests)?).await?)
+    // The function is in this crate, and returns a message.
+    macro_rules! local {
+        ($host:expr, $function:path) => {
+            Box::pin(async move { RpcOutput::message(&$function($host, call, requests.into_one()?).await?) })
+        };
+    }
+    // The function encodes its own output.
+    macro_rules! output {
+        ($function:path) => {
+            Box::pin(async move { $function(shared, call, requests.into_one()?).await })
         };
     }
     match call.method {
@@ -99,40 +102,40 @@ async fn call_other(
             unreachable!("`call` serves {:?}", call.method)
         }
         Method::Compact => unary!(member, service::kv::compact),
-        Method::RangeStream => {
+        Method::RangeStream => Box::pin(async move {
             let request = requests.into_one()?;
             let caller = service::range::begin_stream(member, call, &request).await.map_err(status::of)?;
             Ok(RpcOutput::Body(stream_range::chunks(Arc::clone(shared), caller, call.clone(), request)))
-        }
-        Method::Watch => {
-            let (requests, messages) =
-                (requests.into_stream(), handlers.metrics.messages(call.method.path()));
+        }),
+        Method::Watch => Box::pin(async move {
+            let (requests, messages) = (requests.into_stream(), handlers.metrics.messages(call.method));
             let frames =
                 watch::frames(Arc::clone(shared), call.clone(), Arc::clone(record), requests, messages);
             Ok(RpcOutput::Body(watch_body::body(shared, frames)))
-        }
+        }),
 
-        Method::LeaseTimeToLive => {
+        Method::LeaseTimeToLive => Box::pin(async move {
             let listed = to_the_end!(shared, call, record, leases::time_to_live, requests.into_one()?);
-            Box::pin(lease::respond(shared, listed)).await
-        }
-        Method::LeaseLeases => {
-            let listed = Box::pin(leases::list(member, call, requests.into_one()?)).await;
-            Box::pin(lease::respond(shared, listed)).await
-        }
-        Method::LeaseKeepAlive => {
-            let (requests, messages) =
-                (requests.into_stream(), handlers.metrics.messages(call.method.path()));
+            lease::respond(shared, listed).await
+        }),
+        Method::LeaseLeases => Box::pin(async move {
+            let listed = leases::list(member, call, requests.into_one()?).await;
+            lease::respond(shared, listed).await
+        }),
+        Method::LeaseKeepAlive => Box::pin(async move {
+            let (requests, messages) = (requests.into_stream(), handlers.metrics.messages(call.method));
             Ok(RpcOutput::stream(lease::keep_alive(Arc::clone(shared), call.clone(), requests, messages)))
-        }
+        }),
 
         Method::Lock => unary!(shared, locks::lock),
         Method::Unlock => unary!(shared, locks::unlock),
         Method::Campaign => unary!(shared, election::campaign),
         Method::Proclaim => unary!(shared, election::proclaim),
-        Method::Leader => Box::pin(crate::election::leader(shared, call, requests.into_one()?)).await,
+        Method::Leader => output!(crate::election::leader),
         Method::Resign => unary!(shared, election::resign),
-        Method::Observe => crate::election::observe(shared, call, requests.into_one()?),
+        Method::Observe => {
+            Box::pin(async move { crate::election::observe(shared, call, requests.into_one()?) })
+        }
 
         Method::AuthEnable => unary!(member, users::enable),
         Method::AuthDisable => unary!(member, users::disable),
@@ -152,75 +155,51 @@ async fn call_other(
         Method::RoleGrantPermission => unary!(member, users::role_grant_permission),
         Method::RoleRevokePermission => unary!(member, users::role_revoke_permission),
 
-        Method::MemberAdd => generated!(cluster.member_add),
-        Method::MemberRemove => generated!(cluster.member_remove),
-        Method::MemberUpdate => generated!(cluster.member_update),
-        Method::MemberList => generated!(cluster.member_list),
-        Method::MemberPromote => generated!(cluster.member_promote),
+        Method::MemberAdd => local!(shared, cluster::member_add),
+        Method::MemberRemove => local!(shared, cluster::member_remove),
+        Method::MemberUpdate => local!(shared, cluster::member_update),
+        Method::MemberList => unary!(member, service::cluster::member_list),
+        Method::MemberPromote => local!(shared, cluster::member_promote),
 
-        Method::Alarm => generated!(maintenance.alarm),
-        Method::Status => generated!(maintenance.status),
-        Method::Defragment => generated!(maintenance.defragment),
-        Method::Hash => generated!(maintenance.hash),
-        Method::HashKV => generated!(maintenance.hash_kv),
-        Method::MoveLeader => generated!(maintenance.move_leader),
-        Method::Downgrade => generated!(maintenance.downgrade),
-        Method::Snapshot => Box::pin(snapshot(handlers, call, requests)).await,
+        Method::Alarm => unary!(member, service::cluster::alarm),
+        Method::Status => output!(maintenance::status),
+        Method::Defragment => local!(shared, maintenance::defragment),
+        Method::Hash => local!(shared, maintenance::hash),
+        Method::HashKV => local!(shared, maintenance::hash_kv),
+        Method::MoveLeader => local!(shared, maintenance::move_leader),
+        Method::Downgrade => local!(shared, maintenance::downgrade),
+        Method::Snapshot => output!(maintenance::snapshot),
 
-        Method::Overview => generated!(inspect.overview),
-        Method::BackUp => generated!(inspect.back_up),
-        Method::PromoteReplica => generated!(inspect.promote_replica),
-        Method::Usage => generated!(inspect.usage),
-        Method::Largest => generated!(inspect.largest),
-        Method::Search => generated!(inspect.search),
-        Method::Members => generated!(inspect.members),
-        Method::Render => generated!(inspect.render),
-        Method::History => generated!(inspect.history),
-        Method::Moment => generated!(inspect.moment),
-        Method::Log => generated!(inspect.log),
-        Method::Locks => generated!(inspect.locks),
-        Method::Top => generated!(inspect.top),
-        Method::Curves => generated!(inspect.curves),
-        Method::Diff => Box::pin(diff(handlers, call, requests)).await,
+        Method::Overview => local!(shared, inspect::overview),
+        Method::BackUp => local!(shared, inspect::back_up),
+        Method::PromoteReplica => local!(shared, inspect::promote_replica),
+        Method::Usage => local!(shared, inspect::usage),
+        Method::Largest => local!(shared, inspect::largest),
+        Method::Search => local!(shared, inspect::search),
+        Method::Members => local!(shared, inspect::members),
+        Method::Render => local!(shared, inspect::render),
+        Method::History => local!(shared, inspect::history),
+        Method::Moment => local!(shared, inspect::moment),
+        Method::Log => local!(shared, inspect::log),
+        Method::Locks => local!(shared, inspect::locks),
+        Method::Top => local!(handlers, inspect::top),
+        Method::Curves => local!(handlers, inspect::curves),
+        Method::Diff => output!(inspect::diff),
 
-        Method::HealthCheck => RpcOutput::message(&handlers.health.check(&requests.into_one()?)?),
-        Method::HealthList => RpcOutput::message(&handlers.health.list(requests.into_one()?)),
-        Method::HealthWatch => {
+        Method::HealthCheck => {
+            Box::pin(async move { RpcOutput::message(&handlers.health.check(&requests.into_one()?)?) })
+        }
+        Method::HealthList => {
+            Box::pin(async move { RpcOutput::message(&handlers.health.list(requests.into_one()?)) })
+        }
+        Method::HealthWatch => Box::pin(async move {
             let member = Arc::clone(shared);
             let stopping = async move { member.stopping().await };
             Ok(RpcOutput::stream(handlers.health.clone().watch(&requests.into_one()?, stopping)))
-        }
+        }),
     }
 }
 
 fn message(response: Result<impl Message, service::Error>) -> Result<RpcOutput, Status> {
     RpcOutput::message(&response.map_err(status::of)?)
-}
-
-/// The request for a generated service. [`crate::access::call`] finds the call in it.
-fn request<M: Message + Default>(call: &Call, requests: RequestMessages) -> Result<Request<M>, Status> {
-    let mut request = Request::new(requests.into_one()?);
-    request.extensions_mut().insert(call.clone());
-    Ok(request)
-}
-
-/// Serves a stream of long messages that tonic encodes, within one window of the budget.
-async fn diff(handlers: &Handlers, call: &Call, requests: RequestMessages) -> Result<RpcOutput, Status> {
-    let flow = Flow::of(&*handlers.member, call, b"");
-    let permit = flow.reserve(Resource::Responses, DIFF_WINDOW, 0).await?;
-    let body = stream_body(handlers.inspect.diff(request(call, requests)?).await?.into_inner());
-    Ok(RpcOutput::Body(outgoing::within(&handlers.member, &flow, Resource::Responses, permit, body)))
-}
-
-/// Serves a snapshot, which loses its turn if its client stops reading.
-async fn snapshot(handlers: &Handlers, call: &Call, requests: RequestMessages) -> Result<RpcOutput, Status> {
-    let pieces = handlers.maintenance.snapshot(request(call, requests)?).await?.into_inner();
-    let (flow, body) = (Flow::of(&*handlers.member, call, b""), stream_body(pieces));
-    Ok(RpcOutput::Body(outgoing::within(
-        &handlers.member,
-        &flow,
-        Resource::Snapshots,
-        Permit::default(),
-        body,
-    )))
 }

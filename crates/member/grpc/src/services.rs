@@ -19,13 +19,10 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use crate::caller::Caller;
-use crate::cluster::ClusterService;
 use crate::health::Health;
 use crate::incoming::{self, Admitted, Requests};
-use crate::inspect::InspectService;
 use crate::leader::{self, LeaderWatch};
 use crate::load::{self, Load};
-use crate::maintenance::MaintenanceService;
 use crate::messages::{self, RequestMessages, ResponseMessages, RpcOutput};
 use crate::record::{CallRecord, Observers};
 use crate::reflection::{self, Reflection};
@@ -40,9 +37,6 @@ pub struct Services(Arc<Handlers>);
 pub(crate) struct Handlers {
     pub(crate) member: Arc<Member>,
     pub(crate) metrics: RpcMetrics,
-    pub(crate) cluster: ClusterService,
-    pub(crate) maintenance: MaintenanceService,
-    pub(crate) inspect: InspectService,
     pub(crate) health: Health,
     tracer: Option<Tracer>,
     pub(crate) observers: Arc<Observers>,
@@ -76,9 +70,6 @@ impl Services {
         crate::inspect::report_to_peers(&member, Arc::clone(&observers));
         Self(Arc::new(Handlers {
             metrics: RpcMetrics::new(member.metrics().registry(), config.extensive_metrics),
-            cluster: ClusterService { member: Arc::clone(&member) },
-            maintenance: MaintenanceService { member: Arc::clone(&member) },
-            inspect: InspectService { member: Arc::clone(&member), observers: Arc::clone(&observers) },
             health: Health::of(&member),
             tracer: Tracer::new(&member),
             observers,

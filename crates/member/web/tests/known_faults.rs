@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::Method;
 use api::authpb::permission::Type;
 use api::etcdserverpb::auth_client::AuthClient;
 use api::etcdserverpb::kv_client::KvClient;
@@ -18,7 +19,6 @@ use api::v3lockpb::lock_client::LockClient;
 use api::v3lockpb::{LockRequest, UnlockRequest};
 use bytes::Bytes;
 use client::{Client, Settings};
-use http::uri::PathAndQuery;
 use http_body_util::Empty;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -263,14 +263,13 @@ fn a_write_is_sent_once_whatever_the_answer_is() {
         tokio::spawn(refuse(listener, asked));
         let client = Client::connect(&Settings { endpoints, ..Settings::default() }).await.unwrap();
         let put = Bytes::from(PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec());
-        for method in ["Put", "DeleteRange", "Txn"] {
+        for method in [Method::Put, Method::DeleteRange, Method::Txn] {
             for code in 1..=16 {
                 let mut metadata = MetadataMap::new();
                 metadata.insert("code", code.to_string().parse().unwrap());
-                let path = PathAndQuery::try_from(format!("/etcdserverpb.KV/{method}")).unwrap();
-                let refused = client.forward(&path, &metadata, put.clone()).await.unwrap_err();
+                let refused = client.forward(method, &metadata, put.clone()).await.unwrap_err();
                 assert_eq!(refused.code(), Code::from_i32(code));
-                assert!(calls.try_recv().is_ok() && calls.try_recv().is_err(), "{method} {code}");
+                assert!(calls.try_recv().is_ok() && calls.try_recv().is_err(), "{method:?} {code}");
             }
         }
     });

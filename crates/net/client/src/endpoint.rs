@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use tls::{Client as Tls, Socket, Stream};
@@ -82,7 +83,11 @@ impl Endpoint {
     ///
     /// # Errors
     /// The server does not answer, or its certificate is refused.
-    pub(crate) async fn dial(&self, tls: Option<&Tls>) -> io::Result<Stream> {
+    pub(crate) fn dial<'a>(&'a self, tls: Option<&'a Tls>) -> BoxFuture<'a, io::Result<Stream>> {
+        Box::pin(self.dial_unboxed(tls))
+    }
+
+    async fn dial_unboxed(&self, tls: Option<&Tls>) -> io::Result<Stream> {
         let (socket, host): (Socket, &str) = match &self.address {
             Address::Network(address) => {
                 let (host, port) = address

@@ -3,87 +3,93 @@
 use std::error::Error as _;
 use std::sync::Arc;
 
+use api::Method;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use http::uri::PathAndQuery;
 use tokio::time::{sleep, timeout};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, ConnectError, Extensions, Request, Response, Status, Streaming};
 
-use crate::calls::{Policy, policy};
 use crate::pool::{Picked, Pool};
 use crate::raw::Raw;
-use crate::{ATTEMPTS, BACKOFF, Client, cause, rpc_words};
+use crate::{ATTEMPTS, BACKOFF, Client, cause, path, rpc_words};
 
 impl Client {
     /// Forwards a unary call. It is repeated at other endpoints if that is safe.
     ///
     /// # Errors
     /// The cluster refuses it, or cannot be reached within `dial_timeout`.
-    pub async fn forward(
-        &self,
-        path: &PathAndQuery,
-        metadata: &MetadataMap,
+    pub fn forward<'a>(
+        &'a self,
+        method: Method,
+        metadata: &'a MetadataMap,
         question: Bytes,
-    ) -> Result<Response<Bytes>, Status> {
-        let mut attempts = Attempts::new(self, path);
-        loop {
-            let picked = attempts.next().await?;
-            let asked = async {
-                let request = with_metadata(metadata, question.clone());
-                self.grpc(&picked).await?.unary(request, path.clone(), Raw).await
-            };
-            match asked.await {
-                Ok(answer) => return Ok(answer),
-                Err(status) => attempts.failed(&picked, status).await?,
+    ) -> BoxFuture<'a, Result<Response<Bytes>, Status>> {
+        Box::pin(async move {
+            let mut attempts = Attempts::new(self, method);
+            loop {
+                let picked = attempts.next().await?;
+                let asked = async {
+                    let request = with_metadata(metadata, question.clone());
+                    self.grpc(&picked).await?.unary(request, path(method), Raw).await
+                };
+                match asked.await {
+                    Ok(answer) => return Ok(answer),
+                    Err(status) => attempts.failed(&picked, status).await?,
+                }
             }
-        }
+        })
     }
 
     /// Forwards a call with one request and a stream of answers.
     ///
     /// # Errors
     /// As [`Client::forward`].
-    pub async fn forward_answers(
-        &self,
-        path: &PathAndQuery,
-        metadata: &MetadataMap,
+    pub fn forward_answers<'a>(
+        &'a self,
+        method: Method,
+        metadata: &'a MetadataMap,
         question: Bytes,
-    ) -> Result<Streaming<Bytes>, Status> {
-        let mut attempts = Attempts::new(self, path);
-        loop {
-            let picked = attempts.next().await?;
-            let asked = async {
-                let request = with_metadata(metadata, question.clone());
-                self.grpc(&picked).await?.server_streaming(request, path.clone(), Raw).await
-            };
-            match asked.await {
-                Ok(answers) => return Ok(answers.into_inner()),
-                Err(status) => attempts.failed(&picked, status).await?,
+    ) -> BoxFuture<'a, Result<Streaming<Bytes>, Status>> {
+        Box::pin(async move {
+            let mut attempts = Attempts::new(self, method);
+            loop {
+                let picked = attempts.next().await?;
+                let asked = async {
+                    let request = with_metadata(metadata, question.clone());
+                    self.grpc(&picked).await?.server_streaming(request, path(method), Raw).await
+                };
+                match asked.await {
+                    Ok(answers) => return Ok(answers.into_inner()),
+                    Err(status) => attempts.failed(&picked, status).await?,
+                }
             }
-        }
+        })
     }
 
     /// Forwards a stream of requests and its answers. It is not repeated.
     ///
     /// # Errors
     /// As [`Client::forward`].
-    pub async fn forward_stream(
-        &self,
-        path: &PathAndQuery,
-        metadata: &MetadataMap,
+    pub fn forward_stream<'a>(
+        &'a self,
+        method: Method,
+        metadata: &'a MetadataMap,
         questions: BoxStream<'static, Bytes>,
-    ) -> Result<Streaming<Bytes>, Status> {
-        let mut attempts = Attempts::new(self, path);
-        let picked = attempts.next().await?;
-        let asked = async {
-            let request = with_metadata(metadata, questions);
-            self.grpc(&picked).await?.streaming(request, path.clone(), Raw).await
-        };
-        match asked.await {
-            Ok(answers) => Ok(answers.into_inner()),
-            Err(status) => Err(attempts.note_failure(&picked, status).await),
-        }
+    ) -> BoxFuture<'a, Result<Streaming<Bytes>, Status>> {
+        Box::pin(async move {
+            let mut attempts = Attempts::new(self, method);
+            let picked = attempts.next().await?;
+            let asked = async {
+                let request = with_metadata(metadata, questions);
+                self.grpc(&picked).await?.streaming(request, path(method), Raw).await
+            };
+            match asked.await {
+                Ok(answers) => Ok(answers.into_inner()),
+                Err(status) => Err(attempts.note_failure(&picked, status).await),
+            }
+        })
     }
 }
 
@@ -95,13 +101,13 @@ fn with_metadata<T>(metadata: &MetadataMap, message: T) -> Request<T> {
 struct Attempts<'a> {
     client: &'a Client,
     pool: Arc<Pool>,
-    path: &'a str,
+    method: Method,
     made: usize,
 }
 
 impl<'a> Attempts<'a> {
-    fn new(client: &'a Client, path: &'a PathAndQuery) -> Attempts<'a> {
-        Attempts { client, pool: client.pool(), path: path.path(), made: 0 }
+    fn new(client: &'a Client, method: Method) -> Attempts<'a> {
+        Attempts { client, pool: client.pool(), method, made: 0 }
     }
 
     async fn next(&mut self) -> Result<Picked, Status> {
@@ -123,7 +129,7 @@ impl<'a> Attempts<'a> {
         let may_retry = match status.code() {
             // Such as wrong TLS settings, which no retry corrects.
             Code::FailedPrecondition => false,
-            code => is_unsent || code == Code::Unavailable && policy(self.path) == Policy::Repeatable,
+            code => is_unsent || code == Code::Unavailable && self.method.is_repeatable(),
         };
         if self.made < ATTEMPTS && may_retry { Ok(()) } else { Err(status) }
     }
@@ -146,7 +152,7 @@ impl<'a> Attempts<'a> {
                 Bytes::copy_from_slice(status.details()),
             ),
         };
-        self.client.note(self.path, self.made - 1, &rpc_words(&status));
+        self.client.note(self.method, self.made - 1, &rpc_words(&status));
         status
     }
 }

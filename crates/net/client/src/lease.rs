@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::Method;
 use api::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
 };
@@ -11,8 +12,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Code;
 
 use super::{Answers, Client, Error};
-
-const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// The assumed time to live before the first renewal.
 const FIRST: Duration = Duration::from_secs(5);
@@ -70,7 +69,7 @@ impl KeepAlive {
             let asked =
                 stream::unfold(asked, |mut asked| async { asked.recv().await.map(|next| (next, asked)) });
             let _ = questions.send(LeaseKeepAliveRequest { id: self.id });
-            let answers = self.client.open(PATH, asked, false).await?;
+            let answers = self.client.open(Method::LeaseKeepAlive, asked, false).await?;
             self.open = Some(Open { questions, answers });
         } else if let Some(open) = &self.open {
             let _ = open.questions.send(LeaseKeepAliveRequest { id: self.id });

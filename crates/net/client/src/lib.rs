@@ -1,20 +1,21 @@
 //! A client of a cluster. It uses any endpoint that answers, and repeats requests if that is safe.
 //!
 //! `etcdctl` sends its own requests ([`Client::ask`], [`Client::open`]), a proxy forwards those of its clients
-//! ([`Client::forward`], [`Client::forward_stream`]).
+//! ([`Client::forward`], [`Client::forward_stream`]). [`Method::is_repeatable`] decides whether a request is repeated.
+//!
+//! Only encoding and decoding are generic. The calls work on bytes and return boxed futures, because the body of an `async fn` is
+//! compiled again in every crate that awaits it.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `settings` | endpoints, TLS, user, limits |
 //! | `endpoint`, `pool` | connections to all endpoints, which are used in turn |
-//! | `calls` | the unary calls, and which of them may be repeated |
 //! | `forward` | calls of other clients |
 //! | `watch`, `lease` | watches and leases that outlive their connections |
 //! | `web` | requests over HTTP/1 |
 //! | `explain` | what is wrong with an endpoint, for people |
 #![forbid(unsafe_code)]
 
-pub mod calls;
 mod endpoint;
 mod explain;
 mod forward;
@@ -31,7 +32,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use api::etcdserverpb::{AuthenticateRequest, MemberListRequest};
+use api::{Method, UnaryRequest};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
 use http::uri::PathAndQuery;
@@ -42,7 +45,6 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use calls::{Policy, Question};
 use endpoint::Endpoint;
 pub use explain::explain;
 use pool::{Picked, Pool};
@@ -167,7 +169,7 @@ impl Client {
             }
             let question =
                 AuthenticateRequest { name: settings.user.clone(), password: settings.password.clone() };
-            match Box::pin(self.ask(question, until)).await {
+            match self.ask(question, until).await {
                 Ok(answer) => answer.token,
                 Err(error) if error.is(api::Error::AuthNotEnabled) => return Ok(()),
                 Err(error) => return Err(error),
@@ -184,30 +186,42 @@ impl Client {
     ///
     /// # Errors
     /// The deadline has passed, or the cluster refuses the request.
-    pub async fn ask<Q: Question>(&self, question: Q, until: Option<Instant>) -> Result<Q::Response, Error> {
-        Ok(self.ask_whole(question, until).await?.into_inner())
+    pub async fn ask<Q: UnaryRequest>(
+        &self,
+        question: Q,
+        until: Option<Instant>,
+    ) -> Result<Q::Response, Error> {
+        let answer = self.ask_encoded(Q::METHOD, question.encode_to_vec(), until).await?;
+        decode(answer.into_inner()).map_err(Error::Refused)
     }
 
     /// As [`Client::ask`], with the metadata of the answer.
     ///
     /// # Errors
     /// As those of [`Client::ask`].
-    pub async fn ask_whole<Q: Question>(
+    pub async fn ask_whole<Q: UnaryRequest>(
         &self,
         question: Q,
         until: Option<Instant>,
     ) -> Result<Response<Q::Response>, Error> {
-        let question = Bytes::from(question.encode_to_vec());
         let (metadata, answer, extensions) =
-            self.ask_any(Q::PATH, Q::POLICY, question, until).await?.into_parts();
+            self.ask_encoded(Q::METHOD, question.encode_to_vec(), until).await?.into_parts();
         let answer = decode(answer).map_err(Error::Refused)?;
         Ok(Response::from_parts(metadata, answer, extensions))
     }
 
+    fn ask_encoded(
+        &self,
+        method: Method,
+        question: Vec<u8>,
+        until: Option<Instant>,
+    ) -> BoxFuture<'_, Result<Response<Bytes>, Error>> {
+        Box::pin(self.ask_any(method, question.into(), until))
+    }
+
     async fn ask_any(
         &self,
-        path: &'static str,
-        policy: Policy,
+        method: Method,
         question: Bytes,
         until: Option<Instant>,
     ) -> Result<Response<Bytes>, Error> {
@@ -220,10 +234,10 @@ impl Client {
             }
             let Some(picked) = before(until, pool.pick()).await else {
                 let words = pool.trouble();
-                self.note(path, attempt, &format!("rpc error: code = DeadlineExceeded desc = {words}"));
+                self.note(method, attempt, &format!("rpc error: code = DeadlineExceeded desc = {words}"));
                 return Err(Error::Late);
             };
-            let asked = before(until, self.ask_one(&picked, path, question.clone(), until)).await;
+            let asked = before(until, self.ask_one(&picked, method, question.clone(), until)).await;
             let status = match asked {
                 Some(Ok(answer)) => return Ok(answer),
                 Some(Err(status)) => status,
@@ -239,7 +253,7 @@ impl Client {
                 Some(cause) => Status::unavailable(format!("error reading from server: {cause}")),
                 None => status,
             };
-            self.note(path, attempt, &rpc_words(&status));
+            self.note(method, attempt, &rpc_words(&status));
             let is_closed = broken.is_some() && self.inner.settings.single_connection;
             if let Some(cause) = broken {
                 pool.lost(&picked, cause);
@@ -251,12 +265,12 @@ impl Client {
             let is_stale =
                 [api::Error::InvalidAuthToken, api::Error::AuthOldRevision].iter().any(|e| last.is(*e));
             let has_user = !self.inner.settings.user.is_empty() && !self.inner.settings.password.is_empty();
-            if has_user && path != AuthenticateRequest::PATH && (is_stale || last.is(api::Error::UserEmpty)) {
+            if has_user && method != Method::Authenticate && (is_stale || last.is(api::Error::UserEmpty)) {
                 self.log_in(until).await?;
                 continue;
             }
             let elsewhere = endpoints > 1 && last.is(api::Error::NotSupportedForLearner);
-            let again = policy == Policy::Repeatable && status.code() == Code::Unavailable && !is_closed;
+            let again = method.is_repeatable() && status.code() == Code::Unavailable && !is_closed;
             if !elsewhere && !again {
                 return Err(last);
             }
@@ -267,7 +281,7 @@ impl Client {
     async fn ask_one(
         &self,
         picked: &Picked,
-        path: &'static str,
+        method: Method,
         question: Bytes,
         until: Option<Instant>,
     ) -> Result<Response<Bytes>, Status> {
@@ -276,7 +290,7 @@ impl Client {
             request.set_timeout(until.saturating_duration_since(Instant::now()));
         }
         let mut grpc = self.grpc(picked).await?;
-        grpc.unary(request, PathAndQuery::from_static(path), Raw).await
+        grpc.unary(request, path(method), Raw).await
     }
 
     /// Opens a stream of requests and answers.
@@ -285,18 +299,27 @@ impl Client {
     /// As [`Client::ask`]. It is not repeated.
     pub async fn open<Q: Message, A: Message + Default>(
         &self,
-        path: &'static str,
+        method: Method,
         questions: impl Stream<Item = Q> + Send + 'static,
         needs_leader: bool,
     ) -> Result<Answers<A>, Error> {
         let questions = questions.map(|question| Bytes::from(question.encode_to_vec())).boxed();
-        let answers = self.open_any(path, questions, needs_leader).await?;
+        let answers = self.open_encoded(method, questions, needs_leader).await?;
         Ok(Answers { answers, kind: PhantomData })
+    }
+
+    fn open_encoded(
+        &self,
+        method: Method,
+        questions: BoxStream<'static, Bytes>,
+        needs_leader: bool,
+    ) -> BoxFuture<'_, Result<Streaming<Bytes>, Error>> {
+        Box::pin(self.open_any(method, questions, needs_leader))
     }
 
     async fn open_any(
         &self,
-        path: &'static str,
+        method: Method,
         questions: BoxStream<'static, Bytes>,
         needs_leader: bool,
     ) -> Result<Streaming<Bytes>, Error> {
@@ -309,7 +332,7 @@ impl Client {
         }
         let opened = async {
             let mut grpc = self.grpc(&picked).await?;
-            grpc.streaming(request, PathAndQuery::from_static(path), Raw).await
+            grpc.streaming(request, path(method), Raw).await
         };
         match opened.await {
             Ok(answers) => Ok(answers.into_inner()),
@@ -345,11 +368,15 @@ impl Client {
     }
 
     /// Reports a failed attempt.
-    fn note(&self, method: &str, attempt: usize, error: &str) {
+    fn note(&self, method: Method, attempt: usize, error: &str) {
         let settings = &self.inner.settings;
         let endpoint = settings.endpoints.first().map_or("", String::as_str);
-        (settings.report)(&FailedAttempt { endpoint, method, attempt, error });
+        (settings.report)(&FailedAttempt { endpoint, method: method.path(), attempt, error });
     }
+}
+
+fn path(method: Method) -> PathAndQuery {
+    PathAndQuery::from_static(method.path())
 }
 
 /// Why the connection broke; none if the status is the server's.

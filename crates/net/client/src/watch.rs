@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::Method;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
@@ -13,9 +14,6 @@ use tokio::time::sleep;
 use tonic::{Code, Status};
 
 use super::{Answers, Client, Error, is_known, rpc_words};
-
-/// The path of the method.
-pub const PATH: &str = "/etcdserverpb.Watch/Watch";
 
 /// The pause before a watch is opened again.
 const RETRY: Duration = Duration::from_millis(100);
@@ -106,7 +104,7 @@ impl Watch {
         let create = RequestUnion::CreateRequest(self.create.clone());
         let _ = questions.send(WatchRequest { request_union: Some(create) });
         let asked = stream::unfold(asked, |mut asked| async { asked.recv().await.map(|next| (next, asked)) });
-        let answers = self.client.open(PATH, asked, self.needs_leader).await?;
+        let answers = self.client.open(Method::Watch, asked, self.needs_leader).await?;
         self.open = Some(Open { questions, answers });
         Ok(())
     }

@@ -8,7 +8,7 @@ use api::etcdserverpb::{
     PutRequest, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use api::key_range::prefix_end;
-use client::calls::Question;
+use api::{Method, UnaryRequest};
 use client::{Answers, Error, web};
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::{Instant, timeout};
@@ -85,7 +85,7 @@ impl Client {
         // A watch ends when its requests do.
         let requests = stream::iter([create]).chain(stream::pending());
         let client = self.connected().await?;
-        let opening = client.open(client::watch::PATH, requests, false);
+        let opening = client.open(Method::Watch, requests, false);
         match timeout(self.request_timeout, opening).await.unwrap_or(Err(Error::Late)) {
             Ok(opened) => Ok(Watch(opened)),
             Err(error) => Err(self.failed(&error)),
@@ -93,7 +93,7 @@ impl Client {
     }
 
     /// Sends a request to one endpoint after the other.
-    async fn ask<Q: Question + Clone>(&mut self, question: Q) -> Result<Q::Response, Failure> {
+    async fn ask<Q: UnaryRequest + Clone>(&mut self, question: Q) -> Result<Q::Response, Failure> {
         let mut last = Failure::Passing("no endpoint".to_owned());
         for _ in 0..self.settings.endpoints.len() {
             let client = self.connected().await?;

@@ -12,6 +12,7 @@ use std::cell::RefCell;
 use std::pin::pin;
 use std::time::Duration;
 
+use api::UnaryRequest;
 use api::cairnpb::{LogRequest, MemberReport, MembersRequest, OverviewRequest, OverviewResponse};
 use api::etcdserverpb::{
     AuthenticateRequest, Member, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse,
@@ -24,7 +25,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::landmark::Landmark;
 use super::{shell, twins};
-use crate::client::calls::Question;
 use crate::client::{Client, Error, Settings};
 use crate::command::Call;
 use crate::failure::{BAD_CONNECTION, ERROR, Failure};
@@ -129,7 +129,7 @@ impl Link {
     }
 
     /// Sends a request, with the whole `--command-timeout`.
-    pub(super) async fn ask<Q: Question>(&self, request: Q) -> Result<Q::Response, Error> {
+    pub(super) async fn ask<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
         self.client.ask(request, Some(Instant::now() + self.timeout)).await
     }
 
@@ -293,7 +293,7 @@ impl Cluster {
     }
 
     /// Sends a request that is safe to repeat. If the member fails, it is sent once more over a new connection.
-    pub(super) async fn ask<Q: Question + Clone>(&self, request: Q) -> Result<Q::Response, Error> {
+    pub(super) async fn ask<Q: UnaryRequest + Clone>(&self, request: Q) -> Result<Q::Response, Error> {
         let error = match self.link().ask(request.clone()).await {
             Ok(response) => return Ok(response),
             Err(error) => error,

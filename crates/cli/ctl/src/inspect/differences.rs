@@ -1,5 +1,6 @@
 //! `diff`: which keys differ between two revisions.
 
+use api::Method;
 use api::cairnpb::{DiffRequest, DiffResponse, Difference};
 use api::key_range::prefix_end;
 use api::mvccpb::KeyValue;
@@ -44,8 +45,7 @@ pub(super) async fn read<E>(
     request: DiffRequest,
     mut visit: impl FnMut(Vec<Difference>) -> Result<(), E>,
 ) -> Result<Result<(), E>, Error> {
-    let opening =
-        link.client.open::<_, DiffResponse>("/cairnpb.Inspect/Diff", stream::iter([request]), false);
+    let opening = link.client.open::<_, DiffResponse>(Method::Diff, stream::iter([request]), false);
     let mut parts = timeout(link.timeout, opening).await.map_err(|_| Error::Late)??;
     loop {
         let next = timeout(link.timeout, parts.message()).await.map_err(|_| Error::Late)?;

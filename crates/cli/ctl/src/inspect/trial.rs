@@ -4,6 +4,7 @@
 
 use std::time::{Duration, Instant};
 
+use api::UnaryRequest;
 use api::cairnpb::OverviewResponse;
 use api::etcdserverpb::{
     HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest,
@@ -187,11 +188,7 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    async fn ask<Q: crate::client::calls::Question>(
-        &self,
-        client: &Client,
-        question: Q,
-    ) -> Result<Q::Response, String> {
+    async fn ask<Q: UnaryRequest>(&self, client: &Client, question: Q) -> Result<Q::Response, String> {
         client.ask(question, Some(tokio::time::Instant::now() + self.call.timeout())).await.map_err(reason)
     }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use api::UnaryRequest;
 use api::etcdserverpb::{
     AlarmMember, AlarmRequest, AuthenticateRequest, HashKvRequest, Member as Listed, MemberListRequest,
     StatusRequest, StatusResponse, alarm_request::AlarmAction,
@@ -13,7 +14,6 @@ use futures_util::future::join_all;
 use tls::Client as Tls;
 use tokio::time::{Instant, sleep};
 
-use crate::client::calls::Question;
 use crate::client::{Client, Error, Settings, web};
 use crate::connected::connect;
 use crate::failure::{BAD_CONNECTION, Failure};
@@ -216,7 +216,7 @@ impl Members {
     ///
     /// # Errors
     /// Those of [`Client::ask`].
-    pub(super) async fn ask<Q: Question>(&self, question: Q) -> Result<Q::Response, Failure> {
+    pub(super) async fn ask<Q: UnaryRequest>(&self, question: Q) -> Result<Q::Response, Failure> {
         Ok(connect(&self.settings).await?.ask(question, self.until()).await?)
     }
 
@@ -224,7 +224,7 @@ impl Members {
     ///
     /// # Errors
     /// Those of [`Client::ask`].
-    pub(super) async fn ask_one<Q: Question>(
+    pub(super) async fn ask_one<Q: UnaryRequest>(
         &self,
         member: &Listed,
         question: Q,
@@ -244,7 +244,7 @@ impl Members {
     ///
     /// # Errors
     /// It refuses for another reason, or for too long.
-    pub(super) async fn change<Q: Question + Clone>(&self, question: Q) -> Result<Q::Response, Failure> {
+    pub(super) async fn change<Q: UnaryRequest + Clone>(&self, question: Q) -> Result<Q::Response, Failure> {
         let until = Instant::now() + COMPARED_WITHIN;
         loop {
             let client = connect(&self.settings).await?;

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use api::Method;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{WatchProgressRequest, WatchRequest, WatchResponse};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};
@@ -227,7 +227,6 @@ impl Feed {
     }
 
     async fn follow(self: Arc<Feed>, upstream: Upstream, metrics: Metrics) {
-        let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let metadata = self.kind.asker.metadata();
         loop {
             self.make_room(true).await;
@@ -242,7 +241,7 @@ impl Feed {
                 let request = WatchRequest { request_union: Some(asked.recv().await?) };
                 Some((Bytes::from(request.encode_to_vec()), asked))
             });
-            let opened = upstream.client.forward_stream(&path, &metadata, questions.boxed()).await;
+            let opened = upstream.client.forward_stream(Method::Watch, &metadata, questions.boxed()).await;
             let end = match opened {
                 Ok(answers) => self.read(answers, from_now, &ask, &upstream, &metrics).await,
                 Err(status) => End::of(&status),

@@ -4,11 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use api::etcdserverpb::RangeRequest;
-use client::calls::Question as _;
+use api::Method;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
-use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tonic::Status;
@@ -122,10 +120,10 @@ impl Feeds {
 
 impl Feeds {
     async fn check_now(&self, kind: &Kind) -> Result<(), Status> {
-        let (path, metadata) = (PathAndQuery::from_static(RangeRequest::PATH), kind.asker.metadata());
+        let metadata = kind.asker.metadata();
         let read = |serializable| {
             let question = kind.permission_check(serializable).encode_to_vec().into();
-            self.upstream.pass(&path, &metadata, question)
+            self.upstream.pass(Method::Range, &metadata, question)
         };
         let before = self.upstream.seen.revision();
         if header_of(&read(true).await?).revision < before {

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::cairnpb::{MemberReport, MembersResponse, OverviewResponse, TopRequest, TopResponse, TopRow};
+use api::cairnpb::{
+    MemberReport, MembersRequest, MembersResponse, OverviewResponse, TopRequest, TopResponse, TopRow,
+};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use http::Extensions;
 use prost::Message;
 use server::{Member, ReportError, Reports};
+use service::Call;
 use tonic::Status;
 
 use super::{overview, top};
@@ -42,14 +44,18 @@ async fn fetch<R: Message + Default>(
     member: &Member,
     id: u64,
     request: Bytes,
-    extensions: &Extensions,
+    call: &Call,
 ) -> Result<R, ReportError> {
-    let token = crate::access::call(extensions).credentials.token.as_deref();
+    let token = call.credentials.token.as_deref();
     let report = Reports::fetch(member, id, request, token, REPORT_TIME).await?;
     R::decode(report).map_err(|error| ReportError::Unexpected(error.to_string()))
 }
 
-pub(super) async fn members(member: &Member, extensions: &Extensions) -> MembersResponse {
+pub(crate) async fn members(
+    member: &Member,
+    call: &Call,
+    _: MembersRequest,
+) -> Result<MembersResponse, Status> {
     if member.replication.is_replica() {
         let (name, client_urls) = (member.config().name.clone(), member.config().client_urls.clone());
         let overview = Some(overview::of(member));
@@ -61,14 +67,14 @@ pub(super) async fn members(member: &Member, extensions: &Extensions) -> Members
             is_reachable: true,
             ..MemberReport::default()
         };
-        return MembersResponse { header: Some(member.header(0)), members: vec![itself] };
+        return Ok(MembersResponse { header: Some(member.header(0)), members: vec![itself] });
     }
     let cluster = member.cluster();
     let overview = async |id: u64| -> Result<OverviewResponse, ReportError> {
         if id == member.id() {
             return Ok(overview::of(member));
         }
-        fetch(member, id, Bytes::from_static(&[OVERVIEW]), extensions).await
+        fetch(member, id, Bytes::from_static(&[OVERVIEW]), call).await
     };
     let ids: Vec<u64> = cluster.members.keys().copied().collect();
     let overviews = join_all(ids.into_iter().map(overview)).await;
@@ -81,14 +87,14 @@ pub(super) async fn members(member: &Member, extensions: &Extensions) -> Members
         is_reachable: matches!(overview, Ok(_) | Err(ReportError::Unsupported | ReportError::Forbidden)),
         overview: overview.ok(),
     });
-    MembersResponse { header: Some(member.header(0)), members: reports.collect() }
+    Ok(MembersResponse { header: Some(member.header(0)), members: reports.collect() })
 }
 
-pub(super) async fn top(
+pub(super) async fn top_of_all(
     member: &Member,
     load: &Load,
+    call: &Call,
     request: TopRequest,
-    extensions: &Extensions,
 ) -> Result<TopResponse, Status> {
     let each = TopRequest { by: request.by, limit: request.limit.max(ROWS_PER_MEMBER), whole_cluster: false };
     let mut reports = vec![top::top(member, load, each)?];
@@ -96,8 +102,7 @@ pub(super) async fn top(
     let cluster = member.cluster();
     let is_peer = |id: &u64| *id != member.id() && !member.replication.is_replica();
     let peers: Vec<u64> = cluster.members.keys().copied().filter(is_peer).collect();
-    let fetched =
-        peers.clone().into_iter().map(|id| fetch::<TopResponse>(member, id, body.clone(), extensions));
+    let fetched = peers.clone().into_iter().map(|id| fetch::<TopResponse>(member, id, body.clone(), call));
     let mut missing = Vec::new();
     for (id, report) in peers.into_iter().zip(join_all(fetched).await) {
         match (report, cluster.members[&id].name.as_str()) {

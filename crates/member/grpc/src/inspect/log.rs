@@ -12,10 +12,10 @@ use api::undo::{PlanSum, is_lock};
 use bytes::Bytes;
 use mvcc::{Change, KeyRange, RangeQuery, ReadError, Store, VersionsQuery};
 use server::Member;
-use service::flow::Flow;
+use service::Call;
 use tonic::Status;
 
-use super::{ANSWER, apart};
+use super::{ANSWER, apart, flow};
 use crate::status;
 
 /// The revisions that are read at once.
@@ -29,18 +29,19 @@ const MIN_COST: usize = 512;
 const KEYS: usize = 10;
 const KEY_BYTES: usize = 4 << 10;
 
-pub(super) async fn log(
+pub(crate) async fn log(
     member: &Arc<Member>,
-    flow: &Flow,
+    call: &Call,
     request: LogRequest,
 ) -> Result<LogResponse, Status> {
+    let flow = flow(member, call);
     member.linearize().await.map_err(status::server)?;
     let store = member.store().clone();
     let current = store.current_revision();
     if request.to_revision > current {
         return Err(status::etcd(Etcd::FutureRev));
     }
-    let mut response = apart(flow, move || read(&store, &request, current)).await?.map_err(status::store)?;
+    let mut response = apart(&flow, move || read(&store, &request, current)).await?.map_err(status::store)?;
     for entry in &mut response.entries {
         entry.time = member.moments().written(entry.revision).unwrap_or(0);
         if let Some(end) = member.authors.lease_end(entry.revision) {

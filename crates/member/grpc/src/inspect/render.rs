@@ -7,17 +7,18 @@ use auth::Access;
 use kubernetes::{Rendered, Show};
 use mvcc::VersionsQuery;
 use server::Member;
+use service::Call;
 use service::access::Reader;
-use tonic::{Request, Status};
+use tonic::Status;
 
 use super::apart;
-use crate::{access, status};
+use crate::status;
 
-pub(super) async fn render(
+pub(crate) async fn render(
     member: &Member,
-    request: Request<RenderRequest>,
+    call: &Call,
+    request: RenderRequest,
 ) -> Result<RenderResponse, Status> {
-    let (_, extensions, request) = request.into_parts();
     let RenderRequest { key, revision, show_secrets, show_managed_fields, with_previous } = request;
     if key.is_empty() {
         return Err(status::etcd(Etcd::EmptyKey));
@@ -29,10 +30,9 @@ pub(super) async fn render(
     if revision > member.store().current_revision() {
         return Err(status::etcd(Etcd::FutureRev));
     }
-    let reader = Reader::of(member, access::call(&extensions), &[Need::Keys(Access::Read, &key, &[])])
-        .map_err(status::of)?;
+    let reader = Reader::of(member, call, &[Need::Keys(Access::Read, &key, &[])]).map_err(status::of)?;
     let store = member.store().clone();
-    let flow = service::flow::Flow::of(member, access::call(&extensions), &key);
+    let flow = service::flow::Flow::of(member, call, &key);
     let rendered = apart(&flow, move || {
         let before = if revision > 0 { revision + 1 } else { 0 };
         let limit = 1 + usize::from(with_previous);

@@ -174,9 +174,9 @@ impl RpcMetrics {
         CallCounters { method, remote: None, slow: Duration::MAX }
     }
 
-    /// The message counters of a known method.
-    pub fn messages(&self, path: &str) -> Messages {
-        self.methods[path].messages.clone()
+    /// The message counters of a method.
+    pub fn messages(&self, method: Method) -> Messages {
+        self.methods[method.path()].messages.clone()
     }
 }
 
@@ -193,16 +193,6 @@ impl CallCounters {
 }
 
 impl Call<'_> {
-    /// Whether the method exists.
-    pub fn is_known(&self) -> bool {
-        self.method.is_some()
-    }
-
-    /// Whether it has one request and one answer. False for unknown methods.
-    pub fn is_unary(&self) -> bool {
-        self.method.is_some_and(|method| method.is_unary())
-    }
-
     /// Whether it had no time left when it arrived. Such a call must not be begun.
     pub fn is_expired(&self) -> bool {
         self.deadline.is_some_and(|deadline| deadline <= self.began)
@@ -308,7 +298,7 @@ mod tests {
     #[test]
     fn a_disconnected_client_is_no_failure_of_its_stream() {
         let metrics = RpcMetrics::new(&Registry::new(), false);
-        let messages = metrics.messages("/etcdserverpb.Watch/Watch");
+        let messages = metrics.messages(Method::Watch);
         let gone = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
         let mut lost = Status::unknown("");
         lost.set_source(std::sync::Arc::new(gone));

@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 
+use api::UnaryRequest;
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
@@ -23,7 +24,6 @@ use super::deletions::{self, Deletions};
 use super::plan::{Action, Rules, Step};
 use super::revisions::Revisions;
 use crate::client::Error;
-use crate::client::calls::Question;
 use crate::failure::{ERROR, Failure, INTERRUPTED, takes_escapes};
 use crate::inspect::cluster::{Cluster, failure};
 use crate::inspect::sheet;
@@ -177,7 +177,7 @@ fn is_too_large(error: &Error) -> bool {
 }
 
 /// Sends a write. None if it is too large for the members, or for the command's own `--max-request-bytes`.
-async fn send<Q: Question + Clone>(cluster: &Cluster, request: Q) -> Result<Option<Q::Response>, Error> {
+async fn send<Q: UnaryRequest + Clone>(cluster: &Cluster, request: Q) -> Result<Option<Q::Response>, Error> {
     if request.encoded_len() > cluster.settings.max_request_bytes {
         return Ok(None);
     }
