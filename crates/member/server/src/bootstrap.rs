@@ -281,7 +281,7 @@ impl DataDirectory for MemberFiles<'_> {
     type Error = OpenError;
 
     fn wal(&self) -> (Arc<dyn Disk>, &Path, wal::Options) {
-        (Arc::clone(&self.disk), &self.wal_dir, wal::Options::default())
+        (Arc::clone(&self.disk), &self.wal_dir, crate::test_settings::wal_options())
     }
 
     fn has_wal(&self) -> Result<bool, OpenError> {

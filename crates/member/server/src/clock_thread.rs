@@ -11,6 +11,7 @@ use crate::membership::peer_events;
 pub(crate) fn run(member: &Member, stop: &AtomicBool) {
     let mut ticker = Ticker::new(member.now());
     let mut moments = crate::moments::Ticker::default();
+    let mut pace = crate::test_settings::first_election_pace(member.config().election_ticks());
     while !stop.load(Ordering::Acquire) {
         let remaining = ticker.remaining(member);
         if !remaining.is_zero() {
@@ -24,6 +25,10 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) {
         match member.replication.is_replica() {
             true => ticker.tick_without_raft(member),
             false => ticker.tick(member),
+        }
+        pace = pace.filter(|_| member.raft().leader() == 0 && !member.replication.is_replica());
+        if let Some(ticks) = pace {
+            member.inbox().tick(ticks, false);
         }
         moments.tick(member);
         peer_events::disconnect_removed(member);

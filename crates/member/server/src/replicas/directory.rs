@@ -158,9 +158,15 @@ fn begin_log(config: &Config, record: &Record, backend: &Backend) -> Result<(), 
     segments(config).try_for_each(fs::remove_file).map_err(io_error(&dir))?;
     dir.parent().map_or(Ok(()), fs::create_dir_all).map_err(io_error(&dir))?;
     let metadata = Metadata { node_id: Some(record.id), cluster_id: Some(record.cluster_id) }.encode_to_vec();
-    let mut wal =
-        Wal::bootstrap(bootstrap::disk(config), &dir, &metadata, wal::Options::default(), None, &[])
-            .map_err(StartError::Wal)?;
+    let mut wal = Wal::bootstrap(
+        bootstrap::disk(config),
+        &dir,
+        &metadata,
+        crate::test_settings::wal_options(),
+        None,
+        &[],
+    )
+    .map_err(StartError::Wal)?;
     let state = HardState { term: meta.term, vote: None, commit: meta.index };
     wal.append_install(&meta, &state).and_then(|()| wal.sync()).map_err(StartError::Wal)
 }

@@ -1,0 +1,21 @@
+//! Environment variables that shorten tests of real processes. They are not documented, and may change in any release.
+//!
+//! They are not flags, since a test gives the same flags to members that run etcd or an earlier release.
+
+use std::num::NonZeroU64;
+
+fn number(variable: &str) -> Option<NonZeroU64> {
+    std::env::var(variable).ok()?.parse().ok()
+}
+
+/// The options of the WAL, with the segment size in `CAIRN_TEST_WAL_SEGMENT_BYTES` if that is set.
+pub(crate) fn wal_options() -> wal::Options {
+    let bytes = number("CAIRN_TEST_WAL_SEGMENT_BYTES");
+    bytes.map_or_else(wal::Options::default, |bytes| wal::Options { segment_bytes: bytes.get() })
+}
+
+/// The ticks that Raft gets for each heartbeat interval until the member first has a leader. They shorten the election
+/// timeout to the number of intervals in `CAIRN_TEST_FIRST_ELECTION_TICKS`. `None` if that is not set.
+pub(crate) fn first_election_pace(election_ticks: u64) -> Option<u64> {
+    number("CAIRN_TEST_FIRST_ELECTION_TICKS").map(|ticks| election_ticks / ticks)
+}
