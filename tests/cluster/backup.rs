@@ -111,11 +111,8 @@ async fn three_members_restored_from_a_backup_accept_a_fourth() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn members_restored_by_etcdutl_and_by_cairn_form_a_cluster() -> Result<()> {
-    if tests::etcd_directory().is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-        return Ok(());
-    }
     let old = Cluster::start(cairn(1)).await?;
     let client = &mut old.client(&[0]).await?;
     client.put("k", "v", None).await?;
@@ -146,11 +143,9 @@ fn cairns(arguments: &[&str]) -> Result<serde_json::Value> {
 
 /// From Cairn to etcd and from etcd to Cairn, from a backup and from the database in a data directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn either_system_restores_backups_of_the_other() -> Result<()> {
-    let Some(etcd) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-        return Ok(());
-    };
+    let etcd = tests::etcd_binaries();
     for (from, to) in [(System::Cairn, System::Etcd), (System::Etcd, System::Cairn)] {
         let one = |system| Plan { systems: vec![system], ..Plan::of(0) };
         let mut old = Cluster::start(one(from)).await?;

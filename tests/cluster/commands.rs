@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, DeleteOptions, GetOptions, PutOptions};
 use serde_json::Value;
+use tests::support::retry;
 use tests::{Cluster, Plan, Server, System, wait_for};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -184,10 +185,8 @@ async fn a_printed_command_destroys_and_writes_no_other_values_than_those_of_its
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn a_command_uses_the_named_member_that_has_its_rpc() -> Result<()> {
-    if crate::mixed::joint_version().is_none() {
-        return Ok(());
-    }
     let mut cluster =
         Cluster::start(Plan { systems: vec![System::Etcd, System::Cairn], ..Plan::of(0) }).await?;
     cluster.leader().await?;
@@ -302,6 +301,7 @@ async fn the_log_names_authors_from_all_members_and_old_answers_fail() -> Result
     let at = format!("--endpoints {}", cluster.endpoint(asked));
     run(&format!("cairn top --once {at}"))?.fails_with(&format!("missing: m{frozen}"))?;
 
+    cluster.make_impatient(asked).await?;
     cluster.pause(leader)?;
     let commands = [
         ("diff /shop/ --from 2", "may be out of date"),
@@ -414,11 +414,16 @@ async fn keys_are_found_by_size_by_name_and_by_load() -> Result<()> {
     ensure!(cairn("find session --limit 5")?.err.is_empty());
     ensure!(cairn("find config /config/")?.err.contains("after the prefix /config/"));
     ensure!(cairn("du --largest --limit 3")?.err.contains("the 3 biggest of 7 keys"));
-    for _ in 0..20 {
-        client.get("session:2", None).await?;
-    }
-    let hottest: Value = serde_json::from_str(&cairn("top --once --by key -w json")?.ok()?)?;
-    assert_eq!(hottest["per_second"][0]["name"], "session:2", "{hottest}");
+    // The figures cover only the last seconds.
+    retry("the key is the hottest", async || {
+        for _ in 0..20 {
+            client.get("session:2", None).await?;
+        }
+        let hottest: Value = serde_json::from_str(&cairn("top --once --by key -w json")?.ok()?)?;
+        ensure!(hottest["per_second"][0]["name"] == "session:2", "{hottest}");
+        Ok(())
+    })
+    .await?;
 
     for password in ["b2xk", "bmV3"] {
         let secret = format!(

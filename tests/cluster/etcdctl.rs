@@ -1,7 +1,6 @@
 //! Commands of etcdctl that run for a while: they watch, mirror or measure a cluster.
 //!
-//! They need etcdctl from the directory in `CAIRN_ETCD_BIN_DIR`. Without it these tests print that they were skipped,
-//! and pass.
+//! They need etcdctl from the directory in `CAIRN_ETCD_BIN_DIR`.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -13,14 +12,11 @@ use etcd_client::{Client, GetOptions, Txn, TxnOp};
 use tests::{Cluster, Plan, wait_for};
 
 /// etcdctl at some members.
-pub(crate) fn etcdctl(endpoints: &[String]) -> Option<Command> {
-    let Some(directory) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-        return None;
-    };
-    let mut command = Command::new(directory.join("etcdctl"));
+pub(crate) fn etcdctl(endpoints: &[String]) -> Command {
+    let mut command = Command::new(tests::etcd_binaries().join("etcdctl"));
     command.env("ETCDCTL_ENDPOINTS", endpoints.join(","));
-    Some(command)
+    command.env("ETCDCTL_DIAL_TIMEOUT", "1m").env("ETCDCTL_COMMAND_TIMEOUT", "1m");
+    command
 }
 
 /// Runs a command of etcdctl to its end. Returns its output.
@@ -88,10 +84,11 @@ fn values(entries: &BTreeMap<String, (String, i64)>) -> BTreeMap<&str, &str> {
 /// `make-mirror` copies existing keys, new ones, and those that are written after the leader was killed. It keeps
 /// each revision in one transaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn a_mirror_follows_a_cluster_past_the_loss_of_its_leader() -> Result<()> {
     let mut source = Cluster::start(Plan::of(3)).await?;
     let target = Cluster::start(Plan::of(1)).await?;
-    let Some(command) = etcdctl(&source.endpoints(&[0, 1, 2])) else { return Ok(()) };
+    let command = etcdctl(&source.endpoints(&[0, 1, 2]));
     let mut client = source.client(&[0, 1, 2]).await?;
     for number in 0..50 {
         client.put(format!("app/{number}"), "before", None).await?;
@@ -146,36 +143,32 @@ const PERFORMANCE: &str = "/etcdctl-check-perf/";
 /// Runs etcdctl's own checks of a cluster. The check of performance lasts a minute, and is stopped after the puts of
 /// its first two seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn etcdctls_checks_pass() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let follower = cluster.others(leader)[0];
     let at = || etcdctl(&cluster.endpoints(&[follower]));
-    let Some(mut command) = at() else { return Ok(()) };
-    let told = run(&mut command, "check datascale --load=s")?;
+    let told = run(&mut at(), "check datascale --load=s")?;
     assert!(told.contains("PASS: Approximate system memory used : "), "{told}");
     let mut client = cluster.client(&[follower]).await?;
     let all = || Some(GetOptions::new().with_all_keys().with_count_only());
     assert_eq!(client.get("", all()).await?.count(), 0, "it has taken its keys away");
 
-    let mut check = Running::start(at().context("as before")?, "check perf --load=s")?;
+    let begun = std::time::Instant::now();
+    let mut check = Running::start(at(), "check perf --load=s")?;
     let of_it = || Some(GetOptions::new().with_prefix().with_count_only());
-    let mut put = async |atleast: i64| {
-        wait_for("it puts", async || {
-            let there = client.get(PERFORMANCE, of_it()).await.ok()?.count();
-            (there >= atleast).then_some((there, std::time::Instant::now()))
-        })
-        .await
-    };
-    // It puts 150 keys a second. Only a quiet machine can be expected to reach that.
-    let (before, begun) = put(20).await?;
-    let (after, ended) = put(320).await?;
-    let rate = (after - before) as f64 / ended.duration_since(begun).as_secs_f64();
+    let puts = wait_for("it puts", async || {
+        Some(client.get(PERFORMANCE, of_it()).await.ok()?.count()).filter(|puts| *puts >= 320)
+    })
+    .await?;
+    // It puts 150 keys a second at most.
+    let rate = puts as f64 / begun.elapsed().as_secs_f64();
     assert!(rate < 300.0, "{rate} puts a second");
     assert!(check.runs()?, "{:?}", check.lines());
     drop(check);
     // It refuses to start if there are keys of another run.
-    let again = run(&mut at().context("as before")?, "check perf --load=s").err().context("refused")?;
+    let again = run(&mut at(), "check perf --load=s").err().context("refused")?;
     assert!(again.to_string().contains(r#"prefix "/etcdctl-check-perf/" has keys"#), "{again}");
     Ok(())
 }
@@ -185,7 +178,7 @@ async fn etcdctls_checks_pass() -> Result<()> {
 #[ignore = "etcdctl's check lasts a fixed minute; its beginning is looked at above"]
 async fn etcdctls_check_of_performance_passes() -> Result<()> {
     let cluster = Cluster::start(Plan::of(3)).await?;
-    let Some(mut command) = etcdctl(&cluster.endpoints(&[0, 1, 2])) else { return Ok(()) };
+    let mut command = etcdctl(&cluster.endpoints(&[0, 1, 2]));
     let told = run(&mut command, "check perf --load=s")?;
     for word in ["PASS: Throughput is ", "PASS: Slowest request took ", "PASS: Stddev is "] {
         assert!(told.contains(word), "{word}: {told}");

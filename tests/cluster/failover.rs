@@ -1,79 +1,80 @@
-//! What clients notice when the leader is killed or stops: how long writes pause, and what becomes of calls that were on
-//! their way. `benches failover` measures the pause; these bounds hold on a busy machine too.
+//! What clients notice when the leader is killed or stops: no wait for a timeout, and an error for calls that were on their
+//! way. `benches failover` measures how long writes pause.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use api::etcdserverpb::watch_client::WatchClient;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use etcd_client::GetOptions;
-use tests::{Cluster, Plan, wait_for};
+use tests::support::retry;
+use tests::{Cluster, Plan, System, TIMEOUT, wait_for, wait_for_within};
 use tokio_stream::StreamExt as _;
 
 use crate::members::metric;
 
-/// Puts a key through the first member that accepts it. Returns how long that took.
-async fn next_write(cluster: &Cluster, indexes: &[usize]) -> Result<Duration> {
-    let begun = Instant::now();
-    let mut at = 0;
-    while begun.elapsed() < tests::TIMEOUT {
-        let index = indexes[at % indexes.len()];
-        at += 1;
-        // A member without a leader lets a request wait. Another member may already have one.
-        let Ok(mut client) = cluster.client_within(&[index], Duration::from_millis(500)).await else {
-            continue;
-        };
-        if client.put("next", "", None).await.is_ok() {
-            return Ok(begun.elapsed());
-        }
-    }
-    anyhow::bail!("no write in {:?}: {}", begun.elapsed(), cluster.log_tails())
+/// Waits until one of these members accepts a write.
+async fn next_write(cluster: &Cluster, indexes: &[usize]) -> Result<()> {
+    let mut client = cluster.client(indexes).await?;
+    let written = retry("a write is accepted", async || client.put("next", "", None).await).await;
+    written.map(drop).with_context(|| cluster.log_tails())
 }
 
+/// The election timeout is longer than the test waits for the next term, so the refused connections must cause it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_soon_after_the_leader_is_killed() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
-    let mut rests = Vec::new();
+    let plan = match System::under_test() {
+        System::Cairn => Plan::of(3).flags(&["--election-timeout=50000"]),
+        // etcd does wait for the election timeout.
+        System::Etcd | System::LaterEtcd => Plan::of(3),
+    };
+    let mut cluster = Cluster::start(plan).await?;
     for _ in 0..5 {
-        let leader = cluster.leader().await?;
+        let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
         let others = cluster.others(leader);
         cluster.kill(leader)?;
-        rests.push(next_write(&cluster, &others).await?);
+        wait_for_within(Duration::from_secs(45), "an election begins", async || {
+            cluster.status(others[0]).await.filter(|status| status.raft_term() > term)
+        })
+        .await?;
+        // After a split vote, the next election does wait for the timeout.
+        let endpoints = cluster.endpoints(&others);
+        wait_for_within(3 * TIMEOUT, "there is a leader", async || tests::agreed_leader(&endpoints).await)
+            .await?;
+        next_write(&cluster, &others).await?;
         cluster.restart(leader).await?;
     }
-    println!("writes resumed after {rests:?}");
-    // `benches failover` measures the exact time.
-    assert!(rests.iter().all(|rest| *rest < Duration::from_secs(15)), "{rests:?}");
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopping_leader_transfers_its_leadership() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
-    let mut rests = Vec::new();
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     for _ in 0..5 {
-        let leader = cluster.leader().await?;
-        let others = cluster.others(leader);
-        let begun = Instant::now();
+        let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
+        let (others, logged) = (cluster.others(leader), cluster.log(leader).len());
         cluster.terminate(leader).await?;
+        ensure!(cluster.log(leader)[logged..].contains("leadership transfer finished"), cluster.log_tails());
         next_write(&cluster, &others).await?;
-        rests.push(begun.elapsed());
+        assert_eq!(
+            cluster.leader_and_term_of(&others).await?.1,
+            term + 1,
+            "no election follows the transfer"
+        );
         cluster.restart(leader).await?;
     }
-    println!("ended, and written again after {rests:?}");
-    // With these timers, an election would take ten seconds at least.
-    assert!(rests.iter().all(|rest| *rest < Duration::from_secs(9)), "{rests:?}");
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
     Ok(())
 }
 
-/// Without this, they would wait for 25 s with these timers.
+/// If they waited for the timeout of requests instead, those at the new follower would get `request timed out` without a
+/// reason.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_on_their_way_to_a_dead_leader_are_told_once_there_is_another() -> Result<()> {
     const WRITES: usize = 20;
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let others = cluster.others(leader);
     // It gets the writes, and does nothing with them.
@@ -88,14 +89,11 @@ async fn writes_on_their_way_to_a_dead_leader_are_told_once_there_is_another() -
         (pending.sum::<Result<usize>>().ok()? == WRITES).then_some(())
     })
     .await?;
-    let begun = Instant::now();
     cluster.kill(leader)?;
     while let Some(write) = writes.join_next().await {
         let error = write?.err().context("nobody can know that it is written")?.to_string();
         ensure!(error.contains("previous leader failure"), "{error}");
     }
-    println!("{WRITES} writes were told of it after {:?}", begun.elapsed());
-    assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
     // The new leader works, and nobody has given it the old writes in silence.
     let mut client = cluster.client(&others).await?;
     client.put("next", "", None).await?;
@@ -106,7 +104,7 @@ async fn writes_on_their_way_to_a_dead_leader_are_told_once_there_is_another() -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_that_requires_a_leader_waits_for_the_election() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let [asked, other] = cluster.others(leader)[..] else { anyhow::bail!("two others") };
     cluster.pause(other)?;

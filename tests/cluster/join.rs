@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use etcd_client::{Client, ConnectOptions};
 use tempfile::TempDir;
 use tests::support::get;
-use tests::{Port, Server, TIMEOUT, wait_for};
+use tests::{Plan, Port, Server, TIMEOUT, wait_for};
 use tokio::task::spawn_blocking;
 
 /// The variable with the secret that members share.
@@ -30,8 +30,8 @@ async fn machine_with(
     flags: &[&str],
     secret: &str,
 ) -> Result<Server> {
-    let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
-    let environment = vec![(SECRET.to_owned(), secret.to_owned())];
+    let Plan { flags, mut environment, .. } = Plan::of(0).flags(flags);
+    environment.push((SECRET.to_owned(), secret.to_owned()));
     let own = [format!("--name={name}"), format!("--listen-peer-urls={}", at.url())];
     let (directory, join) = (directory.join(name), format!("--join={join}"));
     let advertised = format!("--initial-advertise-peer-urls={}", at.url());
@@ -82,13 +82,15 @@ struct Waiting {
 
 impl Waiting {
     fn start(directory: &Path, name: &str, at: &Port, join: &str, secret: &str) -> Result<Waiting> {
-        let at = at.url();
+        let (at, plan) = (at.url(), Plan::of(0));
         let mut child = Command::new(tests::binary())
             .arg(format!("--name={name}"))
             .args(["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"])
             .args([&format!("--join={join}"), &format!("--listen-peer-urls={at}")])
             .args([&format!("--initial-advertise-peer-urls={at}"), "--data-dir"])
             .arg(directory)
+            .args(plan.flags)
+            .envs(plan.environment)
             .env(SECRET, secret)
             .stderr(Stdio::piped())
             .spawn()?;

@@ -4,7 +4,7 @@ use anyhow::Result;
 use tests::{Cluster, Plan, System};
 
 use crate::members::{fill, snapshots_received};
-use crate::mixed::{make_leader, wait_for_same_members};
+use crate::mixed::wait_for_same_members;
 
 /// Members of etcd 3.6 and 3.7 refuse writes while they are more than 5000 entries behind.
 const MORE_THAN_ETCD_MAY_LACK: usize = 5_200;
@@ -12,17 +12,14 @@ const MORE_THAN_ETCD_MAY_LACK: usize = 5_200;
 /// The log begins with requests of the v2 API, which members of 3.5 write and members of 3.7 cannot apply. Nobody
 /// writes while the new member joins, so no entry follows its snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn a_later_etcd_joins_a_quiet_cluster_that_began_with_an_older_one() -> Result<()> {
-    if tests::etcd_directory().is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-        return Ok(());
-    }
     let mut cluster = Cluster::start(Plan { systems: vec![System::Etcd], ..Plan::of(0) }).await?;
     fill(&cluster, &[0], MORE_THAN_ETCD_MAY_LACK, 10).await?;
     let heir = cluster.add(System::Cairn, false).await?;
     cluster.start_member(heir)?;
     cluster.ready().await?;
-    make_leader(&mut cluster, heir).await?;
+    cluster.make_leader(heir).await?;
     cluster.remove(0).await?;
     cluster.ended(0).await?;
 

@@ -1,16 +1,51 @@
 //! Leases while leaders change: none expires early, every one expires in the end, and only the leader renews them.
+//!
+//! Tests of the time that a leader passes on, or that it misses in a pause, use real time: `cairn dev advance` would write
+//! the remaining times to the log itself. Those tests hold whatever the machine's stalls are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use api::etcdserverpb::lease_client::LeaseClient;
 use api::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
-use etcd_client::{Client, PutOptions};
+use etcd_client::{Client, GetOptions, PutOptions};
 use futures_util::future::try_join_all;
-use tests::support::count;
-use tests::{Cluster, Plan, System, connect, wait_for, wait_for_within};
+use tests::support::{count, retry};
+use tests::{Cluster, Plan, System, TIMEOUT, connect, wait_for, wait_for_same_data, wait_for_within};
 use tokio_stream::StreamExt as _;
+
+use crate::dev::{Dev, client_of};
+
+/// Grants a lease and attaches a key. Returns its id, and a time before the grant.
+pub(crate) async fn lease_a_key(client: &mut Client, key: &str, ttl: i64) -> Result<(i64, Instant)> {
+    retry("a key is leased", async || {
+        let asked = Instant::now();
+        let lease = client.lease_grant(ttl, None).await?.id();
+        client.put(key, "v", Some(PutOptions::new().with_lease(lease))).await?;
+        anyhow::Ok((lease, asked))
+    })
+    .await
+}
+
+pub(crate) async fn count_keys(client: &mut Client, prefix: &str) -> Result<i64> {
+    let options = GetOptions::new().with_prefix().with_count_only();
+    Ok(retry("keys are counted", async || client.get(prefix, Some(options.clone())).await).await?.count())
+}
+
+/// The remaining seconds of a lease, or -1 if it has ended.
+pub(crate) async fn time_to_live(client: &mut Client, lease: i64) -> Result<i64> {
+    Ok(retry("a lease is queried", async || client.lease_time_to_live(lease, None).await).await?.ttl())
+}
+
+/// Revokes a lease, unless it has ended.
+pub(crate) async fn revoke(client: &mut Client, lease: i64) -> Result<()> {
+    retry("a lease is revoked", async || match client.lease_revoke(lease).await {
+        Err(error) if !error.to_string().contains("lease not found") => Err(error),
+        _ => Ok(()),
+    })
+    .await
+}
 
 /// Renews a lease once. Returns the new TTL in seconds.
 async fn renew(client: &mut Client, lease: i64) -> Result<i64> {
@@ -19,43 +54,34 @@ async fn renew(client: &mut Client, lease: i64) -> Result<i64> {
     Ok(answers.message().await?.context("an answer")?.ttl())
 }
 
-/// Renews a lease through a member, and retries while there is no leader.
-async fn renew_through(cluster: &Cluster, index: usize, lease: i64) -> Result<i64> {
-    let mut last = None;
-    let renewed = wait_for("a lease is renewed", async || {
-        let renewing = async {
-            let mut client = cluster.client_within(&[index], Duration::from_secs(2)).await?;
-            renew(&mut client, lease).await
-        };
-        // A member may still wait for an answer of the old leader.
-        let renewing = tokio::time::timeout(Duration::from_secs(1), renewing);
-        match renewing.await.map_err(Into::into).and_then(|renewed| renewed) {
-            Ok(ttl) => Some(Ok(ttl)),
-            // An expired lease cannot be renewed, so retries would not help.
-            Err(error) if error.to_string().contains("lease not found") => Some(Err(error)),
-            Err(error) => {
-                last = Some(error.to_string());
-                None
-            }
+/// Renews a lease at a member, and retries while there is no leader. Returns 0 if the lease has ended.
+async fn renew_at(endpoint: &str, lease: i64) -> Result<i64> {
+    retry("a lease is renewed", async || {
+        let mut client = connect(&[endpoint.to_owned()], TIMEOUT).await?;
+        // A member may still wait for a response of the old leader.
+        match tokio::time::timeout(Duration::from_secs(1), renew(&mut client, lease)).await? {
+            Err(error) if error.to_string().contains("lease not found") => Ok(0),
+            renewed => renewed,
         }
-    });
-    renewed.await.and_then(|renewed| renewed).with_context(|| format!("through member {index}: {last:?}"))
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_member_renews_and_lists_every_lease() -> Result<()> {
     let cluster = Cluster::start(Plan::of(3)).await?;
     for granted_by in cluster.indexes() {
-        let mut client = cluster.client(&[granted_by]).await?;
-        let lease = client.lease_grant(100 + granted_by as i64, None).await?.id();
-        client.put(format!("k{granted_by}"), "v", Some(PutOptions::new().with_lease(lease))).await?;
+        let (key, ttl) = (format!("k{granted_by}"), 600 + granted_by as i64);
+        let (lease, _) = lease_a_key(&mut cluster.client(&[granted_by]).await?, &key, ttl).await?;
         for asked in cluster.indexes() {
             let mut client = cluster.client(&[asked]).await?;
-            assert_eq!(renew(&mut client, lease).await?, 100 + granted_by as i64);
+            let renewed = Instant::now();
+            assert_eq!(renew(&mut client, lease).await?, ttl);
             let options = etcd_client::LeaseTimeToLiveOptions::new().with_keys();
             let told = client.lease_time_to_live(lease, Some(options)).await?;
-            assert!((95..=100 + granted_by as i64).contains(&told.ttl()), "{} s", told.ttl());
-            assert_eq!(told.keys(), [format!("k{granted_by}").into_bytes()]);
+            let least = ttl - 1 - renewed.elapsed().as_secs().cast_signed();
+            assert!((least..=ttl).contains(&told.ttl()), "{} s", told.ttl());
+            assert_eq!(told.keys(), [key.as_bytes()]);
             assert!(renew(&mut client, 4711).await.is_err(), "there is no such lease");
         }
     }
@@ -64,37 +90,57 @@ async fn every_member_renews_and_lists_every_lease() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewed_lease_survives_changes_of_the_leader_and_then_expires() -> Result<()> {
-    const TTL: i64 = 6;
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
-    let mut client = cluster.client(&[0, 1, 2]).await?;
-    let lease = client.lease_grant(TTL, None).await?.id();
-    client.put("leased", "v", Some(PutOptions::new().with_lease(lease))).await?;
+    const TTL: i64 = 3_600;
+    /// A lease survives this time once, and not twice.
+    const MOST: i64 = 3_000;
+    let dev = Dev::start()?;
+    let (lease, _) = lease_a_key(&mut connect(dev.endpoints(), TIMEOUT).await?, "leased", TTL).await?;
     for _ in 0..3 {
-        let leader = cluster.leader().await?;
-        let follower = cluster.others(leader)[0];
-        cluster.kill(leader)?;
-        assert_eq!(renew_through(&cluster, follower, lease).await?, TTL);
-        cluster.restart(leader).await?;
-        assert_eq!(renew_through(&cluster, leader, lease).await?, TTL);
+        let [leader, follower, _] = dev.members()?;
+        dev.advance(MOST)?;
+        dev.kill(&leader)?;
+        assert_eq!(renew_at(&follower.endpoint, lease).await?, TTL);
+        dev.advance(MOST)?;
+        dev.restart()?;
+        assert_eq!(renew_at(&leader.endpoint, lease).await?, TTL);
     }
-    let renewed = Instant::now();
-    // Now nobody renews it, and the leader changes once more.
-    let leader = cluster.leader().await?;
-    let others = cluster.others(leader);
-    cluster.kill(leader)?;
-    cluster.leader_of(&others).await?;
-    let mut client = cluster.client(&others).await?;
-    wait_for("the lease ends", async || {
-        let found = client.get("leased", None).await.ok()?;
-        found.kvs().is_empty().then_some(())
-    })
-    .await?;
-    let lived = renewed.elapsed();
-    println!("a lease of {TTL} s lived for {lived:?} over a change of leaders");
-    assert!(lived >= Duration::from_secs(TTL as u64), "it ended after {lived:?}");
-    cluster.restart(leader).await?;
-    cluster.wait_for_same_data(&[0, 1, 2]).await?;
-    Ok(())
+    // Now it is not renewed, and the leader changes once more.
+    let [leader, follower, _] = dev.members()?;
+    dev.kill(&leader)?;
+    let mut client = client_of(&follower).await?;
+    dev.advance(MOST)?;
+    assert_eq!(count_keys(&mut client, "leased").await?, 1, "it ended too early");
+    dev.advance(MOST)?;
+    assert_eq!(count_keys(&mut client, "leased").await?, 0);
+    dev.restart()?;
+    wait_for_same_data(dev.endpoints()).await.map(drop)
+}
+
+/// The TTL of the leases whose leader is paused.
+const SHORT: Duration = Duration::from_secs(3);
+
+/// Renews leases for longer than they live. Each has the time before its last renewal. Returns false if a stall of the
+/// machine has delayed a renewal until its lease expired.
+async fn keep_alive(endpoint: &str, leases: &mut [(i64, Instant)]) -> Result<bool> {
+    let begun = Instant::now();
+    loop {
+        let asked = Instant::now();
+        let ttls = try_join_all(leases.iter().map(|&(lease, _)| renew_at(endpoint, lease))).await?;
+        for ((lease, renewed), &ttl) in leases.iter_mut().zip(&ttls) {
+            match ttl {
+                0 => ensure!(
+                    renewed.elapsed() >= SHORT,
+                    "{lease:x} ended {:?} after a renewal",
+                    renewed.elapsed()
+                ),
+                _ => *renewed = asked,
+            }
+        }
+        if ttls.contains(&0) || asked - begun > SHORT + Duration::from_secs(2) {
+            return Ok(!ttls.contains(&0));
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
 }
 
 /// A leader that was paused for longer than the TTL of a lease must not revoke it when it resumes: the lease was
@@ -105,142 +151,98 @@ async fn a_resumed_leader_revokes_no_lease_that_others_renewed() -> Result<()> {
         println!("SKIPPED: etcd 3.5.1 does end such leases (etcd-io/etcd 15247)");
         return Ok(());
     }
-    const TTL: i64 = 10;
-    /// The length of the pause, and of the time after it.
-    const BEYOND_TTL: Duration = Duration::from_secs(TTL as u64 + 5);
-    /// Renewals come many times in a lease's life.
-    const BETWEEN: Duration = Duration::from_millis(200);
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
-    for _ in 0..2 {
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections()).await?;
+    let mut complete_rounds = 0;
+    for _ in 0..20 {
         let leader = cluster.leader().await?;
-        let others = cluster.others(leader);
-        let mut client = cluster.client(&others).await?;
-        // All leases are handled at once: one after the other, a busy machine may need longer than they live.
-        let grants = (0..10).map(|_| {
-            let mut client = client.clone();
-            async move {
-                let lease = client.lease_grant(TTL, None).await?.id();
-                client.put(format!("leased/{lease}"), "v", Some(PutOptions::new().with_lease(lease))).await?;
-                anyhow::Ok(lease)
-            }
+        let others = cluster.endpoints(&cluster.others(leader));
+        let client = connect(&others, TIMEOUT).await?;
+        let grants = (0..10).map(async |number| {
+            lease_a_key(&mut client.clone(), &format!("leased/{number}"), SHORT.as_secs().cast_signed()).await
         });
-        let leases = try_join_all(grants).await?;
-        let first = leases[0];
+        let mut leases = try_join_all(grants).await?;
         cluster.pause(leader)?;
-        let asleep = Instant::now();
-        while asleep.elapsed() < BEYOND_TTL {
-            let renewed =
-                try_join_all(leases.iter().map(|&lease| renew_through(&cluster, others[0], lease))).await;
-            assert_eq!(renewed.with_context(|| format!("{:?} asleep", asleep.elapsed()))?, [TTL; 10]);
-            tokio::time::sleep(BETWEEN).await;
-        }
-        // The leader gets a renewal as it resumes, which it may forward or refuse.
-        // Nobody waits for that, since the other leases need their renewals meanwhile.
-        let sleeper = cluster.endpoint(leader);
-        let late = tokio::spawn(async move {
-            let asked = Instant::now();
-            let renewed = renew(&mut connect(&[sleeper], Duration::from_secs(10)).await?, first).await;
-            println!("the resumed leader answers after {:?}: {renewed:?}", asked.elapsed());
-            anyhow::Ok(())
-        });
+        let have_lived = keep_alive(&others[0], &mut leases).await.context("during the pause")?;
+        // The leader gets a renewal as it resumes, which it may forward or refuse. The other renewals do not wait for it.
+        let (sleeper, first) = (cluster.endpoint(leader), leases[0].0);
+        let late = tokio::spawn(async move { renew(&mut connect(&[sleeper], TIMEOUT).await?, first).await });
         cluster.resume(leader)?;
-        let awake = Instant::now();
-        while awake.elapsed() < BEYOND_TTL {
-            let renewed =
-                try_join_all(leases.iter().map(|&lease| renew_through(&cluster, others[1], lease))).await;
-            assert_eq!(renewed.with_context(|| format!("{:?} awake", awake.elapsed()))?, [TTL; 10]);
-            tokio::time::sleep(BETWEEN).await;
+        if have_lived && keep_alive(&others[1], &mut leases).await.context("after the pause")? {
+            let keys = count_keys(&mut client.clone(), "leased/").await?;
+            ensure!(keys == 10 || leases[0].1.elapsed() >= SHORT, "{keys} keys are left");
+            complete_rounds += 1;
         }
-        let all = etcd_client::GetOptions::new().with_prefix().with_count_only();
-        assert_eq!(client.get("leased/", Some(all)).await?.count(), 10);
-        let revocations = leases.iter().map(|&lease| {
-            let mut client = client.clone();
-            async move { client.lease_revoke(lease).await }
-        });
-        try_join_all(revocations).await?;
-        late.await??;
+        println!("the resumed leader responds with {:?}", late.await?);
+        if complete_rounds == 2 {
+            return cluster.wait_for_same_data(&[0, 1, 2]).await.map(drop);
+        }
     }
-    cluster.wait_for_same_data(&[0, 1, 2]).await?;
-    Ok(())
+    anyhow::bail!("renewals were too late in nearly all rounds: {}", cluster.log_tails())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_expire_under_every_leader() -> Result<()> {
     const LEASES: i64 = 200;
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
-    let mut client = cluster.client(&[0, 1, 2]).await?;
-    let begun = Instant::now();
+    const HOUR: i64 = 3_600;
+    let dev = Dev::start()?;
+    let [_, follower, _] = dev.members()?;
+    let mut client = client_of(&follower).await?;
     for number in 0..LEASES {
-        let lease = client.lease_grant(3, None).await?.id();
-        client.put(format!("leased/{number}"), "v", Some(PutOptions::new().with_lease(lease))).await?;
+        lease_a_key(&mut client, &format!("leased/{number}"), [HOUR, 3 * HOUR][number as usize % 2]).await?;
     }
+    dev.advance(HOUR / 2)?;
+    assert_eq!(count_keys(&mut client, "leased/").await?, LEASES);
     // The leader is killed when it has revoked some of the leases. The new leader must revoke the rest.
-    let (indexes, leader) = (cluster.indexes().collect::<Vec<_>>(), cluster.leader().await?);
-    let prefix = || Some(etcd_client::GetOptions::new().with_prefix().with_count_only());
-    let mut at_follower = cluster.client(&cluster.others(leader)).await?;
-    wait_for_within(Duration::from_secs(30), "leases end", async || {
-        at_follower.get("leased/", prefix()).await.ok().filter(|found| found.count() < LEASES)
-    })
-    .await?;
-    assert!(begun.elapsed() >= Duration::from_secs(3));
-    cluster.kill(leader)?;
-    wait_for("all leases end", async || {
-        at_follower.get("leased/", prefix()).await.ok().filter(|found| found.count() == 0)
-    })
-    .await?;
-    wait_for("no lease is left", async || {
-        at_follower.leases().await.ok().filter(|left| left.leases().is_empty())
-    })
-    .await?;
-    cluster.restart(leader).await?;
-    cluster.wait_for_same_data(&indexes).await?;
-    Ok(())
+    dev.advance(HOUR)?;
+    assert_eq!(count_keys(&mut client, "leased/").await?, LEASES / 2);
+    let [leader, follower, _] = dev.members()?;
+    dev.kill(&leader)?;
+    dev.advance(2 * HOUR)?;
+    let mut client = client_of(&follower).await?;
+    assert_eq!(count_keys(&mut client, "leased/").await?, 0);
+    assert!(retry("leases are listed", async || client.leases().await).await?.leases().is_empty());
+    dev.restart()?;
+    wait_for_same_data(dev.endpoints()).await.map(drop)
 }
 
-/// Grants a lease of 5 s that nobody renews, and changes the leader every two seconds until its key is deleted.
+/// Grants a lease of 5 s that is not renewed. Changes the leader whenever it has counted two seconds, until the key is deleted.
 async fn expire_under_changes(
     cluster: &mut Cluster,
     change: impl AsyncFn(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
-    const TTL: u64 = 5;
-    let indexes: Vec<usize> = cluster.indexes().collect();
-    let mut client = cluster.client(&indexes).await?;
-    let begun = Instant::now();
-    let lease = client.lease_grant(TTL as i64, None).await?.id();
-    client.put("leased", "v", Some(PutOptions::new().with_lease(lease))).await?;
+    const TTL: i64 = 5;
+    let mut client = cluster.client(&cluster.indexes().collect::<Vec<_>>()).await?;
+    let (lease, granted) = lease_a_key(&mut client, "leased", TTL).await?;
     // If every leader started the lease's time anew, it would never expire.
     for changes in 0..20 {
-        let begun_to_wait = Instant::now();
-        while begun_to_wait.elapsed() < Duration::from_secs(2) {
-            let Ok(found) = client.get("leased", None).await else { continue };
-            if found.kvs().is_empty() {
-                println!("a lease of {TTL} s lived for {:?} over {changes} changes", begun.elapsed());
-                assert!(begun.elapsed() >= Duration::from_secs(TTL), "it ended too early");
-                return Ok(());
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+        let at_first = time_to_live(&mut client, lease).await?;
+        wait_for("two seconds of the lease are over", async || {
+            time_to_live(&mut client, lease).await.ok().filter(|left| *left < 0 || *left <= at_first - 2)
+        })
+        .await?;
+        if count_keys(&mut client, "leased").await? == 0 {
+            println!("a lease of {TTL} s lived for {:?} over {changes} changes", granted.elapsed());
+            assert!(granted.elapsed().as_secs() >= TTL.unsigned_abs(), "it ended too early");
+            return Ok(());
         }
         change(cluster).await?;
     }
-    anyhow::bail!("the lease outlives its leaders: {:?}", begun.elapsed())
+    anyhow::bail!("the lease outlives its leaders: {:?}", granted.elapsed())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_expires_under_constant_transfers() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections()).await?;
     expire_under_changes(&mut cluster, async |cluster| {
         let leader = cluster.leader().await?;
-        let next = cluster.id((leader + 1) % 3);
-        // On a busy machine the leader may have changed meanwhile.
-        let _ = cluster.client(&[leader]).await?.move_leader(next).await;
-        Ok(())
+        cluster.make_leader((leader + 1) % 3).await
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_expires_under_constant_restarts() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(1)).await?;
+    let mut cluster = Cluster::start(Plan::of(1).quick_elections()).await?;
     expire_under_changes(&mut cluster, async |cluster| {
         cluster.terminate(0).await?;
         cluster.restart(0).await
@@ -254,81 +256,69 @@ async fn a_lease_expires_under_constant_restarts() -> Result<()> {
 }
 
 /// Grants `CAIRN_TEST_LEASES` leases with different TTLs, then transfers the leadership and restarts all members. No
-/// lease expires early, and none lives longer than its TTL plus the time without a leader.
+/// lease gets back the time that it had used, none expires early, and all expire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_leases_expire_on_time_after_a_transfer_and_a_restart() -> Result<()> {
     const AT_ONCE: usize = 50;
-    // Allowed beyond the time without a leader: remaining times are rounded up to seconds at each change, and the
-    // test polls.
-    const SLACK: Duration = Duration::from_secs(8);
-    let leases = count("CAIRN_TEST_LEASES", 2_000);
+    /// The seconds that all leases have used before the transfer.
+    const USED: i64 = 4;
+    let count = count("CAIRN_TEST_LEASES", 2_000);
     let mut cluster = Cluster::start(Plan::of(3)).await?;
-    let indexes: Vec<usize> = cluster.indexes().collect();
-    let client = cluster.client(&indexes).await?;
-    let begun = Instant::now();
-    // The last lease is granted before the first may expire.
-    let shortest = 10 + leases / 1_000;
-    let mut granting = tokio::task::JoinSet::new();
-    for first in 0..AT_ONCE {
-        let mut client = client.clone();
-        granting.spawn(async move {
-            let mut granted = Vec::new();
-            for number in (first..leases).step_by(AT_ONCE) {
-                let (ttl, asked) = ((shortest + number % 30) as u64, Instant::now());
-                let id = client.lease_grant(ttl as i64, None).await?.id();
-                granted.push((id, asked + Duration::from_secs(ttl)));
-            }
-            anyhow::Ok(granted)
-        });
-    }
-    let mut ends = BTreeMap::new();
-    while let Some(granted) = granting.join_next().await {
-        ends.extend(granted??);
-    }
-    let granted = begun.elapsed();
-    assert_eq!(ends.len(), leases);
+    let mut client = cluster.client(&[0, 1, 2]).await?;
+    // The last lease should be granted before the first expires.
+    let shortest = i64::try_from(15 + count / 1_000)?;
+    let grants = (0..AT_ONCE).map(async |first| {
+        let (mut client, mut granted) = (client.clone(), Vec::new());
+        for number in (first..count).step_by(AT_ONCE) {
+            let (ttl, asked) = (shortest + (number % 5) as i64, Instant::now());
+            granted.push((client.lease_grant(ttl, None).await?.id(), (ttl, asked)));
+        }
+        anyhow::Ok(granted)
+    });
+    let batches = try_join_all(grants).await?;
+    let mut leases: BTreeMap<i64, (i64, Instant)> = batches.iter().flatten().copied().collect();
+    assert_eq!(leases.len(), count);
+    let last = client.lease_grant(shortest, None).await?.id();
+    // The remaining time is rounded down.
+    wait_for("time is used", async || {
+        time_to_live(&mut client, last).await.ok().filter(|left| *left < shortest - USED)
+    })
+    .await?;
 
     let leader = cluster.leader().await?;
-    let (next, changed) = (cluster.others(leader)[0], Instant::now());
-    cluster.client(&[leader]).await?.move_leader(cluster.id(next)).await?;
-    let mut client = cluster.client(&indexes).await?;
-    wait_for("a write is accepted", async || client.put("k", "v", None).await.ok()).await?;
-    let handed_over = changed.elapsed();
-
-    let stopped = Instant::now();
-    for &index in &indexes {
+    cluster.make_leader(cluster.others(leader)[0]).await?;
+    for index in cluster.indexes() {
         cluster.terminate(index).await?;
     }
-    let down = stopped.elapsed();
-    for &index in &indexes {
-        cluster.start_member(index)?;
-    }
-    let mut client = cluster.client(&indexes).await?;
-    wait_for("a write is accepted", async || client.put("k", "v", None).await.ok()).await?;
-    let restarted = stopped.elapsed();
+    cluster.indexes().try_for_each(|index| cluster.start_member(index))?;
+    let leader = cluster.ready().await?;
+    let mut client = cluster.client(&[leader]).await?;
+    let checks = batches.iter().map(async |batch| {
+        for &(id, (ttl, _)) in batch {
+            let left = time_to_live(&mut client.clone(), id).await?;
+            ensure!(left <= ttl - USED, "lease {id:x} has {left} of {ttl} s left");
+        }
+        Ok(())
+    });
+    try_join_all(checks).await?;
 
-    let mut latest = Duration::ZERO;
-    while !ends.is_empty() {
-        let asked = Instant::now();
-        let Ok(found) = client.leases().await else { continue };
-        let left: BTreeSet<i64> = found.leases().iter().map(|lease| lease.id()).collect();
-        let now = Instant::now();
-        ends.retain(|id, end| {
-            if left.contains(id) {
-                latest = latest.max(asked.saturating_duration_since(*end));
-                return true;
-            }
-            assert!(*end <= now, "lease {id:x} ended {:?} early", *end - now);
-            false
-        });
-        assert!(latest <= handed_over + restarted + SLACK, "{} leases are {latest:?} late", ends.len());
+    let limit = TIMEOUT + Duration::from_secs(shortest.unsigned_abs());
+    wait_for_within(limit, "all leases expire", async || {
+        // The list is long, so it is not read as often as other conditions.
         tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    println!(
-        "{leases} leases: granted in {granted:?}, writes went on {handed_over:?} after a hand-over; all members \
-         stopped in {down:?} and wrote again after {restarted:?}; the last lease ended {latest:?} late"
-    );
-    Ok(())
+        let left: BTreeSet<i64> =
+            client.leases().await.ok()?.leases().iter().map(|lease| lease.id()).collect();
+        leases.retain(|id, (ttl, asked)| {
+            let lived = asked.elapsed();
+            assert!(
+                left.contains(id) || lived.as_secs() >= ttl.unsigned_abs(),
+                "{id:x} ended after {lived:?}"
+            );
+            left.contains(id)
+        });
+        leases.is_empty().then_some(())
+    })
+    .await
 }
 
 /// After a change of leader, the log has a checkpoint of every lease, which the next renewal clears. Renewals of one
@@ -337,7 +327,7 @@ async fn many_leases_expire_on_time_after_a_transfer_and_a_restart() -> Result<(
 async fn renewals_of_many_leases_share_entries_of_the_log() -> Result<()> {
     const TTL: i64 = 600;
     let leases = i64::try_from(count("CAIRN_TEST_LEASES", 2_000))?;
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let channel = async |cluster: &Cluster, index| {
         anyhow::Ok(tonic::transport::Channel::from_shared(cluster.endpoint(index))?.connect().await?)
     };
@@ -364,8 +354,7 @@ async fn renewals_of_many_leases_share_entries_of_the_log() -> Result<()> {
         })
         .await?;
         let next = cluster.others(leader)[0];
-        cluster.client(&[leader]).await?.move_leader(cluster.id(next)).await?;
-        cluster.leader().await?;
+        cluster.make_leader(next).await?;
         let index = async |cluster: &Cluster| cluster.status(next).await.map(|status| status.raft_index());
         let before = wait_for("a status", async || index(&cluster).await).await?;
         let requests = tokio_stream::iter(1..=leases).map(|id| LeaseKeepAliveRequest { id });

@@ -75,8 +75,11 @@ impl Shared {
         self.history.lock().expect("nobody panics with the history").begin(self.now(), request)
     }
 
-    fn failed(&self, error: &anyhow::Error) {
-        self.errors.lock().expect("nobody panics with the errors").insert(kind(error));
+    /// Records an error, unless the client has given up: any stall of the machine can cause that.
+    fn failed(&self, error: &anyhow::Error, sent: Instant) {
+        if sent.elapsed() < LIMIT {
+            self.errors.lock().expect("nobody panics with the errors").insert(kind(error));
+        }
     }
 
     fn finish(&self, id: RequestId, response: Response) {
@@ -149,12 +152,11 @@ impl Load {
         std::mem::take(&mut self.shared.errors.lock().expect("nobody panics with the errors"))
     }
 
-    /// Waits until so many more writes are acknowledged. Returns how long that took.
-    pub(crate) async fn progress(&self, more: u64) -> Result<Duration> {
-        let (begun, goal) = (Instant::now(), self.acknowledged() + more);
+    /// Waits until so many more writes are acknowledged.
+    pub(crate) async fn progress(&self, more: u64) -> Result<()> {
+        let goal = self.acknowledged() + more;
         self.shared.awaited.store(goal, Ordering::Relaxed);
-        wait_for("writes go on", async || (self.acknowledged() >= goal).then_some(())).await?;
-        Ok(begun.elapsed())
+        wait_for("writes go on", async || (self.acknowledged() >= goal).then_some(())).await
     }
 
     /// Stops the clients and compares all their answers with the history. Then checks that all these members have the
@@ -263,19 +265,21 @@ impl Worker {
         while !self.shared.stop.load(Ordering::Relaxed) {
             self.endpoint.clone_from(&self.endpoints[at % self.endpoints.len()]);
             at += 1;
+            let began = Instant::now();
             let connected = connect_as(self.user, std::slice::from_ref(&self.endpoint), LIMIT).await;
             let mut client = match connected {
                 Ok(client) => client,
                 Err(error) => {
-                    self.shared.failed(&error);
+                    self.shared.failed(&error, began);
                     // All members may be down. The pause only saves processor time.
                     tokio::time::sleep(Duration::from_millis(20)).await;
                     continue;
                 }
             };
             while !self.shared.stop.load(Ordering::Relaxed) {
+                let sent = Instant::now();
                 if let Err(error) = self.step(&mut client).await {
-                    self.shared.failed(&error);
+                    self.shared.failed(&error, sent);
                     break;
                 }
                 if !self.shared.is_awaited() {

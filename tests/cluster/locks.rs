@@ -2,27 +2,31 @@
 //! holder is killed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::{
     Client, Compare, CompareOp, EventType, GetOptions, LockOptions, ProclaimOptions, PutOptions,
     ResignOptions, Txn, TxnOp, WatchOptions,
 };
-use tests::{Cluster, Plan, Signal, TIMEOUT, wait_for};
+use tests::{Cluster, Plan, TIMEOUT, wait_for};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::dev::{Dev, client_of};
 use crate::etcdctl::{Running, etcdctl};
+use crate::members::metric;
 
 const LOCK: &str = "lock";
 /// This key exists while a session is in the critical section. Its value is the key of the session's lock.
 const INSIDE: &str = "inside";
 const COUNTER: &str = "counter";
 const ELECTION: &str = "election";
-/// The TTL of the session whose member is killed, in seconds. It must outlast a stall of a busy machine.
-const TTL: i64 = 10;
+/// The TTL of the session whose member is killed, in seconds.
+const TTL: i64 = 3_600;
+/// The lease of that session survives this time once, and not twice.
+const MOST: i64 = 3_000;
+/// The TTL of all other sessions.
+const DAY: i64 = 86_400;
 /// The number of times that each other session takes the lock.
 const TURNS: usize = 3;
 
@@ -33,8 +37,7 @@ struct Session {
 }
 
 impl Session {
-    async fn at(cluster: &Cluster, index: usize, ttl: i64) -> Result<Self> {
-        let mut client = cluster.client_within(&[index], TIMEOUT).await?;
+    async fn new(mut client: Client, ttl: i64) -> Result<Self> {
         let lease = client.lease_grant(ttl, None).await?.id();
         Ok(Self { client, lease })
     }
@@ -74,28 +77,6 @@ impl Session {
     }
 }
 
-/// Renews a lease as long as its member answers. Returns the time at which the last answered renewal was sent.
-fn renew(session: &Session) -> Arc<Mutex<Instant>> {
-    let (mut client, lease) = (session.client.clone(), session.lease);
-    let renewed = Arc::new(Mutex::new(Instant::now()));
-    let last = Arc::clone(&renewed);
-    tokio::spawn(async move {
-        let Ok((mut keeper, mut answers)) = client.lease_keep_alive(lease).await else { return };
-        loop {
-            let asked = Instant::now();
-            if keeper.keep_alive().await.is_err() {
-                return;
-            }
-            match answers.message().await {
-                Ok(Some(answer)) if answer.ttl() > 0 => *last.lock().expect("nobody panics with it") = asked,
-                _ => return,
-            }
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    });
-    renewed
-}
-
 /// Waits until a queue has so many keys.
 async fn queued(client: &mut Client, name: &str, many: i64) -> Result<()> {
     let prefix = format!("{name}/");
@@ -107,14 +88,13 @@ async fn queued(client: &mut Client, name: &str, many: i64) -> Result<()> {
     .await
 }
 
-/// Takes the lock repeatedly. Returns the value of the counter and the time for each turn.
-fn contend(mut session: Session) -> JoinHandle<Result<Vec<(u64, Instant)>>> {
+/// Takes the lock repeatedly. Returns the value of the counter for each turn.
+fn contend(mut session: Session) -> JoinHandle<Result<Vec<u64>>> {
     tokio::spawn(async move {
         let mut counted = Vec::new();
         for _ in 0..TURNS {
             let key = session.lock().await?;
-            let held = Instant::now();
-            counted.push((session.enter_and_count(&key).await?, held));
+            counted.push(session.enter_and_count(&key).await?);
             session.leave(&key).await?;
         }
         Ok(counted)
@@ -122,8 +102,7 @@ fn contend(mut session: Session) -> JoinHandle<Result<Vec<(u64, Instant)>>> {
 }
 
 /// The values that an observer at a member receives.
-async fn observe(cluster: &Cluster, index: usize) -> Result<mpsc::UnboundedReceiver<String>> {
-    let mut client = cluster.client_within(&[index], TIMEOUT).await?;
+async fn observe(mut client: Client) -> Result<mpsc::UnboundedReceiver<String>> {
     let mut stream = client.observe(ELECTION).await?;
     let (told, values) = mpsc::unbounded_channel();
     tokio::spawn(async move {
@@ -174,47 +153,52 @@ async fn check_mutual_exclusion(client: &mut Client) -> Result<usize> {
     Ok(entered)
 }
 
-/// The member of the holder and of one waiting session is killed. `etcdctl lock` waits in the same queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_passes_on_after_its_lease_when_the_holders_member_is_killed() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
-    let dying = cluster.leader().await?;
-    let left = cluster.others(dying);
-    let mut client = cluster.client(&left).await?;
-    let mut holder = Session::at(&cluster, dying, TTL).await?;
-    let renewed = renew(&holder);
+    pass_on_a_lock(false).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn etcdctl_waits_for_a_lock_in_the_same_queue() -> Result<()> {
+    pass_on_a_lock(true).await
+}
+
+/// The member of the holder and of one waiting session is killed.
+async fn pass_on_a_lock(with_etcdctl: bool) -> Result<()> {
+    let dev = Dev::start()?;
+    let [dying, left @ ..] = dev.members()?;
+    let mut client = client_of(&left[0]).await?;
+    let mut holder = Session::new(client_of(&dying).await?, TTL).await?;
     let key = holder.lock().await?;
     assert_eq!(holder.enter_and_count(&key).await?, 1);
-    let mut doomed = Session::at(&cluster, dying, TTL).await?;
-    let _until_then = renew(&doomed);
+    let mut doomed = Session::new(client_of(&dying).await?, TTL).await?;
     let doomed = tokio::spawn(async move { doomed.lock().await });
     let mut contenders = Vec::new();
-    for index in [left[0], left[1], left[0], left[1]] {
-        contenders.push(contend(Session::at(&cluster, index, 600).await?));
+    for member in left.iter().chain(&left) {
+        contenders.push(contend(Session::new(client_of(member).await?, DAY).await?));
     }
     queued(&mut client, LOCK, 6).await?;
-    let with_etcdctl = etcdctl(&cluster.endpoints(&[left[1]])).map(|mut lock| {
+    let with_etcdctl = with_etcdctl.then(|| {
+        let mut lock = etcdctl(std::slice::from_ref(&left[1].endpoint));
         let script = r#""$0" put inside "$ETCD_LOCK_KEY" && "$0" del inside"#;
         let program = lock.get_program().to_owned();
-        lock.args(["lock", LOCK, "--", "sh", "-c", script]).arg(program);
+        lock.args(["lock", LOCK, &format!("--ttl={DAY}"), "--", "sh", "-c", script]).arg(program);
         tokio::task::spawn_blocking(move || lock.output())
     });
-    queued(&mut client, LOCK, 6 + i64::from(with_etcdctl.is_some())).await?;
-    assert!(contenders.iter().all(|contender| !contender.is_finished()), "two hold it");
+    let waiting = 6 + i64::from(with_etcdctl.is_some());
+    queued(&mut client, LOCK, waiting).await?;
 
-    cluster.kill(dying)?;
+    dev.kill(&dying)?;
     assert!(doomed.await?.is_err(), "its member is gone");
+    dev.advance(MOST)?;
+    queued(&mut client, LOCK, waiting).await.context("the lease has ended too early")?;
+    assert!(contenders.iter().all(|contender| !contender.is_finished()), "two hold it");
+    dev.advance(MOST)?;
     let mut counted = vec![1];
-    let mut earliest = None;
     for contender in contenders {
-        for (number, held) in contender.await?.with_context(|| cluster.log_tails())? {
-            counted.push(number);
-            earliest = earliest.into_iter().chain([held]).min();
-        }
+        counted.extend(contender.await??);
     }
-    let waited = earliest.context("one at least")? - *renewed.lock().expect("nobody panics with it");
-    println!("the lock passed on {waited:?} after the last renewal");
-    assert!(waited >= Duration::from_secs(TTL.try_into()?), "the lease of {TTL} s was over after {waited:?}");
     counted.sort_unstable();
     assert_eq!(counted, (1..=counted.len() as u64).collect::<Vec<_>>(), "two have counted the same");
 
@@ -233,36 +217,49 @@ async fn a_lock_passes_on_after_its_lease_when_the_holders_member_is_killed() ->
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn observers_at_all_members_see_each_leader_in_order() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
-    let dying = cluster.leader().await?;
-    let left = cluster.others(dying);
-    let mut client = cluster.client(&left).await?;
-    let mut first = Session::at(&cluster, dying, TTL).await?;
-    let renewed = renew(&first);
+    observe_leaders(false).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn etcdctl_campaigns_in_the_same_queue_and_observes_each_leader() -> Result<()> {
+    observe_leaders(true).await
+}
+
+/// The member of the first leader of an election is killed.
+async fn observe_leaders(with_etcdctl: bool) -> Result<()> {
+    let dev = Dev::start()?;
+    let [dying, left @ ..] = dev.members()?;
+    let mut client = client_of(&left[0]).await?;
+    let mut first = Session::new(client_of(&dying).await?, TTL).await?;
     first.client.campaign(ELECTION, "one", first.lease).await?;
-    let mut second = Session::at(&cluster, left[0], 600).await?;
+    let mut second = Session::new(client_of(&left[0]).await?, DAY).await?;
     let (mut campaigning, lease) = (second.client.clone(), second.lease);
     let campaign = tokio::spawn(async move { campaigning.campaign(ELECTION, "two", lease).await });
     queued(&mut client, ELECTION, 2).await?;
-    let mut observers = [observe(&cluster, left[0]).await?, observe(&cluster, left[1]).await?];
-    // etcdctl campaigns in the same queue, and observes.
-    let etcdctl = || etcdctl(&cluster.endpoints(&[left[1]]));
-    let third = etcdctl().map(|command| Running::start(command, "elect election three")).transpose()?;
-    queued(&mut client, ELECTION, 2 + i64::from(third.is_some())).await?;
-    let listening =
-        etcdctl().map(|command| Running::start(command, "elect --listen election")).transpose()?;
+    let mut observers = [observe(client.clone()).await?, observe(client_of(&left[1]).await?).await?];
+    let start_etcdctl = |line| {
+        with_etcdctl
+            .then(|| Running::start(etcdctl(std::slice::from_ref(&left[1].endpoint)), line))
+            .transpose()
+    };
+    let listening = start_etcdctl("elect --listen election")?;
     if let Some(listening) = &listening {
         wait_for("it knows the leader", async || (listening.lines().len() == 2).then_some(())).await?;
     }
     leads(&mut observers, "one").await?;
-    assert!(!campaign.is_finished(), "two lead");
 
-    cluster.kill(dying)?;
-    let won = campaign.await?.with_context(|| cluster.log_tails())?;
-    let waited = renewed.lock().expect("nobody panics with it").elapsed();
-    assert!(waited >= Duration::from_secs(TTL.try_into()?), "the lease of {TTL} s was over after {waited:?}");
+    dev.kill(&dying)?;
+    dev.advance(MOST)?;
+    queued(&mut client, ELECTION, 2).await.context("the lease has ended too early")?;
+    assert!(!campaign.is_finished(), "two lead");
+    dev.advance(MOST)?;
+    let won = campaign.await??;
     leads(&mut observers, "two").await?;
     let leader = won.leader().context("a leader")?.clone();
+    // The lease of etcdctl lasts a minute, so it would not have survived the advances.
+    let third = start_etcdctl("elect election three")?;
+    queued(&mut client, ELECTION, 1 + i64::from(third.is_some())).await?;
     if let Some(listening) = &listening {
         // It queries the leader itself, so it may miss a value that was replaced.
         wait_for("it knows the second", async || (listening.lines().len() == 4).then_some(())).await?;
@@ -280,8 +277,8 @@ async fn observers_at_all_members_see_each_leader_in_order() -> Result<()> {
         wait_for("the other knows, too", async || (listening.lines().len() == 8).then_some(())).await?;
         let values: Vec<String> = listening.lines().into_iter().skip(1).step_by(2).collect();
         assert_eq!(values, ["one", "two", "two again", "three"]);
-        for index in left {
-            let told = cluster.client(&[index]).await?.leader(ELECTION).await?;
+        for member in &left {
+            let told = client_of(member).await?.leader(ELECTION).await?;
             assert_eq!(told.kv().context("a leader")?.value(), b"three");
         }
     }
@@ -308,14 +305,14 @@ async fn what_is_given_up_without_a_quorum_changes_nothing() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let others = cluster.others(leader);
-    let mut holder = Session::at(&cluster, leader, 600).await?;
-    let mut other = Session::at(&cluster, leader, 600).await?;
+    let mut holder = Session::new(cluster.client(&[leader]).await?, DAY).await?;
+    let mut other = Session::new(cluster.client(&[leader]).await?, DAY).await?;
     let key = holder.lock().await?;
     let office = holder.client.campaign(ELECTION, "me", holder.lease).await?;
     let office = office.leader().context("a leader")?.clone();
 
     for &index in &others {
-        cluster.signal(index, Signal::STOP)?;
+        cluster.pause(index)?;
     }
     let mut calls = Vec::new();
     for session in [&holder, &other] {
@@ -327,14 +324,18 @@ async fn what_is_given_up_without_a_quorum_changes_nothing() -> Result<()> {
             Ok(())
         }));
     }
-    // Long enough for the requests to arrive, and shorter than an election timeout.
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    wait_for("all requests are proposed", async || {
+        metric(&cluster, leader, "etcd_server_proposals_pending")
+            .ok()
+            .filter(|pending| *pending >= calls.len())
+    })
+    .await?;
     for call in &calls {
         assert!(!call.is_finished(), "answered without a quorum");
         call.abort();
     }
     for &index in &others {
-        cluster.signal(index, Signal::CONT)?;
+        cluster.resume(index)?;
     }
 
     cluster.leader().await?;
@@ -353,12 +354,12 @@ async fn what_is_given_up_without_a_quorum_changes_nothing() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_stops_deletes_the_keys_of_its_waiters() -> Result<()> {
     // The member gives the deletion up after two election timeouts.
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let follower = cluster.others(leader)[0];
-    let mut holder = Session::at(&cluster, leader, 600).await?;
+    let mut holder = Session::new(cluster.client(&[leader]).await?, DAY).await?;
     holder.lock().await?;
-    let mut waiter = Session::at(&cluster, follower, 600).await?;
+    let mut waiter = Session::new(cluster.client(&[follower]).await?, DAY).await?;
     let waiting = tokio::spawn(async move { waiter.lock().await });
     queued(&mut holder.client, LOCK, 2).await?;
     cluster.terminate(follower).await?;

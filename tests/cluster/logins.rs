@@ -11,8 +11,7 @@ use tonic::transport::{Channel, Endpoint};
 
 /// Repeatedly logs in a new user at one member, and reads at another at once.
 async fn log_in_here_and_read_there(tokens: &str) -> Result<()> {
-    let cluster =
-        Cluster::start(Plan::of(3).calm().flags(&["--bcrypt-cost", "4", "--auth-token", tokens])).await?;
+    let cluster = Cluster::start(Plan::of(3).flags(&["--bcrypt-cost", "4", "--auth-token", tokens])).await?;
     let mut client = cluster.client(&[0]).await?;
     client.put("k", "v", None).await?;
     client.role_add("reader").await?;
@@ -68,7 +67,7 @@ async fn a_signed_token_is_valid_at_every_member_at_once() -> Result<()> {
 /// is asked at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_lags_renews_no_lease_whose_keys_the_caller_may_not_write() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).calm().flags(&["--bcrypt-cost", "4"])).await?;
+    let mut cluster = Cluster::start(Plan::of(3).flags(&["--bcrypt-cost", "4"])).await?;
     let leader = cluster.leader().await?;
     let behind = cluster.others(leader)[0];
     let mut client = cluster.client(&[leader]).await?;

@@ -18,9 +18,11 @@ async fn every_member_is_replaced_under_load() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);
     load.progress(WRITES).await?;
+    cluster.make_leader(0).await?;
     cluster.kill(0)?;
     replace(&mut cluster, 0).await?;
     load.progress(WRITES).await?;
+    cluster.make_leader(2).await?;
     cluster.pause(1)?;
     replace(&mut cluster, 1).await?;
     load.progress(WRITES).await?;
@@ -124,23 +126,43 @@ async fn a_learner_catches_up_before_it_is_promoted() -> Result<()> {
     Ok(())
 }
 
-/// Members with these flags keep few entries in their logs, so a member that is behind soon needs a snapshot.
+/// Members with these flags keep few entries in their memory.
 pub(crate) fn keep_few_entries(plan: Plan) -> Plan {
-    let plan = plan.flags(&["--snapshot-count", "1000"]);
     match System::under_test() {
-        System::Cairn => plan.flags(&["--snapshot-catchup-entries", "100"]),
-        // etcd 3.5.1 has no such flag.
-        System::Etcd | System::LaterEtcd => plan,
+        System::Cairn => plan.flags(&KEEP_FEW_ENTRIES),
+        // etcd 3.5.1 always keeps 5000 entries before a snapshot.
+        System::Etcd | System::LaterEtcd => plan.flags(&["--snapshot-count", "1000"]),
     }
 }
 
-/// Writes so much that a member without these entries needs a snapshot.
+/// The flags for that in Cairn.
+pub(crate) const KEEP_FEW_ENTRIES: [&str; 2] = ["--snapshot-count=100", "--snapshot-catchup-entries=100"];
+
+/// Writes so much that a member without these entries needs a snapshot. The plan must keep few entries, in small segments.
 pub(crate) async fn fill_too_much(cluster: &Cluster, indexes: &[usize]) -> Result<()> {
-    match System::under_test() {
-        // The leader sends entries from its disk as long as it has them, which are up to two segments of the log.
-        System::Cairn => fill(cluster, indexes, 2_500, 80_000).await,
-        System::Etcd | System::LaterEtcd => fill(cluster, indexes, 7_000, 100).await,
+    if cluster.system(indexes[0]) != System::Cairn {
+        return fill(cluster, indexes, 7_000, 100).await;
     }
+    fill(cluster, indexes, 500, 4_000).await?;
+    release_segments(cluster, indexes).await
+}
+
+/// Writes until these members of Cairn have deleted the WAL segments that they have now. Until then, they send entries from
+/// there to a member that is behind.
+pub(crate) async fn release_segments(cluster: &Cluster, indexes: &[usize]) -> Result<()> {
+    let mut segments = Vec::new();
+    for &index in indexes {
+        for file in std::fs::read_dir(cluster.data_directory(index).join("member/wal"))? {
+            segments.push(file?.path());
+        }
+    }
+    segments.retain(|path| path.extension().is_some_and(|kind| kind == "wal"));
+    let mut client = cluster.client(indexes).await?;
+    wait_for("the segments are released", async || {
+        client.put("filler", [b'x'; 1_000], None).await.ok()?;
+        segments.iter().all(|segment| !segment.exists()).then_some(())
+    })
+    .await
 }
 
 /// Puts so many values of so many bytes, several at a time.
@@ -182,7 +204,7 @@ pub(crate) fn metric(cluster: &Cluster, index: usize, name: &str) -> Result<usiz
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_missed_much_is_sent_a_snapshot() -> Result<()> {
     let more = count("CAIRN_TEST_MISSED_ENTRIES", 0);
-    let mut cluster = Cluster::start(keep_few_entries(Plan::of(3).calm())).await?;
+    let mut cluster = Cluster::start(keep_few_entries(Plan::of(3).small_segments())).await?;
     let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
     let follower = cluster.others(leader)[0];
     let others = cluster.others(follower);
@@ -212,12 +234,7 @@ async fn a_member_that_missed_much_is_sent_a_snapshot() -> Result<()> {
     // The member has the leases, history and members of the snapshot, and can lead.
     let mut client = cluster.client(&[follower]).await?;
     assert!(client.lease_time_to_live(lease, None).await?.ttl() > 3_000);
-    let id = cluster.id(follower);
-    cluster.client(&[leader]).await?.move_leader(id).await?;
-    wait_for("the member leads", async || {
-        cluster.status(follower).await.filter(|status| status.leader() == id)
-    })
-    .await?;
+    cluster.make_leader(follower).await?;
     client.put("led", "by it", None).await?;
     client.lease_revoke(lease).await?;
     assert_eq!(client.get("leased", None).await?.count(), 0);
@@ -231,7 +248,7 @@ async fn a_member_that_missed_much_is_sent_a_snapshot() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_catches_up_with_entries_from_the_leaders_disk() -> Result<()> {
     let missed = count("CAIRN_TEST_MISSED_ENTRIES", 5_000);
-    let mut cluster = Cluster::start(keep_few_entries(Plan::of(3).calm())).await?;
+    let mut cluster = Cluster::start(keep_few_entries(Plan::of(3))).await?;
     let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
     let follower = cluster.others(leader)[0];
     let others = cluster.others(follower);
@@ -249,7 +266,7 @@ async fn a_member_catches_up_with_entries_from_the_leaders_disk() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_joins_a_cluster_with_history_is_sent_all_of_it() -> Result<()> {
-    let mut cluster = Cluster::start(keep_few_entries(Plan::of(3).calm())).await?;
+    let mut cluster = Cluster::start(keep_few_entries(Plan::of(3).small_segments())).await?;
     fill_too_much(&cluster, &[0, 1, 2]).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);
     let joining = cluster.add(System::under_test(), false).await?;
@@ -257,12 +274,13 @@ async fn a_member_that_joins_a_cluster_with_history_is_sent_all_of_it() -> Resul
     cluster.ready().await?;
     load.progress(WRITES).await?;
     load.finish(&cluster, &[joining, 0, 1, 2]).await?;
+    assert!(snapshots_received(&cluster, joining)? > 0, "{}", cluster.log_tails());
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_returning_member_does_not_disturb_the_leader() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
     let follower = cluster.others(leader)[0];
     let load = Load::start(&cluster, &cluster.others(follower));
@@ -297,7 +315,7 @@ async fn a_member_whose_disk_was_wiped_is_refused() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_of_another_cluster_at_a_members_address_is_refused() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
     let index = cluster.others(leader)[0];
     let others = cluster.others(index);

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use etcd_client::{
     Client, ConnectOptions, GetOptions, LeaseGrantOptions, MemberAddOptions, WatchOptions, WatchResponse,
 };
-use tests::support::{get, refusal, request};
+use tests::support::{get, refusal, request, retry};
 use tests::{Cluster, Plan, System, wait_for};
 
 /// gRPC's codes.
@@ -49,7 +49,7 @@ async fn wait_for_connections(client: &mut Client) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_member_refuses_invalid_changes_with_etcds_messages() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     wait_for_connections(&mut cluster.client(&[leader]).await?).await?;
     for (number, through) in [leader, cluster.others(leader)[0]].into_iter().enumerate() {
@@ -208,7 +208,7 @@ async fn a_member_is_found_at_its_new_address() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_moved_to_the_given_member() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let others = cluster.others(leader);
     let mut client = cluster.client(&[leader]).await?;
@@ -237,20 +237,24 @@ async fn leadership_is_moved_to_the_given_member() -> Result<()> {
 /// A member without a leader ends streams that require one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_leader_only_streams_that_require_one_end() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections()).await?;
     let alone = cluster.leader().await?;
     let endpoint = cluster.endpoint(alone);
     let options = ConnectOptions::new().with_timeout(Duration::from_secs(60));
     let mut patient = Client::connect([&endpoint], Some(options.clone())).await?;
     let mut demanding = Client::connect([&endpoint], Some(options.with_require_leader(true))).await?;
-    patient.put("k", "1", None).await?;
+    retry("the key is written", async || patient.put("k", "1", None).await).await?;
     let mut stays = patient.watch("k", None).await?;
-    let mut ends = demanding.watch("k", None).await?;
-    let lease = patient.lease_grant(600, Some(LeaseGrantOptions::new())).await?.id();
-    let (mut keeper, mut kept) = demanding.lease_keep_alive(lease).await?;
-    keeper.keep_alive().await?;
-    let renewed = kept.message().await?.context("a renewal")?;
-    assert_eq!((renewed.id(), renewed.ttl()), (lease, 600));
+    let mut ends = retry("a watch is opened", async || demanding.watch("k", None).await).await?;
+    let (_keeper, mut kept) = retry("a lease is renewed", async || {
+        let lease = patient.lease_grant(600, Some(LeaseGrantOptions::new())).await?.id();
+        let (mut keeper, mut kept) = demanding.lease_keep_alive(lease).await?;
+        keeper.keep_alive().await?;
+        let renewed = kept.message().await?.context("a renewal")?;
+        assert_eq!((renewed.id(), renewed.ttl()), (lease, 600));
+        anyhow::Ok((keeper, kept))
+    })
+    .await?;
 
     for other in cluster.others(alone) {
         cluster.kill(other)?;
@@ -288,10 +292,11 @@ async fn without_a_leader_only_streams_that_require_one_end() -> Result<()> {
     let others = cluster.others(alone);
     cluster.start_member(others[0])?;
     cluster.ready().await?;
-    patient.put("k", "2", None).await?;
+    retry("the key is written again", async || patient.put("k", "2", None).await).await?;
     // A stream that does not require a leader goes on.
     while stays.message().await?.context("an event")?.events().is_empty() {}
-    assert_eq!(get(port, "/health")?.status, 200);
+    wait_for("it is healthy", async || get(port, "/health").ok().filter(|health| health.status == 200))
+        .await?;
     Ok(())
 }
 
@@ -344,7 +349,7 @@ async fn a_learner_refuses_what_only_voters_answer() -> Result<()> {
 /// The HTTP paths that members of etcd call at each other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_paths_are_answered_over_http() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let follower = cluster.others(leader)[0];
     let (leads, follows) = (port(&cluster.peer_endpoint(leader))?, port(&cluster.peer_endpoint(follower))?);

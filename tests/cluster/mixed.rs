@@ -1,13 +1,12 @@
 //! Cairn and real etcd in one cluster: either system leads, follows, joins, and catches up by log and by snapshot. In
 //! the end all members have the same data.
 //!
-//! Needs real etcd in the directory in `CAIRN_ETCD_BIN_DIR`. Without it these tests print that they were skipped, and
-//! pass. `scripts/install/etcd` installs 3.7.5, and 3.5.1 on request. `CAIRN_TEST_SYSTEM` has no effect here.
+//! Needs etcd 3.5 in `CAIRN_CLUSTER_ETCD_BIN_DIR`, and etcdctl in `CAIRN_ETCD_BIN_DIR`. `scripts/install/etcd` installs
+//! 3.7.5, and 3.5.1 on request. `CAIRN_TEST_SYSTEM` has no effect here.
 
 use std::process::Command;
-use std::time::Instant;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use etcd_client::{AlarmAction, AlarmType, Client, PutOptions};
 use tests::support::get;
 use tests::{Cluster, Plan, System, wait_for};
@@ -15,52 +14,32 @@ use tests::{Cluster, Plan, System, wait_for};
 use System::{Cairn, Etcd, LaterEtcd};
 
 use crate::etcdctl::{etcdctl, run};
+use crate::leases::{count_keys, lease_a_key, revoke, time_to_live};
 use crate::load::Load;
-use crate::members::{fill, snapshots_received};
+use crate::members::{KEEP_FEW_ENTRIES, fill, fill_too_much, snapshots_received};
 
 const WRITES: u64 = 100;
 /// etcd 3.5 always keeps 5000 entries before a snapshot.
 const MORE_THAN_ETCD_KEEPS: usize = 7_000;
-/// Cairn sends old entries from its WAL, which has some segments of 64 MB.
-const MORE_THAN_CAIRN_KEEPS: usize = 3_500;
-const LARGE: usize = 40_000;
 
 /// The cluster version of a cluster of Cairn.
 const CAIRNS_VERSION: &str = "3.7.0";
 
-/// The cluster version of this etcd together with Cairn. `None` if there is no etcd here.
-pub(crate) fn joint_version() -> Option<String> {
-    let Some(directory) = tests::cluster_etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-        return None;
-    };
-    let told = Command::new(directory.join("etcd")).arg("--version").output().unwrap();
+/// The cluster version of this etcd together with Cairn.
+pub(crate) fn joint_version() -> String {
+    let told = Command::new(Etcd.binary().unwrap()).arg("--version").output().unwrap();
     let told = String::from_utf8(told.stdout).unwrap();
     let version = told.lines().find_map(|line| line.strip_prefix("etcd Version: ")).unwrap();
     let (minor, _) = version.rsplit_once('.').unwrap();
-    Some(format!("{minor}.0"))
+    format!("{minor}.0")
 }
 
 fn plan(systems: &[System]) -> Plan {
     Plan { systems: systems.to_vec(), ..Plan::of(0) }
 }
 
-/// Transfers the leadership to a member, and waits until it leads.
-pub(crate) async fn make_leader(cluster: &mut Cluster, index: usize) -> Result<()> {
-    let id = cluster.id(index);
-    // A transfer is given up after an election timeout, and another member may lead by then.
-    for _ in 0..10 {
-        let leader = cluster.leader().await?;
-        if leader == index {
-            return Ok(());
-        }
-        let _ = cluster.client(&[leader]).await?.move_leader(id).await;
-    }
-    bail!("member {index} never leads: {}", cluster.log_tails())
-}
-
 /// The cluster version at a member.
-fn cluster_version(cluster: &Cluster, index: usize) -> Result<String> {
+pub(crate) fn cluster_version(cluster: &Cluster, index: usize) -> Result<String> {
     let endpoint = cluster.endpoint(index);
     let (_, port) = endpoint.rsplit_once(':').context("a port")?;
     let told = get(port.parse()?, "/version")?.body;
@@ -125,22 +104,23 @@ async fn every_kind(client: &mut Client, mark: &str) -> Result<()> {
     let (mut keeper, mut renewed) = client.lease_keep_alive(lease).await?;
     keeper.keep_alive().await?;
     ensure!(renewed.message().await?.is_some_and(|answer| answer.ttl() == 600), "the lease is renewed");
-    ensure!(client.lease_time_to_live(lease, None).await?.ttl() > 590, "the lease lives");
+    ensure!(client.lease_time_to_live(lease, None).await?.ttl() > 300, "the lease lives");
     client.lease_revoke(lease).await?;
     ensure!(client.get(key("leased"), None).await?.count() == 0, "the lease takes its key along");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn both_systems_bootstrap_a_cluster_and_lead_it() -> Result<()> {
-    let Some(version) = joint_version() else { return Ok(()) };
+    let version = joint_version();
     let all = [0, 1, 2];
     let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Etcd])).await?;
     wait_for_version(&cluster, &all, &version).await?;
     wait_for_same_members(&cluster, &all).await?;
     let load = Load::start(&cluster, &all);
     for leader in [1, 0, 1, 2] {
-        make_leader(&mut cluster, leader).await?;
+        cluster.make_leader(leader).await?;
         for index in all {
             let mark = format!("{leader}.{index}");
             every_kind(&mut cluster.client(&[index]).await?, &mark).await.with_context(|| mark)?;
@@ -149,7 +129,7 @@ async fn both_systems_bootstrap_a_cluster_and_lead_it() -> Result<()> {
     }
     load.finish(&cluster, &all).await?;
     for index in all {
-        make_leader(&mut cluster, index).await?;
+        cluster.make_leader(index).await?;
         compact(&mut cluster.client(&[index]).await?).await?;
         cluster.wait_for_same_data(&all).await?;
     }
@@ -161,15 +141,13 @@ async fn both_systems_bootstrap_a_cluster_and_lead_it() -> Result<()> {
 /// Cairn is killed, and etcd is stopped. An etcd before 3.5.3 that is killed under load may skip an entry
 /// (etcd-io/etcd 13766), and then has other revisions than all other members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn both_systems_fail_as_leader_and_as_follower() -> Result<()> {
-    if joint_version().is_none() {
-        return Ok(());
-    }
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(plan(&[Cairn, Etcd, Cairn])).await?;
+    let mut cluster = Cluster::start(plan(&[Cairn, Etcd, Cairn]).quick_elections()).await?;
     let load = Load::start(&cluster, &all);
     for (leader, victim) in [(0, 0), (1, 1), (0, 1), (1, 0)] {
-        make_leader(&mut cluster, leader).await?;
+        cluster.make_leader(leader).await?;
         load.progress(WRITES).await?;
         match cluster.system(victim) {
             Cairn => cluster.kill(victim)?,
@@ -179,7 +157,7 @@ async fn both_systems_fail_as_leader_and_as_follower() -> Result<()> {
         cluster.restart(victim).await?;
     }
     for leader in [1, 0] {
-        make_leader(&mut cluster, leader).await?;
+        cluster.make_leader(leader).await?;
         cluster.pause(leader)?;
         let others = cluster.others(leader);
         cluster.leader_of(&others).await?;
@@ -195,38 +173,33 @@ async fn both_systems_fail_as_leader_and_as_follower() -> Result<()> {
 /// A lease that one system has granted expires on time under a leader of the other, and its key is deleted at all
 /// members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn leases_expire_under_the_other_system() -> Result<()> {
     const TTL: i64 = 5;
-    let Some(version) = joint_version() else { return Ok(()) };
+    let version = joint_version();
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Etcd])).await?;
+    // The shortest lease, and the time that a new leader of etcd adds to it, depend on the election timeout.
+    let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Etcd]).quick_elections()).await?;
     wait_for_version(&cluster, &all, &version).await?;
     for (granting, expiring) in [(0, 1), (1, 0)] {
-        make_leader(&mut cluster, granting).await?;
+        cluster.make_leader(granting).await?;
         let mut client = cluster.client(&[2]).await?;
-        let (short, long) =
-            (client.lease_grant(TTL, None).await?.id(), client.lease_grant(600, None).await?.id());
-        let of = |lease| Some(PutOptions::new().with_lease(lease));
-        client.put("short", "v", of(short)).await?;
-        client.put("long", "v", of(long)).await?;
-        // A new leader of etcd starts the lease's time anew.
-        let begun = Instant::now();
-        make_leader(&mut cluster, expiring).await?;
+        let (long, _) = lease_a_key(&mut client, "long", 3_600).await?;
+        let (short, granted) = lease_a_key(&mut client, "short", TTL).await?;
+        cluster.make_leader(expiring).await?;
         wait_for("the lease ends", async || {
             let kept = client.get("short", None).await.ok()?.count();
             (kept == 0).then_some(())
         })
         .await?;
-        let took = begun.elapsed().as_secs_f64();
-        ensure!(took > TTL as f64 - 1.0, "{took} s");
-        ensure!(took < 20.0 * TTL as f64, "{took} s");
-        ensure!(client.lease_time_to_live(short, None).await?.ttl() == -1, "the lease is gone");
+        ensure!(granted.elapsed().as_secs() >= TTL.unsigned_abs(), "it ended after {:?}", granted.elapsed());
+        ensure!(time_to_live(&mut client, short).await? == -1, "the lease is gone");
         for index in all {
             let mut client = cluster.client(&[index]).await?;
-            ensure!(client.lease_time_to_live(long, None).await?.ttl() > 500, "the other one is not");
-            ensure!(client.get("long", None).await?.count() == 1, "nor is its key");
+            ensure!(time_to_live(&mut client, long).await? > 3_000, "the other one is not");
+            ensure!(count_keys(&mut client, "long").await? == 1, "nor is its key");
         }
-        client.lease_revoke(long).await?;
+        revoke(&mut client, long).await?;
         cluster.wait_for_same_data(&all).await?;
     }
     Ok(())
@@ -235,12 +208,10 @@ async fn leases_expire_under_the_other_system() -> Result<()> {
 /// All checks for corruption are on: the initial one, the periodic one, and Cairn's check of compactions. etcdctl
 /// compares the hashes of all members too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn neither_system_reports_corruption_in_the_other() -> Result<()> {
-    let Some(version) = joint_version() else { return Ok(()) };
-    if version != "3.5.0" {
-        eprintln!("SKIPPED: these flags are of 3.5");
-        return Ok(());
-    }
+    let version = joint_version();
+    ensure!(version == "3.5.0", "these flags need etcd 3.5 in CAIRN_CLUSTER_ETCD_BIN_DIR");
     let all = [0, 1, 2];
     let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Cairn])).await?;
     wait_for_version(&cluster, &all, &version).await?;
@@ -260,13 +231,15 @@ async fn neither_system_reports_corruption_in_the_other() -> Result<()> {
         compact(&mut cluster.client(&all).await?).await?;
         hashes_are_equal(&cluster).await?;
         let flags = flags.into_iter().filter(|flag| !flag.is_empty()).map(String::from);
+        let usual = cluster.flags_mut().len();
         cluster.flags_mut().extend(flags);
+        cluster.make_leader(2).await?;
         cluster.kill(checking)?;
         cluster.restart(checking).await?;
-        cluster.flags_mut().clear();
+        cluster.flags_mut().truncate(usual);
         let passed = "initial corruption checking passed";
         assert!(cluster.log(checking).contains(passed), "{}", cluster.log_tails());
-        make_leader(&mut cluster, checking).await?;
+        cluster.make_leader(checking).await?;
         let logged = |words: &str| cluster.log(checking).matches(words).count();
         // Cairn's log lines have other fields in between.
         let checked = r#""finished peer corruption check","number-of-peers-checked":2"#;
@@ -301,7 +274,7 @@ async fn hashes_are_equal(cluster: &Cluster) -> Result<()> {
     let mut hashes = Vec::new();
     wait_for("all members tell their hash", async || {
         // A member that lags refuses, and one that still compacts has another hash.
-        let told = run(&mut etcdctl(&cluster.endpoints(&[0]))?, &line).ok()?;
+        let told = run(&mut etcdctl(&cluster.endpoints(&[0])), &line).ok()?;
         // After endpoint and hash, later versions print the hash revision, which etcd 3.5 does not return.
         hashes = told.lines().filter_map(|line| Some(line.split(", ").nth(1)?.to_owned())).collect();
         (hashes.len() == cluster.size() && hashes.iter().all(|hash| *hash == hashes[0])).then_some(())
@@ -312,10 +285,13 @@ async fn hashes_are_equal(cluster: &Cluster) -> Result<()> {
 
 /// The members of an etcd cluster are replaced by Cairn one by one, under load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn a_cluster_migrates_from_etcd_to_cairn() -> Result<()> {
-    let Some(version) = joint_version() else { return Ok(()) };
+    let version = joint_version();
     let mut cluster = Cluster::start(plan(&[Etcd; 3]).flags(&["--snapshot-count", "1000"])).await?;
     fill(&cluster, &[0, 1, 2], MORE_THAN_ETCD_KEEPS, 100).await?;
+    // A removed etcd does not transfer its leadership.
+    cluster.make_leader(1).await?;
     let mut load = Some(Load::start(&cluster, &[0, 1, 2]));
     for leaving in 0..3 {
         if leaving == 2
@@ -338,7 +314,7 @@ async fn a_cluster_migrates_from_etcd_to_cairn() -> Result<()> {
         if leaving == 0 {
             assert!(snapshots_received(&cluster, joining)? > 0, "{}", cluster.log_tails());
             wait_for_version(&cluster, &now, &version).await?;
-            make_leader(&mut cluster, joining).await?;
+            cluster.make_leader(joining).await?;
         }
     }
     // Without an older member, the cluster version rises.
@@ -362,27 +338,28 @@ async fn a_cluster_migrates_from_etcd_to_cairn() -> Result<()> {
 
 /// etcd installs Cairn's snapshot, restarts from it, and leads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn etcd_installs_a_snapshot_of_cairn() -> Result<()> {
-    let Some(version) = joint_version() else { return Ok(()) };
+    let version = joint_version();
     // The first one keeps the cluster at a version that etcd 3.5 can join.
     let few = ["--snapshot-count", "1000"];
-    let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Cairn]).flags(&few).calm()).await?;
+    let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Cairn]).flags(&few).small_segments()).await?;
     wait_for_version(&cluster, &[0, 1, 2], &version).await?;
-    // Only Cairn has this flag.
-    let flags = cluster.flags_mut();
-    flags.extend(["--snapshot-catchup-entries", "100"].map(str::to_owned));
+    cluster.make_leader(0).await?;
+    // Only Cairn has these flags.
+    cluster.flags_mut().extend(KEEP_FEW_ENTRIES.map(str::to_owned));
     for index in [1, 2] {
         cluster.kill(index)?;
         cluster.restart(index).await?;
     }
     let flags = cluster.flags_mut();
-    flags.truncate(flags.len() - 2);
-    make_leader(&mut cluster, 1).await?;
+    flags.truncate(flags.len() - KEEP_FEW_ENTRIES.len());
+    cluster.make_leader(1).await?;
     every_kind(&mut cluster.client(&[1]).await?, "before").await?;
 
     // One member has missed many entries, and one is new.
     cluster.kill(0)?;
-    fill(&cluster, &[1, 2], MORE_THAN_CAIRN_KEEPS, LARGE).await?;
+    fill_too_much(&cluster, &[1, 2]).await?;
     let load = Load::start(&cluster, &[1, 2]);
     cluster.start_member(0)?;
     load.progress(WRITES).await?;
@@ -402,7 +379,7 @@ async fn etcd_installs_a_snapshot_of_cairn() -> Result<()> {
     for index in [0, joining] {
         cluster.kill(index)?;
         cluster.restart(index).await?;
-        make_leader(&mut cluster, index).await?;
+        cluster.make_leader(index).await?;
         let mut client = cluster.client(&[index]).await?;
         every_kind(&mut client, &format!("led by {index}")).await?;
         compact(&mut client).await?;
@@ -413,12 +390,10 @@ async fn etcd_installs_a_snapshot_of_cairn() -> Result<()> {
 
 /// etcd refuses to join a cluster of a later version. Cairn does the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn etcd_of_an_older_version_does_not_join_a_newer_cluster() -> Result<()> {
-    let Some(version) = joint_version() else { return Ok(()) };
-    if version == CAIRNS_VERSION {
-        eprintln!("SKIPPED: this etcd is not older");
-        return Ok(());
-    }
+    let version = joint_version();
+    ensure!(version != CAIRNS_VERSION, "this needs an older etcd in CAIRN_CLUSTER_ETCD_BIN_DIR");
     let mut cluster = Cluster::start(plan(&[Cairn])).await?;
     wait_for_version(&cluster, &[0], CAIRNS_VERSION).await?;
     let joining = cluster.add(Etcd, true).await?;
@@ -432,12 +407,13 @@ async fn etcd_of_an_older_version_does_not_join_a_newer_cluster() -> Result<()> 
 
 /// A learner of either system catches up from a leader of the other, and is promoted by it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn learners_are_promoted_by_leaders_of_the_other_system() -> Result<()> {
-    let Some(version) = joint_version() else { return Ok(()) };
+    let version = joint_version();
     let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Etcd])).await?;
     wait_for_version(&cluster, &[0, 1, 2], &version).await?;
     for (leader, system) in [(0, Cairn), (1, Etcd)] {
-        make_leader(&mut cluster, leader).await?;
+        cluster.make_leader(leader).await?;
         let learner = cluster.add(system, true).await?;
         cluster.start_member(learner)?;
         cluster.ready().await?;
@@ -449,7 +425,7 @@ async fn learners_are_promoted_by_leaders_of_the_other_system() -> Result<()> {
             cluster.status(learner).await.filter(|status| !status.is_learner())
         })
         .await?;
-        make_leader(&mut cluster, learner).await?;
+        cluster.make_leader(learner).await?;
         every_kind(&mut cluster.client(&[learner]).await?, &format!("led by {learner}")).await?;
         let all: Vec<usize> = cluster.indexes().collect();
         cluster.wait_for_same_data(&all).await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use etcd_client::PutOptions;
-use tests::support::count;
+use tests::support::{count, retry};
 use tests::{Cluster, Plan, System, connect_as, wait_for};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -13,6 +13,7 @@ use tokio::process::{Child, ChildStdout, Command};
 use System::{Cairn, Etcd, LaterEtcd};
 
 use crate::load::Load;
+use crate::mixed::{cluster_version, wait_for_same_members};
 use crate::tls::certificates;
 use crate::watches::{Follower, compare};
 
@@ -27,6 +28,7 @@ impl Migration {
     fn start(endpoints: &[String], flags: &[&str]) -> Result<Self> {
         let mut child = Command::new(Cairn.binary()?)
             .args(["migrate", "cluster", "--endpoints", &endpoints.join(",")])
+            .arg("--command-timeout=30s")
             .args(flags)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -62,21 +64,26 @@ fn plan(systems: &[System]) -> Plan {
     Plan { systems: systems.to_vec(), ..Plan::of(0) }
 }
 
-fn has_etcd() -> bool {
-    let has = tests::etcd_directory().is_some();
-    if !has {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
+/// Starts a cluster, and waits until it has what the command checks: a version, and the client URLs of all members.
+async fn start(plan: Plan) -> Result<Cluster> {
+    let cluster = Cluster::start(plan).await?;
+    let all: Vec<usize> = cluster.indexes().collect();
+    wait_for_same_members(&cluster, &all).await?;
+    for index in all {
+        let is_decided = |version: &String| version != "not_decided";
+        wait_for("the cluster has a version", async || {
+            cluster_version(&cluster, index).ok().filter(is_decided)
+        })
+        .await?;
     }
-    has
+    Ok(cluster)
 }
 
 /// Each member is replaced by a new one elsewhere, for machines that cannot be changed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn migrate_cluster_replaces_members_by_new_ones() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
-    let mut cluster = Cluster::start(plan(&[Etcd])).await?;
+    let mut cluster = start(plan(&[Etcd])).await?;
     cluster.client(&[0]).await?.put("k", "v", None).await?;
 
     let (is_fit, said) = Migration::start(&cluster.endpoints(&[0]), &[])?.ends().await?;
@@ -110,11 +117,9 @@ async fn migrate_cluster_replaces_members_by_new_ones() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn obstacles_to_a_migration_are_reported_before_it_starts() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
-    let mut cluster = Cluster::start(plan(&[Etcd, Cairn])).await?;
+    let mut cluster = start(plan(&[Etcd, Cairn])).await?;
     let learner = cluster.add(Etcd, true).await?;
     cluster.start_member(learner)?;
     cluster.ready().await?;
@@ -129,11 +134,9 @@ async fn obstacles_to_a_migration_are_reported_before_it_starts() -> Result<()> 
 
 /// The command names a machine, and the operator changes another one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn a_member_that_is_changed_out_of_turn_is_noticed() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
-    let mut cluster = Cluster::start(plan(&[Etcd; 3])).await?;
+    let mut cluster = start(plan(&[Etcd; 3])).await?;
     let leader = cluster.leader().await?;
     let mut migration = Migration::start(&cluster.endpoints(&[0, 1, 2]), &["--dry-run=false"])?;
     let mut changed = Vec::new();
@@ -160,11 +163,14 @@ const ROOT: (&str, &str) = ("root", "secret");
 /// Creates [`ROOT`] and enables authentication.
 async fn ask_for_names(cluster: &Cluster) -> Result<()> {
     let mut client = cluster.client(&[0]).await?;
-    client.role_add("root").await?;
-    client.user_add(ROOT.0, ROOT.1, None).await?;
-    client.user_grant_role(ROOT.0, "root").await?;
-    client.auth_enable().await?;
-    Ok(())
+    retry("root is created", async || {
+        // These two fail if an earlier attempt has taken effect. The others fail if none has.
+        let _ = client.role_add("root").await;
+        let _ = client.user_add(ROOT.0, ROOT.1, None).await;
+        client.user_grant_role(ROOT.0, "root").await
+    })
+    .await?;
+    retry("authentication is enabled", async || client.auth_enable().await).await.map(drop)
 }
 
 /// Grants a lease of some seconds and attaches a key. Returns the id of the lease and the revision of the key.
@@ -254,8 +260,10 @@ async fn restart_all(cluster: &mut Cluster, load: &Load, writes: u64) -> Result<
 async fn move_under_load(etcd: System, ways: &[System], writes: u64) -> Result<()> {
     let directory = tempfile::tempdir()?;
     certificates(directory.path());
-    let secure = plan(&[etcd; 3]).security(directory.path().to_owned()).flags(&["--bcrypt-cost", "4"]);
-    let mut cluster = Cluster::start(secure).await?;
+    // An etcd that stops waits two election timeouts and five seconds for its watchers.
+    let secure = plan(&[etcd; 3]).quick_elections().security(directory.path().to_owned());
+    let secure = secure.flags(&["--bcrypt-cost", "4"]);
+    let mut cluster = start(secure).await?;
     ask_for_names(&cluster).await?;
     let all = [0, 1, 2];
     let endpoints = cluster.endpoints(&all);
@@ -263,7 +271,7 @@ async fn move_under_load(etcd: System, ways: &[System], writes: u64) -> Result<(
     let followers: Vec<Follower> =
         all.iter().map(|&first| Follower::start_as(Some(ROOT), endpoints.clone(), first, patience)).collect();
     let stop = tokio::sync::watch::Sender::new(false);
-    let (lease, created) = lease_a_key(&endpoints).await?;
+    let (lease, created) = retry("a key is leased", async || lease_a_key(&endpoints).await).await?;
     let keeper = tokio::spawn(keep(lease, endpoints.clone(), stop.subscribe()));
     let load = Load::start_as(Some(ROOT), &endpoints);
     restart_all(&mut cluster, &load, writes).await?;
@@ -285,19 +293,21 @@ async fn move_under_load(etcd: System, ways: &[System], writes: u64) -> Result<(
     ensure!(seen.is_subset(&usual), "clients see {seen:?} of a move, and {usual:?} of a rolling restart");
     stop.send_replace(true);
     keeper.await??;
-    let mut root = connect_as(Some(ROOT), &endpoints, Duration::from_secs(10)).await?;
-    let leased = root.get("leased", None).await?;
+    let mut root =
+        retry("root logs in", async || connect_as(Some(ROOT), &endpoints, tests::TIMEOUT).await).await?;
+    let leased = retry("the key is read", async || root.get("leased", None).await).await?;
     ensure!(leased.kvs().first().map(etcd_client::KeyValue::mod_revision) == Some(created), "{leased:?}");
-    root.auth_disable().await?;
+    retry("authentication is disabled", async || {
+        anyhow::Ok(connect_as(Some(ROOT), &endpoints, tests::TIMEOUT).await?.auth_disable().await?)
+    })
+    .await?;
     compare(&cluster, load, followers, &all).await
 }
 
 /// Migrates `CAIRN_TEST_MOVES` clusters to Cairn and back, of the older and of the later etcd by turns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn clients_lose_nothing_while_a_cluster_migrates_and_returns() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
     let moves = count("CAIRN_TEST_MOVES", 1);
     for turn in 0..moves {
         let etcd = if turn % 2 == 0 { Etcd } else { LaterEtcd };

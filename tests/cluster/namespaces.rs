@@ -5,7 +5,6 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
-use tests::support::count;
 use tests::{System, agreed_leader, wait_for};
 
 use crate::load::Load;
@@ -23,8 +22,8 @@ struct Network {
 }
 
 impl Network {
-    /// Starts three members. `None` if this process may not create namespaces.
-    fn start() -> Result<Option<Self>> {
+    /// Starts three members.
+    fn start() -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test/cluster"))
             .args(["--namespaces", "--driven", "--binary"])
@@ -43,17 +42,13 @@ impl Network {
             let line = network.line()?;
             if line.is_empty() {
                 let error = std::io::read_to_string(network.script.stderr.take().context("a pipe")?)?;
-                if error.contains("need root") && count("CAIRN_TEST_NAMESPACES", 0) == 0 {
-                    println!("SKIPPED: {error}");
-                    return Ok(None);
-                }
                 bail!("scripts/test/cluster: {error}");
             }
             if let Some((_, rest)) = line.split_once("  clients ") {
                 network.endpoints.push(rest.split(' ').next().context("an endpoint")?.to_owned());
             }
             if line.contains("Ctrl-C stops all members") {
-                return Ok(Some(network));
+                return Ok(network);
             }
         }
     }
@@ -96,8 +91,9 @@ impl Drop for Network {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_cluster_survives_bad_networks_and_cut_links() -> Result<()> {
-    let Some(mut network) = Network::start()? else { return Ok(()) };
+    let mut network = Network::start()?;
     let all = [1, 2, 3];
     let load = Load::start_at(&network.endpoints[1..]);
     load.progress(WRITES).await?;

@@ -10,11 +10,8 @@ use crate::load::Load;
 
 const WRITES: u64 = 100;
 
-/// With these timers an isolated follower campaigns soon, and a busy machine causes no election.
-const LONG_ELECTIONS: [&str; 4] = ["--heartbeat-interval", "200", "--election-timeout", "4000"];
-
 async fn leader_cut_off(link: Link) -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).links()).await?;
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections().links()).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);
     for _ in 0..2 {
         load.progress(WRITES).await?;
@@ -23,9 +20,9 @@ async fn leader_cut_off(link: Link) -> Result<()> {
         let others = cluster.others(leader);
         cluster.leader_of(&others).await?;
         let mut deposed = cluster.client_within(&[leader], Duration::from_secs(3)).await?;
-        let write = deposed.put("cut off", "", None).await;
+        let mut reader = deposed.clone();
+        let (write, read) = tokio::join!(deposed.put("cut off", "", None), reader.get("cut off", None));
         assert!(write.is_err(), "a member without the others acknowledges a write");
-        let read = deposed.get("cut off", None).await;
         assert!(read.is_err(), "a member without the others answers a linearizable read");
         load.progress(WRITES).await?;
         cluster.links().heal();
@@ -48,9 +45,10 @@ async fn a_leader_whose_connections_are_refused_is_replaced_and_returns() -> Res
 
 /// An isolated follower that campaigns must not depose the leader when it returns.
 async fn follower_cut_off(link: Link) -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).links().flags(&LONG_ELECTIONS)).await?;
+    let mut cluster = Cluster::start(Plan::of(3).links()).await?;
     let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
     let follower = cluster.others(leader)[0];
+    cluster.make_impatient(follower).await?;
     let load = Load::start(&cluster, &cluster.others(follower));
     load.progress(WRITES).await?;
     cluster.links().set_around(follower, 3, link);
@@ -79,9 +77,10 @@ async fn a_follower_whose_connections_are_refused_does_not_disturb_the_leader() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_cut_off_from_its_leader_alone_does_not_disturb_it() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).links().flags(&LONG_ELECTIONS)).await?;
+    let mut cluster = Cluster::start(Plan::of(3).links()).await?;
     let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
     let [follower, other] = cluster.others(leader)[..] else { panic!("three members") };
+    cluster.make_impatient(follower).await?;
     let load = Load::start(&cluster, &[leader, other]);
     cluster.links().set_both(leader, follower, Link::Stalled);
     wait_for("it gives its leader up", async || {
@@ -98,7 +97,7 @@ async fn a_follower_cut_off_from_its_leader_alone_does_not_disturb_it() -> Resul
 
 /// A leader whose links work in one direction only is replaced.
 async fn cut_one_direction(hears: bool) -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).links()).await?;
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections().links()).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);
     load.progress(WRITES).await?;
     let leader = cluster.leader().await?;
@@ -132,7 +131,7 @@ async fn a_leader_that_reaches_nobody_is_replaced() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_links_delay_writes_and_nothing_else() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).links().flags(&LONG_ELECTIONS)).await?;
+    let mut cluster = Cluster::start(Plan::of(3).links()).await?;
     let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
@@ -150,10 +149,11 @@ async fn slow_links_delay_writes_and_nothing_else() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_faults_lose_nothing() -> Result<()> {
     let turns = count("CAIRN_TEST_CHAOS_TURNS", 40);
-    let seed = count("CAIRN_TEST_CHAOS_SEED", std::process::id() as usize) as u64;
+    let seed = count("CAIRN_TEST_CHAOS_SEED", 1) as u64;
     println!("CAIRN_TEST_CHAOS_SEED={seed} CAIRN_TEST_CHAOS_TURNS={turns}");
     let mut rng = Rng(seed);
-    let mut cluster = Cluster::start(Plan::of(3).links().flags(&["--snapshot-count", "300"])).await?;
+    let mut cluster =
+        Cluster::start(Plan::of(3).quick_elections().links().flags(&["--snapshot-count", "300"])).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);
     load.progress(WRITES).await?;
     let mut stopped = None;

@@ -62,7 +62,7 @@ async fn killing_all_members_at_once_loses_nothing() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_leader_is_replaced_and_returns_as_a_follower() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections()).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);
     for _ in 0..3 {
         load.progress(WRITES).await?;
@@ -81,7 +81,7 @@ async fn a_paused_leader_is_replaced_and_returns_as_a_follower() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_follower_delays_no_write_and_catches_up() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let (leader, term) = cluster.leader_and_term_of(&[0, 1, 2]).await?;
     let follower = cluster.others(leader)[0];
     let load = Load::start(&cluster, &cluster.others(follower));

@@ -18,16 +18,20 @@ use api::etcdserverpb::{
 use api::v3electionpb::LeaderRequest;
 use api::v3electionpb::election_client::ElectionClient;
 use etcd_client::GetOptions;
-use tests::{Cluster, Link, Plan, Signal, wait_for};
+use tests::support::retry;
+use tests::{Cluster, Link, Plan, Signal, TIMEOUT, wait_for};
 use tonic::transport::Endpoint;
 
 /// The number of reads that wait for the paused leader.
 const READS: usize = 50;
 
+/// How long a request waits that must not succeed.
+const UNANSWERED: Duration = Duration::from_secs(3);
+
 /// A resumed member answers waiting reads with the current state, or with an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deposed_leader_returns_no_stale_read_after_a_pause() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections()).await?;
     let mut answered = 0;
     for round in 0..5_i64 {
         let leader = cluster.leader().await?;
@@ -35,14 +39,16 @@ async fn a_deposed_leader_returns_no_stale_read_after_a_pause() -> Result<()> {
         let mut before = Vec::new();
         // The connections exist before the pause, so requests wait in their sockets.
         for _ in 0..READS {
-            let mut client = cluster.client_within(&[leader], Duration::from_secs(20)).await?;
-            client.put("k", "old", None).await?;
+            let mut client = cluster.client(&[leader]).await?;
+            retry("the old value is written", async || client.put("k", "old", None).await).await?;
             before.push(client);
         }
         cluster.pause(leader)?;
         cluster.leader_of(&others).await?;
         let mut writer = cluster.client(&others).await?;
-        let written = writer.put("k", format!("new {round}"), None).await?;
+        let written =
+            retry("the new value is written", async || writer.put("k", format!("new {round}"), None).await)
+                .await?;
         let revision = written.header().context("a header")?.revision();
         // All of these reads are sent after the write was acknowledged.
         let reads: Vec<_> = before
@@ -57,7 +63,8 @@ async fn a_deposed_leader_returns_no_stale_read_after_a_pause() -> Result<()> {
             let Ok(answer) = read.await? else { continue };
             answered += 1;
             let found = answer.kvs().first().context("the key is there")?;
-            assert_eq!(found.value_str()?, format!("new {round}"));
+            // A write that has failed may take effect later.
+            assert!(found.mod_revision() >= revision, "{found:?} after a write at {revision}");
             assert!(answer.header().context("a header")?.revision() >= revision);
         }
         cluster.leader().await?;
@@ -68,10 +75,11 @@ async fn a_deposed_leader_returns_no_stale_read_after_a_pause() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_never_go_back_under_short_pauses_of_the_leader() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections()).await?;
     let mut client = cluster.client(&[0, 1, 2]).await?;
     let acknowledged = |put: &etcd_client::PutResponse| put.header().map_or(0, |header| header.revision());
-    let mut last = acknowledged(&client.put("k", "first", None).await?);
+    let mut last =
+        acknowledged(&retry("a first write", async || client.put("k", "first", None).await).await?);
     for round in 0..20_u64 {
         let leader = cluster.leader().await?;
         let mut at_leader = cluster.client(&[leader]).await?;
@@ -91,7 +99,7 @@ async fn reads_never_go_back_under_short_pauses_of_the_leader() -> Result<()> {
         let after = wait_for("a member reads", async || at_other.get("k", None).await.ok()).await?;
         let revision = after.header().context("a header")?.revision();
         if let Some(written) = written {
-            assert_eq!(after.kvs()[0].value_str()?, round.to_string());
+            assert!(after.kvs()[0].mod_revision() >= written, "{after:?} after a write at {written}");
             assert!(revision >= written, "revision {revision} after {written} was acknowledged");
         }
         last = revision;
@@ -109,13 +117,13 @@ async fn a_member_that_is_cut_off_answers_serializable_reads_only() -> Result<()
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
     cluster.links().set_around(alone, 3, Link::Stalled);
     client.put("k", "new", None).await?;
-    let mut at_alone = cluster.client_within(&[alone], Duration::from_secs(3)).await?;
+    let mut at_alone = cluster.client(&[alone]).await?;
     let serializable = at_alone.get("k", Some(GetOptions::new().with_serializable())).await?;
     assert_eq!(serializable.kvs()[0].value_str()?, "old");
-    assert!(at_alone.get("k", None).await.is_err(), "it cannot know");
+    let linearizable = tokio::time::timeout(UNANSWERED, at_alone.get("k", None)).await;
+    assert!(!matches!(linearizable, Ok(Ok(_))), "it cannot know");
     cluster.links().heal();
     cluster.leader().await?;
-    let mut at_alone = cluster.client(&[alone]).await?;
     assert_eq!(at_alone.get("k", None).await?.kvs()[0].value_str()?, "new");
     Ok(())
 }
@@ -166,7 +174,7 @@ async fn only_these_calls_are_answered_without_asking_the_leader() -> Result<()>
     macro_rules! call {
         ($by:expr, $name:literal, $client:ident.$method:ident($request:expr)) => {{
             let (mut client, mut request) = ($client.clone(), tonic::Request::new($request));
-            request.set_timeout(Duration::from_secs(10));
+            request.set_timeout(if $by == By::Member { TIMEOUT } else { UNANSWERED });
             calls.spawn(async move { ($name, $by, client.$method(request).await.map(drop)) });
         }};
     }

@@ -52,7 +52,10 @@ fn segment(directory: &Path) -> Result<PathBuf> {
 /// Turns bytes over in the first half of what a file holds. Zeros are space that is not in use yet.
 fn turn_over(path: &Path, bytes: usize, rng: &mut Rng) -> Result<()> {
     let contents = fs::read(path)?;
-    let end = contents.iter().rposition(|byte| *byte != 0).context("an empty file")? as u64;
+    // Whole pages are skipped first: without optimisation, 64 MB of single bytes take seconds.
+    let pages = contents.chunks(4096).rposition(|page| page != &[0; 4096][..page.len()]).unwrap_or(0) + 1;
+    let used = &contents[..contents.len().min(4096 * pages)];
+    let end = used.iter().rposition(|byte| *byte != 0).context("an empty file")? as u64;
     let file = File::options().write(true).open(path)?;
     for _ in 0..bytes {
         let at = 4096 + rng.below(end.saturating_sub(8192).max(2) / 2);

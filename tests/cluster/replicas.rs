@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::{Client, GetOptions, LockOptions, Permission, PutOptions, WatchOptions};
-use tests::support::{get, refusal};
+use tests::support::{get, refusal, retry};
 use tests::{Cluster, Plan, System, TIMEOUT, connect_as, wait_for};
 
 /// Runs `cairn` with an endpoint. Returns whether it succeeded, and all that it printed.
@@ -75,7 +75,7 @@ async fn renew(client: &mut Client, lease: i64) -> Result<i64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_of_a_replica_serves_every_kind_of_request() -> Result<()> {
-    let mut cluster = Cluster::start_with_secret(Plan::of(3).calm()).await?;
+    let mut cluster = Cluster::start_with_secret(Plan::of(3)).await?;
     let mut member = cluster.client(&[0]).await?;
     member.put("before", "1", None).await?;
     let follower = (cluster.leader().await? + 1) % 3;
@@ -181,7 +181,9 @@ async fn writes_and_logins_keep_the_identity_of_their_caller() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_changes_its_source_and_fails_when_it_is_cut_off() -> Result<()> {
-    let mut cluster = Cluster::start_with_secret(Plan::of(1).flags(&["--replica-max-lag=3s"])).await?;
+    // A watch that requires a leader ends after three election timeouts without one.
+    let mut cluster =
+        Cluster::start_with_secret(Plan::of(1).quick_elections().flags(&["--replica-max-lag=3s"])).await?;
     let top = cluster.add_replica(&[0]).await?;
     let upper = cluster.add_replica(&[top]).await?;
     let lower = cluster.add_replica(&[upper, 0]).await?;
@@ -189,8 +191,8 @@ async fn a_replica_changes_its_source_and_fails_when_it_is_cut_off() -> Result<(
     member.put("key", "1", None).await?;
     assert_eq!(value(&cluster, upper, "key").await?.as_deref(), Some("1"));
     let options = etcd_client::ConnectOptions::new().with_require_leader(true);
-    let mut watch =
-        Client::connect([cluster.endpoint(upper)], Some(options)).await?.watch("key", None).await?;
+    let mut demanding = Client::connect([cluster.endpoint(upper)], Some(options)).await?;
+    let mut watch = retry("a watch is opened", async || demanding.watch("key", None).await).await?;
     watch.message().await?;
 
     cluster.pause(top)?;
@@ -212,24 +214,19 @@ async fn a_replica_changes_its_source_and_fails_when_it_is_cut_off() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_replica_holds_back_no_log_and_catches_up_by_a_snapshot() -> Result<()> {
     let flags = ["--snapshot-count=1", "--snapshot-catchup-entries=1", "--unsafe-no-fsync"];
-    let mut cluster = Cluster::start_with_secret(Plan::of(1).calm().flags(&flags)).await?;
+    let mut cluster = Cluster::start_with_secret(Plan::of(1).small_segments().flags(&flags)).await?;
     let replica = cluster.add_replica(&[0]).await?;
     let mut watch = cluster.client(&[replica]).await?.watch("last", None).await?;
     watch.message().await?;
     cluster.pause(replica)?;
 
-    let first_segment = cluster.data_directory(0).join("member/wal/0000000000000000-0000000000000000.wal");
     let mut member = cluster.client(&[0]).await?;
-    // Failed writes fill the log, and not the snapshot.
+    // Failed writes fill the log, and not the snapshot. They are more than the buffers of a connection hold.
     let missing_lease = || Some(PutOptions::new().with_lease(1));
-    for _ in 0..50 {
+    for _ in 0..12 {
         assert!(member.put("large", vec![0; 1_400_000], missing_lease()).await.is_err());
     }
-    wait_for("the log is released", async || {
-        member.put("small", vec![0; 100], None).await.ok()?;
-        (!first_segment.exists()).then_some(())
-    })
-    .await?;
+    crate::members::release_segments(&cluster, &[0]).await?;
     member.put("last", "1", None).await?;
 
     cluster.resume(replica)?;
@@ -296,7 +293,7 @@ async fn another_life_another_history_and_a_circle_are_refused() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_settings_are_refused_and_change_nothing() -> Result<()> {
-    let mut cluster = Cluster::start_with_secret(Plan::of(2).calm()).await?;
+    let mut cluster = Cluster::start_with_secret(Plan::of(2)).await?;
     let (replica, secret) = (cluster.expect_replica(&[0])?, cluster.flags_mut().pop().unwrap());
     refuses_to_start(&mut cluster, replica, "does not accept this replica's credentials").await?;
     let wrong = cluster.directory().join("wrong");
@@ -318,10 +315,8 @@ async fn bad_settings_are_refused_and_change_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn etcd_is_no_source_and_neither_is_a_cluster_with_etcd() -> Result<()> {
-    if tests::cluster_etcd_directory().is_none() {
-        return Ok(());
-    }
     let mut cluster = Cluster::prepare(Plan { systems: vec![System::Etcd, System::Cairn], ..Plan::of(2) })?;
     cluster.start_member(0)?;
     let file = cluster.directory().join("secret");

@@ -1,9 +1,9 @@
 //! Cairn starts on data directories of etcd, and etcd on those of Cairn.
 //!
 //! A lone etcd has the version in `CAIRN_ETCD_BIN_DIR`, members of clusters have the one in
-//! `CAIRN_CLUSTER_ETCD_BIN_DIR`. Without these the tests print that they were skipped, and pass.
+//! `CAIRN_CLUSTER_ETCD_BIN_DIR`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,15 +16,6 @@ use crate::load::Load;
 use crate::mixed::{joint_version, wait_for_same_members, wait_for_version};
 
 const WRITES: u64 = 100;
-
-/// The binary of real etcd for a lone server.
-fn etcd() -> Option<PathBuf> {
-    let found = tests::etcd_directory().map(|directory| directory.join("etcd"));
-    if found.is_none() {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-    }
-    found
-}
 
 /// Runs a program to its end. Returns its output.
 fn run(program: &Path, line: &[&str]) -> Result<String> {
@@ -89,8 +80,9 @@ async fn holds_all(client: &mut Client, keys: &[String]) -> Result<()> {
 
 /// etcd commits its database every 100 ms, so the last acknowledged writes are only in its log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn a_killed_etcd_continues_as_cairn_and_back() -> Result<()> {
-    let Some(etcd) = etcd() else { return Ok(()) };
+    let etcd = System::LaterEtcd.binary()?;
     let directory = tempfile::tempdir()?;
     let flags = ["--snapshot-count", "200", "--wal-dir"];
     let log = directory.path().join("log");
@@ -137,8 +129,9 @@ async fn a_killed_etcd_continues_as_cairn_and_back() -> Result<()> {
 
 /// Restoring a backup is the most common recovery. Either server can be started after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn cairn_starts_on_a_directory_restored_by_etcdutl() -> Result<()> {
-    let Some(etcd) = etcd() else { return Ok(()) };
+    let etcd = System::LaterEtcd.binary()?;
     let directory = tempfile::tempdir()?;
     let path = |name: &str| directory.path().join(name).to_string_lossy().into_owned();
     let (backup, first, second) = (path("backup"), path("first"), path("second"));
@@ -160,8 +153,9 @@ async fn cairn_starts_on_a_directory_restored_by_etcdutl() -> Result<()> {
 
 /// Each member is stopped, and started as the other server in the same directory. The member list does not change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn members_of_a_running_cluster_change_server_in_place() -> Result<()> {
-    let Some(version) = joint_version() else { return Ok(()) };
+    let version = joint_version();
     let all = [0, 1, 2];
     let plan = Plan { systems: vec![System::Etcd; 3], ..Plan::of(0) }.flags(&["--snapshot-count", "1000"]);
     let mut cluster = Cluster::start(plan).await?;
@@ -193,8 +187,9 @@ async fn members_of_a_running_cluster_change_server_in_place() -> Result<()> {
 
 /// A former etcd cluster keeps its version until an operator finishes the migration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn the_cluster_version_rises_when_the_migration_is_finished() -> Result<()> {
-    let Some(version) = joint_version() else { return Ok(()) };
+    let version = joint_version();
     let mut cluster = Cluster::start(Plan { systems: vec![System::Etcd], ..Plan::of(0) }).await?;
     wait_for_version(&cluster, &[0], &version).await?;
     cluster.client(&[0]).await?.put("k", "v", None).await?;

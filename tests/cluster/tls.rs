@@ -34,6 +34,7 @@ impl Etcdctl {
         let file = |name: String| self.directory.join(name).display().to_string();
         let output = Command::new(&self.program)
             .args(["--endpoints", &cluster.secure_endpoint(index)])
+            .args(["--dial-timeout=1m", "--command-timeout=1m"])
             .args(["--cacert", &file("ca.crt".to_owned())])
             .args(["--cert", &file(format!("{name}.crt")), "--key", &file(format!("{name}.key"))])
             .args(line.split(' '))
@@ -46,17 +47,16 @@ impl Etcdctl {
 
 /// Elections, a crash and a restart over TLS. Then every member identifies users by the names in their certificates.
 async fn run_with_certificates(systems: &[System]) -> Result<()> {
-    let Some(binaries) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-        return Ok(());
-    };
+    let binaries = tests::etcd_binaries();
     let directory = tempfile::tempdir()?;
     certificates(directory.path());
     let etcdctl = Etcdctl { program: binaries.join("etcdctl"), directory: directory.path().to_owned() };
     let plan = Plan { systems: systems.to_vec(), ..Plan::of(0) }.security(directory.path().to_owned());
     let mut cluster = Cluster::start(plan).await?;
 
-    let leader = cluster.leader().await?;
+    // The other two run Cairn, which needs no election timeout to replace it.
+    let leader = 1;
+    cluster.make_leader(leader).await?;
     cluster.kill(leader)?;
     let left = cluster.others(leader);
     wait_for("the others serve", async || etcdctl.run(&cluster, left[0], "ann", "put a 1").ok())
@@ -86,7 +86,8 @@ async fn run_with_certificates(systems: &[System]) -> Result<()> {
         let denied = etcdctl.run(&cluster, index, "ann", "put b 1").err().context("ann may not")?;
         ensure!(denied.contains("permission denied"), "{denied}");
         ok(index, "root", "put b 1")?;
-        let unknown = etcdctl.run(&cluster, index, "stranger", "--command-timeout=1s put b 2");
+        let unknown =
+            etcdctl.run(&cluster, index, "stranger", "--dial-timeout=1s --command-timeout=1s put b 2");
         ensure!(unknown.is_err(), "one of another authority: {unknown:?}");
     }
     ensure!(ok(0, "root", "get b --print-value-only")? == "1");
@@ -95,11 +96,9 @@ async fn run_with_certificates(systems: &[System]) -> Result<()> {
 
 /// etcd generates keys on P-521. Members of both systems accept such certificates, and Cairn can serve with one.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn members_with_generated_certificates_connect() -> Result<()> {
-    let Some(binaries) = tests::etcd_directory() else {
-        eprintln!("SKIPPED: CAIRN_ETCD_BIN_DIR is not set; see scripts/install/etcd");
-        return Ok(());
-    };
+    let binaries = tests::etcd_binaries();
     let mut cluster = Cluster::prepare(Plan { systems: vec![Etcd, Cairn, Cairn], ..Plan::of(0) }.auto_tls())?;
     cluster.start_member(0)?;
     // The second member uses the certificate of the etcd, the third one generates its own.
@@ -126,6 +125,7 @@ async fn members_with_generated_certificates_connect() -> Result<()> {
         let run = |line: &str| -> Result<String> {
             let output = Command::new(binaries.join("etcdctl"))
                 .args(["--endpoints", &cluster.secure_endpoint(index), &trust])
+                .args(["--dial-timeout=1m", "--command-timeout=1m"])
                 .args(line.split(' '))
                 .output()?;
             let words = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -139,11 +139,13 @@ async fn members_with_generated_certificates_connect() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn members_with_certificates_of_one_authority_connect() -> Result<()> {
     run_with_certificates(&[Cairn; 3]).await
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn members_of_both_systems_connect_over_tls() -> Result<()> {
     run_with_certificates(&[Cairn, Etcd, Cairn]).await
 }

@@ -68,10 +68,8 @@ async fn a_check_stays_in_its_cluster_whatever_the_member_advertises() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn members_that_run_etcd_are_checked_too() -> Result<()> {
-    if crate::mixed::joint_version().is_none() {
-        return Ok(());
-    }
     let systems = vec![System::Etcd, System::Etcd, System::Cairn];
     let cluster = Cluster::start(Plan { systems, ..Plan::of(0) }).await?;
     for named in [0, 2] {

@@ -278,6 +278,7 @@ async fn an_undo_asks_can_be_interrupted_and_resumed_and_is_undone_itself() -> R
             (0..100).map(|number| TxnOp::put(format!("/shop/{part}-{number}"), "v", None)).collect();
         client.txn(Txn::new().and_then(puts)).await?;
     }
+    put(client, "/shop/0-5", "held value").await?;
     let good = put(client, "outside", "v").await?;
     client.delete("/shop/", Some(DeleteOptions::new().with_prefix())).await?;
     let undo = format!("cairn undo /shop/ --to {good} --endpoints {}", server.endpoint());
@@ -290,14 +291,16 @@ async fn an_undo_asks_can_be_interrupted_and_resumed_and_is_undone_itself() -> R
     ensure!(declined.out.contains("Cluster ") && declined.out.contains(&server.endpoint()), "{declined:?}");
     assert_eq!(count(client, "/shop/").await?, 0);
 
-    // One key in each request, so that it is still writing when the signal arrives.
-    let mut writing = shell(&format!("{undo} --yes --max-txn-ops 2"));
+    // One key in each request. One of the first requests is held until the signal is sent.
+    let barrier = Arc::new(Barrier::new(2));
+    let proxy = delaying_proxy(server.client_port(), b"held value", Arc::clone(&barrier)).await?;
+    let flags = format!("--max-txn-ops 2 --command-timeout 1m --dial-timeout 1m --endpoints {proxy}");
+    let mut writing = shell(&format!("cairn undo /shop/ --to {good} --yes {flags}"));
     let writing = writing.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    let after_deletion = etcd_client::WatchOptions::new().with_start_revision(good + 2);
-    let mut events = client.watch("/shop/0-0", Some(after_deletion)).await?;
-    while events.message().await?.context("an event")?.events().is_empty() {}
+    tokio::time::timeout(tests::TIMEOUT, barrier.wait()).await.context("nothing was written")?;
     let pid = rustix::process::Pid::from_child(&writing);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
+    barrier.wait().await;
     let stopped = Ran::of(writing.wait_with_output()?)?;
     let written = count(client, "/shop/").await?;
     stopped.fails_with("interrupted; the undo stopped after")?;
@@ -393,6 +396,8 @@ async fn times_are_known_after_a_crash_and_a_silent_member_is_a_line() -> Result
     let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) }).await?;
     let leader = cluster.leader().await?;
     let client = &mut cluster.client(&[leader]).await?;
+    let now = || std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs().cast_signed());
+    let before = now();
     client.put("a", "1", None).await?;
     let time = |cluster: &Cluster| -> Result<i64> {
         let history = printed(cluster, &["history", "a", "-w", "json"])?;
@@ -410,6 +415,8 @@ async fn times_are_known_after_a_crash_and_a_silent_member_is_a_line() -> Result
         })
         .await?;
     }
+    // Each member has noted the time by its own clock, and to a few seconds.
+    let possible = before - 5..=now() + 5;
     for index in cluster.indexes() {
         cluster.kill(index)?;
     }
@@ -417,18 +424,27 @@ async fn times_are_known_after_a_crash_and_a_silent_member_is_a_line() -> Result
         cluster.start_member(index)?;
     }
     let leader = cluster.ready().await?;
-    assert!((time(&cluster)? - written).abs() <= 5, "{} and {written}", time(&cluster)?);
+    for time in [written, time(&cluster)?] {
+        assert!(possible.contains(&time), "{time} is not in {possible:?}");
+    }
 
     let silent = cluster.others(leader)[0];
     cluster.kill(silent)?;
-    let status = printed(&cluster, &["status", "--command-timeout", "2s"])?;
+    // A member that is slow counts as silent too.
+    let status = wait_for("one member is silent", async || {
+        let status = printed(&cluster, &["status", "--command-timeout", "2s"]).ok()?;
+        status.contains("3 members (1 silent)").then_some(status)
+    })
+    .await?;
     let line =
         |name: String| status.lines().find(|line| line.starts_with(&name)).unwrap_or_default().to_owned();
-    ensure!(status.contains("3 members (1 silent)"), "{status}");
     ensure!(line(format!("m{silent}")).contains("silent"), "{status}");
     ensure!(line(format!("m{leader}")).contains("leader"), "{status}");
-    let json: Value =
-        serde_json::from_str(&printed(&cluster, &["status", "-w", "json", "--command-timeout", "2s"])?)?;
+    let json = wait_for("the leader reports", async || {
+        let status = printed(&cluster, &["status", "-w", "json", "--command-timeout", "2s"]).ok()?;
+        serde_json::from_str::<Value>(&status).ok().filter(|json| json[leader]["overview"].is_object())
+    })
+    .await?;
     assert_eq!(json.as_array().map(Vec::len), Some(3));
     assert!(json[silent]["error"].is_string() && json[leader]["overview"]["keys"] == 1, "{json}");
     Ok(())

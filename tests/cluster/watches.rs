@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::WatchOptions;
-use tests::{Cluster, Plan, System, connect_as, wait_for};
+use tests::{Cluster, Link, Plan, System, connect_as, wait_for};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::load::{Event, Load, PREFIX, events_of, history, last_write};
-use crate::members::{fill_too_much, keep_few_entries};
+use crate::members::{fill_too_much, keep_few_entries, snapshots_received};
 
 const WRITES: u64 = 100;
 
@@ -121,7 +121,8 @@ pub(crate) async fn compare(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_miss_nothing_while_members_are_killed_and_paused() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).flags(&["--snapshot-count", "300"])).await?;
+    let mut cluster =
+        Cluster::start(Plan::of(3).quick_elections().flags(&["--snapshot-count", "300"])).await?;
     let endpoints = cluster.endpoints(&[0, 1, 2]);
     let idle_timeout = Duration::from_secs(1);
     let followers: Vec<Follower> =
@@ -152,7 +153,7 @@ async fn watchers_of_a_member_that_is_sent_a_snapshot_miss_nothing() -> Result<(
         println!("SKIPPED: watchers of etcd 3.5.1 go back in time then (etcd-io/etcd 15271)");
         return Ok(());
     }
-    let mut cluster = Cluster::start(keep_few_entries(Plan::of(3).calm())).await?;
+    let mut cluster = Cluster::start(keep_few_entries(Plan::of(3).links().small_segments())).await?;
     let leader = cluster.leader().await?;
     let behind = cluster.others(leader)[0];
     let others = cluster.others(behind);
@@ -162,13 +163,17 @@ async fn watchers_of_a_member_that_is_sent_a_snapshot_miss_nothing() -> Result<(
     let followers: Vec<Follower> =
         (0..4).map(|first| Follower::start(endpoint.clone(), first, idle_timeout)).collect();
     load.progress(WRITES).await?;
-    for _ in 0..2 {
-        // The member is paused, so its streams stay open. Then so much is written that it needs a snapshot.
-        cluster.pause(behind)?;
+    for earlier in 0..2 {
+        // The member is cut off, and its streams stay open. Then so much is written that it needs a snapshot.
+        cluster.links().set_around(behind, 3, Link::Refused);
         fill_too_much(&cluster, &others).await?;
         load.progress(WRITES).await?;
-        cluster.resume(behind)?;
+        cluster.links().heal();
         load.progress(WRITES).await?;
+        wait_for("it receives a snapshot", async || {
+            snapshots_received(&cluster, behind).ok().filter(|received| *received > earlier)
+        })
+        .await?;
         cluster.leader().await?;
     }
     compare(&cluster, load, followers, &[0, 1, 2]).await

@@ -135,8 +135,7 @@ impl Pair {
 
     async fn start_clusters(flags: &[&str]) -> Result<Self> {
         let plan = |system| {
-            // Long timeouts, since an election on a busy machine would cause differences.
-            let plan = Plan::of(members()).flags(&QUICK).flags(flags).calm();
+            let plan = Plan::of(members()).flags(&QUICK).flags(flags);
             Plan { systems: vec![system; members()], ..plan }
         };
         let (etcd, cairn) = tokio::join!(system(plan(System::Etcd)), system(plan(System::Cairn)));

@@ -8,6 +8,7 @@ use etcd_client::{Client, ConnectOptions, StatusResponse};
 
 use testkit::TIMEOUT;
 
+use crate::support::retry;
 use crate::wait::wait_for_within;
 
 /// Waits until HashKV is the same at all these endpoints, and returns the revision that was compared.
@@ -19,10 +20,11 @@ pub async fn wait_for_same_data(endpoints: &[String]) -> Result<i64> {
     for endpoint in endpoints {
         clients.push((endpoint, connect(std::slice::from_ref(endpoint), TIMEOUT).await?));
     }
-    let head = clients.first_mut().context("at least one endpoint")?.1.get("?", None).await?;
+    let (_, first) = clients.first_mut().context("at least one endpoint")?;
+    let head = retry("the revision is read", async || first.get("?", None).await).await?;
     let revision = head.header().context("a header")?.revision();
     let mut last = BTreeMap::new();
-    // A member may first have to receive a snapshot of 200 MB, which takes a minute beside other tests.
+    // A member may first have to receive a snapshot, which is sent at low priority.
     let same = wait_for_within(3 * TIMEOUT, "all members have the same data", async || {
         for (endpoint, client) in &mut clients {
             let hashed = client.hash_kv(revision).await;
@@ -54,7 +56,7 @@ pub async fn connect(endpoints: &[String], limit: Duration) -> Result<Client> {
 /// # Errors
 /// As [`connect`], or if the password is refused.
 pub async fn connect_as(user: Option<(&str, &str)>, endpoints: &[String], limit: Duration) -> Result<Client> {
-    let options = ConnectOptions::new().with_connect_timeout(Duration::from_secs(2)).with_timeout(limit);
+    let options = ConnectOptions::new().with_connect_timeout(limit).with_timeout(limit);
     if let Some((name, password)) = user {
         let known = options.clone().with_user(name, password);
         match Client::connect(endpoints, Some(known)).await {

@@ -80,6 +80,7 @@ pub struct Cluster {
     members: Vec<Member>,
     links: Option<Links>,
     flags: Vec<String>,
+    environment: Vec<(String, String)>,
     security: Option<Security>,
     token: String,
     directory: Option<TempDir>,
@@ -110,6 +111,7 @@ impl Cluster {
             members: Vec::new(),
             links: plan.links.then(Links::new).transpose()?,
             flags: plan.flags,
+            environment: plan.environment,
             security: plan.security,
             token: token.context("a directory has a name")?,
             directory: Some(directory),
@@ -233,7 +235,9 @@ impl Cluster {
         flags.extend(self.security.iter().flat_map(tls_flags));
         flags.extend(self.flags.iter().map(|flag| flag.replace("{name}", &member.name)));
         let program = member.binary.clone().map_or_else(|| member.system.binary(), Ok)?;
-        member.process = Some(member.launch(&program, &flags).spawn()?);
+        let mut launch = member.launch(&program, &flags);
+        launch.environment.extend_from_slice(&self.environment);
+        member.process = Some(launch.spawn()?);
         member.paused = false;
         Ok(())
     }
@@ -388,12 +392,12 @@ impl Cluster {
         self.members[index].log.as_ref().and_then(|log| std::fs::read_to_string(log).ok()).unwrap_or_default()
     }
 
-    /// A client of some members, for requests of at most ten seconds.
+    /// A client of some members, whose timeout only turns a hang into a failure.
     ///
     /// # Errors
     /// When the first of them does not accept a connection.
     pub async fn client(&self, indexes: &[usize]) -> Result<Client> {
-        self.client_within(indexes, Duration::from_secs(10)).await
+        self.client_within(indexes, testkit::TIMEOUT).await
     }
 
     /// A client of some members, for requests that take no longer than `limit`.

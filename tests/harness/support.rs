@@ -1,5 +1,5 @@
-//! Helpers of several suites: a plain HTTP client, the code and text of a gRPC error, seeded random numbers, counts from
-//! the environment, and work on several threads.
+//! Helpers of several suites: a plain HTTP client, the code and text of a gRPC error, retries, seeded random numbers,
+//! counts from the environment, and work on several threads.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -99,6 +99,21 @@ pub fn refusal<T: std::fmt::Debug>(result: Result<T, etcd_client::Error>) -> (i3
         Err(etcd_client::Error::GRpcStatus(status)) => (status.code() as i32, status.message().to_owned()),
         other => panic!("expected a refusal, got {other:?}"),
     }
+}
+
+/// Repeats a request until it succeeds, in a cluster where an election can make it fail. A failed write may still have
+/// taken effect.
+///
+/// # Errors
+/// The last error, if it does not succeed within [`TIMEOUT`](crate::TIMEOUT).
+pub async fn retry<T, E: Into<anyhow::Error>>(
+    what: &str,
+    mut request: impl AsyncFnMut() -> Result<T, E>,
+) -> Result<T> {
+    let mut last = String::new();
+    let attempt = async || request().await.map_err(|error| last = format!("{:#}", error.into())).ok();
+    let outcome = crate::wait_for(what, attempt).await;
+    outcome.context(last)
 }
 
 /// The number in an environment variable, or the `usual` one.

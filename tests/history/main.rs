@@ -73,7 +73,7 @@ async fn run() -> Result<()> {
     }
     let mut cluster = match options.replicas {
         true => with_replicas().await?,
-        false => Cluster::start(Plan::of(3).links()).await?,
+        false => Cluster::start(Plan::of(3).quick_elections().links()).await?,
     };
     let served: Vec<usize> = cluster.indexes().skip(if options.replicas { 3 } else { 0 }).collect();
     let access = Access::plain(cluster.endpoints(&served));
@@ -94,7 +94,7 @@ async fn run() -> Result<()> {
 
 /// Three members, and six replicas in three levels. Each replica can turn to either one of the level above.
 async fn with_replicas() -> Result<Cluster> {
-    let mut cluster = Cluster::start_with_secret(Plan::of(3).links()).await?;
+    let mut cluster = Cluster::start_with_secret(Plan::of(3).quick_elections().links()).await?;
     for sources in [&[0, 1, 2][..], &[1, 2, 0], &[3, 4], &[4, 3], &[5, 6], &[6, 5]] {
         cluster.add_replica(sources).await?;
     }

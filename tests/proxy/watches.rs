@@ -381,7 +381,7 @@ async fn a_watch_from_now_works_after_a_restore_to_an_older_revision(system: Sys
 /// A watch that requires a leader is canceled without one, and may be created again later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_that_require_a_leader_end_without_one() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3).flags(&["--unsafe-no-fsync"])).await?;
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections().flags(&["--unsafe-no-fsync"])).await?;
     let proxy = Proxy::start("grpc-proxy", &cluster.endpoints(&[0]), &[])?;
     let channel = channel(proxy.endpoint()).await?;
     let watch = async || {

@@ -263,7 +263,7 @@ async fn a_disk_that_becomes_read_only_stops_the_member_and_loses_nothing() -> R
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn a_leader_with_a_stalled_disk_transfers_its_leadership() -> Result<()> {
-    let mut cluster = Cluster::prepare(Plan::of(3))?;
+    let mut cluster = Cluster::prepare(Plan::of(3).quick_elections())?;
     // Thawed first, also if the test fails: processes that wait for a frozen disk cannot be killed.
     let disk = Disk::usual()?;
     std::fs::create_dir(disk.path().join("data"))?;
@@ -309,7 +309,7 @@ async fn a_leader_with_a_stalled_disk_transfers_its_leadership() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn a_member_with_a_stalled_disk_ends_watches_that_require_a_leader() -> Result<()> {
-    let mut cluster = Cluster::prepare(Plan::of(3))?;
+    let mut cluster = Cluster::prepare(Plan::of(3).quick_elections())?;
     // Thawed first, also if the test fails.
     let disk = Disk::usual()?;
     std::fs::create_dir(disk.path().join("data"))?;

@@ -1,15 +1,46 @@
-//! Adding and removing members.
+//! Adding and removing members, and choosing the leader.
 
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use etcd_client::{Client, MemberAddOptions};
 
+use super::plan::QUICK_ELECTIONS;
 use super::{Cluster, System};
 use crate::wait::wait_for;
 
 impl Cluster {
+    /// Transfers the leadership to a member, and waits until all running members follow it.
+    ///
+    /// # Errors
+    /// If it does not become the leader.
+    pub async fn make_leader(&mut self, index: usize) -> Result<()> {
+        let id = self.id(index);
+        // A transfer is given up after an election timeout, and another member may lead by then.
+        for _ in 0..10 {
+            let leader = self.leader().await?;
+            if leader == index {
+                return Ok(());
+            }
+            let _ = self.client(&[leader]).await?.move_leader(id).await;
+        }
+        bail!("member {index} never leads: {}", self.log_tails())
+    }
+
+    /// Restarts a follower with an election timeout of one second, so that it soon misses a silent leader. The other
+    /// members keep their timeout, and ignore its campaigns while they have a leader.
+    ///
+    /// # Errors
+    /// If it does not run, or does not find the others again.
+    pub async fn make_impatient(&mut self, follower: usize) -> Result<()> {
+        self.kill(follower)?;
+        self.flags.push(QUICK_ELECTIONS.to_owned());
+        let restarted = self.restart(follower).await;
+        self.flags.pop();
+        restarted
+    }
+
     /// Adds a member, as a voter or a learner, and prepares its start. Returns its index.
     ///
     /// # Errors

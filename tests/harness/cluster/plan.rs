@@ -4,6 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
+/// The election timeout of a [`Plan`]. No stall of a busy machine should last as long.
+const LONG_ELECTIONS: &str = "--election-timeout=10000";
+
+/// The default of both systems. The last of a repeated flag counts.
+pub(super) const QUICK_ELECTIONS: &str = "--election-timeout=1000";
+
 /// The server that a member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum System {
@@ -52,12 +58,19 @@ pub enum Security {
 }
 
 /// The settings of a cluster.
+///
+/// The election timeout is ten seconds, so the leader changes only if the test changes it: by
+/// [`Cluster::make_leader`](super::Cluster::make_leader), or by stopping or killing it, which members of Cairn notice at
+/// once. A member of Cairn that has not had a leader since its start campaigns after one or two seconds. The election
+/// timeout also makes the shortest lease 15 s, and the timeout of requests 25 s.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// One for each member.
     pub systems: Vec<System>,
     /// Flags for every member, after the usual ones.
     pub flags: Vec<String>,
+    /// Environment variables for every member.
+    pub environment: Vec<(String, String)>,
     /// True if the links between members can be set ([`Cluster::links`](super::Cluster::links)).
     pub links: bool,
     /// The certificates, if there is TLS.
@@ -67,7 +80,13 @@ pub struct Plan {
 impl Plan {
     /// Members of the system under test.
     pub fn of(size: usize) -> Self {
-        Self { systems: vec![System::under_test(); size], flags: Vec::new(), links: false, security: None }
+        Self {
+            systems: vec![System::under_test(); size],
+            flags: vec![LONG_ELECTIONS.to_owned()],
+            environment: vec![("CAIRN_TEST_FIRST_ELECTION_TICKS".to_owned(), "10".to_owned())],
+            links: false,
+            security: None,
+        }
     }
 
     /// Adds flags for all members.
@@ -94,8 +113,15 @@ impl Plan {
         self
     }
 
-    /// With long election timeouts, so that a busy machine causes no election.
-    pub fn calm(self) -> Self {
-        self.flags(&["--heartbeat-interval", "500", "--election-timeout", "10000"])
+    /// With an election timeout of one second, for a test that waits for it to pass. Any stall can then cause an
+    /// election, so the test must not rely on who leads, and must [`retry`](crate::support::retry) its requests.
+    pub fn quick_elections(self) -> Self {
+        self.flags(&[QUICK_ELECTIONS])
+    }
+
+    /// With WAL segments of 100 kB in members of Cairn, for a test that fills segments.
+    pub fn small_segments(mut self) -> Self {
+        self.environment.push(("CAIRN_TEST_WAL_SEGMENT_BYTES".to_owned(), "100000".to_owned()));
+        self
     }
 }
