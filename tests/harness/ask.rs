@@ -67,11 +67,11 @@ pub async fn connect_as(user: Option<(&str, &str)>, endpoints: &[String], limit:
     Ok(Client::connect(endpoints, Some(options)).await?)
 }
 
-/// The status of the member at an endpoint, if it answers within a second.
+/// The status of the member at an endpoint, if it responds within ten seconds.
 pub async fn status(endpoint: &str) -> Option<StatusResponse> {
-    let second = Duration::from_secs(1);
-    let asked = async { connect(&[endpoint.to_owned()], second).await.ok()?.status().await.ok() };
-    tokio::time::timeout(second, asked).await.ok().flatten()
+    let limit = Duration::from_secs(10);
+    let asked = async { connect(&[endpoint.to_owned()], limit).await.ok()?.status().await.ok() };
+    tokio::time::timeout(limit, asked).await.ok().flatten()
 }
 
 /// The index of the leader among these endpoints, and its term, if all members agree on both.

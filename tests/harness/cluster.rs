@@ -409,7 +409,7 @@ impl Cluster {
         connect(&endpoints, limit).await
     }
 
-    /// The status of a member, if it answers within a second.
+    /// The status of a member, if it responds within ten seconds.
     pub async fn status(&self, index: usize) -> Option<StatusResponse> {
         status(&self.endpoint(index)).await
     }
