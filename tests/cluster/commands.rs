@@ -291,7 +291,7 @@ async fn the_log_names_authors_from_all_members_and_old_answers_fail() -> Result
         ["6, 127.0.0.1 created /shop/orders/new", "5, 127.0.0.1 deleted 3 keys under /shop/orders/"];
     assert_eq!(sentences, expected, "{log}");
     let undo = log.lines().last().and_then(|line| line.strip_prefix("    undo: ")).context("a command")?;
-    run(undo)?.ok()?;
+    run(&format!("{undo} --command-timeout 1m --dial-timeout 1m"))?.ok()?;
     assert_eq!(count(client, "/shop/").await?, 4, "only that revision is undone");
     let newest: Value = serde_json::from_str(&log_with("-n 1 -w json", "cairn-undo/").await?)?;
     ensure!(

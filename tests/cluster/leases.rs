@@ -161,12 +161,12 @@ async fn a_resumed_leader_revokes_no_lease_that_others_renewed() -> Result<()> {
             lease_a_key(&mut client.clone(), &format!("leased/{number}"), SHORT.as_secs().cast_signed()).await
         });
         let mut leases = try_join_all(grants).await?;
-        cluster.pause(leader)?;
+        cluster.pause(leader).with_context(|| cluster.log_tails())?;
         let have_lived = keep_alive(&others[0], &mut leases).await.context("during the pause")?;
         // The leader gets a renewal as it resumes, which it may forward or refuse. The other renewals do not wait for it.
         let (sleeper, first) = (cluster.endpoint(leader), leases[0].0);
         let late = tokio::spawn(async move { renew(&mut connect(&[sleeper], TIMEOUT).await?, first).await });
-        cluster.resume(leader)?;
+        cluster.resume(leader).with_context(|| cluster.log_tails())?;
         if have_lived && keep_alive(&others[1], &mut leases).await.context("after the pause")? {
             let keys = count_keys(&mut client.clone(), "leased/").await?;
             ensure!(keys == 10 || leases[0].1.elapsed() >= SHORT, "{keys} keys are left");
@@ -187,9 +187,11 @@ async fn leases_expire_under_every_leader() -> Result<()> {
     let dev = Dev::start()?;
     let [_, follower, _] = dev.members()?;
     let mut client = client_of(&follower).await?;
-    for number in 0..LEASES {
-        lease_a_key(&mut client, &format!("leased/{number}"), [HOUR, 3 * HOUR][number as usize % 2]).await?;
-    }
+    let grants = (0..LEASES).map(async |number| {
+        let ttl = if number % 2 == 0 { HOUR } else { 3 * HOUR };
+        lease_a_key(&mut client.clone(), &format!("leased/{number}"), ttl).await
+    });
+    try_join_all(grants).await?;
     dev.advance(HOUR / 2)?;
     assert_eq!(count_keys(&mut client, "leased/").await?, LEASES);
     // The leader is killed when it has revoked some of the leases. The new leader must revoke the rest.

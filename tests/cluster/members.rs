@@ -1,5 +1,7 @@
 //! Members that are removed, join, are promoted, and return after missing many entries.
 
+use std::path::PathBuf;
+
 use anyhow::{Context as _, Result};
 use etcd_client::{Client, GetOptions, PutOptions};
 use tests::support::{count, get, refusal};
@@ -136,20 +138,20 @@ pub(crate) fn keep_few_entries(plan: Plan) -> Plan {
 }
 
 /// The flags for that in Cairn.
-pub(crate) const KEEP_FEW_ENTRIES: [&str; 2] = ["--snapshot-count=100", "--snapshot-catchup-entries=100"];
+pub(crate) const KEEP_FEW_ENTRIES: [&str; 2] = ["--snapshot-count=10", "--snapshot-catchup-entries=100"];
 
 /// Writes so much that a member without these entries needs a snapshot. The plan must keep few entries, in small segments.
 pub(crate) async fn fill_too_much(cluster: &Cluster, indexes: &[usize]) -> Result<()> {
     if cluster.system(indexes[0]) != System::Cairn {
         return fill(cluster, indexes, 7_000, 100).await;
     }
+    let segments = segments(cluster, indexes)?;
     fill(cluster, indexes, 500, 4_000).await?;
-    release_segments(cluster, indexes).await
+    wait_for_release(cluster, indexes, &segments).await
 }
 
-/// Writes until these members of Cairn have deleted the WAL segments that they have now. Until then, they send entries from
-/// there to a member that is behind.
-pub(crate) async fn release_segments(cluster: &Cluster, indexes: &[usize]) -> Result<()> {
+/// The WAL segments that these members of Cairn have now.
+pub(crate) fn segments(cluster: &Cluster, indexes: &[usize]) -> Result<Vec<PathBuf>> {
     let mut segments = Vec::new();
     for &index in indexes {
         for file in std::fs::read_dir(cluster.data_directory(index).join("member/wal"))? {
@@ -157,9 +159,19 @@ pub(crate) async fn release_segments(cluster: &Cluster, indexes: &[usize]) -> Re
         }
     }
     segments.retain(|path| path.extension().is_some_and(|kind| kind == "wal"));
+    Ok(segments)
+}
+
+/// Waits until full segments are deleted, so that their entries can no longer be sent to a member that is behind. It
+/// writes meanwhile, since a member deletes segments only after a flush of new entries.
+pub(crate) async fn wait_for_release(
+    cluster: &Cluster,
+    indexes: &[usize],
+    segments: &[PathBuf],
+) -> Result<()> {
     let mut client = cluster.client(indexes).await?;
     wait_for("the segments are released", async || {
-        client.put("filler", [b'x'; 1_000], None).await.ok()?;
+        client.put("filler", "", None).await.ok()?;
         segments.iter().all(|segment| !segment.exists()).then_some(())
     })
     .await

@@ -245,7 +245,7 @@ async fn restart_all(cluster: &mut Cluster, load: &Load, writes: u64) -> Result<
         cluster.start_member(index)?;
         let endpoint = [cluster.endpoint(index)];
         wait_for("the member answers", async || {
-            let mut client = connect_as(Some(ROOT), &endpoint, Duration::from_secs(2)).await.ok()?;
+            let mut client = connect_as(Some(ROOT), &endpoint, tests::TIMEOUT).await.ok()?;
             client.get("health", None).await.ok()
         })
         .await

@@ -8,6 +8,8 @@ use etcd_client::{Client, GetOptions, LockOptions, Permission, PutOptions, Watch
 use tests::support::{get, refusal, retry};
 use tests::{Cluster, Plan, System, TIMEOUT, connect_as, wait_for};
 
+use crate::members::{segments, wait_for_release};
+
 /// Runs `cairn` with an endpoint. Returns whether it succeeded, and all that it printed.
 pub(crate) fn cairn(cluster: &Cluster, at: usize, line: &str) -> Result<(bool, String)> {
     let output = Command::new(tests::binary())
@@ -223,10 +225,12 @@ async fn a_paused_replica_holds_back_no_log_and_catches_up_by_a_snapshot() -> Re
     let mut member = cluster.client(&[0]).await?;
     // Failed writes fill the log, and not the snapshot. They are more than the buffers of a connection hold.
     let missing_lease = || Some(PutOptions::new().with_lease(1));
+    let mut old_segments = Vec::new();
     for _ in 0..12 {
+        old_segments = segments(&cluster, &[0])?;
         assert!(member.put("large", vec![0; 1_400_000], missing_lease()).await.is_err());
     }
-    crate::members::release_segments(&cluster, &[0]).await?;
+    wait_for_release(&cluster, &[0], &old_segments).await?;
     member.put("last", "1", None).await?;
 
     cluster.resume(replica)?;
