@@ -194,7 +194,12 @@ impl Steps {
             self.join(&[url.to_owned()], &name, all).await?;
         }
         self.hand_over(old, all).await?;
-        self.members.change(MemberRemoveRequest { id: old.listed.id }).await?;
+        // The request may go to the old member itself, which can exit before it responds.
+        if let Err(failure) = self.members.change(MemberRemoveRequest { id: old.listed.id }).await
+            && self.query_all().await?.iter().any(|member| member.listed.id == old.listed.id)
+        {
+            return Err(failure);
+        }
         line(&format!("  {} was removed and will exit; clients now need the address of {name}", old.name()))
     }
 
