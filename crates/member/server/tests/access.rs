@@ -1,8 +1,9 @@
 //! Users and tokens of whole members, asked as the services do.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::support::{MemberSetup, RunningMember, find, put, wait_for};
+use crate::support::{MemberSetup, RunningMember, find, put, start_cluster_with, stop_all, wait_until};
 use api::Method;
 use api::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
@@ -110,16 +111,16 @@ fn a_token_identifies_the_user_that_logged_in() {
 #[test]
 fn leases_expire_while_authentication_is_enabled() {
     let directory = tempfile::tempdir().unwrap();
-    let (setup, listener) = MemberSetup::new(directory.path(), "a");
-    let running =
-        RunningMember::start(&setup, listener, config(setup.config(std::slice::from_ref(&setup)))).unwrap();
+    let running = start_cluster_with(directory.path(), &["a"], config).remove(0);
     running.run(async |member: Arc<Member>| {
-        member.propose(LeaseGrantRequest { id: 7, ttl: 1 }).await.unwrap().unwrap();
+        member.propose(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap().unwrap();
         let leased = api::etcdserverpb::PutRequest { lease: 7, ..put("k", "v") };
         member.propose(leased).await.unwrap().unwrap();
-        set_up(Arc::clone(&member)).await;
-        wait_for("the end of the lease", async || find(&member, "k").is_none().then_some(())).await;
+        set_up(member).await;
     });
+    assert!(find(running.member(), "k").is_some());
+    running.advance_leases(Duration::from_secs(600));
+    wait_until("the lease has expired", || find(running.member(), "k").is_none());
     running.stop();
 }
 
@@ -127,19 +128,8 @@ fn leases_expire_while_authentication_is_enabled() {
 #[test]
 fn a_token_is_valid_at_every_member() {
     let directory = tempfile::tempdir().unwrap();
-    let (places, listeners): (Vec<_>, Vec<_>) =
-        ["a", "b", "c"].map(|name| MemberSetup::new(directory.path(), name)).into_iter().unzip();
-    let members: Vec<RunningMember> = places
-        .iter()
-        .zip(listeners)
-        .map(|(setup, listener)| {
-            RunningMember::start(setup, listener, config(setup.config(&places))).unwrap()
-        })
-        .collect();
-    members[0].run(async |member: Arc<Member>| {
-        while member.linearize().await.is_err() {}
-        set_up(member).await;
-    });
+    let members = start_cluster_with(directory.path(), &["a", "b", "c"], config);
+    members[0].run(set_up);
     for (at, running) in members.iter().enumerate() {
         let shown = running.run(async |member: Arc<Member>| {
             member.linearize().await.unwrap();
@@ -157,7 +147,5 @@ fn a_token_is_valid_at_every_member() {
         });
         assert_eq!(caller.unwrap().user, "ann", "of member {at}");
     }
-    for running in members {
-        running.stop();
-    }
+    stop_all(members);
 }

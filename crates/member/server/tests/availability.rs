@@ -8,7 +8,8 @@ use server::Config;
 use service::renewals::{self, Renewed};
 
 use crate::support::{
-    MemberSetup, RunningMember, find, leader, ready, restart, start_cluster, start_cluster_with, wait_until,
+    MemberSetup, RunningMember, find, leader, ready, restart, start_cluster, start_cluster_with_elections,
+    stop_all, wait_until,
 };
 
 pub(crate) fn copy_directory(from: &Path, to: &Path) {
@@ -21,16 +22,12 @@ pub(crate) fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-pub(crate) fn stop_all(members: Vec<RunningMember>) {
-    members.into_iter().for_each(|running| _ = running.stop());
-}
-
 #[test]
 fn the_best_running_member_of_preferred_leaders_leads() {
     let directory = tempfile::tempdir().unwrap();
     let prefer =
         |config| Config { preferred_leaders: ["c", "unknown", "b"].map(String::from).to_vec(), ..config };
-    let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], prefer);
+    let mut members = start_cluster_with_elections(directory.path(), &["a", "b", "c"], prefer);
     wait_until("c leads", || members[2].member().raft().is_leader());
     let setup = members.remove(2).stop();
     wait_until("b leads", || members[1].member().raft().is_leader());
@@ -46,9 +43,10 @@ fn a_member_with_an_old_data_directory_catches_up() {
     let setup = members.remove((leader(&members) + 1) % 3).stop();
     let image = directory.path().join("image");
     copy_directory(&setup.data_dir, &image);
-    let follower = restart(&setup);
-    wait_until("it writes", || follower.put("k", "v").is_ok());
-    follower.stop();
+    members.push(restart(&setup));
+    ready(&members);
+    members[2].put("k", "v").unwrap();
+    members.remove(2).stop();
     std::fs::remove_dir_all(&setup.data_dir).unwrap();
     std::fs::rename(&image, &setup.data_dir).unwrap();
 
@@ -62,8 +60,7 @@ fn a_member_with_an_old_data_directory_catches_up() {
 #[test]
 fn a_recorded_loss_keeps_a_member_from_voting_until_the_others_have_a_quorum() {
     let directory = tempfile::tempdir().unwrap();
-    let setups: Vec<MemberSetup> =
-        start_cluster(directory.path(), &["a", "b", "c"]).into_iter().map(RunningMember::stop).collect();
+    let setups = stop_all(start_cluster_with_elections(directory.path(), &["a", "b", "c"], |config| config));
     let record = setups[0].data_dir.join("member/lost-entries");
     std::fs::write(&record, "").unwrap();
     let mut members = vec![restart(&setups[0]), restart(&setups[1])];
@@ -84,7 +81,7 @@ fn a_recorded_loss_keeps_a_member_from_voting_until_the_others_have_a_quorum() {
 #[test]
 fn leases_are_renewed_although_a_member_with_a_stale_peer_url_is_elected() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let mut members = start_cluster_with_elections(directory.path(), &["a", "b", "c"], |config| config);
     let grant = async |member: std::sync::Arc<server::Member>| {
         member.propose(LeaseGrantRequest { id: 7, ttl: 600 }).await.is_ok()
     };
@@ -109,7 +106,7 @@ fn leases_are_renewed_although_a_member_with_a_stale_peer_url_is_elected() {
 #[test]
 fn a_refused_clone_stays_out_until_the_member_is_moved_to_it() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let mut members = start_cluster_with_elections(directory.path(), &["a", "b", "c"], |config| config);
     let setup = members.remove(2).stop();
     let (place, listener) = MemberSetup::new(directory.path(), "clone");
     copy_directory(&setup.data_dir, &place.data_dir);

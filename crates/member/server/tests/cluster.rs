@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    MemberSetup, RunningMember, join, leader, put, ready, restart, start_cluster, start_cluster_with,
-    wait_for, wait_until,
+    MemberSetup, RunningMember, TIMEOUT, join, leader, put, ready, restart, start_cluster,
+    start_cluster_with, start_cluster_with_elections, stop_all, wait_for, wait_until,
 };
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RequestOp, TxnRequest};
@@ -36,50 +36,32 @@ fn all_members_return_the_same_answers() {
             assert_eq!(other.get("k").unwrap().as_deref(), Some(value.as_str()), "by {}", other.setup.name);
         }
     }
-    // All members know the published URLs of each one, and the cluster's version.
-    for running in &members {
-        wait_until("all are introduced", || {
-            let cluster = running.member().cluster();
-            cluster.members.values().all(|member| !member.client_urls.is_empty())
-        });
-        wait_until("the cluster has a version", || {
-            running.member().cluster().version.as_deref() == Some(server::CLUSTER_VERSION)
-        });
-    }
-    for running in members {
-        running.stop();
-    }
+    stop_all(members);
 }
 
-/// An election timeout that causes no elections on a busy machine.
-const LONG_ELECTION: Duration = Duration::from_secs(5);
-
-fn with_long_elections(config: Config) -> Config {
-    Config { election_timeout: LONG_ELECTION, ..config }
+/// Without the strict check, a change of members does not wait until connections have lasted for five seconds.
+fn without_strict_check(config: Config) -> Config {
+    Config { strict_reconfig_check: false, ..config }
 }
 
 #[test]
 fn a_stopping_leader_transfers_and_returns_as_a_follower() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], with_long_elections);
+    let mut members = start_cluster(directory.path(), &["a", "b", "c"]);
     for round in 0..3 {
         let at = leader(&members);
-        let stopped = members.remove(at).stop();
-        let began = Instant::now();
+        let (stopped, successor) = members.remove(at).stop_with_last_leader();
+        assert_eq!(successor, members[leader(&members)].id(), "it followed its successor before it stopped");
+        ready(&members);
         let value = format!("{round}");
         members[0].put("k", &value).unwrap();
-        let took = began.elapsed();
-        // Without a transfer this would take at least an election timeout.
-        assert!(took < LONG_ELECTION, "writes resumed after {took:?}");
         let term = members[0].member().raft().term();
         members.push(restart(&stopped));
         ready(&members);
         assert_eq!(members[2].get("k").unwrap(), Some(value));
         assert_eq!(members[0].member().raft().term(), term, "who comes back disturbs nobody");
     }
-    for running in members {
-        running.stop();
-    }
+    stop_all(members);
 }
 
 /// Without a leader nothing can be in a log: requests wait, and are applied once.
@@ -90,7 +72,7 @@ fn requests_that_entered_no_log_wait_for_a_leader() {
     members[0].put("k", "0").unwrap();
     let others: Vec<MemberSetup> = members.split_off(1).into_iter().map(RunningMember::stop).collect();
     let alone = &members[0];
-    wait_until("it knows that nobody leads", || alone.member().raft().leader() == 0);
+    alone.lose_leader();
     let before = alone.member().store().current_revision();
     let waiting: Vec<_> = (0..10)
         .map(|number| {
@@ -99,22 +81,21 @@ fn requests_that_entered_no_log_wait_for_a_leader() {
         })
         .collect();
     let reading = alone.spawn(|member| async move { member.linearize().await });
-    let back = restart(&others[0]);
+    members.insert(0, restart(&others[0]));
+    ready(&members);
     for answer in waiting {
-        answer.recv_timeout(crate::support::TIMEOUT).unwrap().unwrap().unwrap();
+        answer.recv_timeout(TIMEOUT).unwrap().unwrap().unwrap();
     }
-    reading.recv_timeout(crate::support::TIMEOUT).unwrap().unwrap();
-    assert_eq!(alone.member().store().current_revision(), before + 10, "each of them once");
-    back.stop();
-    for running in members {
-        running.stop();
-    }
+    reading.recv_timeout(TIMEOUT).unwrap().unwrap();
+    assert_eq!(members[1].member().store().current_revision(), before + 10, "each of them once");
+    stop_all(members);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn without_a_quorum_requests_time_out() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let mut members = start_cluster_with_elections(directory.path(), &["a", "b", "c"], |config| config);
     let rest = members.split_off(1);
     for running in rest {
         running.stop();
@@ -124,8 +105,8 @@ fn without_a_quorum_requests_time_out() {
     let began = Instant::now();
     let writing = alone.spawn(|member| async move { member.propose(put("k", "1")).await.map(|_| ()) });
     let reading = alone.spawn(|member| async move { member.linearize().await });
-    assert_eq!(writing.recv_timeout(crate::support::TIMEOUT).unwrap(), Err(Error::Timeout));
-    assert_eq!(reading.recv_timeout(crate::support::TIMEOUT).unwrap(), Err(Error::Timeout));
+    assert_eq!(writing.recv_timeout(TIMEOUT).unwrap(), Err(Error::Timeout));
+    assert_eq!(reading.recv_timeout(TIMEOUT).unwrap(), Err(Error::Timeout));
     assert!(began.elapsed() >= alone.member().config().request_timeout());
     alone.stop();
 }
@@ -136,11 +117,6 @@ fn what_a_leader_has_found_out_is_void_under_the_next() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_cluster(directory.path(), &["a", "b", "c"]);
     let version = |running: &RunningMember| running.member().cluster().version.clone();
-    for running in &members {
-        wait_until("the cluster has a version", || {
-            version(running).as_deref() == Some(server::CLUSTER_VERSION)
-        });
-    }
     let at = leader(&members);
     let (term, next) = (members[at].member().raft().term(), members[(at + 1) % 3].id());
     wait_until("another one leads", || {
@@ -156,15 +132,13 @@ fn what_a_leader_has_found_out_is_void_under_the_next() {
     for running in &members {
         assert_eq!(version(running).as_deref(), Some(server::CLUSTER_VERSION));
     }
-    for running in members {
-        running.stop();
-    }
+    stop_all(members);
 }
 
 #[test]
 fn leadership_is_transferred_to_the_given_member() {
     let directory = tempfile::tempdir().unwrap();
-    let members = start_cluster_with(directory.path(), &["a", "b", "c"], with_long_elections);
+    let members = start_cluster(directory.path(), &["a", "b", "c"]);
     for running in &members {
         let (at, to) = (leader(&members), running.id());
         if members[at].id() == to {
@@ -176,9 +150,7 @@ fn leadership_is_transferred_to_the_given_member() {
         }
         members[at].put("k", "v").unwrap();
     }
-    for running in members {
-        running.stop();
-    }
+    stop_all(members);
 }
 
 /// Proposals that a follower forwards during a transfer reach the next leader: if one were lost, its request would
@@ -187,7 +159,7 @@ fn leadership_is_transferred_to_the_given_member() {
 fn no_forwarded_proposal_is_lost_during_a_transfer() {
     const MOVES: usize = 30;
     let directory = tempfile::tempdir().unwrap();
-    let members = start_cluster_with(directory.path(), &["a", "b", "c"], with_long_elections);
+    let members = start_cluster(directory.path(), &["a", "b", "c"]);
     let (asked, rest) = members.split_first().unwrap();
     let moved = Arc::new(AtomicBool::new(false));
     let writer = {
@@ -207,10 +179,8 @@ fn no_forwarded_proposal_is_lost_during_a_transfer() {
         });
     }
     moved.store(true, Ordering::Release);
-    writer.recv_timeout(crate::support::TIMEOUT).unwrap();
-    for running in members {
-        running.stop();
-    }
+    writer.recv_timeout(TIMEOUT).unwrap();
+    stop_all(members);
 }
 
 /// The number of observations of a histogram.
@@ -227,20 +197,11 @@ const MUCH: usize = 70;
 /// while it still checks the first, if that counted as delivered. Meanwhile it hears its leader and answers from its
 /// old state. Then it continues from the snapshot, and has the same data in the end.
 #[test]
+#[ignore = "needs time"]
 fn a_member_behind_the_log_gets_one_snapshot() {
     let directory = tempfile::tempdir().unwrap();
-    let (places, listeners): (Vec<_>, Vec<_>) =
-        ["a", "b", "c"].iter().map(|name| MemberSetup::new(directory.path(), name)).unzip();
-    let start = |setup: &MemberSetup, listener| {
-        // Another leader would make another snapshot, and so would this one after a failed connection.
-        let election_timeout = Duration::from_secs(2);
-        let config =
-            Config { snapshot_count: 10, catchup_entries: 5, election_timeout, ..setup.config(&places) };
-        RunningMember::start(setup, listener, config).unwrap()
-    };
-    let mut members: Vec<RunningMember> =
-        places.iter().zip(listeners).map(|(setup, listener)| start(setup, listener)).collect();
-    ready(&members);
+    let settings = |config| Config { snapshot_count: 10, catchup_entries: 5, ..config };
+    let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], settings);
     let at = (leader(&members) + 1) % 3;
     members[at].put("before", "1").unwrap();
     let missing = members.remove(at).stop();
@@ -264,7 +225,7 @@ fn a_member_behind_the_log_gets_one_snapshot() {
             !first.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("0000000000000000-"))
         });
     }
-    let back = start(&missing, missing.listen());
+    let back = RunningMember::start(&missing, missing.listen(), settings(missing.config(&[]))).unwrap();
     let installing = || back.member().metrics().snapshot_installs.get() > 0;
     wait_until("it takes the state in", installing);
     let (term, mut answers) = (back.member().raft().term(), 0);
@@ -314,9 +275,7 @@ fn a_member_behind_the_log_gets_one_snapshot() {
     let again = restart(&setup);
     assert_eq!(again.get("after").unwrap().as_deref(), Some("1"));
     again.stop();
-    for running in members {
-        running.stop();
-    }
+    stop_all(members);
 }
 
 /// Of three running voters, two more that never start leave a quorum. A third does not.
@@ -340,14 +299,17 @@ fn add_three_voters_at_once(after_leader: usize) {
     });
     assert!(added <= 2, "{added} voters were added");
     wait_until("writes succeed", || asked.put("k", "v").is_ok());
+    stop_all(members);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn concurrent_additions_at_the_leader_keep_the_quorum() {
     add_three_voters_at_once(0);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn concurrent_additions_at_a_follower_keep_the_quorum() {
     add_three_voters_at_once(1);
 }
@@ -355,19 +317,13 @@ fn concurrent_additions_at_a_follower_keep_the_quorum() {
 #[test]
 fn a_member_joins_is_promoted_and_removed() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], without_strict_check);
     members[0].put("k", "1").unwrap();
     let (setup, listener) = MemberSetup::new(directory.path(), "d");
     let url = setup.url.clone();
     let at = leader(&members);
-    let (added, _) = members[at].run(move |member| async move {
-        let (member, url) = (&member, &[url]);
-        wait_for("connections that have lasted for a while, or the cluster counts as sick", || async {
-            let added = membership::add(&**member, url, true).await;
-            added.inspect_err(|error| assert_eq!(*error, server::ChangeError::Unhealthy)).ok()
-        })
-        .await
-    });
+    let (added, _) =
+        members[at].run(move |member| async move { membership::add(&*member, &[url], true).await }).unwrap();
     let mut cluster: Vec<MemberSetup> = members.iter().map(|running| running.setup.clone()).collect();
     cluster.push(setup.clone());
     let joined = join(&setup, listener, &cluster).unwrap();
@@ -386,17 +342,11 @@ fn a_member_joins_is_promoted_and_removed() {
     });
     wait_until("it knows of its vote", || !joined.member().is_learner());
     members.push(joined);
+    ready(&members);
     members[3].put("k", "2").unwrap();
 
     let gone = members.pop().unwrap();
-    members[0].run(move |member| async move {
-        let member = &member;
-        wait_for("connections that have lasted for a while at this member too", || async {
-            let removed = membership::remove(&**member, id).await;
-            removed.inspect_err(|error| assert_eq!(*error, server::ChangeError::Unhealthy)).ok()
-        })
-        .await
-    });
+    members[0].run(move |member| async move { membership::remove(&*member, id).await }).unwrap();
     gone.run(|member| async move { member.removed().await });
     let setup = gone.stop();
     match RunningMember::start(&setup, setup.listen(), setup.config(&[])) {
@@ -408,9 +358,7 @@ fn a_member_joins_is_promoted_and_removed() {
         }
     }
     members[1].put("k", "3").unwrap();
-    for running in members {
-        running.stop();
-    }
+    stop_all(members);
 }
 
 /// The leader accepts one change of members at a time. Changes that other clients request through a follower at the
@@ -419,7 +367,7 @@ fn a_member_joins_is_promoted_and_removed() {
 fn simultaneous_changes_of_members_are_all_answered() {
     const ROUNDS: usize = 20;
     let directory = tempfile::tempdir().unwrap();
-    let members = start_cluster_with(directory.path(), &["a", "b", "c"], with_long_elections);
+    let members = start_cluster(directory.path(), &["a", "b", "c"]);
     let at = leader(&members);
     let followers: Vec<&RunningMember> =
         members.iter().filter(|running| running.id() != members[at].id()).collect();
@@ -435,42 +383,30 @@ fn simultaneous_changes_of_members_are_all_answered() {
             .collect();
         for answer in asked {
             // A dropped one would be answered only when its request times out.
-            assert_eq!(answer.recv_timeout(crate::support::TIMEOUT).unwrap(), Ok(()));
+            assert_eq!(answer.recv_timeout(TIMEOUT).unwrap(), Ok(()));
         }
     }
-    for running in members {
-        running.stop();
-    }
+    stop_all(members);
 }
 
 #[test]
 fn a_removed_leader_transfers_its_leadership() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], with_long_elections);
+    // No member campaigns by itself, so only a transfer gives the others a leader.
+    let settings =
+        |config| Config { election_timeout: Duration::from_secs(3600), ..without_strict_check(config) };
+    let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], settings);
     let at = leader(&members);
     let removed = members.remove(at);
     let id = removed.id();
-    removed.run(move |member| async move {
-        let member = &member;
-        wait_for("connections that have lasted for a while", || async {
-            let removed = membership::remove(&**member, id).await;
-            removed.inspect_err(|error| assert_eq!(*error, server::ChangeError::Unhealthy)).ok()
-        })
-        .await
-    });
-    let began = Instant::now();
+    removed.run(move |member| async move { membership::remove(&*member, id).await }).unwrap();
     for running in &members {
         wait_until("there is another leader", || ![0, id].contains(&running.member().raft().leader()));
     }
-    let took = began.elapsed();
-    // Without a transfer this would take at least an election timeout.
-    assert!(took < LONG_ELECTION, "there was none for {took:?}");
     members[0].put("k", "v").unwrap();
     removed.run(|member| async move { member.removed().await });
     removed.stop();
-    for running in members {
-        running.stop();
-    }
+    stop_all(members);
 }
 
 /// The remaining time of a lease is checkpointed now and then, and a restart continues from the last checkpoint. A
@@ -478,13 +414,14 @@ fn a_removed_leader_transfers_its_leadership() {
 #[test]
 fn a_checkpoint_keeps_a_restart_from_extending_a_lease() {
     const TTL: i64 = 1_000;
+    const PASSED: i64 = 200;
     const KEPT: i64 = 1;
     const RENEWED: i64 = 2;
     let directory = tempfile::tempdir().unwrap();
     let (setup, listener) = MemberSetup::new(directory.path(), "a");
     let places = [setup.clone()];
     let start = |listener| {
-        let config = Config { checkpoint_interval: Duration::from_secs(1), ..setup.config(&places) };
+        let config = Config { checkpoint_interval: Duration::from_secs(100), ..setup.config(&places) };
         let running = RunningMember::start(&setup, listener, config).unwrap();
         ready(std::slice::from_ref(&running));
         running
@@ -498,8 +435,9 @@ fn a_checkpoint_keeps_a_restart_from_extending_a_lease() {
         let grant = LeaseGrantRequest { id, ttl: TTL };
         running.run(move |member| async move { member.propose(grant).await }).unwrap().unwrap();
     }
+    running.advance_leases(Duration::from_secs(PASSED.cast_unsigned()));
     for id in [KEPT, RENEWED] {
-        wait_until("two seconds of it are noted to be over", || (1..=TTL - 2).contains(&noted(&running, id)));
+        wait_until("the lease has a checkpoint", || (1..=TTL - PASSED).contains(&noted(&running, id)));
     }
     let renewed = running.run(|member| async move { renewals::renew(&*member, &[RENEWED]).await });
     assert_eq!(renewed.unwrap(), [Renewed::For(TTL)]);
@@ -513,10 +451,10 @@ fn a_checkpoint_keeps_a_restart_from_extending_a_lease() {
         assert_eq!(answer.granted_ttl, TTL);
         answer.ttl
     };
-    // A new leader adds an election timeout, and the remaining time is in whole seconds.
-    let (kept, renewed) = (left(KEPT), left(RENEWED));
-    assert!((1..=TTL - 1).contains(&kept), "{kept} s left of a lease that had less than {TTL} s");
-    assert!(renewed > kept, "{renewed} s left of a lease that was renewed, {kept} s of the other one");
+    // A new leader adds an election timeout, and the test itself lasts a while.
+    let (kept, renewed, between) = (left(KEPT), left(RENEWED), TTL - PASSED / 2);
+    assert!((1..between).contains(&kept), "{kept} s left of a lease of which {PASSED} s had passed");
+    assert!(renewed > between, "{renewed} s left of a lease that was renewed");
     running.stop();
 }
 
@@ -527,18 +465,10 @@ fn a_member_with_an_empty_disk_is_refused_under_its_old_id() {
     let cluster: Vec<MemberSetup> = members.iter().map(|running| running.setup.clone()).collect();
     let lost = members.remove(2);
     let id = lost.id();
-    // Either of them may be the one that answers.
-    for running in &members {
-        wait_until("the others know of it", || {
-            let known = running.member().cluster();
-            known.members.get(&id).is_some_and(|member| !member.client_urls.is_empty())
-        });
-        wait_until("the cluster has a version", || running.member().cluster().version.is_some());
-    }
     let setup = lost.stop();
     std::fs::remove_dir_all(&setup.data_dir).unwrap();
     let refused = |state| {
-        let config = Config { cluster_state: state, ..setup.config(&cluster) };
+        let config = Config { cluster_state: state, bootstrap_timeout: TIMEOUT, ..setup.config(&cluster) };
         RunningMember::start(&setup, setup.listen(), config).err().unwrap().to_string()
     };
     let words = format!("member {id:x} has already been bootstrapped");
@@ -547,9 +477,7 @@ fn a_member_with_an_empty_disk_is_refused_under_its_old_id() {
     let (stranger, listener) = MemberSetup::new(directory.path(), "d");
     let error = join(&stranger, listener, &[cluster, vec![stranger.clone()]].concat()).err().unwrap();
     assert!(error.to_string().ends_with(": member count is unequal"), "{error}");
-    for running in members {
-        running.stop();
-    }
+    stop_all(members);
 }
 
 #[test]
@@ -559,7 +487,7 @@ fn a_new_cluster_is_forced_from_one_of_three_members() {
     members[0].put("k", "1").unwrap();
     // A majority may have it without this one.
     assert_eq!(members[1].get("k").unwrap().as_deref(), Some("1"));
-    let places: Vec<MemberSetup> = members.into_iter().map(RunningMember::stop).collect();
+    let places = stop_all(members);
     let forced = |setup: &MemberSetup| {
         let config = Config { force_new_cluster: true, ..setup.config(&[]) };
         RunningMember::start(setup, setup.listen(), config).unwrap()

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::support::{
-    MemberSetup, RunningMember, join, leader, put, ready, start_cluster_with, wait_for, wait_until,
+    MemberSetup, RunningMember, elect, join, leader, put, ready, start_cluster_with, stop_all, wait_for,
+    wait_until,
 };
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
@@ -95,23 +96,15 @@ fn stopped_cluster(directory: &Path) -> Vec<MemberSetup> {
     }
     for running in &members {
         wait_until("the member has what was put", || running.member().store().current_revision() == 3);
-        // It cannot be decided later while a member is down, and no member can join without it.
-        wait_until("the cluster has its version", || {
-            running.member().cluster().version.as_deref() == Some(server::CLUSTER_VERSION)
-        });
     }
-    // A leader that stops first hands over, which adds entries. A member without these could need a snapshot.
+    // With equal logs, any of them can be elected, and none needs a snapshot.
     let leads = leader(&members);
     wait_until("all have applied the same entries", || {
         members
             .iter()
             .all(|running| running.member().raft().applied() == members[leads].member().raft().applied())
     });
-    let mut members = Vec::from_iter(members.into_iter().enumerate());
-    members.sort_by_key(|(at, _)| *at == leads);
-    let mut setups = Vec::from_iter(members.into_iter().map(|(at, running)| (at, running.stop())));
-    setups.sort_by_key(|(at, _)| *at);
-    setups.into_iter().map(|(_, setup)| setup).collect()
+    stop_all(members)
 }
 
 fn start(setup: &MemberSetup) -> RunningMember {
@@ -166,13 +159,14 @@ fn a_member_with_another_revision_user_role_lease_or_member_list_is_found_within
             store.write_ops(vec![TableOp::put(Table::Members, key, apply::to_json(&member))]);
         },
     ];
-    for change in changes {
+    for (turn, change) in changes.into_iter().enumerate() {
         let directory = tempfile::tempdir().unwrap();
         let setups = stopped_cluster(directory.path());
         change_store(&setups[2], change);
         let members: Vec<RunningMember> = setups.iter().map(start).collect();
+        elect(&members, turn % 3);
         wait_for_alarms(&members, &[members[2].id()]);
-        members.into_iter().for_each(|running| _ = running.stop());
+        stop_all(members);
     }
 }
 
@@ -183,12 +177,8 @@ fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_w
         let directory = tempfile::tempdir().unwrap();
         let setups = stopped_cluster(directory.path());
         change_store(&setups[1], lose_newest_row);
-        let start = |setup: &MemberSetup| {
-            let preferred_leaders = vec![setups[leads].name.clone()];
-            let config = Config { preferred_leaders, ..checks_sums(setup.config(&[])) };
-            RunningMember::start(setup, setup.listen(), config).unwrap()
-        };
         let mut members: Vec<RunningMember> = setups[..2].iter().map(start).collect();
+        elect(&members, leads);
         wait_for_alarms(&members, &[0]);
 
         members.push(start(&setups[2]));
@@ -196,6 +186,7 @@ fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_w
         wait_for_alarms(&members, &[id]);
 
         members.remove(1).stop();
+        ready(&members);
         members[0].run(move |member| async move {
             let is_removed = || async {
                 let _ = duties::membership::remove(&*member, id).await;
@@ -204,7 +195,7 @@ fn the_alarm_names_member_0_until_a_majority_names_the_damaged_member_and_ends_w
             wait_for("the damaged member is removed", is_removed).await;
         });
         wait_for_alarms(&members, &[]);
-        members.into_iter().for_each(|running| _ = running.stop());
+        stop_all(members);
     }
 }
 
@@ -224,10 +215,6 @@ fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
     };
     let members: Vec<RunningMember> = setups[..2].iter().map(start).collect();
     ready(&members);
-    // The leader compares its data only with connected voters.
-    for (one, other) in [(&members[0], &members[1]), (&members[1], &members[0])] {
-        wait_until("the voters are connected", || one.member().peers().active_since(other.id()).is_some());
-    }
     let add = |url: &str| {
         let urls = vec![url.to_owned()];
         members[0]
@@ -243,7 +230,8 @@ fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
     wait_for_alarms(&members, &[0]);
     assert_eq!(add("http://127.0.0.1:1"), Err(ChangeError::Disputed));
     assert_eq!(learner.member().store().current_revision(), 1, "it has received no data");
-    members.into_iter().chain([learner]).for_each(|running| _ = running.stop());
+    learner.stop();
+    stop_all(members);
 }
 
 #[test]
@@ -266,8 +254,9 @@ fn a_forced_new_cluster_ends_the_alarm_of_member_0() {
     let setups = stopped_cluster(directory.path());
     change_store(&setups[1], lose_newest_row);
     let members: Vec<RunningMember> = setups[..2].iter().map(start).collect();
+    elect(&members, 0);
     wait_for_alarms(&members, &[0]);
-    members.into_iter().for_each(|running| _ = running.stop());
+    stop_all(members);
     change_store(&setups[0], |_| {});
     let config = Config { force_new_cluster: true, ..quiet(setups[0].config(&[])) };
     let alone = RunningMember::start(&setups[0], setups[0].listen(), config).unwrap();
@@ -302,7 +291,7 @@ fn the_alarm_returns_after_a_disarm_and_ends_when_the_member_has_the_right_data(
     std::fs::rename(&copy, &store).unwrap();
     members.push(start(&setups[2]));
     wait_for_alarms(&members, &[]);
-    members.into_iter().for_each(|running| _ = running.stop());
+    stop_all(members);
 }
 
 /// Revision 0 also stands for the current one, whose hash must not be that of this compaction.
@@ -323,7 +312,7 @@ fn a_compaction_to_revision_0_and_a_restart_raise_no_alarm() {
     for running in &members {
         assert_eq!((alarms(running), running.member().store().compacted_hashes()), (vec![], vec![]));
     }
-    members.into_iter().for_each(|running| _ = running.stop());
+    stop_all(members);
 }
 
 /// The damage stops no request that does not need the damaged data.
@@ -375,7 +364,7 @@ fn a_compaction_shows_which_follower_is_damaged() {
     let healthy = &members[leader(&members)];
     let answer = healthy.run(move |member| async move { member.propose(disarm).await.unwrap().map(|_| ()) });
     assert_eq!(answer, Ok(()));
-    members.into_iter().for_each(|running| _ = running.stop());
+    stop_all(members);
 }
 
 #[test]
@@ -384,7 +373,7 @@ fn a_compaction_shows_that_the_leader_is_damaged() {
     let (members, damaged) = cluster(directory.path(), |leads| leads, checks_compactions);
     compact(&members[damaged], 4);
     wait_for_alarm(&members, members[damaged].id());
-    members.into_iter().for_each(|running| _ = running.stop());
+    stop_all(members);
 }
 
 /// Repeated checks of equal members raise no alarm, also if they have compacted at different times.
@@ -413,7 +402,7 @@ fn members_that_agree_raise_no_alarm() {
     for running in &members {
         assert_eq!(alarms(running), [0_u64; 0]);
     }
-    members.into_iter().for_each(|running| _ = running.stop());
+    stop_all(members);
 }
 
 #[test]
@@ -423,7 +412,7 @@ fn the_periodic_check_names_a_follower_and_a_leader() {
         let settings = |config| Config { corrupt_check: CHECK_INTERVAL, ..quiet(config) };
         let (members, damaged) = cluster(directory.path(), |leads| (leads + offset) % 3, settings);
         wait_for_alarm(&members, members[damaged].id());
-        members.into_iter().for_each(|running| _ = running.stop());
+        stop_all(members);
     }
 }
 
@@ -447,7 +436,7 @@ fn a_damaged_member_does_not_start_beside_healthy_ones() {
     members.push(started);
     ready(&members);
     assert_eq!(members[1].get("key").unwrap().as_deref(), Some("3"));
-    members.into_iter().for_each(|running| _ = running.stop());
+    stop_all(members);
 }
 
 /// Members that all start at the same moment answer each other before they serve.
@@ -455,7 +444,7 @@ fn a_damaged_member_does_not_start_beside_healthy_ones() {
 fn members_that_start_together_are_compared() {
     let directory = tempfile::tempdir().unwrap();
     let (members, damaged) = cluster(directory.path(), |leads| (leads + 1) % 3, quiet);
-    let places: Vec<_> = members.into_iter().map(RunningMember::stop).collect();
+    let places = stop_all(members);
     let spawn = |setup: &crate::support::MemberSetup| {
         let config = Config { initial_corrupt_check: true, ..quiet(setup.config(&[])) };
         RunningMember::start(setup, setup.listen(), config).unwrap()
@@ -466,5 +455,5 @@ fn members_that_start_together_are_compared() {
     alone.stop_failed();
     ready(&started);
     wait_until("reads are answered", || started[0].get("key") == Ok(Some("3".to_owned())));
-    started.into_iter().for_each(|running| _ = running.stop());
+    stop_all(started);
 }

@@ -1,12 +1,10 @@
 //! Messages of a stranger that knows the cluster's id and claims to be the leader of a later term.
 
-use std::time::Duration;
-
 use http::HeaderValue;
 use peer::client;
 use raft::{Body, Entry, EntryKind, Index, Message, NodeId, Term};
 
-use crate::support::{MemberSetup, RunningMember, put, start_cluster, wait_until};
+use crate::support::{MemberSetup, RunningMember, TIMEOUT, put, start_cluster, wait_until};
 
 /// The id and the term of the stranger.
 const STRANGER: NodeId = NodeId(0x99);
@@ -30,8 +28,7 @@ fn post(running: &RunningMember, message: Message) -> u16 {
         headers.insert("x-server-version", HeaderValue::from_static("3.7.5"));
         headers.insert("x-min-cluster-version", HeaderValue::from_static("3.0.0"));
         headers.insert("x-etcd-cluster-id", HeaderValue::from_str(&cluster).unwrap());
-        let (tls, limit) = (tls::Client::default(), Duration::from_secs(20));
-        client::send(&tls, &url, request, limit).await.unwrap().status().as_u16()
+        client::send(&tls::Client::default(), &url, request, TIMEOUT).await.unwrap().status().as_u16()
     })
 }
 
@@ -103,10 +100,7 @@ fn a_report_is_given_only_by_the_member_that_the_request_names() {
         }
         let url = running.setup.url.clone();
         let status = running.run(move |_| async move {
-            client::send(&tls::Client::default(), &url, request, Duration::from_secs(20))
-                .await
-                .unwrap()
-                .status()
+            client::send(&tls::Client::default(), &url, request, TIMEOUT).await.unwrap().status()
         });
         assert_eq!(status, expected, "cluster {cluster:x}, member {id:x}");
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{wait_for, wait_for_within};
+use crate::support::{TIMEOUT, calm_config, wait_for, wait_for_within};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
@@ -25,7 +25,7 @@ fn run<F>(directory: &Path, work: impl Fn(Arc<Member>) -> F + Clone + Send + Syn
 where
     F: Future<Output = ()> + 'static,
 {
-    run_with(Config::new(directory.join("data")), work);
+    run_with(calm_config(directory.join("data")), work);
 }
 
 /// As [`run`], with these settings.
@@ -50,7 +50,7 @@ where
         .unwrap();
     let ended = finished.recv();
     // The thread of a backup may hold the database a little longer, and the next run opens it again.
-    assert!(server.stop().wait(Duration::from_secs(60)), "the database is still open");
+    assert!(server.stop().wait(TIMEOUT), "the database is still open");
     if let Ok(failure) = failed.try_recv() {
         panic!("{failure}");
     }
@@ -188,7 +188,7 @@ fn a_compaction_shrinks_the_file() {
         let config = Config {
             space_interval: Duration::from_millis(50),
             compaction_batch: (PUT / length / 50).max(1),
-            ..Config::new(directory.path().join("data"))
+            ..calm_config(directory.path().join("data"))
         };
         run_with(config, move |member| async move {
             let keys = PUT / length;

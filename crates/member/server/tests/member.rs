@@ -11,13 +11,15 @@ use mvcc::{KeyRange, RangeQuery};
 use server::{Config, Error, Member, Server, StartError};
 use tokio::sync::mpsc::unbounded_channel;
 
+use crate::support::calm_config;
+
 const SHARDS: usize = 3;
 
 fn config(directory: &Path) -> Config {
     Config {
         compaction_sleep: Duration::from_millis(1),
         shards: SHARDS,
-        ..Config::new(directory.join("data"))
+        ..calm_config(directory.join("data"))
     }
 }
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use server::{Config, StartError};
 
-use crate::availability::{copy_directory, stop_all};
+use crate::availability::copy_directory;
 use crate::support::{
-    MemberSetup, RunningMember, join, ready, restart, start_cluster, start_cluster_with, wait_until,
+    MemberSetup, RunningMember, join, ready, restart, start_cluster, start_cluster_with,
+    start_cluster_with_elections, stop_all, wait_until,
 };
 
 const SEGMENT: &str = "member/wal/0000000000000000-0000000000000000.wal";
@@ -23,10 +24,6 @@ fn wait_until_acquainted(members: &[RunningMember]) {
             wait_until("the directory is known", || fs::read_to_string(&path).unwrap().contains(&key));
         }
     }
-}
-
-fn stop(members: Vec<RunningMember>) -> Vec<MemberSetup> {
-    members.into_iter().map(RunningMember::stop).collect()
 }
 
 fn start_emptied(setup: &MemberSetup, cluster: &[MemberSetup]) -> RunningMember {
@@ -64,7 +61,7 @@ fn an_image_from_the_time_of_a_single_voter_stops_whatever_its_term() {
     members.push(join(&b, listener, &[a.clone(), b.clone()]).unwrap());
     ready(&members);
     wait_until_acquainted(&members);
-    stop(members);
+    stop_all(members);
 
     for elections in [0, 5] {
         replace_directory(&a, &image);
@@ -90,24 +87,22 @@ fn an_image_from_the_time_of_a_single_voter_stops_whatever_its_term() {
 fn the_disk_of_an_earlier_cluster_stops_only_its_own_member() {
     for took_part in [true, false] {
         let directory = tempfile::tempdir().unwrap();
-        let earlier = start_cluster(directory.path(), &["a", "b", "c"]);
+        let earlier = start_cluster_with_elections(directory.path(), &["a", "b", "c"], |config| config);
         // Its log is longer than the later ones.
         (0..20).for_each(|_| wait_until("it writes", || earlier[0].put("k", "old").is_ok()));
         wait_until_acquainted(&earlier);
-        let setups = stop(earlier);
+        let setups = stop_all(earlier);
         let image = directory.path().join("image");
         copy_directory(&setups[0].data_dir, &image);
         let rebuilt = &setups[usize::from(!took_part)..];
         rebuilt.iter().for_each(|setup| fs::remove_dir_all(&setup.data_dir).unwrap());
         // No port is open before its member runs, so each finds the others down or new.
-        let start = |setup: &MemberSetup| {
-            let config = Config { bootstrap_timeout: Duration::ZERO, ..setup.config(&setups) };
-            RunningMember::start(setup, setup.listen(), config).unwrap()
-        };
+        let start =
+            |setup: &MemberSetup| RunningMember::start(setup, setup.listen(), setup.config(&setups)).unwrap();
         let members: Vec<RunningMember> = rebuilt.iter().map(start).collect();
         wait_until("it writes", || members[0].put("k", "new").is_ok());
         wait_until_acquainted(&members);
-        stop(members);
+        stop_all(members);
 
         replace_directory(&setups[0], &image);
         let (foreign, b) = (restart(&setups[0]), restart(&setups[1]));
@@ -127,11 +122,11 @@ fn the_disk_of_an_earlier_cluster_stops_only_its_own_member() {
 #[test]
 fn an_emptied_member_does_not_elect_one_that_lags() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let mut members = start_cluster_with_elections(directory.path(), &["a", "b", "c"], |config| config);
     wait_until_acquainted(&members);
     let c = members.remove(2).stop();
     wait_until("a and b write", || members[0].put("k", "v").is_ok());
-    let mut setups = stop(members);
+    let mut setups = stop_all(members);
     setups.push(c);
 
     let (emptied, lagging) = (start_emptied(&setups[1], &setups), restart(&setups[2]));
