@@ -1,10 +1,9 @@
 //! Peers that are down, slow, moved, disconnected, of another cluster, or removed.
 
-use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use crate::common::raw::{BreakableConnection, FakePeer, listen_to};
-use crate::common::{Member, append, database, heartbeat, pair, snapshot, wait_until};
+use crate::common::{Member, Port, TIMEOUT, append, database, heartbeat, pair, snapshot, wait_until};
 use peer::Database;
 use peer::client::{self, ClientError};
 use raft::Body;
@@ -16,12 +15,9 @@ fn the_end_of_a_peers_process_is_reported() {
     one.wait_for_streams(&two);
     two.wait_for_streams(&one);
     assert!(one.record.seen().gone.is_empty());
-    let start = Instant::now();
     two.peers.stop();
-    let gone = one.record.once("that two is gone", |seen| !seen.gone.is_empty()).gone[0];
-    assert_eq!(gone.0, 2);
-    let took = gone.1.duration_since(start);
-    assert!(took < Duration::from_secs(3), "its silence would tell after five seconds: {took:?}");
+    // No timeout ends within this test, so the closed connections are the cause.
+    assert_eq!(one.record.once("that two is gone", |seen| !seen.gone.is_empty()).gone[0], 2);
     // The event is repeated, for a member that has missed it.
     one.record.wait("that it still is", |seen| seen.gone.len() >= 5);
     assert_eq!(one.peers.active_since(2), None);
@@ -31,8 +27,8 @@ fn the_end_of_a_peers_process_is_reported() {
 #[test]
 fn a_peer_that_never_answered_is_not_reported_as_gone() {
     let one = Member::start(1);
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    one.peers.add(2, &[format!("http://{nobody}")]);
+    let nobody = Port::reserve().unwrap();
+    one.peers.add(2, &[nobody.url()]);
     one.peers.send(vec![heartbeat(1, 2, 1)]);
     one.record.wait("that it cannot be reached", |seen| !seen.unreachable.is_empty());
     // After several attempts to connect.
@@ -47,7 +43,7 @@ fn a_peer_that_never_answered_is_not_reported_as_gone() {
 #[test]
 fn a_silent_peer_is_not_reported_as_gone() {
     let quick = |settings: &mut peer::Settings| settings.read_timeout = Duration::from_millis(300);
-    let one = Member::start_on(1, TcpListener::bind("127.0.0.1:0").unwrap(), quick);
+    let one = Member::start_with(1, quick);
     let silent = FakePeer::streaming(Vec::new());
     one.peers.add(2, std::slice::from_ref(&silent.url));
     wait_until("streams", || one.peers.active_since(2).is_some());
@@ -63,7 +59,8 @@ fn a_silent_peer_is_not_reported_as_gone() {
 #[test]
 fn idle_streams_stay() {
     let quick = |settings: &mut peer::Settings| settings.read_timeout = Duration::from_millis(300);
-    let start = |id| Member::start_on(id, TcpListener::bind("127.0.0.1:0").unwrap(), quick);
+    let start = |id| Member::start_with(id, quick);
+    let began = Instant::now();
     let (one, two) = (start(1), start(2));
     one.add_peer(&two);
     two.add_peer(&one);
@@ -82,30 +79,21 @@ fn idle_streams_stay() {
     // Probes use other connections.
     one.record.wait("a round trip", |seen| seen.round_trips.contains(&2));
     let status = &one.peers.status()[0];
-    assert!(status.round_trip.unwrap() < Duration::from_secs(1), "{status:?}");
-    assert!(status.clock_difference.unwrap() < Duration::from_secs(1), "{status:?}");
+    // Both members have the same clock, and the probe was sent during this test.
+    assert!(status.round_trip.unwrap() <= began.elapsed(), "{status:?}");
+    assert!(status.clock_difference.unwrap() <= began.elapsed(), "{status:?}");
 }
 
 #[test]
 fn a_restarted_peer_is_connected_again() {
     let one = Member::start(1);
     let two = Member::start(2);
-    let (url, address) = (two.url.clone(), two.url.trim_start_matches("http://").to_owned());
     one.add_peer(&two);
     two.add_peer(&one);
     two.wait_for_streams(&one);
     two.peers.stop();
     one.record.wait("that two is gone", |seen| !seen.gone.is_empty());
-    let listener = {
-        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-        // The old connections are still closing.
-        socket.set_reuse_address(true).unwrap();
-        socket.bind(&address.parse::<std::net::SocketAddr>().unwrap().into()).unwrap();
-        socket.listen(64).unwrap();
-        TcpListener::from(socket)
-    };
-    let again = Member::start_on(2, listener, |_| {});
-    assert_eq!(again.url, url);
+    let again = two.start_again();
     again.add_peer(&one);
     again.wait_for_streams(&one);
     one.wait_for_streams(&again);
@@ -117,11 +105,11 @@ fn a_restarted_peer_is_connected_again() {
 #[test]
 fn a_peer_is_connected_at_its_new_address() {
     let (one, two) = (Member::start(1), Member::start(2));
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    one.peers.add(2, &[format!("http://{nobody}")]);
+    let nobody = Port::reserve().unwrap();
+    one.peers.add(2, &[nobody.url()]);
     one.peers.send(vec![heartbeat(1, 2, 1)]);
     one.record.wait("that it cannot be reached", |seen| !seen.unreachable.is_empty());
-    one.peers.update(2, &[format!("http://{nobody}"), two.url.clone()]);
+    one.peers.update(2, &[nobody.url(), two.url.clone()]);
     two.add_peer(&one);
     one.wait_for_streams(&two);
     wait_until("one hears two", || one.peers.active_since(2).is_some());
@@ -147,7 +135,7 @@ fn a_removed_member_learns_of_its_removal() {
 fn peers_of_another_cluster_are_ignored() {
     let one = Member::start(1);
     let foreign = |settings: &mut peer::Settings| settings.cluster_id = 77;
-    let two = Member::start_on(2, TcpListener::bind("127.0.0.1:0").unwrap(), foreign);
+    let two = Member::start_with(2, foreign);
     one.add_peer(&two);
     two.add_peer(&one);
     for _ in 0..10 {
@@ -230,30 +218,38 @@ fn a_connection_that_breaks_anywhere_is_restored() {
 
 #[test]
 fn a_slow_peer_does_not_delay_another() {
-    let quick = |settings: &mut peer::Settings| settings.write_timeout = Duration::from_secs(6);
-    let one = Member::start_on(1, TcpListener::bind("127.0.0.1:0").unwrap(), quick);
+    let one = Member::start_with(1, |settings| settings.queue_bytes = 4 << 20);
     let (fast, silent) = (Member::start(2), FakePeer::streaming(Vec::new()));
     one.add_peer(&fast);
     fast.add_peer(&one);
     one.peers.add(3, std::slice::from_ref(&silent.url));
     fast.wait_for_streams(&one);
     // Opens a stream, and reads nothing.
-    let slow = listen_to(&one, "msgapp", 3);
+    let _slow = listen_to(&one, "msgapp", 3);
     wait_until("a listener", || one.peers.status()[1].listening == 1);
     let data = vec![1; 1 << 20];
     let mut at = 0;
-    let mut slowest = Duration::ZERO;
-    while !one.record.seen().unreachable.contains(&3) {
-        let start = Instant::now();
+    // Until the slow one's socket and queue are full, and some messages beyond that.
+    while one.record.seen().unreachable.iter().filter(|id| **id == 3).count() < 3 {
         one.peers.send(vec![append(1, 3, 5, at, 1, &data), append(1, 2, 5, at, 1, b"small")]);
         at += 1;
         fast.record.wait("its own", |seen| seen.messages.len() as u64 >= at);
-        slowest = slowest.max(start.elapsed());
-        assert!(at < 100_000);
+        assert!(at < 1_000);
     }
-    assert!(slowest < Duration::from_secs(5), "{slowest:?}");
-    wait_until("the slow one is let go", || one.peers.status()[1].listening == 0);
-    drop(slow);
+    assert_eq!(one.peers.status()[1].listening, 1, "the write to the slow one is still blocked");
+}
+
+#[test]
+fn a_peer_that_reads_nothing_is_disconnected() {
+    let one = Member::start_with(1, |settings| settings.write_timeout = Duration::from_millis(100));
+    let silent = FakePeer::streaming(Vec::new());
+    one.peers.add(2, std::slice::from_ref(&silent.url));
+    let _slow = listen_to(&one, "msgapp", 2);
+    wait_until("a listener", || one.peers.status()[0].listening == 1);
+    // More than the buffers of a connection hold.
+    let data = vec![1; 1 << 20];
+    one.peers.send((0..48).map(|at| append(1, 2, 5, at, 1, &data)).collect());
+    wait_until("the stream is closed", || one.peers.status()[0].listening == 0);
 }
 
 #[test]
@@ -261,8 +257,8 @@ fn a_database_that_cannot_be_sent_is_reported() {
     let (one, two) = (Member::start(1), Member::start(2));
     // The receiver is unknown, does not run, or refuses it.
     one.peers.send_snapshot(snapshot(1, 9, 4), database(b"database"));
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    one.peers.add(8, &[format!("http://{nobody}")]);
+    let nobody = Port::reserve().unwrap();
+    one.peers.add(8, &[nobody.url()]);
     one.peers.send_snapshot(snapshot(1, 8, 4), database(b"database"));
     one.peers.add(7, std::slice::from_ref(&two.url));
     one.peers.send_snapshot(snapshot(1, 7, 4), database(b"database"));
@@ -329,7 +325,7 @@ fn incomplete_databases_are_removed_at_the_start() {
         std::fs::write(dir.path().join(name), b"").unwrap();
     }
     let at = |settings: &mut peer::Settings| settings.snapshot_dir = dir.path().to_owned();
-    let _one = Member::start_on(1, TcpListener::bind("127.0.0.1:0").unwrap(), at);
+    let _one = Member::start_with(1, at);
     let left: Vec<_> = names.into_iter().filter(|name| dir.path().join(name).exists()).collect();
     assert_eq!(left, names[1..]);
 }
@@ -346,19 +342,18 @@ fn probes_have_a_timeout() {
         other.blocking_recv()
     });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let long = Duration::from_secs(20);
     runtime.block_on(async {
         let tls = tls::Client::default();
         let question = client::post("/leases?x=y", "application/protobuf", "body");
-        let answer = client::send(&tls, &two.url, question, long).await.unwrap();
+        let answer = client::send(&tls, &two.url, question, TIMEOUT).await.unwrap();
         assert_eq!(answer.body(), "/leases?x=y \"application/protobuf\" b\"body\"");
         let late = client::send(&tls, &two.url, client::get("/members"), Duration::from_millis(50)).await;
         assert!(matches!(late, Err(ClientError::TimedOut)), "{late:?}");
-        let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let refused = client::send(&tls, &format!("http://{nobody}"), client::get("/version"), long).await;
+        let nobody = Port::reserve().unwrap();
+        let refused = client::send(&tls, &nobody.url(), client::get("/version"), TIMEOUT).await;
         assert!(matches!(refused, Err(ClientError::Io(_))), "{refused:?}");
         for odd in ["", "version", "ftp://127.0.0.1", "unix://"] {
-            let refused = client::send(&tls, odd, client::get("/version"), long).await;
+            let refused = client::send(&tls, odd, client::get("/version"), TIMEOUT).await;
             assert!(matches!(refused, Err(ClientError::Url(_))), "{odd}: {refused:?}");
         }
     });

@@ -143,8 +143,7 @@ fn a_copy_of_a_running_member_gets_no_stream_and_is_not_heard() {
     // It stays silent without the original, and so does its next process.
     two.peers.stop();
     wait_until("member 1 has lost the original", || one.peers.active_since(2).is_none());
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let restarted = Member::start_on(2, listener, |settings| settings.is_copy = true);
+    let restarted = Member::start_with(2, |settings| settings.is_copy = true);
     restarted.add_peer(&one);
     for process in [&copy, &restarted] {
         let lost = process.record.seen().unreachable.len();

@@ -1,7 +1,5 @@
 //! Members that share a secret, and those that do not know it.
 
-use std::net::TcpListener;
-
 use peer::Secret;
 use peer::client::{self, ClientError, Credentials};
 
@@ -13,12 +11,11 @@ const THEIRS: &str = "the-secret-of-other-ones";
 
 fn start(id: u64, secret: &str) -> (Member, Secret) {
     let secret = if secret.is_empty() { Secret::default() } else { Secret::parse(secret).unwrap() };
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let change = |settings: &mut peer::Settings| {
         settings.secret = secret.clone();
         settings.open_paths = &["/open"];
     };
-    (Member::start_on(id, listener, change), secret)
+    (Member::start_with(id, change), secret)
 }
 
 /// Two connected members, with these secrets.

@@ -2,9 +2,8 @@
 
 use std::net::TcpListener;
 use std::path::Path;
-use std::time::Duration;
 
-use crate::common::{Member, append, heartbeat, wait_until};
+use crate::common::{Member, TIMEOUT, append, heartbeat, wait_until};
 use peer::client::{self, ClientError};
 use tests::authority::{Authority, Subject};
 use tls::{Acceptor, Client, Listener, Server};
@@ -71,15 +70,14 @@ fn only_members_with_trusted_certificates_connect() {
     // Small requests use the same certificates.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let long = Duration::from_secs(20);
-        let probing = client::send(&client, &two.url, client::get("/raft/probing"), long).await.unwrap();
+        let probing = client::send(&client, &two.url, client::get("/raft/probing"), TIMEOUT).await.unwrap();
         assert_eq!(probing.status(), 200);
         for tls in [foreign, Client::default()] {
-            let refused = client::send(&tls, &two.url, client::get("/raft/probing"), long).await;
+            let refused = client::send(&tls, &two.url, client::get("/raft/probing"), TIMEOUT).await;
             assert!(matches!(refused, Err(ClientError::Io(_))), "{refused:?}");
         }
         let plain = two.url.replace("https", "http");
-        let refused = client::send(&client, &plain, client::get("/raft/probing"), long).await;
+        let refused = client::send(&client, &plain, client::get("/raft/probing"), TIMEOUT).await;
         assert!(refused.is_err(), "{refused:?}");
     });
 }
@@ -115,8 +113,7 @@ fn peers_connect_over_unix_sockets() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         for url in [&one.url, &two.url] {
-            let long = Duration::from_secs(20);
-            let probing = client::send(&client, url, client::get("/raft/probing"), long).await.unwrap();
+            let probing = client::send(&client, url, client::get("/raft/probing"), TIMEOUT).await.unwrap();
             assert_eq!(probing.status(), 200);
         }
     });

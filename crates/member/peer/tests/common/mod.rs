@@ -6,16 +6,16 @@ pub mod raw;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use peer::{Database, Events, Measured, Other, Peers, Receipt, Settings};
 use raft::{Body, ConfState, Entry, EntryKind, Index, Message, NodeId, Snapshot, SnapshotMeta, Term};
 use tempfile::TempDir;
-pub use testkit::wait_until;
+pub use testkit::{Port, TIMEOUT, wait_until};
 use tokio::sync::mpsc;
 
-/// The longest wait of a test.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeouts of members, unless a test sets others: no test lasts as long.
+const NEVER: Duration = Duration::from_secs(3600);
 
 pub const CLUSTER: u64 = 0xc1a5;
 
@@ -30,7 +30,7 @@ pub struct Seen {
     pub receipts: Vec<Receipt>,
     pub removed: Vec<u64>,
     pub unreachable: Vec<u64>,
-    pub gone: Vec<(u64, Instant)>,
+    pub gone: Vec<u64>,
     pub sent: Vec<(u64, bool)>,
     pub removed_here: usize,
     pub counts_as_copy: Vec<bool>,
@@ -98,7 +98,7 @@ impl Events for Record {
         self.note(|seen| seen.unreachable.push(id));
     }
     fn gone(&self, id: u64) {
-        self.note(|seen| seen.gone.push((id, Instant::now())));
+        self.note(|seen| seen.gone.push(id));
     }
     fn snapshot_sent(&self, to: u64, arrived: bool) {
         self.note(|seen| seen.sent.push((to, arrived)));
@@ -127,16 +127,28 @@ pub struct Member {
     pub record: Arc<Record>,
     pub dir: TempDir,
     pub other: mpsc::Receiver<Other>,
+    /// Keeps other tests from the port after the member has stopped.
+    port: Option<Port>,
 }
 
 impl Member {
     pub fn start(id: u64) -> Member {
-        Member::start_on(id, TcpListener::bind("127.0.0.1:0").unwrap(), |_| {})
+        Member::start_with(id, |_| {})
     }
 
-    pub fn start_on(id: u64, listener: TcpListener, change: impl FnOnce(&mut Settings)) -> Member {
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        Member::start_behind(id, url, listener, change)
+    pub fn start_with(id: u64, change: impl FnOnce(&mut Settings)) -> Member {
+        let port = Port::reserve().unwrap();
+        let member = Member::start_on(id, &port, change);
+        Member { port: Some(port), ..member }
+    }
+
+    /// Starts another process of this member, which has stopped, on the same port.
+    pub fn start_again(&self) -> Member {
+        Member::start_on(self.id, self.port.as_ref().unwrap(), |_| {})
+    }
+
+    fn start_on(id: u64, port: &Port, change: impl FnOnce(&mut Settings)) -> Member {
+        Member::start_behind(id, port.url(), TcpListener::bind(("127.0.0.1", port.number())).unwrap(), change)
     }
 
     pub fn start_behind(
@@ -147,13 +159,14 @@ impl Member {
     ) -> Member {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = dir.path().join("snap");
-        let mut settings = Settings::new(id, CLUSTER, vec![url.clone()], snapshots, Duration::from_secs(1));
+        let mut settings = Settings::new(id, CLUSTER, vec![url.clone()], snapshots, NEVER);
+        (settings.read_timeout, settings.write_timeout) = (NEVER, NEVER);
         change(&mut settings);
         let record = Arc::new(Record::default());
         let peers = Peers::start(settings, Arc::clone(&record) as Arc<dyn Events>).unwrap();
         let (sender, other) = mpsc::channel(16);
         peers.serve(listener, sender);
-        Member { id, url, peers, record, dir, other }
+        Member { id, url, peers, record, dir, other, port: None }
     }
 
     pub fn add_peer(&self, other: &Member) {
