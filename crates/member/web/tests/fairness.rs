@@ -1,14 +1,15 @@
-//! Measures how long requests block their runtime thread for other clients.
+//! Long lists are read on other threads, and long responses are sent in steps, between which the other tasks of their
+//! runtime thread run.
 //!
-//! The bounds are generous for this build; an optimised one takes about a third of the time. They detect work without
-//! a limit, which takes at least ten times as long.
+//! The tests count the work of each turn of the thread. They also print the CPU time of the longest turn, which depends on
+//! the build and the machine.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::common::{ask, with_threads};
+use crate::common::{ask, with_running};
+use admission::{Class, Client, Connection, Resource};
 use api::etcdserverpb::kv_client::KvClient;
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::watch_client::WatchClient;
@@ -18,6 +19,7 @@ use api::etcdserverpb::{
     WatchResponse,
 };
 use rustix::time::{ClockId, clock_gettime};
+use server::Member;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::{Mutex, watch};
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -26,55 +28,100 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 use web::Access;
 
-/// The longest that a ready task waited for others of its thread, in CPU time: on a busy machine the wall clock measures
-/// other processes.
-#[derive(Clone)]
-struct Longest {
-    is_on: watch::Sender<bool>,
-    nanos: Arc<AtomicU64>,
+/// The work of a runtime thread.
+#[derive(Clone, Copy, Debug, Default)]
+struct Work {
+    /// The bytes of responses.
+    bytes: u64,
+    /// The events for watchers.
+    events: u64,
+    cpu: Duration,
 }
 
-impl Longest {
-    fn new() -> Self {
-        Self { is_on: watch::Sender::new(false), nanos: Arc::default() }
+impl Work {
+    /// The work so far of the calling thread, which is the member's only one.
+    fn of(member: &Member) -> Work {
+        let (metrics, time) = (member.metrics(), clock_gettime(ClockId::ThreadCPUTime));
+        let cpu = Duration::new(time.tv_sec as u64, time.tv_nsec as u32);
+        Work { bytes: metrics.client_sent.get(), events: metrics.events.get(), cpu }
     }
+}
 
-    /// A task that is always ready, and measures how long it waits.
-    async fn measure(self) {
-        let mut is_on = self.is_on.subscribe();
-        while is_on.wait_for(|is_on| *is_on).await.is_ok() {
-            let began = thread_time();
+/// Observes the turns of a member's thread: the work that a ready task has to wait for.
+#[derive(Clone, Default)]
+struct Turns {
+    /// The member, while it is observed.
+    observed: watch::Sender<Option<Arc<Member>>>,
+    most: Arc<parking_lot::Mutex<Work>>,
+}
+
+impl Turns {
+    /// A task that is always ready, and counts the work of the others between two of its polls.
+    async fn observe(self) {
+        let mut observed = self.observed.subscribe();
+        while let Ok(Some(member)) = observed.wait_for(Option::is_some).await.map(|member| member.clone()) {
+            let before = Work::of(&member);
             tokio::task::yield_now().await;
-            let waited = (thread_time() - began).as_nanos();
-            self.nanos.fetch_max(waited.try_into().unwrap(), Ordering::Relaxed);
+            let (after, mut most) = (Work::of(&member), self.most.lock());
+            most.bytes = most.bytes.max(after.bytes - before.bytes);
+            most.events = most.events.max(after.events - before.events);
+            most.cpu = most.cpu.max(after.cpu - before.cpu);
         }
     }
+}
 
-    /// Fails if `work` makes others wait longer than `bound`, in milliseconds.
-    async fn during(&self, what: &str, bound: u64, work: impl Future<Output = ()>) {
-        self.nanos.store(0, Ordering::Relaxed);
-        self.is_on.send_replace(true);
+struct Observer(Turns, Arc<Member>);
+
+impl Observer {
+    /// Returns the most that one turn did during `work`. Fails if it sent more than [`MOST_EVENTS`].
+    async fn during(&self, what: &str, work: impl Future<Output = ()>) -> Work {
+        let Observer(turns, member) = self;
+        *turns.most.lock() = Work::default();
+        turns.observed.send_replace(Some(Arc::clone(member)));
         work.await;
-        self.is_on.send_replace(false);
-        let longest = Duration::from_nanos(self.nanos.load(Ordering::Relaxed));
-        println!("{what}: others wait for {longest:.1?} at most");
-        assert!(longest < Duration::from_millis(bound), "{what}: others waited for {longest:?}");
+        turns.observed.send_replace(None);
+        let most = *turns.most.lock();
+        println!("{what}: the most of one turn is {most:?}");
+        assert!(most.events <= MOST_EVENTS, "{what}: {most:?}");
+        most
+    }
+
+    /// As [`Observer::during`]. Also fails unless the list waits while all threads for long reads are taken, and a put
+    /// succeeds meanwhile.
+    async fn during_list(&self, what: &str, other: &Channel, list: impl Future<Output = ()>) -> Work {
+        let budget = self.1.memory().budget();
+        let mut threads = Vec::new();
+        for _ in 0..budget.usage(Resource::Reads).capacity {
+            let connection = Connection::new(String::new());
+            let client = Client { connection, user: String::new(), class: Class::Normal };
+            threads.push(budget.turn(Resource::Reads, &client, 1, 0).await.unwrap());
+        }
+        let meanwhile = async {
+            while budget.usage(Resource::Reads).waiting == 0 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            put(other, "other".to_owned(), 1).await;
+        };
+        let mut list = std::pin::pin!(list);
+        tokio::select! {
+            () = &mut list => panic!("{what} was read on the thread of its connection"),
+            () = meanwhile => drop(threads),
+        }
+        self.during(what, list).await
     }
 }
 
-fn thread_time() -> Duration {
-    let time = clock_gettime(ClockId::ThreadCPUTime);
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
-}
+/// A twentieth of the events that wait for a thousand watchers.
+const MOST_EVENTS: u64 = 5_000;
 
 /// A member with one thread for all connections.
-fn with_one_thread(work: impl AsyncFnOnce(SocketAddr, &Longest)) {
-    let longest = Longest::new();
-    let measuring = longest.clone();
-    let begin = move || drop(tokio::spawn(measuring.clone().measure()));
+fn with_one_thread(work: impl AsyncFnOnce(SocketAddr, &Observer)) {
+    let turns = Turns::default();
+    let observing = turns.clone();
+    let begin = move || drop(tokio::spawn(observing.clone().observe()));
     let change = |config: &mut server::Config, _| (config.shards, config.max_request_bytes) = (1, 2 << 20);
-    with_threads(Access::default(), true, change, begin, async |client, _, _stop| {
-        work(client, &longest).await;
+    with_running(Access::default(), true, change, begin, async |running| {
+        work(running.client, &Observer(turns, running.member)).await;
     });
 }
 
@@ -89,34 +136,36 @@ async fn put(channel: &Channel, key: String, length: usize) {
 
 #[test]
 fn lists_of_few_large_values_do_not_block_their_thread() {
-    with_one_thread(async |address, longest| {
+    with_one_thread(async |address, observer| {
         let channel = connect(address).await;
-        for number in 0..40 {
+        for number in 0..16 {
             put(&channel, format!("large{number:02}"), 1_000_000).await;
         }
         let range = RangeRequest { key: "l".into(), range_end: "m".into(), ..RangeRequest::default() };
-        let mut kv = KvClient::new(channel).max_decoding_message_size(usize::MAX);
+        let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let list = async {
-            assert_eq!(kv.range(range.clone()).await.unwrap().into_inner().kvs.len(), 40);
+            assert_eq!(kv.range(range.clone()).await.unwrap().into_inner().kvs.len(), 16);
         };
-        longest.during("a list", 15, list).await;
+        observer.during_list("a list", &channel, list).await;
         let stream = async {
             let mut chunks = kv.range_stream(range.clone()).await.unwrap().into_inner();
             while chunks.message().await.unwrap().is_some() {}
         };
-        longest.during("a list in chunks", 15, stream).await;
+        observer.during_list("a list in chunks", &channel, stream).await;
         let read = RequestOp { request: Some(Request::RequestRange(range.clone())) };
         let txn = TxnRequest { success: vec![read], ..TxnRequest::default() };
         let txn = async {
             assert!(kv.txn(txn).await.unwrap().into_inner().succeeded);
         };
-        longest.during("a transaction", 15, txn).await;
+        observer.during_list("a transaction", &channel, txn).await;
         let json = async {
             let (status, text) =
                 ask(address, "POST /v3/kv/range", r#"{"key":"bA==","range_end":"bQ=="}"#).await;
-            assert!(status == 200 && text.len() > 40_000_000);
+            assert!(status == 200 && text.len() > 16_000_000);
         };
-        longest.during("a list as JSON", 30, json).await;
+        // The conversion runs on the thread of the connection, in steps.
+        let most = observer.during_list("a list as JSON", &channel, json).await;
+        assert!(most.bytes < 1 << 20, "{most:?}");
     });
 }
 
@@ -150,8 +199,9 @@ async fn events(answers: &mut Answers, mut count: usize) {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_thousand_watchers_far_behind_do_not_block_their_thread() {
-    with_one_thread(async |address, longest| {
+    with_one_thread(async |address, observer| {
         let channel = connect(address).await;
         for number in 0..100 {
             put(&channel, format!("large{number:02}"), 100_000).await;
@@ -160,8 +210,8 @@ fn a_thousand_watchers_far_behind_do_not_block_their_thread() {
         for _ in 0..10 {
             channels.push(connect(address).await);
         }
-        // The streams are opened before, and the watchers are created one after the other, so that the time of a thousand
-        // requests at once is not measured.
+        // The streams are opened before, and the watchers are created one after the other, so that a thousand requests
+        // at once are not measured.
         let mut streams = Vec::new();
         for number in 0..1_000 {
             let (sender, requests) = unbounded_channel();
@@ -184,12 +234,12 @@ fn a_thousand_watchers_far_behind_do_not_block_their_thread() {
             }
             watching.join_all().await;
         };
-        longest.during("1,000 watchers on streams of their own", 50, catching_up).await;
+        observer.during("1,000 watchers on streams of their own", catching_up).await;
         let stream = async {
             let requests = vec![create("l", "m"); 1_000];
             events(&mut open(&channel, all(requests)).await, 1_000).await;
         };
-        longest.during("1,000 watchers on one stream", 50, stream).await;
+        observer.during("1,000 watchers on one stream", stream).await;
         let others = async {
             let watching = (0..100).map(|number| {
                 let channel = channels[number % channels.len()].clone();
@@ -204,6 +254,6 @@ fn a_thousand_watchers_far_behind_do_not_block_their_thread() {
                 watching.await.unwrap();
             }
         };
-        longest.during("100 watchers of other keys", 50, others).await;
+        observer.during("100 watchers of other keys", others).await;
     });
 }

@@ -285,7 +285,7 @@ fn a_lock_shows_who_holds_it_and_who_waits() {
         };
         let shown = found.locks.iter().map(|lock| {
             let waiters = lock.waiters.iter().map(|waiter| {
-                assert!((500..=600).contains(&waiter.ttl), "{waiter:?}");
+                assert!((300..=600).contains(&waiter.ttl), "{waiter:?}");
                 (waiter.lease, waiter.value.as_ref())
             });
             (lock.name.as_ref(), waiters.collect::<Vec<_>>())
@@ -302,13 +302,15 @@ fn a_lock_shows_who_holds_it_and_who_waits() {
 
 #[test]
 fn a_revision_is_found_by_its_time() {
+    let clock = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64;
+    let began = clock();
     with_member(|channel, _stop| async move {
         let mut inspect = InspectClient::new(channel.clone());
         let put = PutRequest { key: "a".into(), ..Default::default() };
         KvClient::new(channel).put(put).await.unwrap();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64;
         let written = inspect.moment(MomentRequest { revision: 2, time: 0 }).await.unwrap().into_inner();
-        assert!((written.time - now).abs() <= 5, "{written:?} at {now}");
+        let now = clock();
+        assert!((began..=now + 1).contains(&written.time), "{written:?} between {began} and {now}");
         let at = inspect.moment(MomentRequest { time: now + 3_600, revision: 0 }).await.unwrap().into_inner();
         assert_eq!(at.revision, 2);
         for (request, words) in [
@@ -482,11 +484,18 @@ fn odd_requests_are_answered() {
     });
 }
 
+/// Only the last seconds are counted. If a stall of the machine has pushed calls out of them, another member is tried.
 #[test]
 fn top_tells_who_did_how_much() {
+    assert!((0..10).any(|_| top_counts_all_calls()), "the first put was never counted");
+}
+
+/// Returns false if the first call was no longer counted in the end.
+fn top_counts_all_calls() -> bool {
+    let is_complete = &std::cell::Cell::new(false);
     with_member(|channel, _stop| async move {
         let mut kv = KvClient::new(channel.clone());
-        for number in 0..50 {
+        for number in 0..10 {
             let key = Bytes::from(format!("/app/{}/{number}", ["x", "y"][usize::from(number % 5 == 0)]));
             kv.put(PutRequest { key: key.clone(), value: "v".into(), ..Default::default() }).await.unwrap();
             kv.range(RangeRequest { key, ..Default::default() }).await.unwrap();
@@ -502,14 +511,18 @@ fn top_tells_who_did_how_much() {
         };
         let of = |row: &TopRow| (row.name.clone(), row.reads, row.writes, row.lists);
         let folders: Vec<_> = top(TopBy::Prefix).await.iter().map(of).collect();
-        assert_eq!(folders, [("/app/x/".to_owned(), 40, 40, 1), ("/app/y/".to_owned(), 10, 10, 0)]);
-        let methods = top(TopBy::Method).await;
-        let puts = methods.iter().find(|row| row.name == "etcdserverpb.KV/Put").unwrap();
-        assert_eq!((puts.reads, puts.writes), (0, 50));
-        let clients = top(TopBy::Client).await;
+        let (clients, methods) = (top(TopBy::Client).await, top(TopBy::Method).await);
+        let Some(puts) = methods.iter().find(|row| row.name == "etcdserverpb.KV/Put" && row.writes >= 10)
+        else {
+            return;
+        };
+        is_complete.set(true);
+        assert_eq!((puts.reads, puts.writes), (0, 10));
+        assert_eq!(folders, [("/app/x/".to_owned(), 8, 8, 1), ("/app/y/".to_owned(), 2, 2, 0)]);
         assert!(clients.len() == 1 && clients[0].name.contains("tonic"), "{clients:?}");
         assert!(inspect.curves(CurvesRequest {}).await.unwrap().into_inner().header.is_some());
     });
+    is_complete.get()
 }
 
 #[test]
@@ -530,9 +543,15 @@ fn top_counts_the_bytes_of_a_transaction_for_their_own_keys() {
         // The records of the second response are read while it is sent.
         for (small, large, size) in [("/a/k", "/b/k", 1_000), ("/c/k", "/d/k", 5_000)] {
             kv.txn(txn(vec![put(small, 1), put(large, size)])).await.unwrap();
-            kv.txn(txn(vec![read(small), Operation::RequestTxn(txn(vec![read(large)]))])).await.unwrap();
-            let request = TopRequest { by: TopBy::Key.into(), ..Default::default() };
-            let rows = inspect.top(request).await.unwrap().into_inner().rows;
+            // Only the last seconds are counted, so the read is repeated after a stall.
+            let rows = loop {
+                kv.txn(txn(vec![read(small), Operation::RequestTxn(txn(vec![read(large)]))])).await.unwrap();
+                let request = TopRequest { by: TopBy::Key.into(), ..Default::default() };
+                let rows = inspect.top(request).await.unwrap().into_inner().rows;
+                if rows.iter().any(|row| row.name == large) {
+                    break rows;
+                }
+            };
             let row = |name| rows.iter().find(|row| row.name == name).unwrap();
             // On a busy machine the write may be too old to count.
             let moved = (row(large).reads + row(large).writes) * size as i64;

@@ -285,10 +285,17 @@ fn a_call_may_have_a_timeout() {
             let (status, text) = ask("lock/lock", time, r#"{"name":"bA=="}"#).await;
             assert_eq!((status, told(&text)), (504, late.clone()), "{time}");
         }
-        // A stream ends with it.
-        let (status, text) = ask("watch", "2S", r#"{"create_request":{"key":"YQ=="}}"#).await;
-        assert!(status == 200 && text.contains(r#""created":true"#), "{status} {text}");
-        assert!(text.contains(r#""http_code":504,"message":"context deadline exceeded""#), "{text}");
+        // A stream ends with it. On a busy machine it may end before the watcher is created.
+        for millis in (0..).map(|attempt| 100 << attempt) {
+            let (status, text) =
+                ask("watch", &format!("{millis}m"), r#"{"create_request":{"key":"YQ=="}}"#).await;
+            assert!(text.contains("context deadline exceeded"), "{status} {text}");
+            if text.contains(r#""created":true"#) {
+                assert_eq!(status, 200);
+                assert!(text.contains(r#""http_code":504,"message":"context deadline exceeded""#), "{text}");
+                break;
+            }
+        }
         for time in ["S", "soon", "1", "1.5S", "99999999999999999999S"] {
             let words = refused(3, &format!("invalid grpc-timeout: {time}"));
             let (status, text) = ask("kv/range", time, r#"{"key":"YQ=="}"#).await;

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use crate::common::{TIMEOUT, ask, with_config};
+use crate::common::{Running, TIMEOUT, ask, with_running};
 use crate::scrape::Numbers;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::auth_client::AuthClient;
@@ -20,7 +20,7 @@ use api::etcdserverpb::{
     MemberAddRequest, MemberPromoteRequest, PutRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest,
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use server::{Config, Feature};
+use server::{Config, Feature, Member};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::{Channel, Endpoint};
@@ -123,33 +123,43 @@ fn all_of_etcds_metrics_exist_and_change() {
         config.initial_cluster = [("default".to_owned(), config.peer_urls.clone())].into();
         config.extensive_metrics = true;
         config.snapshot_count = 10;
+        config.max_request_bytes = 2 << 20;
+        // This is also the interval of probes, which measure the round trip.
+        config.raft_read_timeout = Duration::from_secs(1);
         config.warning_apply = Duration::ZERO;
         config.features = vec![Feature { name: "FastLeaseKeepAlive", stage: "BETA", is_on: true }];
     };
-    with_config(Access::default(), true, founder, async |client, peer, _stop| {
-        let channel = Endpoint::from_shared(format!("http://{client}")).unwrap().connect().await.unwrap();
-        let mut watching = Watching::begin(&channel).await;
-        keys(&channel, &mut watching).await;
-        leases(&channel).await;
-        maintenance(&channel).await;
-        health(client, &channel).await;
-        failures(&channel).await;
-        let joined = learner(&channel, peer).await;
-        // Commits happen every few seconds, and change some metrics.
-        let mut numbers = scrape(client).await;
-        tokio::time::timeout(TIMEOUT / 2, async {
-            while !has_all_samples(&numbers) {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                numbers = scrape(client).await;
-            }
-        })
-        .await
-        .unwrap_or_else(|_| panic!("{:?} are missing or at rest", differences(&numbers)));
-        assert_eq!(differences(&numbers), Vec::<String>::new());
-        assert_eq!(empty_queries(&numbers), Vec::<String>::new());
-        drop(watching);
-        joined.send(()).unwrap();
-    });
+    with_running(
+        Access::default(),
+        true,
+        founder,
+        || (),
+        async |Running { client, peer, member, stop: _ }| {
+            let channel = Endpoint::from_shared(format!("http://{client}")).unwrap().connect().await.unwrap();
+            let mut watching = Watching::begin(&channel).await;
+            keys(&channel, &mut watching).await;
+            leases(&channel, &member).await;
+            maintenance(&channel).await;
+            commit(&channel).await;
+            health(client, &channel).await;
+            failures(&channel).await;
+            let joined = learner(&channel, peer).await;
+            // Commits, probes and the expiry of the lease happen in the background.
+            let mut numbers = scrape(client).await;
+            tokio::time::timeout(TIMEOUT / 2, async {
+                while !has_all_samples(&numbers) {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    numbers = scrape(client).await;
+                }
+            })
+            .await
+            .unwrap_or_else(|_| panic!("{:?} are missing or at rest", differences(&numbers)));
+            assert_eq!(differences(&numbers), Vec::<String>::new());
+            assert_eq!(empty_queries(&numbers), Vec::<String>::new());
+            drop(watching);
+            joined.send(()).unwrap();
+        },
+    );
 }
 
 fn has_all_samples(numbers: &Numbers) -> bool {
@@ -247,16 +257,25 @@ async fn keys(channel: &Channel, watching: &mut Watching) {
 }
 
 /// A lease that is renewed and revoked, and one that ends by itself.
-async fn leases(channel: &Channel) {
+async fn leases(channel: &Channel, member: &Member) {
     let mut lease = LeaseClient::new(channel.clone());
-    for (id, ttl) in [(7, 60), (8, 1)] {
+    for (id, ttl) in [(7, 600), (8, 600)] {
         lease.lease_grant(LeaseGrantRequest { ttl, id }).await.unwrap();
     }
     let renewal = tokio_stream::once(LeaseKeepAliveRequest { id: 7 });
     let mut renewed = lease.lease_keep_alive(renewal).await.unwrap().into_inner();
-    assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 60);
+    assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 600);
     assert!(renewed.message().await.unwrap().is_none());
     lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await.unwrap();
+    member.lessor().lock().advance(Duration::from_secs(600), member.now());
+}
+
+/// Fills the write buffer, so that it is committed before it is old.
+async fn commit(channel: &Channel) {
+    let value = "v".repeat(1 << 20);
+    for _ in 0..9 {
+        KvClient::new(channel.clone()).put(put("large", &value)).await.unwrap();
+    }
 }
 
 async fn maintenance(channel: &Channel) {

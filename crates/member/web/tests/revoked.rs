@@ -17,7 +17,7 @@ use server::AuthToken;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::common::users::{Admin, grant_lease, signed, with_users};
+use crate::common::users::{Admin, grant_lease, signed, with_users, with_users_of_member};
 
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
@@ -133,14 +133,12 @@ fn a_range_that_is_granted_again_has_the_permission_that_was_granted_last() {
     );
 }
 
-/// A token that is unused for some seconds ends. The client has waited for a lock meanwhile.
+/// A token that is unused for some minutes expires. The client has waited for a lock meanwhile.
 #[test]
 fn a_wait_for_a_lock_may_last_longer_than_its_token() {
-    // Longer than a stall of a busy machine between a login and the use of its token.
-    const TTL: Duration = Duration::from_secs(6);
-    with_users(
-        |config| config.auth_token_ttl = TTL,
-        async |channel| {
+    with_users_of_member(
+        |_| (),
+        async |channel, member| {
             let mut admin = Admin::of(&channel).await;
             admin.add_role("locks", &[("lock/", "lock0")]).await;
             admin.add_user("ann", "locks").await;
@@ -163,7 +161,9 @@ fn a_wait_for_a_lock_may_last_longer_than_its_token() {
             queue.sees(0, "lock/2").await;
             let of_bob = lock(3, &bob);
             queue.sees(0, "lock/3").await;
-            tokio::time::sleep(TTL + Duration::from_secs(1)).await;
+            // A login removes the tokens that have expired by its time.
+            let later = member.now() + Duration::from_secs(3600);
+            member.auth().tokens(|tokens| tokens.assign("root", "later", 1, later));
             let asked = WatchCreateRequest { key: "lock/1".into(), ..Default::default() };
             let asked = WatchRequest { request_union: Some(RequestUnion::CreateRequest(asked)) };
             let asked = signed(tokio_stream::once(asked), &ann);

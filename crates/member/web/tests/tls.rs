@@ -24,8 +24,7 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 use web::{Access, Listeners, Names};
 
-/// The longest time for a test on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::common::{TIMEOUT, config};
 
 /// A member's ports.
 struct Ports {
@@ -57,12 +56,7 @@ impl Ports {
     /// Runs the member while `work` does.
     fn open(self, work: impl AsyncFnOnce(SocketAddr)) {
         let directory = tempfile::tempdir().unwrap();
-        let mut config = Config {
-            no_fsync: true,
-            shards: 2,
-            client_cert_auth: self.client_cert_auth,
-            ..Config::new(directory.path().join("data"))
-        };
+        let mut config = Config { client_cert_auth: self.client_cert_auth, ..config(directory.path()) };
         if let Some(url) = self.absent {
             config.initial_cluster.insert("absent".to_owned(), vec![url.to_owned()]);
             config.ready_timeout = Duration::from_secs(3600);

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use crate::common::with_config;
 use api::etcdserverpb::kv_client::KvClient;
@@ -57,10 +58,39 @@ fn hex(digits: &str) -> Vec<u8> {
     (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
 }
 
-async fn sent(taken: &mut UnboundedReceiver<(String, Bytes)>) -> Vec<u8> {
-    let (path, body) = taken.recv().await.unwrap();
+fn exported((path, body): (String, Bytes)) -> Bytes {
     assert_eq!(path, "/opentelemetry.proto.collector.trace.v1.TraceService/Export");
-    body.to_vec()
+    body
+}
+
+/// A request that its client traces.
+fn traced<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("traceparent", format!("00-{TRACE}-{SPAN}-01").parse().unwrap());
+    request
+}
+
+fn range(key: &'static str) -> RangeRequest {
+    RangeRequest { key: key.into(), ..RangeRequest::default() }
+}
+
+/// Reads a key with traces until the collector has one of them: a full batch is sent at once. Returns all that the
+/// collector has received meanwhile.
+async fn read_until_sent(
+    kv: &mut KvClient<Channel>,
+    spans: &mut UnboundedReceiver<(String, Bytes)>,
+    key: &'static str,
+) -> Vec<u8> {
+    let mut received = Vec::new();
+    loop {
+        kv.range(traced(range(key))).await.unwrap();
+        while let Ok(batch) = spans.try_recv().map(exported) {
+            received.extend_from_slice(&batch);
+            if holds(&batch, key.as_bytes()) {
+                return received;
+            }
+        }
+    }
 }
 
 /// Runs `work` with a client of a member that sends so many of a million calls to a collector, and with what that gets.
@@ -85,23 +115,18 @@ fn with_collector(
     });
 }
 
-/// Of three calls only the one that its client traces is sent, with the client's span as its parent, since the sampling rate
-/// is zero.
+/// Only the calls that their client traces are sent, with the client's span as their parent, since the sampling rate is
+/// zero.
 #[test]
 fn calls_that_clients_trace_are_sent_to_the_collector() {
-    with_collector(0, async |mut kv, mut spans, stop| {
+    with_collector(0, async |mut kv, mut spans, _stop| {
         let put = PutRequest { key: "the-key".into(), value: "the-secret".into(), ..Default::default() };
-        let mut traced = Request::new(put.clone());
-        traced.metadata_mut().insert("traceparent", format!("00-{TRACE}-{SPAN}-01").parse().unwrap());
-        kv.put(traced).await.unwrap();
-        let range = RangeRequest { key: "not-traced".into(), ..RangeRequest::default() };
-        let mut unsampled = Request::new(range.clone());
+        kv.put(traced(put)).await.unwrap();
+        let mut unsampled = Request::new(range("not-traced"));
         unsampled.metadata_mut().insert("traceparent", format!("00-{TRACE}-{SPAN}-00").parse().unwrap());
         kv.range(unsampled).await.unwrap();
-        kv.range(range.clone()).await.unwrap();
-        // Waiting spans are sent when the member stops.
-        stop();
-        let told = sent(&mut spans).await;
+        kv.range(range("not-traced")).await.unwrap();
+        let told = read_until_sent(&mut kv, &mut spans, "later").await;
         let holds = |part: &[u8]| holds(&told, part);
         for text in [
             "service.name",
@@ -122,6 +147,23 @@ fn calls_that_clients_trace_are_sent_to_the_collector() {
     });
 }
 
+/// The member waits only briefly for the collector, and a stall of the machine can use up that time. So one of several
+/// members must succeed.
+#[test]
+fn waiting_spans_are_sent_when_the_member_stops() {
+    let is_sent = |_| {
+        let mut is_sent = false;
+        with_collector(1_000_000, async |mut kv, mut spans, stop| {
+            kv.range(range("the-last")).await.unwrap();
+            stop();
+            let last = async { while !holds(&exported(spans.recv().await.unwrap()), b"the-last") {} };
+            is_sent = tokio::time::timeout(Duration::from_secs(3), last).await.is_ok();
+        });
+        is_sent
+    };
+    assert!((0..20).any(is_sent));
+}
+
 /// A batch that the collector never takes would keep all later ones back.
 #[test]
 fn what_the_collector_refuses_is_not_sent_again() {
@@ -134,19 +176,9 @@ fn what_a_gateway_resets_is_not_sent_again() {
 }
 
 fn is_not_sent_again(word: &'static str) {
-    with_collector(1_000_000, async |mut kv, mut spans, stop| {
-        let mut read = async |key: &'static str| {
-            kv.range(RangeRequest { key: key.into(), ..RangeRequest::default() }).await.unwrap();
-        };
-        read(word).await;
-        while !holds(&sent(&mut spans).await, word.as_bytes()) {}
-        read("later").await;
-        stop();
-        let mut told = sent(&mut spans).await;
-        while !holds(&told, b"later") {
-            assert!(!holds(&told, word.as_bytes()));
-            told = sent(&mut spans).await;
-        }
-        assert!(!holds(&told, word.as_bytes()));
+    with_collector(0, async |mut kv, mut spans, _stop| {
+        kv.range(traced(range(word))).await.unwrap();
+        assert!(holds(&read_until_sent(&mut kv, &mut spans, "the-same-batch").await, word.as_bytes()));
+        assert!(!holds(&read_until_sent(&mut kv, &mut spans, "later").await, word.as_bytes()));
     });
 }

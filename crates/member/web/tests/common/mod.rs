@@ -9,17 +9,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use server::{ClusterState, Config};
+use server::{ClusterState, Config, Member};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::transport::{Channel, Endpoint};
 use web::{Access, Listeners, Settings};
 
-fn config(directory: &Path) -> Config {
-    Config { max_request_bytes: 10_000, no_fsync: true, shards: 2, ..Config::new(directory.join("data")) }
+/// Settings with timeouts that a busy machine does not reach. That of requests follows from the election timeout.
+pub(crate) fn config(directory: &Path) -> Config {
+    Config {
+        max_request_bytes: 10_000,
+        no_fsync: true,
+        shards: 2,
+        election_timeout: Duration::from_secs(30),
+        ready_timeout: TIMEOUT,
+        ..Config::new(directory.join("data"))
+    }
 }
 
-/// The longest time for a test on a busy machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+/// The time after which a test counts as hanging.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs `work` with a channel to a member. The member stops when `work` calls the function, or after it.
 pub(crate) fn with_member<F: Future<Output = ()>>(work: impl FnOnce(Channel, Box<dyn FnOnce() + Send>) -> F) {
@@ -50,16 +58,34 @@ pub(crate) fn with_config(
     change: impl FnOnce(&mut Config, SocketAddr),
     work: impl AsyncFnOnce(SocketAddr, SocketAddr, Box<dyn FnOnce() + Send>),
 ) {
-    with_threads(access, json, change, || (), work);
+    with_running(
+        access,
+        json,
+        change,
+        || (),
+        async |Running { client, peer, member, stop }| {
+            drop(member);
+            work(client, peer, stop).await;
+        },
+    );
 }
 
-/// As [`with_config`]. Each runtime thread of the member calls `begin` before it serves, which may spawn tasks there.
-pub(crate) fn with_threads(
+/// A member that runs, and the addresses of its ports.
+pub(crate) struct Running {
+    pub(crate) client: SocketAddr,
+    pub(crate) peer: SocketAddr,
+    pub(crate) member: Arc<Member>,
+    pub(crate) stop: Box<dyn FnOnce() + Send>,
+}
+
+/// As [`with_config`], with the member itself. Each runtime thread of the member calls `begin` before it serves,
+/// which may spawn tasks there.
+pub(crate) fn with_running(
     access: Access,
     json: bool,
     change: impl FnOnce(&mut Config, SocketAddr),
     begin: impl Fn() + Clone + Send + Sync + 'static,
-    work: impl AsyncFnOnce(SocketAddr, SocketAddr, Box<dyn FnOnce() + Send>),
+    work: impl AsyncFnOnce(Running),
 ) {
     let directory = tempfile::tempdir().unwrap();
     let [client, peer] =
@@ -67,23 +93,29 @@ pub(crate) fn with_threads(
     let (client_address, peer_address) = (client.local_addr().unwrap(), peer.local_addr().unwrap());
     let mut config = config(directory.path());
     change(&mut config, peer_address);
-    let member = embed::start(embed::Config {
+    let handle = embed::start(embed::Config {
         ports: Settings { access, json, ..Settings::default() },
         on_thread_start: Some(Arc::new(begin)),
         ..embed::Config::new(config, listeners(client, peer))
     })
     .unwrap();
+    let member = Arc::clone(handle.member());
     let (stop, stopped) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         scope.spawn(move || {
             // An error means that `work` has ended.
             let _ = stopped.recv();
-            member.stop().unwrap();
+            handle.stop().unwrap();
         });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let now = stop.clone();
-            let work = work(client_address, peer_address, Box::new(move || now.send(()).unwrap()));
+            let work = work(Running {
+                client: client_address,
+                peer: peer_address,
+                member,
+                stop: Box::new(move || now.send(()).unwrap()),
+            });
             // A test that hangs fails.
             tokio::time::timeout(TIMEOUT, work).await.expect("everything has happened in time");
         });

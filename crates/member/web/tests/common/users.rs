@@ -9,12 +9,12 @@ use api::etcdserverpb::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
     AuthenticateRequest, LeaseGrantRequest,
 };
-use server::Config;
+use server::{Config, Member};
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 use web::Access;
 
-use super::with_config;
+use super::with_running;
 
 /// A request with a token; without one if it is empty.
 pub(crate) fn signed<T>(message: T, token: &str) -> Request<T> {
@@ -27,13 +27,28 @@ pub(crate) fn signed<T>(message: T, token: &str) -> Request<T> {
 
 /// Runs `work` with a channel to a member whose passwords are checked quickly.
 pub(crate) fn with_users(change: impl FnOnce(&mut Config), work: impl AsyncFnOnce(Channel)) {
+    with_users_of_member(change, async |channel, _| work(channel).await);
+}
+
+/// As [`with_users`], with the member itself.
+pub(crate) fn with_users_of_member(
+    change: impl FnOnce(&mut Config),
+    work: impl AsyncFnOnce(Channel, &Member),
+) {
     let change = |config: &mut Config, _| {
         config.bcrypt_cost = 4;
         change(config);
     };
-    with_config(Access::default(), true, change, async |client, _, _| {
-        work(Endpoint::from_shared(format!("http://{client}")).unwrap().connect().await.unwrap()).await;
-    });
+    with_running(
+        Access::default(),
+        true,
+        change,
+        || (),
+        async |running| {
+            let endpoint = Endpoint::from_shared(format!("http://{}", running.client)).unwrap();
+            work(endpoint.connect().await.unwrap(), &running.member).await;
+        },
+    );
 }
 
 /// Changes users and roles as root, or before authentication is enabled.
