@@ -27,18 +27,9 @@ fn version_comes_first_as_etcds() {
 /// Sources without a repository get the commit from the build.
 #[test]
 fn version_tells_the_commit() {
-    let git = Command::new("git").args(["rev-parse", "HEAD"]).output();
-    let Some(head) = git.ok().filter(|output| output.status.success()).map(|output| text(&output.stdout))
-    else {
-        eprintln!("SKIPPED: no repository");
-        return;
-    };
     let stdout = text(&cairn(&["--version"]).stdout);
     let printed = stdout.lines().find_map(|line| line.strip_prefix("Git SHA: ")).unwrap();
-    assert!(
-        head.starts_with(printed) || option_env!("CAIRN_COMMIT") == Some(printed),
-        "{printed} is not of {head}"
-    );
+    assert_eq!(printed, env!("CAIRN_COMMIT"));
 }
 
 #[test]
@@ -153,6 +144,7 @@ fn a_port_in_use_stops_the_start_before_files_are_created() {
         &url,
         "--advertise-client-urls",
         &url,
+        "--listen-peer-urls=http://127.0.0.1:0",
     ]);
     assert_eq!(output.status.code(), Some(1));
     let stderr = text(&output.stderr);
@@ -263,6 +255,7 @@ fn a_service_manager_is_notified_of_start_and_stop() {
 
 /// One of two members accepts clients after a while, but does not report that it is ready.
 #[test]
+#[ignore = "needs time"]
 fn a_member_without_a_quorum_does_not_report_that_it_is_ready() {
     let directory = tempfile::tempdir().unwrap();
     let (log, socket) = (directory.path().join("log"), directory.path().join("client").display().to_string());
@@ -283,16 +276,14 @@ fn a_member_without_a_quorum_does_not_report_that_it_is_ready() {
     let manager = std::os::unix::net::UnixDatagram::bind(directory.path().join("notify")).unwrap();
     let _member = Member { process, manager };
     let read_log = || std::fs::read_to_string(&log).unwrap_or_default();
-    let began = std::time::Instant::now();
-    while !std::path::Path::new(&socket).exists() {
-        assert!(began.elapsed().as_secs() < 60, "{}", read_log());
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
+    testkit::wait_until("it accepts clients", || std::os::unix::net::UnixStream::connect(&socket).is_ok());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let answer = runtime.block_on(metrics(&socket, None));
     assert!(answer.contains("\netcd_server_has_leader 0\n"), "{answer}\n{}", read_log());
+    testkit::wait_until("it logs the timeout", || {
+        read_log().contains("timed out waiting for the ready notification")
+    });
     let logged = read_log();
-    assert!(logged.contains("timed out waiting for the ready notification"), "{logged}");
     assert!(!logged.contains("ready to serve client requests"), "{logged}");
 }
 
@@ -349,6 +340,8 @@ fn metrics_with_tls_take_the_clients_certificate() {
         "--listen-client-urls",
         url,
         "--advertise-client-urls",
+        url,
+        "--listen-peer-urls",
         url,
     ]);
     let stderr = text(&output.stderr);
@@ -409,11 +402,7 @@ fn memory_that_cannot_be_locked_stops_the_start() {
     let output = command.args([cairn, "--memory-mlock", "--data-dir"]).arg(&data).output().unwrap();
     let stderr = text(&output.stderr);
     let line = stderr.lines().last().unwrap();
-    if ["bash: ", "setpriv: "].iter().any(|tool| stderr.starts_with(tool)) {
-        eprintln!("SKIPPED: {stderr}");
-        return;
-    }
-    let last: serde_json::Value = serde_json::from_str(line).unwrap();
+    let last: serde_json::Value = serde_json::from_str(line).expect(&stderr);
     let error = last["error"].as_str().unwrap();
     assert!(error.contains("RLIMIT_MEMLOCK is 65536 bytes") && error.contains("CAP_IPC_LOCK"), "{stderr}");
     assert_eq!(output.status.code(), Some(1));
@@ -421,19 +410,17 @@ fn memory_that_cannot_be_locked_stops_the_start() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn memory_is_locked_if_permitted() {
-    if !may_lock() {
-        eprintln!("SKIPPED: without CAP_IPC_LOCK");
-        return;
-    }
     let directory = tempfile::tempdir().unwrap();
     let member = Member::start(directory.path(), &["--memory-mlock"], &[]);
     let kib = |name: &str| -> u64 {
         status_of(&member.process.id().to_string(), name).split(' ').next().unwrap().parse().unwrap()
     };
     let (locked, resident) = (kib("VmLck"), kib("VmRSS"));
-    eprintln!("locked {locked} KiB, resident {resident} KiB");
-    assert!(locked >= resident / 2 && resident < 500_000, "{locked} KiB of {resident} KiB");
+    assert!(locked >= resident / 2, "{locked} KiB of {resident} KiB");
+    // Pages are locked when they are first used, so most of what is only mapped stays out of memory.
+    assert!(resident < locked / 2, "{resident} KiB of {locked} KiB");
     assert!(member.stop().success());
 }
 

@@ -25,16 +25,6 @@ impl Drop for Running {
     }
 }
 
-/// True if this user may run a program behind these words.
-fn is_possible(before: &[&str]) -> bool {
-    let works = Command::new(before[0]).args(&before[1..]).args([CAIRN, "--version"]).output();
-    let works = works.is_ok_and(|output| output.status.success());
-    if !works {
-        eprintln!("SKIPPED: cannot run the binary with {before:?}");
-    }
-    works
-}
-
 fn command(directory: &Path, before: &[&str]) -> Command {
     let mut command = Command::new("env");
     command.args(before).arg(CAIRN).current_dir(directory).stderr(Stdio::piped());
@@ -67,10 +57,8 @@ fn terminate_first_process(mut running: Running) -> Option<i32> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sigterm_ends_the_first_process_of_a_container() {
-    if !is_possible(&FIRST_PROCESS) {
-        return;
-    }
     let directory = tempfile::tempdir().unwrap();
     // A client that has no handler of its own, and waits for a server.
     let server = UnixListener::bind(directory.path().join("socket")).unwrap();
@@ -91,6 +79,7 @@ fn sigterm_ends_the_first_process_of_a_container() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn core_files_are_off_under_any_limit_unless_allowed() {
     use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
     for (limit, allow, expected) in [
@@ -99,9 +88,6 @@ fn core_files_are_off_under_any_limit_unless_allowed() {
         ("--core=0:unlimited", "CAIRN_CORE_FILES=1", ("unlimited", true)),
     ] {
         let before = [&["env", allow, "prlimit", limit][..], &NOBODY].concat();
-        if !is_possible(&before) {
-            return;
-        }
         let directory = tempfile::tempdir().unwrap();
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o777)).unwrap();
         let running = serving(&mut member(directory.path(), &before));
