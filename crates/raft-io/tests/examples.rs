@@ -103,9 +103,12 @@ impl Cluster {
     fn ask<T>(&mut self, member: usize, line: &str, wanted: impl Fn(&str) -> Option<T>) -> T {
         let deadline = Instant::now() + TIMEOUT;
         let Process { input, lines, .. } = &mut self.members[member];
+        // Without a leader the line is dropped, so it is repeated with backoff.
+        let mut backoff = Duration::from_millis(50);
         while Instant::now() < deadline {
             writeln!(input, "{line}").unwrap();
-            let until = Instant::now() + Duration::from_secs(2);
+            let until = Instant::now() + backoff;
+            backoff = (backoff * 5 / 4).min(Duration::from_secs(2));
             while let Ok(answer) = lines.recv_timeout(until.saturating_duration_since(Instant::now())) {
                 if let Some(found) = wanted(&answer) {
                     return found;

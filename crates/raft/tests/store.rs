@@ -66,21 +66,19 @@ impl Store {
         (status == 200).then(|| serde_json::from_str(&text).unwrap())
     }
 
-    fn leader(&self) -> Option<u64> {
-        self.running.keys().find_map(|id| self.status(*id)?["leader"].as_u64())
+    /// Waits until a member knows a leader.
+    fn leader(&self) -> u64 {
+        wait_for("a leader", || self.running.keys().find_map(|id| self.status(*id)?["leader"].as_u64()))
     }
 
     /// Asks one member after the other until one answers with this status.
     fn request_until_status(&self, method: &str, path: &str, body: &str, wanted: u16) -> String {
-        let mut text = None;
-        wait_until(&format!("{method} {path}"), || {
-            text = self.running.keys().find_map(|id| match ask(&self.addresses[id], method, path, body) {
+        wait_for(&format!("{method} {path}"), || {
+            self.running.keys().find_map(|id| match ask(&self.addresses[id], method, path, body) {
                 Ok((status, text)) if status == wanted => Some(text),
                 _ => None,
-            });
-            text.is_some()
-        });
-        text.unwrap()
+            })
+        })
     }
 }
 
@@ -117,12 +115,19 @@ fn ask(address: &str, method: &str, path: &str, body: &str) -> io::Result<(u16, 
     Ok((status.ok_or(io::ErrorKind::InvalidData)?, text.trim_end().to_owned()))
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
+    loop {
+        if let Some(found) = poll() {
+            return found;
+        }
         assert!(Instant::now() < deadline, "in vain: {what}");
         thread::sleep(Duration::from_millis(10));
     }
+}
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(what, || condition().then_some(()));
 }
 
 /// A client that writes new keys all the time, and records the acknowledged ones.
@@ -170,12 +175,15 @@ fn no_acknowledged_write_is_lost_when_members_die_join_or_leave() {
     (1..=3).for_each(|id| store.start(id));
     store.request_until_status("PUT", "/keys/colour", "green", 204);
     for id in 1..=3 {
-        assert_eq!(ask(&store.addresses[&id], "GET", "/keys/colour", "").unwrap(), (200, "green".to_owned()));
+        // The member may still be starting, or be without a leader.
+        let read =
+            || ask(&store.addresses[&id], "GET", "/keys/colour", "").ok().filter(|(status, _)| *status < 500);
+        assert_eq!(wait_for("a read", read), (200, "green".to_owned()));
     }
     let writer = Writer::start(store.addresses.values().take(3).cloned().collect());
     writer.wait_for_more("writes");
 
-    let leader = store.leader().unwrap();
+    let leader = store.leader();
     store.kill(leader);
     writer.wait_for_more("writes without the first leader");
 
@@ -200,7 +208,8 @@ fn no_acknowledged_write_is_lost_when_members_die_join_or_leave() {
     running.iter().for_each(|id| store.start(*id));
     store.request_until_status("GET", "/keys/colour", "", 404);
     for id in running {
-        assert!(store.status(id).unwrap()["snapshot"].as_u64() > Some(0), "member {id} keeps its whole log");
+        let status = wait_for("a status", || store.status(id));
+        assert!(status["snapshot"].as_u64() > Some(0), "member {id} keeps its whole log");
     }
     for number in acknowledged {
         assert_eq!(

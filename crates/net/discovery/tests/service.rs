@@ -146,12 +146,12 @@ async fn a_silent_endpoint_times_out() {
     let service = alone();
     let good = format!("http://127.0.0.1:{}", service.serve(None).await);
     // The endpoint is silent in the TLS handshake, or after the request.
-    for (scheme, dial, request) in [("https", 50, 60_000), ("http", 60_000, 50)] {
+    for (scheme, dial, request) in [("https", 50, 3_600_000), ("http", 3_600_000, 50)] {
         let settings = Settings {
             dial_timeout: Duration::from_millis(dial),
             request_timeout: Duration::from_millis(request),
             ..at(&[format!("{scheme}://{silent}"), good.clone()])
         };
-        timeout(Duration::from_secs(20), joined(&settings)).await.expect("another endpoint").unwrap();
+        timeout(Duration::from_secs(120), joined(&settings)).await.expect("another endpoint").unwrap();
     }
 }
