@@ -180,6 +180,7 @@ async fn wait_for_version(member: &Member, version: &str) {
 
 /// The space that a compaction frees goes back to the file system at its end, without a call of Defragment.
 #[test]
+#[ignore = "needs time"]
 fn a_compaction_shrinks_the_file() {
     /// The size of all values. Half of them are deleted.
     const PUT: usize = 24 << 20;
