@@ -111,8 +111,8 @@ impl Observer {
     }
 }
 
-/// A twentieth of the events that wait for a thousand watchers.
-const MOST_EVENTS: u64 = 5_000;
+/// A step has about 8 events, and 100,000 wait for the watchers.
+const MOST_EVENTS: u64 = 500;
 
 /// A member with one thread for all connections.
 fn with_one_thread(work: impl AsyncFnOnce(SocketAddr, &Observer)) {
