@@ -75,11 +75,8 @@ impl Shared {
         self.history.lock().expect("nobody panics with the history").begin(self.now(), request)
     }
 
-    /// Records an error, unless the client has given up: any stall of the machine can cause that.
-    fn failed(&self, error: &anyhow::Error, sent: Instant) {
-        if sent.elapsed() < LIMIT {
-            self.errors.lock().expect("nobody panics with the errors").insert(kind(error));
-        }
+    fn failed(&self, error: &anyhow::Error) {
+        self.errors.lock().expect("nobody panics with the errors").insert(kind(error));
     }
 
     fn finish(&self, id: RequestId, response: Response) {
@@ -265,21 +262,19 @@ impl Worker {
         while !self.shared.stop.load(Ordering::Relaxed) {
             self.endpoint.clone_from(&self.endpoints[at % self.endpoints.len()]);
             at += 1;
-            let began = Instant::now();
             let connected = connect_as(self.user, std::slice::from_ref(&self.endpoint), LIMIT).await;
             let mut client = match connected {
                 Ok(client) => client,
                 Err(error) => {
-                    self.shared.failed(&error, began);
+                    self.shared.failed(&error);
                     // All members may be down. The pause only saves processor time.
                     tokio::time::sleep(Duration::from_millis(20)).await;
                     continue;
                 }
             };
             while !self.shared.stop.load(Ordering::Relaxed) {
-                let sent = Instant::now();
                 if let Err(error) = self.step(&mut client).await {
-                    self.shared.failed(&error, sent);
+                    self.shared.failed(&error);
                     break;
                 }
                 if !self.shared.is_awaited() {

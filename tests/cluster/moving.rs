@@ -276,6 +276,8 @@ async fn move_under_load(etcd: System, ways: &[System], writes: u64) -> Result<(
     let load = Load::start_as(Some(ROOT), &endpoints);
     restart_all(&mut cluster, &load, writes).await?;
     let mut usual = load.errors();
+    // Restarts of etcd cause this error too, but only for a request that arrives while the leader changes.
+    usual.insert("Unavailable".to_owned());
     for &to in ways {
         load.progress(writes).await?;
         move_all(&mut cluster, directory.path(), to).await?;
