@@ -8,6 +8,7 @@ mod relatives;
 
 use std::io;
 use std::path::Path;
+use std::pin::Pin;
 
 use api::human_size;
 use api::limits::TXN_STACK_BYTES;
@@ -483,15 +484,23 @@ fn scratch_in(dir: &Path) -> Result<TempDir, Failure> {
 
 /// Runs `work` on a thread with the stack that deeply nested transactions need.
 fn block_on<T: Send>(work: impl AsyncFnOnce() -> Result<T, Failure> + Send) -> Result<T, Failure> {
-    let failed = |error: io::Error| Failure::from(error.to_string());
+    let mut result = None;
+    let slot = &mut result;
+    let ran = run_on_thread(Box::new(move || Box::pin(async move { *slot = Some(work().await) })));
+    ran.map_err(|error| Failure::from(error.to_string()))?;
+    result.expect("the work has ended")
+}
+
+type Task<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
+
+/// The part of [`block_on`] that is compiled only once.
+fn run_on_thread<'a>(task: Box<dyn FnOnce() -> Task<'a> + Send + 'a>) -> io::Result<()> {
     let run = || {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?.block_on(work())
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(task());
+        Ok(())
     };
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new()
-            .stack_size(TXN_STACK_BYTES)
-            .spawn_scoped(scope, run)
-            .map_err(failed)?;
+        let thread = std::thread::Builder::new().stack_size(TXN_STACK_BYTES).spawn_scoped(scope, run)?;
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }

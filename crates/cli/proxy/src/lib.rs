@@ -47,6 +47,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 
 use discovery::Resolver;
+use futures_util::future::LocalBoxFuture;
 use tokio::net::lookup_host;
 
 pub use command::{COMMANDS, Command, Verdict, is_asked_for, read};
@@ -75,14 +76,15 @@ impl Proxy {
         matches!(self, Proxy::Grpc(config) if config.is_debugged())
     }
 
-    /// Serves until the process stops.
+    /// Serves until the process stops. The future is boxed, so that it is compiled in this crate, with its optimisations.
     ///
     /// # Errors
     /// It cannot start.
-    pub async fn serve(self, resolver: &Resolver, running: Running) -> Result<(), String> {
+    #[inline(never)]
+    pub fn serve(self, resolver: &Resolver, running: Running) -> LocalBoxFuture<'_, Result<(), String>> {
         match self {
-            Proxy::Gateway(config) => config.serve(resolver, running).await,
-            Proxy::Grpc(config) => config.serve(resolver, running).await,
+            Proxy::Gateway(config) => Box::pin(async move { config.serve(resolver, running).await }),
+            Proxy::Grpc(config) => Box::pin(async move { config.serve(resolver, running).await }),
         }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use raft::{Body, Message, NodeId};
 use tokio::runtime::Handle;
@@ -327,6 +328,10 @@ impl Hub {
     /// Runs a task on the thread. A panic is reported to the member: otherwise a peer whose task has ended would seem
     /// silent.
     pub(crate) fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        self.spawn_boxed(task.boxed())
+    }
+
+    fn spawn_boxed(self: &Arc<Self>, task: BoxFuture<'static, ()>) -> AbortHandle {
         let hub = Arc::clone(self);
         let guarded = async move {
             if let Err(panic) = AssertUnwindSafe(task).catch_unwind().await {

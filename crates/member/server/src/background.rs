@@ -8,6 +8,8 @@ use std::time::Instant;
 
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::spawn;
+
 /// The jobs on the whole store that may run at the same time. Others wait.
 static TURNS: Semaphore = Semaphore::const_new(8);
 
@@ -37,7 +39,7 @@ pub(crate) fn free<File: Send + 'static>(files: Vec<File>) {
         }
     };
     // Without a thread the files are freed here, as the closure is dropped.
-    if let Err(error) = std::thread::Builder::new().name("sweeper".to_owned()).spawn(sweep) {
+    if let Err(error) = spawn::thread("sweeper", sweep) {
         tracing::warn!(%error, "no thread for giving back the space of old files");
     }
 }
@@ -66,7 +68,7 @@ pub async fn run_soon<T: Send + 'static>(
     let interrupted = || io::Error::other("the work was interrupted");
     let turn = TURNS.acquire().await.map_err(|_| interrupted())?;
     let (done, result) = oneshot::channel();
-    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+    spawn::thread(name, move || {
         // Held until the work ends, even if its caller has gone.
         let _turn = turn;
         let _ = done.send(work());

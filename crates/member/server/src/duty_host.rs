@@ -28,6 +28,7 @@ use service::consensus::{self, ProposalMode};
 use crate::background;
 use crate::config::Config;
 use crate::member::Member;
+use crate::spawn;
 
 /// Sends requests to peers over sockets. It needs no running member.
 pub(crate) struct PeerClient<'a> {
@@ -212,7 +213,7 @@ impl RepairHost for Member {
         work: impl FnOnce(&Config, &Repairs) -> T + Send + 'static,
     ) -> io::Result<T> {
         let member = self.this().expect("a member lives as long as its tasks");
-        Ok(tokio::task::spawn_blocking(move || work(member.config(), &member.repairs)).await?)
+        Ok(spawn::blocking(move || work(member.config(), &member.repairs)).await?)
     }
 
     fn has_etcd_peer(&self) -> bool {

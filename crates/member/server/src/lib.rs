@@ -65,6 +65,7 @@ mod run;
 mod shard;
 mod slow;
 mod snapshots;
+mod spawn;
 mod test_settings;
 #[cfg(test)]
 mod tests;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use backup::{KEPT, Moment, Note, time_text, unix_time};
 
 use crate::member::Member;
+use crate::spawn;
 
 /// How often new notes are written.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -211,7 +212,7 @@ pub(crate) async fn monitor(member: &Arc<Member>) {
         if is_outdated(member) {
             // On another thread, since a busy disk may keep it waiting. If that fails, the process is ending.
             let on = Arc::clone(member);
-            let _ = tokio::task::spawn_blocking(move || add(&on, unix_time())).await;
+            let _ = spawn::blocking(move || add(&on, unix_time())).await;
         }
     }
 }

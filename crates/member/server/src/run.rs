@@ -36,6 +36,7 @@ use crate::replicas::follower::{self, Follower};
 use crate::replicas::{self, Replication};
 use crate::shard::Shard;
 use crate::snapshots::scheduled;
+use crate::spawn;
 
 /// The failure of a thread that the member needs. The process must stop, and nothing is acknowledged after it.
 #[derive(Debug)]
@@ -299,20 +300,19 @@ impl Server {
     ) -> JoinHandle<()> {
         let failures = self.failures.clone();
         let thread = name.to_owned();
-        std::thread::Builder::new()
-            .name(name.to_owned())
-            // The thread "apply" must handle transactions as deep as members of etcd accept.
-            .stack_size(api::limits::TXN_STACK_BYTES)
-            .spawn(move || {
-                let cause = match catch_unwind(AssertUnwindSafe(run)) {
-                    Ok(Ok(())) => return,
-                    Ok(Err(error)) => error.to_string(),
-                    Err(panic) => panic_text(panic.as_ref()),
-                };
-                // The receiver is gone once the process is ending.
-                let _ = failures.send(ThreadFailure { thread, cause });
-            })
-            .expect("the system can start a thread")
+        // The thread "apply" must handle transactions as deep as members of etcd accept.
+        let builder =
+            std::thread::Builder::new().name(name.to_owned()).stack_size(api::limits::TXN_STACK_BYTES);
+        spawn::thread_with(builder, move || {
+            let cause = match catch_unwind(AssertUnwindSafe(run)) {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => error.to_string(),
+                Err(panic) => panic_text(panic.as_ref()),
+            };
+            // The receiver is gone once the process is ending.
+            let _ = failures.send(ThreadFailure { thread, cause });
+        })
+        .expect("the system can start a thread")
     }
 }
 

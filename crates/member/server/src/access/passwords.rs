@@ -11,6 +11,8 @@ use engine::Error;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
+use crate::spawn;
+
 /// Passwords that may wait for a thread; beyond that, those of the connection with the most are refused.
 const MAX_WAITING: usize = 1_024;
 
@@ -170,7 +172,7 @@ impl Passwords {
         state.running += 1;
         drop(state);
         let shared = Arc::clone(&self.shared);
-        let spawned = std::thread::Builder::new().name("password".into()).spawn(move || shared.work());
+        let spawned = spawn::thread("password", move || shared.work());
         if spawned.is_err() {
             let mut state = self.shared.state.lock();
             state.running -= 1;

@@ -26,6 +26,7 @@ use crate::bootstrap::first_start::FirstStart;
 use crate::calls::members::{self, Known};
 use crate::config::Config;
 use crate::member::Member;
+use crate::spawn;
 
 /// An empty file in the directory of a member that has created its cluster together with others.
 const FILE: &str = "began-empty";
@@ -160,7 +161,7 @@ pub(crate) async fn monitor(member: &Member) {
         if origin != stored {
             let (new, dir) = (origin.clone(), member_dir.clone());
             // After a failure the next round tries again.
-            if matches!(tokio::task::spawn_blocking(move || new.write(&dir)).await, Ok(Ok(()))) {
+            if matches!(spawn::blocking(move || new.write(&dir)).await, Ok(Ok(()))) {
                 stored = origin;
             }
         }

@@ -6,6 +6,7 @@ use tokio::sync::watch;
 
 use crate::compaction::free_space::check_room_on_request;
 use crate::member::Member;
+use crate::spawn;
 
 /// The interval at which a defragmentation checks whether the one or the compaction before it has ended.
 const BUSY_POLL: Duration = Duration::from_millis(20);
@@ -15,7 +16,7 @@ pub(crate) async fn compacted(member: &Member, revision: i64) {
     member.compaction.progress.finished(revision).await;
     let backend = member.backend().clone();
     // A failure of the backend ends the member, which its flusher reports.
-    let _ = tokio::task::spawn_blocking(move || backend.flush_all()).await;
+    let _ = spawn::blocking(move || backend.flush_all()).await;
 }
 
 /// Rewrites the store's file without its free space, after the compactions that were requested before and after any

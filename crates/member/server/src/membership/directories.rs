@@ -23,6 +23,7 @@ use wal::Disk;
 use crate::bootstrap::{self, log_id};
 use crate::config::Config;
 use crate::member::Member;
+use crate::spawn;
 
 /// How long a request of a peer counts. Peers repeat a refused one ten times in a second.
 pub(super) const RECENT: Duration = Duration::from_secs(5);
@@ -211,7 +212,7 @@ async fn remember(member: &Arc<Member>) -> bool {
         let (disk, path) = (bootstrap::disk(member.config()), path(member.config()));
         // Without an ID of its own the file would keep the next start from making one.
         let write = move || if ids.own == 0 { Ok(()) } else { ids.write(&*disk, &path) };
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+        if let Ok(Err(error)) = spawn::blocking(write).await {
             tracing::warn!(%error, "cannot write member/directory-ids");
         }
     }

@@ -20,12 +20,12 @@ use replica::{Error, Forwarded, Link, ReplicaHost, Upstream};
 use service::leases::LeaseError;
 use service::renewals::Renewed;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 
 use super::record::{self, Rival};
 use crate::config::Config;
 use crate::member::Member;
 use crate::snapshots::incoming_path;
+use crate::spawn;
 
 /// The interval at which a replica notes on disk when it was current, and checks for damage.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -198,7 +198,7 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
         let at = upstream.current_at().filter(|at| noted.replace(*at) != Some(*at));
         if let Some((at, member)) = at.zip(member.this()) {
             // Without the note, the age is reported as older or as unknown.
-            let _ = spawn_blocking(move || of(&member).note_current(&member, at)).await;
+            let _ = spawn::blocking(move || of(&member).note_current(&member, at)).await;
         }
     }
 }
@@ -216,12 +216,12 @@ pub(super) async fn fetch(
     wal::own_as_directory(&file, path);
     let store = |bytes: Bytes| {
         let file = Arc::clone(&file);
-        async move { spawn_blocking(move || (&*file).write_all(&bytes)).await? }
+        async move { spawn::blocking(move || (&*file).write_all(&bytes)).await? }
     };
     let fetched = async {
         let meta = replica::download(link, url, replica, store).await?;
         let file = Arc::clone(&file);
-        let verifying = spawn_blocking(move || file.sync_all().map(|()| bolt::digest::verify(&mut &*file)));
+        let verifying = spawn::blocking(move || file.sync_all().map(|()| bolt::digest::verify(&mut &*file)));
         let verified = verifying.await.map_err(|error| disk(error.into()))?.map_err(disk)?;
         verified.map_err(|error| Error::Failed(format!("its snapshot is damaged: {error}")))?;
         Ok(meta)
@@ -258,7 +258,7 @@ impl ReplicaHost for Member {
         let path = self.config().snapshot_dir().join("tmp.fetched");
         let meta = fetch(self, url, (request, self.store().current_revision()), &path).await?;
         let (member, fetched) = (self.this().expect("a member lives as long as its threads"), meta.clone());
-        let prepared = spawn_blocking(move || prepare(&member, &path, &fetched)).await;
+        let prepared = spawn::blocking(move || prepare(&member, &path, &fetched)).await;
         prepared.map_err(|error| error.to_string()).flatten().map_err(Error::Disk)?;
 
         let (index, term) = (meta.index, meta.term);

@@ -15,13 +15,13 @@ use duties::scrub::Scrubber;
 use futures_util::future::join_all;
 use replica::wire::{Call, Reason, Refusal, Request};
 use replica::{Host as _, Link as _};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::follower::{self, Follower};
 use super::random_id;
 use super::record::{self, Record, Rival, Stage, member_dir};
 use crate::member::Member;
+use crate::spawn;
 
 /// The free space that the conversion may need for a new WAL.
 const SPARE: u64 = 64 << 20;
@@ -184,7 +184,7 @@ fn fence(member: &Member) -> Option<Fence> {
 
 async fn store(member: &Member, record: &Record, stage: Stage) -> io::Result<()> {
     let (record, dir) = (Record { stage, ..record.clone() }, member_dir(member.config()));
-    spawn_blocking(move || record.write(&dir)).await?
+    spawn::blocking(move || record.write(&dir)).await?
 }
 
 fn check_fitness(member: &Member, follower: &Follower) -> Result<(), PromotionError> {
@@ -212,7 +212,7 @@ async fn check_files(member: &Member) -> Result<(), PromotionError> {
     let log = member.replication.log.lock().clone();
     let (member, log) =
         member.this().zip(log).ok_or_else(|| PromotionError::Unfit("it is stopping".to_owned()))?;
-    let checked = spawn_blocking(move || Scrubber::new(log, Duration::MAX).check_all(&*member)).await;
+    let checked = spawn::blocking(move || Scrubber::new(log, Duration::MAX).check_all(&*member)).await;
     let checked = checked.map_err(|error| PromotionError::Unfit(error.to_string()))?;
     checked.map_err(|error| PromotionError::Unfit(format!("the check of its files has failed: {error}")))
 }
@@ -305,7 +305,7 @@ pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Resul
     let (on, rival) =
         (Arc::clone(member), Rival { life: request.life, id: request.replica, name: name.clone() });
     // A full disk here must not stand in the way of the promotion.
-    if let Ok(Err(error)) = spawn_blocking(move || follower::of(&on).note_rival(&on, &rival)).await {
+    if let Ok(Err(error)) = spawn::blocking(move || follower::of(&on).note_rival(&on, &rival)).await {
         tracing::warn!(%error, replica = name, "cannot note the promotion of another replica; do not promote this one");
     }
     let (on, notice) = (Arc::clone(member), request.clone());

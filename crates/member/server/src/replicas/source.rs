@@ -16,11 +16,11 @@ use replica::wire::{self, Call, Commands, Leases, NextPiece, Piece, Reason, Refu
 use replica::{Feed, Link as _, Upstream};
 use service::leases::{LeaseError, leaders_time_to_live};
 use service::renewals::{MAX_FORWARDED, Renewed, renew};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::link::{self, CONTENT_TYPE};
 use crate::member::Member;
+use crate::spawn;
 
 /// Longer responses are compressed on a thread that serves no clients.
 const SHORT: usize = 16 << 10;
@@ -50,7 +50,7 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
     };
     let body = match response.encoded_len() {
         ..SHORT => Ok(wire::encode(&response)),
-        _ => spawn_blocking(move || wire::encode(&response)).await,
+        _ => spawn::blocking(move || wire::encode(&response)).await,
     };
     match body {
         Ok(body) => reply(StatusCode::OK, CONTENT_TYPE, body),
@@ -104,7 +104,7 @@ impl replica::Host for Member {
         let _turn = self.replication.log_turn.acquire().await;
         let reader = self.replication.log.lock().clone();
         let (member, reader) = self.this().zip(reader).ok_or_else(|| unavailable("is stopping"))?;
-        let reading = spawn_blocking(move || {
+        let reading = spawn::blocking(move || {
             // Beyond the stable index the disk may still have entries that a later leader has replaced.
             let committed = Index(member.raft().committed());
             let upto = committed.min(member.raft_status().stable);

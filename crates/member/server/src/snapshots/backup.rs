@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 use crate::background::give_way;
 use crate::member::Member;
 use crate::snapshots::pieces::Pieces;
+use crate::spawn;
 
 /// The bytes of a piece, as in etcd.
 const PIECE: usize = 32 * 1024;
@@ -89,7 +90,7 @@ pub(crate) fn begin_backup(
             }
         }
     };
-    let thread = std::thread::Builder::new().name("backup".to_owned()).spawn(make);
+    let thread = spawn::thread("backup", make);
     thread.map_err(|error| BackupError::Failed(error.to_string()))?;
     Ok(receive)
 }

@@ -25,6 +25,7 @@ use crate::background::give_way;
 use crate::config::Backups;
 use crate::member::Member;
 use crate::snapshots::backup::{BackupError, begin_backup};
+use crate::spawn;
 
 /// The pieces of a full backup that are read ahead of the upload.
 const AHEAD: usize = 8;
@@ -246,7 +247,7 @@ impl Source for ThisMember {
             );
         }
         let reader = self.reader.clone();
-        let reading = tokio::task::spawn_blocking(move || reader.read(after, upto, bytes));
+        let reading = spawn::blocking(move || reader.read(after, upto, bytes));
         reading.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
     }
 

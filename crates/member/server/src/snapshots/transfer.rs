@@ -20,6 +20,7 @@ use crate::calls::members::wait;
 use crate::member::Member;
 use crate::snapshots::keep_members;
 use crate::snapshots::pieces::Pieces;
+use crate::spawn;
 
 /// The interval at which to check the applied index that Raft knows.
 const APPLIED_POLL: Duration = Duration::from_millis(1);
@@ -33,7 +34,7 @@ const PAUSE_SHARE: f64 = 0.25;
 
 /// Runs `work` on a new thread. Returns false if there is none.
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> bool {
-    let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(work);
+    let spawned = spawn::thread(name, work);
     spawned.inspect_err(|error| tracing::error!(%error, "failed to start a thread for a snapshot")).is_ok()
 }
 
