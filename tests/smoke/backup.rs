@@ -4,13 +4,13 @@ use std::process::Command;
 
 use anyhow::Result;
 use etcd_client::PutOptions;
-use tests::Cluster;
+use tests::{Cluster, Plan};
 
-use crate::{all_keys, client, plan, revision};
+use crate::{all_keys, client, revision};
 
 #[tokio::test]
 async fn a_backup_of_one_member_is_restored_to_three() -> Result<()> {
-    let old = Cluster::start(plan(1)).await?;
+    let old = Cluster::start(Plan::of(1)).await?;
     let mut writer = client(&old, 0).await?;
     for number in 0..20 {
         writer.put(format!("key/{}", number % 8), number.to_string(), None).await?;
@@ -27,7 +27,7 @@ async fn a_backup_of_one_member_is_restored_to_three() -> Result<()> {
     testkit::output(save.args(["snapshot", "save"]).arg(&backup));
     writer.put("key/0", "after the backup", None).await?;
 
-    let mut new = Cluster::prepare(plan(3))?;
+    let mut new = Cluster::prepare(Plan::of(3))?;
     new.indexes().try_for_each(|index| new.restore(index, &backup, &[]))?;
     new.indexes().try_for_each(|index| new.start_member(index))?;
     new.ready().await?;

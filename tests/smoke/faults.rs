@@ -2,10 +2,10 @@
 //! history is linearizable, and that all members have the same data.
 
 use anyhow::{Context as _, Result};
-use tests::Cluster;
+use tests::{Cluster, Plan};
 
+use crate::client;
 use crate::load::{Load, PREFIX};
-use crate::{client, plan};
 
 /// The writes that are acknowledged between two faults.
 const WRITES: u64 = 40;
@@ -21,7 +21,7 @@ async fn three_members_lose_no_write_when_all_are_killed() -> Result<()> {
 }
 
 async fn loses_no_write_when_all_are_killed(size: usize) -> Result<()> {
-    let mut cluster = Cluster::start(plan(size)).await?;
+    let mut cluster = Cluster::start(Plan::of(size)).await?;
     let all: Vec<usize> = cluster.indexes().collect();
     let load = Load::start(&cluster, &all);
     load.progress(WRITES).await?;
@@ -34,7 +34,7 @@ async fn loses_no_write_when_all_are_killed(size: usize) -> Result<()> {
 
 #[tokio::test]
 async fn the_history_is_linearizable_while_the_leader_is_killed_and_restarted() -> Result<()> {
-    let mut cluster = Cluster::start(plan(3)).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);
     load.progress(WRITES).await?;
     let leader = cluster.leader().await?;
@@ -47,7 +47,7 @@ async fn the_history_is_linearizable_while_the_leader_is_killed_and_restarted() 
 
 #[tokio::test]
 async fn a_history_with_values_that_no_client_wrote_is_rejected() -> Result<()> {
-    let cluster = Cluster::start(plan(1)).await?;
+    let cluster = Cluster::start(Plan::of(1)).await?;
     let mut unrecorded = client(&cluster, 0).await?;
     for key in 0..10 {
         unrecorded.put(format!("{PREFIX}{key}"), "planted", None).await?;

@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 use etcd_client::{Compare, CompareOp, GetOptions, Txn, TxnOp};
-use tests::Cluster;
 use tests::support::refusal;
+use tests::{Cluster, Plan};
 
-use crate::{Stored, all_keys, client, plan, revision};
+use crate::{Stored, all_keys, client, revision};
 
 #[tokio::test]
 async fn one_member_stores_keys_and_their_history() -> Result<()> {
@@ -19,7 +19,7 @@ async fn three_members_store_keys_and_their_history() -> Result<()> {
 
 /// Writes through the first member, and reads through the last.
 async fn stores_keys_and_their_history(size: usize) -> Result<()> {
-    let cluster = Cluster::start(plan(size)).await?;
+    let cluster = Cluster::start(Plan::of(size)).await?;
     let (mut writer, mut reader) = (client(&cluster, 0).await?, client(&cluster, size - 1).await?);
     assert_eq!(reader.member_list().await?.members().len(), size);
 

@@ -5,12 +5,12 @@ use etcd_client::{LeaseTimeToLiveOptions, PutOptions, WatchOptions};
 use tests::{Cluster, Plan, wait_for};
 
 use crate::watches::next_events;
-use crate::{all_keys, client, plan, revision};
+use crate::{all_keys, client, revision};
 
 #[tokio::test]
 async fn a_lease_is_renewed_and_revoked_through_followers() -> Result<()> {
     const TTL: i64 = 3_600;
-    let mut cluster = Cluster::start(plan(3)).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let followers = cluster.others(leader);
     let (mut owner, mut other) =

@@ -14,12 +14,7 @@ mod watches;
 
 use anyhow::{Context as _, Result};
 use etcd_client::{Client, GetOptions, ResponseHeader};
-use tests::{Cluster, Plan, TIMEOUT};
-
-/// Members whose leader survives a stall of ten seconds, and whose requests time out after 25.
-fn plan(size: usize) -> Plan {
-    Plan::of(size).flags(&["--heartbeat-interval", "100", "--election-timeout", "10000"])
-}
+use tests::{Cluster, TIMEOUT};
 
 /// A client of one member.
 async fn client(cluster: &Cluster, index: usize) -> Result<Client> {

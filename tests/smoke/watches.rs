@@ -2,9 +2,9 @@
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::{EventType, WatchOptions, WatchResponse, WatchStream};
-use tests::{Cluster, TIMEOUT};
+use tests::{Cluster, Plan, TIMEOUT};
 
-use crate::{client, plan};
+use crate::client;
 
 async fn next_response(watch: &mut WatchStream) -> Result<WatchResponse> {
     let response = tokio::time::timeout(TIMEOUT, watch.message()).await.context("the watch is silent")??;
@@ -31,7 +31,7 @@ pub(crate) async fn next_events(watch: &mut WatchStream, count: usize) -> Result
 
 #[tokio::test]
 async fn a_watch_receives_every_change_in_order_and_resumes_at_another_member() -> Result<()> {
-    let mut cluster = Cluster::start(plan(3)).await?;
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
     let leader = cluster.leader().await?;
     let followers = cluster.others(leader);
     let mut writer = client(&cluster, leader).await?;
