@@ -12,8 +12,7 @@ use tests::support::get;
 
 use crate::links::anchor;
 
-const GENERATED: &str =
-    "<!-- Generated. To update it: UPDATE_GOLDEN=1 cargo test --workspace --lib --test manual reference_page -->";
+const GENERATED: &str = "<!-- Generated. To update it: UPDATE_GOLDEN=1 cargo test --workspace --lib --test manual reference_page -->";
 
 const COMMANDS: &str = "This page has the `--help` of every subcommand. Without a subcommand, `cairn` starts the server; see [Flags](flags.md).
 `cairn ctl` is the same as `etcdctl`. `cairn util` is the same as `etcdutl`, and has the subcommands that work on files.";
