@@ -1,6 +1,7 @@
 //! Members of the latest etcd join clusters that Cairn leads.
 
 use anyhow::Result;
+use tests::support::retry;
 use tests::{Cluster, Plan, System};
 
 use crate::members::{fill, snapshots_received};
@@ -16,6 +17,9 @@ const MORE_THAN_ETCD_MAY_LACK: usize = 5_200;
 async fn a_later_etcd_joins_a_quiet_cluster_that_began_with_an_older_one() -> Result<()> {
     let mut cluster = Cluster::start(Plan { systems: vec![System::Etcd], ..Plan::of(0) }).await?;
     fill(&cluster, &[0], MORE_THAN_ETCD_MAY_LACK, 10).await?;
+    // The second voter of a cluster asks the first about a downgrade before it starts. Without a quorum the first cannot
+    // respond, so the start lasts for a request timeout, which grows with the election timeout.
+    cluster.flags_mut().push("--election-timeout=1000".to_owned());
     let heir = cluster.add(System::Cairn, false).await?;
     cluster.start_member(heir)?;
     cluster.ready().await?;
@@ -26,7 +30,9 @@ async fn a_later_etcd_joins_a_quiet_cluster_that_began_with_an_older_one() -> Re
     let joining = cluster.add(System::LaterEtcd, false).await?;
     cluster.start_member(joining)?;
     cluster.leader_of(&[heir, joining]).await?;
-    cluster.client(&[joining]).await?.put("through", "the new member", None).await?;
+    let mut client = cluster.client(&[joining]).await?;
+    retry("the new member accepts a write", async || client.put("through", "the new member", None).await)
+        .await?;
     assert!(snapshots_received(&cluster, joining)? > 0, "{}", cluster.log_tails());
     assert!(!cluster.log(joining).contains("legacy v2"), "{}", cluster.log_tails());
     wait_for_same_members(&cluster, &[heir, joining]).await?;
