@@ -70,7 +70,7 @@ fn without_number(text: &str, marker: &str) -> String {
 
 enum Servers {
     Lone { _servers: [Server; 2], _directory: TempDir, _proxy: Option<Proxy> },
-    Several { _clusters: [Cluster; 2] },
+    Several { _clusters: Box<[Cluster; 2]> },
 }
 
 /// The route to the second system.
@@ -140,7 +140,7 @@ impl Pair {
         };
         let (etcd, cairn) = tokio::join!(system(plan(System::Etcd)), system(plan(System::Cairn)));
         let ((etcd, etcds), (cairn, cairns)) = (etcd.context("etcd")?, cairn.context("cairn")?);
-        Ok(Self { etcd, cairn, _servers: Servers::Several { _clusters: [etcds, cairns] } })
+        Ok(Self { etcd, cairn, _servers: Servers::Several { _clusters: Box::new([etcds, cairns]) } })
     }
 }
 
