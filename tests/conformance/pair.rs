@@ -68,9 +68,10 @@ fn without_number(text: &str, marker: &str) -> String {
     })
 }
 
+#[allow(clippy::large_enum_variant, reason = "there is one for each pair of servers")]
 enum Servers {
     Lone { _servers: [Server; 2], _directory: TempDir, _proxy: Option<Proxy> },
-    Several { _clusters: Box<[Cluster; 2]> },
+    Several { _clusters: [Cluster; 2] },
 }
 
 /// The route to the second system.
@@ -140,7 +141,7 @@ impl Pair {
         };
         let (etcd, cairn) = tokio::join!(system(plan(System::Etcd)), system(plan(System::Cairn)));
         let ((etcd, etcds), (cairn, cairns)) = (etcd.context("etcd")?, cairn.context("cairn")?);
-        Ok(Self { etcd, cairn, _servers: Servers::Several { _clusters: Box::new([etcds, cairns]) } })
+        Ok(Self { etcd, cairn, _servers: Servers::Several { _clusters: [etcds, cairns] } })
     }
 }
 
