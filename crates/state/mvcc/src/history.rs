@@ -250,6 +250,17 @@ impl History {
         self.versions().filter(move |version| version.revision() >= keep)
     }
 
+    /// The versions from the main revision `from` on, oldest first. It does not visit the chunks before them.
+    pub(crate) fn since(&self, from: i64) -> impl Iterator<Item = &Version> {
+        let older = self.older.iter().filter(move |_| self.latest.main >= from).flat_map(move |older| {
+            let before = older
+                .full()
+                .partition_point(|chunk| chunk.versions.last().is_none_or(|last| last.main < from));
+            older.full()[before..].iter().flat_map(|chunk| chunk.versions.iter()).chain(older.tail())
+        });
+        older.chain([&self.latest]).skip_while(move |version| version.main < from)
+    }
+
     /// All versions, oldest first.
     pub(crate) fn versions(&self) -> impl DoubleEndedIterator<Item = &Version> {
         self.older.iter().flat_map(|older| older.iter()).chain(std::iter::once(&self.latest))

@@ -70,6 +70,7 @@ mod open;
 mod overlay;
 mod previous;
 mod query;
+mod rare_changes;
 mod read;
 mod record;
 mod replay;

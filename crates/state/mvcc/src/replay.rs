@@ -2,16 +2,20 @@
 
 use std::ops::ControlFlow;
 
+use api::key_range::KeyRange;
+use parking_lot::RwLockReadGuard;
+
 use crate::chunks::Chunks;
 use crate::cost::Cost;
 use crate::deletions::{MIN_PACKED, Packer};
-use crate::error::{ReadError, malformed_row};
+use crate::error::{ReadError, malformed_row, missing_row};
 use crate::event::Event;
 use crate::events::Events;
 use crate::history::Version;
+use crate::rare_changes::RareChanges;
 use crate::record::{Header, Malformed, encoded_len, is_bump};
 use crate::revision::Revision;
-use crate::store::Store;
+use crate::store::{State, Store};
 
 /// The events of some consecutive revisions.
 #[derive(Clone, Debug)]
@@ -64,9 +68,37 @@ impl Store {
         max_memory: usize,
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<History, ReadError> {
-        // Stops at half, so that a revision is seldom begun in vain.
-        let piece = Piece { max_bytes: max_memory / 2, max_memory: Some(max_memory), ..Piece::default() };
-        self.read_piece(from, to, piece, filter)
+        self.read_piece(from, to, Piece::short(max_memory), filter)
+    }
+
+    /// As [`Store::short_history`] for the keys of `ranges`, but finds their changes by the index and reads no other row.
+    /// `None` if that is slower than reading all rows, or would visit more than `budget` keys.
+    ///
+    /// # Errors
+    /// As for [`Store::history`].
+    pub fn rare_history(
+        &self,
+        ranges: &[&KeyRange],
+        from: i64,
+        to: i64,
+        max_memory: usize,
+        budget: usize,
+    ) -> Result<Option<History>, ReadError> {
+        let (current, index, view) = {
+            let state = self.state_from(from)?;
+            (state.current, state.index.clone(), self.shared.backend.view()?)
+        };
+        let to = to.min(current).max(from - 1);
+        let Some(changes) = RareChanges::find(&index, ranges, from, to, budget) else { return Ok(None) };
+        drop(index);
+        let mut piece = Piece { next: changes.next, ..Piece::short(max_memory) };
+        for at in changes.rows {
+            let read = |tombstone, record: &[u8]| piece.row(at, tombstone, record, &mut |_| true);
+            if view.read(&at.to_row_key(), read)?.ok_or_else(|| missing_row(at))?.is_break() {
+                break;
+            }
+        }
+        piece.finish().map(Some)
     }
 
     /// The rows of a revision, and the memory of those of its events that pass the filter. This reads no long value.
@@ -98,13 +130,18 @@ impl Store {
 
     /// The current revision, and a view that has all revisions from `from` on.
     fn view_from(&self, from: i64) -> Result<(i64, backend::View), ReadError> {
-        // The view is taken under the same lock as the compacted revision, so a later compaction removes
-        // nothing from it.
+        let state = self.state_from(from)?;
+        Ok((state.current, self.shared.backend.view()?))
+    }
+
+    /// The state, if it has all revisions from `from` on. A later compaction removes nothing from a view that is taken under
+    /// this lock.
+    fn state_from(&self, from: i64) -> Result<RwLockReadGuard<'_, State>, ReadError> {
         let state = self.shared.state.read();
         if from < state.compact {
             return Err(ReadError::Compacted { compact_revision: state.compact });
         }
-        Ok((state.current, self.shared.backend.view()?))
+        Ok(state)
     }
 
     fn read_piece(
@@ -125,11 +162,7 @@ impl Store {
         view.for_each_row(bounds.0, bounds.1, |key, tombstone, record| {
             piece.row(Revision::from_row_key(key), tombstone, record, filter)
         })?;
-        if piece.malformed {
-            return Err(malformed_row(piece.last));
-        }
-        piece.close_revision();
-        Ok(History { events: piece.whole, next: piece.next })
+        piece.finish()
     }
 }
 
@@ -157,6 +190,19 @@ struct Piece {
 }
 
 impl Piece {
+    /// Stops at half of `max_memory`, so that a revision is seldom begun in vain.
+    fn short(max_memory: usize) -> Piece {
+        Piece { max_bytes: max_memory / 2, max_memory: Some(max_memory), ..Piece::default() }
+    }
+
+    fn finish(mut self) -> Result<History, ReadError> {
+        if self.malformed {
+            return Err(malformed_row(self.last));
+        }
+        self.close_revision();
+        Ok(History { events: self.whole, next: self.next })
+    }
+
     fn row(
         &mut self,
         at: Revision,
@@ -230,6 +276,64 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+
+    #[test]
+    fn the_index_finds_the_same_events_as_a_scan() {
+        let (mut found, mut cut) = (0, 0);
+        for seed in 0..20 {
+            let random = &mut testkit::Random::new(seed);
+            let backend = Backend::open(Storage::memory(), Options::default()).expect("a store in memory");
+            let (store, mut writer, _) = Store::open(backend).expect("an empty store");
+            let key = |number: u64| Bytes::from(format!("{number:03}"));
+            let range = |random: &mut testkit::Random| {
+                // One key has enough versions for several chunks.
+                let first = if random.one_in(6) { 7 } else { random.below(200) };
+                match random.one_in(2) {
+                    true => KeyRange::Key(key(first)),
+                    false => KeyRange::range(key(first), key(first + 1 + random.below(12))),
+                }
+            };
+            for _ in 0..600 {
+                let mut txn = writer.begin();
+                for _ in 0..=random.below(4) {
+                    let range = range(random);
+                    if random.one_in(20) {
+                        txn.delete_range(&range, |_, _| ());
+                    } else {
+                        txn.put(
+                            Bytes::copy_from_slice(range.start()),
+                            vec![0; random.below(99) as usize].into(),
+                            0,
+                        );
+                    }
+                }
+                txn.commit();
+            }
+            let compacted = random.below(300) as i64;
+            _ = writer.schedule_compaction(compacted);
+            for _ in 0..30 {
+                store.compact_step(20).expect("a step");
+                let ranges: Vec<KeyRange> = (0..=random.below(3)).map(|_| range(random)).collect();
+                let (from, to) = (compacted + random.below(300) as i64, random.below(700) as i64);
+                let (memory, budget) = (500 << random.below(10), 1 << random.below(8));
+                let rare = store.rare_history(&ranges.iter().collect::<Vec<_>>(), from, to, memory, budget);
+                let Some(rare) = rare.expect("it can be read") else { continue };
+                let mut filter = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
+                let scan =
+                    store.history(from, rare.next - 1, usize::MAX, &mut filter).expect("it can be read");
+                let listed = |history: &History| -> Vec<_> {
+                    history.events.iter().map(|event| (event.revision, event.record.clone())).collect()
+                };
+                assert_eq!((listed(&rare), rare.next), (listed(&scan), scan.next), "seed {seed}");
+                assert!(rare.next <= from.max(to + 1));
+                found += rare.events.len();
+                cut += usize::from(rare.next <= to.min(store.current_revision()));
+            }
+            let compacted = store.rare_history(&[&range(random)], compacted - 1, 700, 1 << 20, 100);
+            assert!(matches!(compacted, Err(ReadError::Compacted { .. })), "seed {seed}");
+        }
+        assert!(found > 1_000 && cut > 20, "{found} events, {cut} incomplete reads");
+    }
 
     #[test]
     fn rows_that_the_filter_refuses_count_as_read() {

@@ -26,6 +26,45 @@ impl Hub {
 
     fn advance(&mut self, stream: Key, key: Key, history: &dyn History) -> Result<(), HistoryError> {
         let from = self.subs.streams[stream].unsynced.groups[key].position;
+        let chunk = match self.look_up(stream, key, history) {
+            Ok(Some(chunk)) if chunk.next > from => Ok(chunk),
+            Ok(_) => self.scan(stream, key, history),
+            Err(failure) => Err(failure),
+        };
+        match chunk {
+            Ok(chunk) if chunk.next > from => self.subs.finish_step(stream, key, &chunk, self.revision),
+            Ok(_) if self.subs.streams[stream].step_limit.is_some() => {
+                self.subs.streams[stream].stopped = Some(key);
+            }
+            Ok(_) => {
+                return Err(HistoryError::Failed(format!("no history was returned for revision {from}")));
+            }
+            // Compacted since the step began: this cancels the watchers that needed it. The others continue
+            // with the next step.
+            Err(HistoryError::Compacted(revision)) if revision > from => {
+                self.subs.cancel_compacted(stream, revision);
+            }
+            Err(failure) => return Err(failure),
+        }
+        Ok(())
+    }
+
+    /// Reads the next events of a group whose keys seldom change, however many revisions lie between them. After a restart,
+    /// every stream would otherwise read the whole history for itself.
+    fn look_up(&self, stream: Key, key: Key, history: &dyn History) -> Result<Option<Chunk>, HistoryError> {
+        let (stream, options) = (&self.subs.streams[stream], &self.subs.options);
+        let group = &stream.unsynced.groups[key];
+        if group.members.len() > options.step_keys {
+            return Ok(None);
+        }
+        let ranges: Vec<_> = group.members.ranges().collect();
+        let memory = stream.step_limit.unwrap_or(options.step_bytes);
+        history.rare_events(&ranges, group.position..=self.revision, memory, options.step_keys)
+    }
+
+    /// Reads all rows of the next revisions for a group, and merges the groups that are at these revisions into it.
+    fn scan(&mut self, stream: Key, key: Key, history: &dyn History) -> Result<Chunk, HistoryError> {
+        let from = self.subs.streams[stream].unsynced.groups[key].position;
         let to = self.revision.min(from.saturating_add(self.span - 1));
         self.subs.merge_between(stream, key, from, to);
 
@@ -35,31 +74,14 @@ impl Hub {
             rows += 1;
             members.matches(name)
         };
-        let limit = self.subs.streams[stream].step_limit;
-        let chunk = match limit {
+        let chunk = match self.subs.streams[stream].step_limit {
             Some(limit) => history.short_events(from, to, limit, &mut filter),
             None => history.events(from, to, self.subs.options.step_bytes, &mut filter),
-        };
-        let chunk = match chunk {
-            Ok(chunk) if chunk.next > from => chunk,
-            Ok(_) if limit.is_some() => {
-                self.subs.streams[stream].stopped = Some(key);
-                return Ok(());
-            }
-            Ok(_) => {
-                return Err(HistoryError::Failed(format!("no history was returned for revision {from}")));
-            }
-            // Compacted since the step began: this cancels the watchers that needed it. The others continue
-            // with the next step.
-            Err(HistoryError::Compacted(revision)) if revision > from => {
-                self.subs.cancel_compacted(stream, revision);
-                return Ok(());
-            }
-            Err(failure) => return Err(failure),
-        };
-        self.adapt_span(rows, chunk.next - from, to + 1 - from);
-        self.subs.finish_step(stream, key, &chunk, self.revision);
-        Ok(())
+        }?;
+        if chunk.next > from {
+            self.adapt_span(rows, chunk.next - from, to + 1 - from);
+        }
+        Ok(chunk)
     }
 
     /// Adapts the number of revisions per step to the number of rows that a step should read.

@@ -1,8 +1,9 @@
 //! Read access to past events.
 
 use std::fmt;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
+use api::key_range::KeyRange;
 use bytes::Bytes;
 use mvcc::Events;
 
@@ -37,6 +38,21 @@ pub trait History {
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<Chunk, HistoryError> {
         self.events(from, to, max_memory, filter)
+    }
+
+    /// As [`History::short_events`] for the keys of `ranges`, without reading the events of other keys. `None` if that would be
+    /// slower, or visit more than `budget` keys; by default always.
+    ///
+    /// # Errors
+    /// As for [`History::events`].
+    fn rare_events(
+        &self,
+        _ranges: &[&KeyRange],
+        _revisions: RangeInclusive<i64>,
+        _max_memory: usize,
+        _budget: usize,
+    ) -> Result<Option<Chunk>, HistoryError> {
+        Ok(None)
     }
 
     /// Finds the pair that each of `events` has replaced.

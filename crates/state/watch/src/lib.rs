@@ -27,8 +27,8 @@
 //!   first sent. Each watcher only adds an entry in a queue and a prefix of some thirty bytes.
 //! * **Unsynced**: it reads history, in steps that [`Hub::next`] takes when its stream has nothing else to
 //!   send. Watchers of one stream at the same position read together. The number of rows per step is limited,
-//!   so that half a million revisions block the thread a thousand times briefly, not once for long. A revision
-//!   that is too long for a step is read by the caller ([`LongRevision`]).
+//!   so that half a million revisions block the thread a thousand times briefly, not once for long. The events
+//!   of keys that seldom change are found by the index instead, without reading those of others. A revision that is too long for a step is read by the caller ([`LongRevision`]).
 //!
 //! ```text
 //!                    start ≤ published                       caught up

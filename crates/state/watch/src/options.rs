@@ -27,6 +27,8 @@ pub struct Options {
     /// Approximate number of rows that one step through history reads. It limits how long a step blocks the
     /// thread.
     pub step_rows: usize,
+    /// Number of keys that one step may visit in the index to find the changes of its watchers, instead of reading all rows.
+    pub step_keys: usize,
     /// Approximate number of bytes of events that one step through history reads.
     pub step_bytes: usize,
     /// Number of frames after which a stream's unsynced watchers get a step, even if the stream always has
@@ -54,6 +56,7 @@ impl Default for Options {
             response_events: 1_000,
             fragment_bytes: (1536 << 10) + (512 << 10),
             step_rows: 1_000,
+            step_keys: 1_000,
             step_bytes: 1 << 20,
             frames_per_step: 64,
             control_backlog: 16,

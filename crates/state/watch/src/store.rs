@@ -1,7 +1,8 @@
 //! Reads history from the store.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
+use api::key_range::KeyRange;
 use bytes::Bytes;
 use mvcc::{Events, PreviousRecords, ReadError, Store};
 
@@ -28,6 +29,17 @@ impl History for Store {
     ) -> Result<Chunk, HistoryError> {
         let piece = self.short_history(from, to, max_memory, filter).map_err(HistoryError::from)?;
         Ok(Chunk { events: piece.events, next: piece.next })
+    }
+
+    fn rare_events(
+        &self,
+        ranges: &[&KeyRange],
+        revisions: RangeInclusive<i64>,
+        max_memory: usize,
+        budget: usize,
+    ) -> Result<Option<Chunk>, HistoryError> {
+        let piece = self.rare_history(ranges, *revisions.start(), *revisions.end(), max_memory, budget)?;
+        Ok(piece.map(|piece| Chunk { events: piece.events, next: piece.next }))
     }
 
     fn previous(&self, events: &Events) -> Result<Box<dyn Previous>, HistoryError> {

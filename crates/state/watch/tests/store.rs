@@ -86,8 +86,14 @@ impl Pair {
     fn new(folder: &std::path::Path, seed: u64) -> Pair {
         let state = |name: &str| State::new(folder.join(format!("{seed}.{name}")));
         let (here, ahead) = (state("here"), state("ahead"));
-        // High limits on bytes, since the store and the model may stop at different events.
-        let options = Options { stream_entries: 3, step_rows: 5, response_events: 20, ..Options::default() };
+        // High limits on bytes and no use of the index, since the store and the model would stop at different events.
+        let options = Options {
+            stream_entries: 3,
+            step_rows: 5,
+            step_keys: 0,
+            response_events: 20,
+            ..Options::default()
+        };
         let hubs = [(); 2].map(|()| Hub::with_options(here.store.current_revision(), options.clone()));
         Pair { here, ahead, hubs, installs: 0 }
     }

@@ -64,6 +64,11 @@ impl Index {
         self.root.sizes.keys
     }
 
+    /// The number of versions of all keys.
+    pub(crate) fn versions(&self) -> u64 {
+        self.root.sizes.versions
+    }
+
     /// The keys and versions of a range. This visits the nodes at both ends of it.
     pub(crate) fn sizes(&self, range: &KeyRange) -> Sizes {
         match range {

@@ -1,0 +1,66 @@
+//! Finds the changes of a few keys by the index, so that a watcher of a quiet key need not read what all others wrote.
+
+use std::ops::ControlFlow;
+
+use api::key_range::KeyRange;
+
+use crate::history::Version;
+use crate::index::Index;
+use crate::revision::Revision;
+
+/// A scan passes about so many rows in the time of one lookup.
+const ROWS_PER_LOOKUP: u64 = 4;
+
+/// The rows of some consecutive revisions that change certain keys.
+pub(crate) struct RareChanges {
+    /// Ascending, and all of each revision.
+    pub(crate) rows: Vec<Revision>,
+    /// The first revision that `rows` does not cover.
+    pub(crate) next: i64,
+}
+
+impl RareChanges {
+    /// The first `budget` to `2 * budget` changes of `ranges` in the revisions `from..=to`. `None` if a scan of all rows is
+    /// cheaper: the ranges have a large part of all versions, or more than `budget` keys would be visited.
+    pub(crate) fn find(
+        index: &Index,
+        ranges: &[&KeyRange],
+        from: i64,
+        to: i64,
+        budget: usize,
+    ) -> Option<RareChanges> {
+        let mut share = index.versions() / ROWS_PER_LOOKUP;
+        for range in ranges {
+            share = share.checked_sub(index.sizes(range).versions)?;
+        }
+        let (mut changes, mut keys) = (RareChanges { rows: Vec::new(), next: to + 1 }, 0);
+        for range in ranges {
+            index.walk_changed(range, from - 1, |_, history| {
+                keys += 1;
+                changes.add(history.since(from), budget);
+                if keys > budget { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            if keys > budget {
+                return None;
+            }
+        }
+        // Ranges may overlap.
+        changes.rows.sort_unstable();
+        changes.rows.dedup();
+        Some(changes)
+    }
+
+    /// Adds ascending versions. Whenever there are twice `budget` rows, the later half is left to the next call.
+    fn add<'a>(&mut self, versions: impl Iterator<Item = &'a Version>, budget: usize) {
+        for version in versions {
+            if version.main >= self.next {
+                return;
+            }
+            self.rows.push(version.revision());
+            if self.rows.len() > 2 * budget {
+                self.next = self.rows.select_nth_unstable(budget).1.main;
+                self.rows.retain(|row| row.main < self.next);
+            }
+        }
+    }
+}
