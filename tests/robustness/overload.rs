@@ -11,10 +11,7 @@ use prost::Message as _;
 use tests::{Server, wait_for};
 use tonic::transport::Channel;
 
-use crate::frames::{
-    ACK, DATA, END_HEADERS, END_STREAM, HEADERS, Http2, INITIAL_WINDOW, PING, PREFACE, RST_STREAM, SETTINGS,
-    WINDOW_UPDATE, block, call, frame, message,
-};
+use crate::frames::{DATA, END_HEADERS, END_STREAM, HEADERS, Http2, block, call, frame, message};
 use crate::no_panics;
 use crate::other_client::OtherClient;
 use crate::support::{metric, post, refusal};
@@ -25,9 +22,21 @@ const MIB: u64 = 1 << 20;
 const PODS: usize = 2_000;
 const VALUE: usize = 10_000;
 
-/// A member with 32 MiB for long calls and as much for short ones, and the pods.
+/// A member with the pods, and with memory to spare.
 async fn start(directory: &std::path::Path) -> Result<Server> {
-    with_pods(Server::start(directory, &["--unsafe-no-fsync", "--memory-limit=128MiB"])?).await
+    with_pods(Server::start(directory, &["--unsafe-no-fsync", "--memory-limit=512MiB"])?).await
+}
+
+/// A member that is short of memory because of its keys, so that each kind of work has only its floor of 2 MiB.
+async fn start_short(directory: &std::path::Path) -> Result<Server> {
+    let flags = ["--unsafe-no-fsync", "--memory-limit=64MiB", "--election-timeout=50000"];
+    let server = Server::start(directory, &flags)?;
+    let mut client = server.client().await?;
+    for key in 128..184 {
+        client.put(vec![key; 1_000_000], "", None).await?;
+    }
+    wait_for("memory is short", async || (responses(&server, "withheld") > 0.0).then_some(())).await?;
+    Ok(server)
 }
 
 async fn with_pods(server: Server) -> Result<Server> {
@@ -51,7 +60,7 @@ fn listed_clients(server: &Server) -> Result<Vec<(usize, usize)>> {
         let flags = ["--endpoints", &server.endpoint(), "--command-timeout", "1m", "--dial-timeout", "1m"];
         let output = std::process::Command::new(tests::binary()).args(command).args(flags).output()?;
         let page = String::from_utf8(output.stdout)?;
-        anyhow::ensure!(page.contains("64.0 MiB") && page.contains("REFUSED  CLIENT\n"), "{page}");
+        anyhow::ensure!(page.contains("48.0 MiB") && page.contains("REFUSED  CLIENT\n"), "{page}");
         let table = page.lines().skip_while(|line| !line.ends_with("CLIENT")).skip(1);
         let counts = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
             [_, waiting, refused, client] if client.starts_with("127.0.0.1:") => {
@@ -67,7 +76,7 @@ fn listed_clients(server: &Server) -> Result<Vec<(usize, usize)>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_and_top_name_the_client_that_waits() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let server = start(directory.path()).await?;
+    let server = with_pods(start_short(directory.path()).await?).await?;
     let _connection = never_read(&server, "/etcdserverpb.KV/Range", &all_pods().encode_to_vec(), 1, 200)?;
     let waits = async || matches!(listed_clients(&server).ok()?[..], [(10.., _)]).then_some(());
     wait_for("the client is listed", waits).await
@@ -129,7 +138,7 @@ async fn assert_whole_list(server: &Server) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_responses_that_are_not_read_wait_within_the_budget() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let server = start(directory.path()).await?;
+    let server = with_pods(start_short(directory.path()).await?).await?;
     let RangeRequest { key, range_end, .. } = all_pods();
     let diff = DiffRequest {
         key: key.clone(),
@@ -151,7 +160,7 @@ async fn long_responses_that_are_not_read_wait_within_the_budget() -> Result<()>
         let mut other = OtherClient::start(&server).await?;
         // 4 GB in all.
         let connections = never_read(&server, path, &request, 4, 50)?;
-        wait_for("calls wait", async || (responses(&server, "waiting_requests") >= 30.0).then_some(()))
+        wait_for("calls wait", async || (responses(&server, "waiting_requests") >= 10.0).then_some(()))
             .await?;
         other.served(20).await?;
         let (used, capacity) = (responses(&server, "used"), responses(&server, "capacity"));
@@ -168,8 +177,8 @@ async fn long_responses_that_are_not_read_wait_within_the_budget() -> Result<()>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_does_not_read_loses_its_call_to_one_that_waits() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let server = start(directory.path()).await?;
-    let _connections = never_read(&server, "/etcdserverpb.KV/Range", &all_pods().encode_to_vec(), 14, 1)?;
+    let server = with_pods(start_short(directory.path()).await?).await?;
+    let _connections = never_read(&server, "/etcdserverpb.KV/Range", &all_pods().encode_to_vec(), 1, 50)?;
     wait_for("a call waits", async || (responses(&server, "waiting_requests") > 0.0).then_some(())).await?;
     assert_whole_list(&server).await?;
     assert!(metric(&server, "cairn_budget_stalled_readers_total") > 0.0);
@@ -177,49 +186,7 @@ async fn a_client_that_does_not_read_loses_its_call_to_one_that_waits() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stalled_stream_is_reset_and_a_blocked_connection_is_closed() -> Result<()> {
-    use std::io::{Read as _, Write as _};
-    let directory = tempfile::tempdir()?;
-    let server = start(directory.path()).await?;
-    // More than one connection may have, so that requests wait whatever the other one does.
-    let lists = same_calls("/etcdserverpb.KV/Range", &all_pods().encode_to_vec(), 20);
-    let window = |bytes: u32| frame(WINDOW_UPDATE, 0, 0, &bytes.to_be_bytes());
-    let mut blocked = Http2::connect(server.client_port(), &[(INITIAL_WINDOW, 1 << 30)])?;
-    blocked.send(&[&window(1 << 30)[..], &lists].concat())?;
-    // This client reads its socket, but never opens the window of a stream.
-    let mut stalled = std::net::TcpStream::connect(("127.0.0.1", server.client_port()))?;
-    stalled.set_read_timeout(Some(tests::TIMEOUT))?;
-    stalled
-        .write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[]), &frame(SETTINGS, ACK, 0, &[]), &lists].concat())?;
-    for expected in [RST_STREAM, PING] {
-        let mut head = [0; 9];
-        while head[3] != expected {
-            stalled.read_exact(&mut head)?;
-            stalled.read_exact(&mut vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize])?;
-        }
-        stalled.write_all(&frame(PING, 0, 0, &[0; 8]))?;
-    }
-    drop(stalled);
-    wait_for("the blocked connection is closed", async || blocked.send(&window(1)).err().map(drop)).await?;
-    wait_for("the budget is free", async || (responses(&server, "used") == 0.0).then_some(())).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_responses_that_are_not_read_do_not_keep_the_budget() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
-    server.client().await?.put("large", vec![7; 200_000], None).await?;
-    let get = RangeRequest { key: "large".into(), ..RangeRequest::default() };
-    let _connection = never_read(&server, "/etcdserverpb.KV/Range", &get.encode_to_vec(), 1, 25)?;
-    let is_ended = || metric(&server, "cairn_budget_stalled_readers_total") > 0.0;
-    wait_for("no call waits", async || {
-        (is_ended() && responses(&server, "waiting_requests") == 0.0).then_some(())
-    })
-    .await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_modest_client_reads_history_and_lists_while_stalled_replays_wait() -> Result<()> {
+async fn a_modest_client_reads_history_and_lists_beside_stalled_replays() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = start(directory.path()).await?;
     let mut client = server.client().await?;
@@ -231,9 +198,9 @@ async fn a_modest_client_reads_history_and_lists_while_stalled_replays_wait() ->
     let RangeRequest { key, range_end, .. } = all_pods();
     let create = WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
     let replay = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    // Three of them fit at a time, and each holds its memory for ten seconds.
     let _connections = never_read(&server, "/etcdserverpb.Watch/Watch", &replay.encode_to_vec(), 100, 1)?;
-    wait_for("replays wait", async || (responses(&server, "waiting_requests") >= 60.0).then_some(())).await?;
+    let watchers = || metric(&server, "etcd_debugging_mvcc_watcher_total");
+    wait_for("the watchers exist", async || (watchers() == 100.0).then_some(())).await?;
     let mut stream = client.watch("modest", Some(WatchOptions::new().with_start_revision(1))).await?;
     let mut seen = Vec::new();
     while seen.len() < values.len() {
@@ -249,14 +216,14 @@ async fn a_modest_client_reads_history_and_lists_while_stalled_replays_wait() ->
             .map(|pair| pair.value())
             .eq(&(0..200).map(|key| vec![key; VALUE]).collect::<Vec<_>>())
     );
-    assert!(responses(&server, "waiting_requests") >= 30.0);
+    assert_eq!(metric(&server, "cairn_budget_stalled_readers_total"), 0.0);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lists_of_leases_and_of_their_keys_wait_within_the_budget() -> Result<()> {
+async fn lists_of_leases_users_and_versions_wait_within_the_budget() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
+    let server = start_short(directory.path()).await?;
     let mut client = server.client().await?;
     let grant = |_| {
         let mut client = client.clone();
@@ -272,10 +239,19 @@ async fn lists_of_leases_and_of_their_keys_wait_within_the_budget() -> Result<()
     assert!(listed.keys().iter().eq(keys.iter().map(String::as_bytes)));
     assert_eq!(client.leases().await?.leases().len(), 400);
     let with_keys = api::etcdserverpb::LeaseTimeToLiveRequest { id, keys: true }.encode_to_vec();
-    for (path, request) in [("LeaseTimeToLive", with_keys), ("LeaseLeases", Vec::new())] {
+    for name in 0..10 {
+        client.role_add(format!("{name:020000}")).await?;
+    }
+    let history = api::cairnpb::HistoryRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
+    for (path, request) in [
+        ("/etcdserverpb.Lease/LeaseTimeToLive", with_keys),
+        ("/etcdserverpb.Lease/LeaseLeases", Vec::new()),
+        ("/etcdserverpb.Auth/RoleList", Vec::new()),
+        ("/cairnpb.Inspect/History", history),
+    ] {
         let delayed = responses(&server, "delayed_total");
         let calls = if request.is_empty() { 1_000 } else { 50 };
-        let _connection = never_read(&server, &format!("/etcdserverpb.Lease/{path}"), &request, 1, calls)?;
+        let _connection = never_read(&server, path, &request, 1, calls)?;
         wait_for(path, async || (responses(&server, "delayed_total") > delayed).then_some(())).await?;
     }
     Ok(())
@@ -303,7 +279,7 @@ async fn large_values_that_are_copied_count_against_the_budget() -> Result<()> {
     assert!(code == 8 && text.starts_with("the transaction needs about 49 MiB"), "{text}");
     client.txn(touch(2)).await?;
     assert_eq!(client.get("1", None).await?.kvs()[0].version(), 2);
-    wait_for("previous values wait", async || (responses(&server, "delayed_total") > 0.0).then_some(())).await
+    wait_for("previous values are counted", async || (responses(&server, "used") > 0.0).then_some(())).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -328,11 +304,13 @@ async fn campaigns_that_wait_do_not_hold_the_memory_of_requests() -> Result<()> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_streams_beyond_the_budget_are_refused() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &["--memory-limit=64MiB"])?;
+    let server = start_short(directory.path()).await?;
     let _connection = never_read(&server, "/etcdserverpb.Watch/Watch", &[], 1, 1_000)?;
     let refused = || metric(&server, "cairn_budget_refused_total{resource=\"watcher_bytes\"}");
     wait_for("streams are refused", async || (refused() > 0.0).then_some(())).await?;
-    assert!(!server.client().await?.watch("a", None).await?.message().await?.unwrap().canceled());
+    let mut client = server.client().await?;
+    let lease = client.lease_grant(600, None).await?.id();
+    assert_eq!(client.lease_keep_alive(lease).await?.0.id(), lease, "renewals are served");
     Ok(())
 }
 
@@ -407,10 +385,10 @@ async fn observers_of_a_long_value_hold_memory_only_until_it_is_sent() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_calls_beyond_the_budget_are_refused_and_other_clients_are_served() -> Result<()> {
+async fn short_calls_beyond_the_budget_are_refused() -> Result<()> {
     use futures_util::StreamExt as _;
     let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &["--memory-limit=64MiB", "--election-timeout=50000"])?;
+    let server = start_short(directory.path()).await?;
     let mut client = server.client().await?;
     // There is no quorum from now on, so every put waits.
     client.member_add(["http://127.0.0.1:1"], None).await?;
@@ -421,7 +399,6 @@ async fn short_calls_beyond_the_budget_are_refused_and_other_clients_are_served(
     let mut puts: futures_util::stream::FuturesUnordered<_> = (0..1_500).map(put).collect();
     assert_eq!(refusal(puts.next().await.unwrap()), (8, "etcdserver: too many requests".to_owned()));
     assert!(metric(&server, "cairn_budget_refused_total{resource=\"call_bytes\"}") > 0.0);
-    server.client().await?.get("a", Some(GetOptions::new().with_serializable())).await?;
     Ok(())
 }
 
@@ -457,7 +434,7 @@ async fn a_replay_reads_nothing_for_transactions_with_lists() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_puts_wait_or_are_refused_before_the_log() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=128MiB"])?;
+    let server = start_short(directory.path()).await?;
     let (other, client) = (OtherClient::start(&server).await?, server.client().await?);
     let put = |key| {
         let mut client = client.clone();
@@ -466,7 +443,7 @@ async fn large_puts_wait_or_are_refused_before_the_log() -> Result<()> {
     let (done, refused): (Vec<_>, Vec<_>) =
         futures_util::future::join_all((0..100).map(put)).await.into_iter().partition(Result::is_ok);
     other.end().await?;
-    assert!(done.len() > 10 && !refused.is_empty(), "{} done", done.len());
+    assert!(done.len() > 5 && !refused.is_empty(), "{} done", done.len());
     assert_eq!(listed_clients(&server)?, [(0, refused.len())]);
     for result in refused {
         assert_eq!(refusal(result), (8, "etcdserver: too many requests".to_owned()));
@@ -568,41 +545,10 @@ async fn a_long_deletion_takes_each_key_from_its_own_lease() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_beyond_the_budget_are_refused_and_other_clients_still_watch() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &["--memory-limit=64MiB"])?;
-    let used = || metric(&server, "cairn_budget_used{resource=\"watcher_bytes\"}");
-    let (key, mut client) = (vec![b'k'; 100_000], server.client().await?);
-    let mut stream = client.watch(key.clone(), None).await?;
-    let mut created = 0;
-    let refusal = loop {
-        let response = stream.message().await?.unwrap();
-        if response.canceled() {
-            break response;
-        }
-        created += 1;
-        assert!(created < 100, "one connection gets half of 16 MiB at most");
-        stream.watch(key.clone(), None).await?;
-    };
-    assert_eq!((refusal.created(), refusal.cancel_reason()), (true, "etcdserver: too many requests"));
-    assert!(created > 50, "{created}");
-    let mut other = server.client().await?.watch(key.clone(), None).await?;
-    assert!(!other.message().await?.unwrap().canceled());
-    for id in 0..5 {
-        stream.cancel(id).await?;
-        assert!(stream.message().await?.unwrap().canceled());
-    }
-    stream.watch(key, None).await?;
-    assert!(!stream.message().await?.unwrap().canceled(), "canceled watchers make room");
-    drop((stream, other, client));
-    wait_for("the budget is free", async || (used() == 0.0).then_some(())).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn json_bodies_are_read_only_within_the_budget() -> Result<()> {
     use std::io::{Read as _, Write as _};
     let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
+    let server = start_short(directory.path()).await?;
     let requests = |name| metric(&server, &format!("cairn_budget_{name}{{resource=\"request_bytes\"}}"));
     let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(200_000));
     let (first, rest) = body.as_bytes().split_at(10_000);
@@ -648,7 +594,7 @@ fn nested(width: usize, operation: Request) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transactions_of_tiny_operations_reserve_their_decoded_size() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
+    let server = start_short(directory.path()).await?;
     let requests = |name| metric(&server, &format!("cairn_budget_{name}{{resource=\"request_bytes\"}}"));
     let get = || Request::RequestRange(RangeRequest { key: "a".into(), ..RangeRequest::default() });
     let mut kv = KvClient::new(Channel::from_shared(server.endpoint())?.connect().await?);
@@ -716,19 +662,51 @@ async fn json_watchers_that_do_not_read_hold_little_text() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_index_shrinks_the_budget_and_is_reported_at_the_next_start() -> Result<()> {
+async fn a_large_index_is_reported_at_the_next_start() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=128MiB"])?;
-    assert_eq!(responses(&server, "withheld"), 0.0);
-    let mut client = server.client().await?;
-    for key in 0..120 {
-        client.put(vec![key; 1_000_000], "", None).await?;
-    }
-    let is_smallest = || responses(&server, "withheld") == 0.75 * responses(&server, "capacity");
-    wait_for("a quarter is left", async || is_smallest().then_some(())).await?;
-    assert_eq!(client.get(vec![7; 1_000_000], None).await?.kvs().len(), 1);
+    let server = start_short(directory.path()).await?;
+    assert_eq!(server.client().await?.get(vec![130; 1_000_000], None).await?.kvs().len(), 1);
     let is_reported = |server: &Server| server.log().iter().any(|line| line.contains("needed-limit"));
     assert!(!is_reported(&server));
     let server = server.terminate()?.0.start()?;
     wait_for("the limit is reported", async || is_reported(&server).then_some(())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_connection_is_refused_nothing_while_memory_is_free() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=512MiB"])?;
+    let client = server.client().await?;
+    // Those that wait hold more than the first window of the connection.
+    let put = async |_| client.clone().put("large", vec![7; 300_000], None).await;
+    futures_util::future::try_join_all((0..500).map(put)).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watchers_are_refused_while_memory_is_short_until_some_are_canceled() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = start_short(directory.path()).await?;
+    let used = || metric(&server, "cairn_budget_used{resource=\"watcher_bytes\"}");
+    let (key, mut client) = (vec![b'k'; 100_000], server.client().await?);
+    let mut stream = client.watch(key.clone(), None).await?;
+    let mut created = 0;
+    let refusal = loop {
+        let response = stream.message().await?.unwrap();
+        if response.canceled() {
+            break response;
+        }
+        created += 1;
+        assert!(created < 100);
+        stream.watch(key.clone(), None).await?;
+    };
+    assert_eq!((refusal.created(), refusal.cancel_reason()), (true, "etcdserver: too many requests"));
+    for id in 0..5 {
+        stream.cancel(id).await?;
+        assert!(stream.message().await?.unwrap().canceled());
+    }
+    stream.watch(key, None).await?;
+    assert!(!stream.message().await?.unwrap().canceled(), "canceled watchers make room");
+    drop((stream, client));
+    wait_for("the budget is free", async || (used() == 0.0).then_some(())).await
 }

@@ -2,13 +2,15 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use serde::Deserialize;
 
-use crate::connection::{Allowance, Connection, SMALL};
-use crate::growth::Growth;
-use crate::pool::{Demand, Grant, Pool, Rules, Usage, Waiting};
+use crate::connection::{ALLOWANCE, Allowance, Connection, SMALL};
+use crate::gauge::Gauge;
+use crate::limit::Shares;
+use crate::pool::{Grant, Pool, Usage, Waiting};
 use crate::refusals::Refusals;
 
 /// The memory of a call that waits, without its messages.
@@ -17,17 +19,13 @@ pub const CALL_BYTES: usize = 8 << 10;
 /// The keys that the long writes in the log may visit together: some milliseconds of applying.
 const WRITE_KEYS: usize = 200_000;
 
-/// The snapshots that are sent at a time. One of these turns is reserved for [`Class::Priority`], so clients get eight.
-const SNAPSHOTS: usize = 9;
-
-/// The hashes of the whole store that are computed at a time. One connection gets two.
+/// The snapshots that are sent, and the hashes of the whole store that are computed, at a time.
+const SNAPSHOTS: usize = 8;
 const HASHES: usize = 3;
 
-/// The streams and watchers that every connection gets, whatever the others hold.
-const FIRST_WATCHER_BYTES: usize = 64 << 10;
-
-/// While the process is short of memory, a message counts so many times against the allowance of its connection.
-const SHORT_WEIGHT: usize = 8;
+/// For how many seconds a client may make no progress: while others need what it holds, and with an open list.
+const STALL_SECONDS: u32 = 10;
+const LIST_SECONDS: u32 = 300;
 
 /// `--overload`: what happens to work that exceeds the budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -55,54 +53,49 @@ pub enum Resource {
     Calls,
     Snapshots,
     Hashes,
+    Parts,
+    PartReads,
 }
 
+use Resource::{
+    Calls, Hashes, PartReads, Parts, Queue, Reads, Requests, Responses, Snapshots, Watchers, Writes,
+};
+
+/// All resources, in the order of their declaration.
+pub(crate) const POOLS: [Resource; 11] =
+    [Requests, Responses, Queue, Reads, Writes, Watchers, Calls, Snapshots, Hashes, Parts, PartReads];
+
+/// The memory for which requests wait, in the order in which a call takes it.
+const AWAITED: [Resource; 3] = [Requests, Responses, Parts];
+
 impl Resource {
-    /// All resources.
-    pub const ALL: [Resource; 9] = [
-        Resource::Requests,
-        Resource::Responses,
-        Resource::Queue,
-        Resource::Reads,
-        Resource::Writes,
-        Resource::Watchers,
-        Resource::Calls,
-        Resource::Snapshots,
-        Resource::Hashes,
-    ];
+    /// The resources that operators see. Each includes those with the same name.
+    pub const ALL: [Resource; 9] =
+        [Requests, Responses, Queue, Reads, Writes, Watchers, Calls, Snapshots, Hashes];
 
     /// The name in metrics.
     pub fn name(self) -> &'static str {
         match self {
-            Resource::Requests => "request_bytes",
-            Resource::Responses => "response_bytes",
-            Resource::Queue => "queue_bytes",
-            Resource::Reads => "long_reads",
-            Resource::Writes => "long_writes",
-            Resource::Watchers => "watcher_bytes",
-            Resource::Calls => "call_bytes",
-            Resource::Snapshots => "snapshots",
-            Resource::Hashes => "hashes",
+            Requests => "request_bytes",
+            Responses | Parts => "response_bytes",
+            Queue => "queue_bytes",
+            Reads | PartReads => "long_reads",
+            Writes => "long_writes",
+            Watchers => "watcher_bytes",
+            Calls => "call_bytes",
+            Snapshots => "snapshots",
+            Hashes => "hashes",
         }
     }
 
     /// Whether its unit is bytes of memory.
-    fn is_memory(self) -> bool {
-        !matches!(self, Resource::Reads | Resource::Writes | Resource::Snapshots | Resource::Hashes)
+    pub fn is_memory(self) -> bool {
+        AWAITED.contains(&self) || !self.waits()
     }
 
-    /// Whether a small reservation can come from the allowance of its connection.
-    fn has_allowance(self) -> bool {
-        matches!(self, Resource::Requests | Resource::Responses | Resource::Calls)
-    }
-
-    fn rules(self) -> Rules {
-        Rules {
-            leaves_room: matches!(self, Resource::Requests | Resource::Responses),
-            serves_newest: self == Resource::Responses,
-            overdraws: self == Resource::Writes,
-            floor: if self == Resource::Watchers { FIRST_WATCHER_BYTES } else { 0 },
-        }
+    /// Whether it is reserved in advance. The others count memory that exists already, so waiting would free none of it.
+    pub(crate) fn waits(self) -> bool {
+        !matches!(self, Queue | Watchers | Calls)
     }
 }
 
@@ -127,7 +120,7 @@ pub struct Client {
     pub class: Class,
 }
 
-/// The queue has no room for another request of this connection. The request has not started.
+/// Memory is short, and the connection has used its allowance. The request has not started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overloaded;
 
@@ -153,35 +146,30 @@ enum Held {
 }
 
 impl Permit {
-    /// Reserves bytes from the allowance of a connection, if it has room.
-    pub fn try_small(connection: &Connection, bytes: usize) -> Option<Permit> {
-        connection.try_allowance(bytes).map(Held::Allowance).map(Permit)
-    }
-
-    /// Waits for at most [`SMALL`] bytes from the allowance of a connection.
-    pub async fn small(connection: &Connection, bytes: usize) -> Permit {
-        Permit(Held::Allowance(connection.allowance(bytes).await))
-    }
-
-    /// Corrects the reservation to what is in use. This never waits: more than was reserved delays later requests.
+    /// Corrects the reservation. This never waits: more than was reserved delays later requests.
     pub fn resize(&mut self, amount: usize) {
+        self.change(amount, false);
+    }
+
+    /// The same once the memory is allocated, so that measurements show it. Call it before waiting for a client to read.
+    pub fn settle(&mut self, bytes: usize) {
+        self.change(bytes, true);
+    }
+
+    fn change(&mut self, amount: usize, is_allocated: bool) {
         match &mut self.0 {
             Held::Nothing => {}
             Held::Allowance(allowance) => allowance.resize(amount),
-            Held::Pool(grant) => grant.resize(amount),
+            Held::Pool(grant) => grant.resize(amount, is_allocated),
         }
     }
 
-    /// Reserves `more` in addition, if no request waits and there is room.
-    pub fn try_grow(&mut self, more: usize) -> bool {
-        match &mut self.0 {
-            Held::Nothing => true,
-            Held::Allowance(..) => false,
-            Held::Pool(grant) => grant.try_grow(more),
-        }
+    /// What other connections may have to wait for, since it is not from the allowance of its own.
+    pub fn shared(&self) -> usize {
+        if let Held::Pool(grant) = &self.0 { grant.amount } else { 0 }
     }
 
-    /// Whether other connections may have to wait for it, since it is not from the allowance of its own.
+    /// Whether there is any of that.
     pub fn is_shared(&self) -> bool {
         matches!(self.0, Held::Pool(_))
     }
@@ -189,83 +177,196 @@ impl Permit {
 
 /// All resources of a member. Clones share them.
 #[derive(Clone)]
-pub struct Budget {
+pub struct Budget(Arc<Shared>);
+
+struct Shared {
     mode: Mode,
-    pools: Arc<[Arc<Pool>; Resource::ALL.len()]>,
-    refusals: Arc<Refusals>,
-    growth: Arc<Growth>,
-    is_short: Arc<AtomicBool>,
+    /// In bytes.
+    limit: AtomicUsize,
+    pools: [Arc<Pool>; POOLS.len()],
+    gauge: Arc<Gauge>,
+    refusals: Refusals,
+    stalled_readers: AtomicU64,
 }
 
 impl Budget {
-    /// A budget of `bytes` for the work in flight, with so many threads for long reads.
-    pub fn new(mode: Mode, bytes: usize, readers: usize) -> Budget {
-        let growth = Arc::new(Growth::default());
-        let pools = Arc::new(Resource::ALL.map(|resource| {
-            let growth = resource.is_memory().then(|| Arc::clone(&growth));
-            Pool::new(resource.rules(), mode == Mode::Enforce, growth)
-        }));
-        let budget = Budget { mode, pools, refusals: Arc::default(), growth, is_short: Arc::default() };
-        budget.set_bytes(bytes);
-        budget.set_watcher_bytes(bytes);
-        budget.set_call_bytes(bytes);
-        budget.pool(Resource::Reads).set_capacity(readers.max(1));
-        budget.pool(Resource::Writes).set_capacity(WRITE_KEYS);
-        budget.pool(Resource::Snapshots).set_capacity(SNAPSHOTS);
-        budget.pool(Resource::Hashes).set_capacity(HASHES);
+    /// The budget of a process with this limit in bytes, and with so many threads for long reads.
+    pub fn new(mode: Mode, limit: Option<usize>, readers: usize) -> Budget {
+        let gauge = Arc::new(Gauge::default());
+        let pools = POOLS.map(|resource| match resource {
+            Reads | PartReads => Pool::new(resource, readers.max(1), None),
+            Writes => Pool::new(resource, WRITE_KEYS, None),
+            Snapshots => Pool::new(resource, SNAPSHOTS, None),
+            Hashes => Pool::new(resource, HASHES, None),
+            _ => Pool::new(resource, 0, Some(Arc::clone(&gauge))),
+        });
+        let (unknown, refusals, stalled_readers) = Default::default();
+        let budget =
+            Budget(Arc::new(Shared { mode, limit: unknown, pools, gauge, refusals, stalled_readers }));
+        budget.measured(limit, None);
         budget
     }
 
-    /// Changes the bytes for the work in flight. Permits that exist stay.
-    pub fn set_bytes(&self, bytes: usize) {
-        for (resource, share) in [(Resource::Requests, 4), (Resource::Responses, 2), (Resource::Queue, 4)] {
-            self.pool(resource).set_capacity(bytes / share);
-        }
+    /// Tells the budget the limit, and the bytes that the process uses. Without a measurement, only reservations count.
+    pub fn measured(&self, limit: Option<usize>, used: Option<usize>) {
+        let (limit, gauge) = (limit.unwrap_or(usize::MAX).min(usize::MAX / 4), &self.0.gauge);
+        self.0.limit.store(limit, Relaxed);
+        let memory =
+            POOLS.into_iter().filter(|resource| resource.is_memory()).map(|resource| self.pool(resource));
+        let used = used.unwrap_or_else(|| {
+            let reserved: usize = memory.clone().map(|pool| pool.usage().used).sum();
+            reserved.saturating_add_signed(-gauge.promised.load(Relaxed))
+        });
+        gauge.free.store(self.mark() as isize - used as isize, Relaxed);
+        gauge.is_critical.store(used > self.mark().midpoint(limit), Relaxed);
+        memory.for_each(|pool| pool.update(|usage| usage.capacity = (limit / 32).min(64 << 20)));
     }
 
-    /// Changes the bytes for watchers. At first they have as many as the work in flight.
-    pub fn set_watcher_bytes(&self, bytes: usize) {
-        self.pool(Resource::Watchers).set_capacity(bytes);
+    /// The use from which memory is short. The margin is for the floors, the allowances, and what grows between two measurements.
+    pub fn mark(&self) -> usize {
+        let limit = self.0.limit.load(Relaxed);
+        limit - (limit / 4).min(512 << 20)
     }
 
-    /// Changes the bytes for short calls. At first they have as many as the work in flight.
-    pub fn set_call_bytes(&self, bytes: usize) {
-        self.pool(Resource::Calls).set_capacity(bytes);
-    }
-
-    /// Tells the budget by how many bytes the process may still grow. This covers what no permit counts, such as the index,
-    /// connections and the allocator's free lists. Permits that exist stay.
-    pub fn set_headroom(&self, bytes: usize) {
-        self.is_short.store(bytes == 0 && self.mode == Mode::Enforce, Ordering::Relaxed);
-        for resource in Resource::ALL.into_iter().filter(|resource| resource.is_memory()) {
-            // The other pools grant memory before it is allocated, so several could promise the same bytes.
-            self.pool(resource).limit_growth(if resource == Resource::Watchers { bytes } else { bytes / 2 });
-        }
-    }
-
-    /// Whether the process has no headroom, so that buffers should be as small as possible.
+    /// Whether the process has reached its mark, or the request whose turn is next would exceed it.
     pub fn is_short(&self) -> bool {
-        self.is_short.load(Ordering::Relaxed)
+        let needed = AWAITED.iter().filter_map(|&resource| self.pool(resource).next_amount()).max();
+        self.0.mode == Mode::Enforce && !self.0.gauge.has(needed.unwrap_or(0))
     }
 
-    /// Waits until so much memory was reserved since the last call that the headroom should be measured again.
-    pub async fn grown(&self) {
-        self.growth.reported().await;
+    /// Whether the process is more than halfway from its mark to its limit, so that buffers should be as small as possible.
+    pub fn is_critical(&self) -> bool {
+        self.0.mode == Mode::Enforce && self.0.gauge.is_critical.load(Relaxed)
     }
 
-    /// The most memory that one decoded request may occupy: that of all long requests and responses.
+    /// Whether any request waits for memory.
+    pub fn is_contended(&self) -> bool {
+        AWAITED.iter().any(|&resource| self.pool(resource).usage().waiting > 0)
+    }
+
+    /// Waits until the process should be measured again.
+    pub async fn stale(&self) {
+        self.0.gauge.stale.notified().await;
+    }
+
+    /// The most memory that one decoded request may occupy.
     pub fn largest_request(&self) -> usize {
-        match self.mode {
-            Mode::Enforce => self.usage(Resource::Requests).capacity.saturating_mul(4),
+        match self.0.mode {
+            Mode::Enforce => {
+                Shares::of(Some(self.0.limit.load(Relaxed)).filter(|&limit| limit < usize::MAX / 4)).in_flight
+            }
             Mode::Report | Mode::Off => usize::MAX,
         }
     }
 
-    /// Adds `more` bytes to the permit of a request of `length` bytes that was received, and is about to be decoded. If they
-    /// are not free, the request returns its permit and waits in the queue again, so that no two wait for each other.
+    /// Reserves an amount if that needs no waiting.
+    pub fn try_reserve(&self, resource: Resource, client: &Client, amount: usize) -> Option<Permit> {
+        if self.0.mode == Mode::Off {
+            return Some(Permit::default());
+        }
+        if self.is_small(resource, amount)
+            && let Some(allowance) = client.connection.try_allowance(amount)
+        {
+            self.0.gauge.note_growth(amount);
+            return Some(Permit(Held::Allowance(allowance)));
+        }
+        let pool = self.pool(resource);
+        let is_modest = || {
+            let held = client.connection.account(resource, client.class).load(Relaxed);
+            !resource.waits()
+                && held + amount <= ALLOWANCE
+                && (!self.is_critical() || client.class == Class::Priority)
+        };
+        let grant = pool.grant_if(client, amount, |usage| {
+            // A request that waits to be received fills its window only later, unseen by measurements.
+            let is_full = resource == Queue && usage.used > self.0.limit.load(Relaxed) / 2;
+            let fits = usage.waiting == 0 && !is_full && pool.fits(usage, amount) || is_modest();
+            usage.delayed += u64::from(!fits && self.0.mode == Mode::Report);
+            fits || self.0.mode == Mode::Report
+        });
+        grant.map(Held::Pool).map(Permit)
+    }
+
+    /// Reserves bytes that only make a call faster, such as for reading ahead. All of these together get twice the floor.
+    pub fn try_spare(&self, resource: Resource, client: &Client, bytes: usize) -> Option<Permit> {
+        if self.0.mode != Mode::Enforce || bytes <= SMALL {
+            return self.try_reserve(resource, client, bytes);
+        }
+        let is_spare = |usage: &mut Usage| {
+            usage.waiting == 0 && usage.used + bytes <= 2 * usage.capacity && self.0.gauge.can_promise(bytes)
+        };
+        self.pool(resource).grant_if(client, bytes, is_spare).map(Held::Pool).map(Permit)
+    }
+
+    /// Counts memory that exists already. This never waits.
     ///
     /// # Errors
-    /// The queue has no room for it.
+    /// Memory is short.
+    pub fn charge(&self, resource: Resource, client: &Client, bytes: usize) -> Result<Permit, Overloaded> {
+        self.try_reserve(resource, client, bytes).ok_or_else(|| self.refuse(resource, client))
+    }
+
+    /// Counts the memory of a call that can no longer be refused. Further calls of its connection are refused instead.
+    pub fn count_call(&self, client: &Client, bytes: usize) -> Permit {
+        let grant = self.pool(Calls).grant_if(client, bytes, |_| self.0.mode != Mode::Off);
+        Permit(grant.map_or(Held::Nothing, Held::Pool))
+    }
+
+    /// Makes `permit` hold `bytes` of [`Resource::Watchers`].
+    ///
+    /// # Errors
+    /// Memory is short. The permit is unchanged.
+    pub fn hold_watchers(
+        &self,
+        client: &Client,
+        permit: &mut Permit,
+        bytes: usize,
+    ) -> Result<(), Overloaded> {
+        if bytes > permit.shared() {
+            let more = self.charge(Watchers, client, bytes - permit.shared())?;
+            if !permit.is_shared() {
+                *permit = more;
+            }
+        }
+        permit.resize(bytes);
+        Ok(())
+    }
+
+    /// Waits for bytes, or for a turn at work that visits so many keys. Meanwhile the request occupies `queued` bytes of
+    /// [`Resource::Queue`].
+    ///
+    /// # Errors
+    /// Memory is short. Never if `queued` is 0, which is for calls that have started.
+    pub async fn reserve(
+        &self,
+        resource: Resource,
+        client: &Client,
+        cost: usize,
+        queued: usize,
+    ) -> Result<Permit, Overloaded> {
+        let amount = match resource {
+            Writes => cost.min(WRITE_KEYS),
+            _ if resource.is_memory() => cost.min(isize::MAX as usize >> 16),
+            _ => 1,
+        };
+        if let Some(permit) = self.try_reserve(resource, client, amount) {
+            return Ok(permit);
+        }
+        let place = (queued > 0)
+            .then(|| self.try_reserve(Queue, client, queued).ok_or_else(|| self.refuse(resource, client)));
+        let _place = place.transpose()?;
+        Ok(Permit(tokio::select! {
+            biased;
+            grant = self.pool(resource).grant(client, amount, cost) => Held::Pool(grant),
+            allowance = client.connection.allowance(amount), if self.is_small(resource, amount) => Held::Allowance(allowance),
+        }))
+    }
+
+    /// Adds `more` bytes to the permit of a request of `length` bytes. If that more than doubles it, the request returns its
+    /// permit and reserves the sum, so that no two wait for each other.
+    ///
+    /// # Errors
+    /// As for [`Budget::reserve`].
     pub async fn enlarge_request(
         &self,
         client: &Client,
@@ -273,199 +374,88 @@ impl Budget {
         length: usize,
         more: usize,
     ) -> Result<Permit, Overloaded> {
-        let held = if let Held::Pool(grant) = &permit.0 { grant.amount() } else { 0 };
+        let held = permit.shared();
         if more <= held {
             permit.resize(held + more);
-        } else if held == 0 || !permit.try_grow(more) {
-            drop(permit);
-            return self.reserve(Resource::Requests, client, held + more, CALL_BYTES + length).await;
+            return Ok(permit);
         }
-        Ok(permit)
-    }
-
-    /// Reserves the memory of a call that was received already. Waiting would free none of it, so this never waits.
-    ///
-    /// # Errors
-    /// There is no room for another call of this connection.
-    pub fn hold_call(&self, client: &Client, bytes: usize) -> Result<Permit, Overloaded> {
-        self.try_reserve(Resource::Calls, &client.connection, client.class, bytes).ok_or_else(|| {
-            self.count_refusal(Resource::Calls, client);
-            Overloaded
-        })
-    }
-
-    /// Counts the memory of a call that can no longer be refused. Further calls of its connection are refused instead.
-    pub fn count_call(&self, client: &Client, bytes: usize) -> Permit {
-        match self.mode {
-            Mode::Off => Permit::default(),
-            _ => Permit(Held::Pool(self.pool(Resource::Calls).force(client, bytes))),
-        }
+        drop(permit);
+        self.reserve(Requests, client, held + more, CALL_BYTES + length).await
     }
 
     /// Waits until the calling thread may visit `keys` keys, or do as much other work, without delaying its other connections.
     pub async fn pace(&self, client: &Client, keys: usize) {
-        if self.mode == Mode::Enforce {
+        if self.0.mode == Mode::Enforce {
             crate::pace::turn(client, keys).await;
         }
     }
 
-    /// Makes `permit` hold `bytes` of [`Resource::Watchers`]. This never waits, since watchers may stay for days.
-    ///
-    /// # Errors
-    /// There is no room for more. The permit is unchanged.
-    pub fn hold_watchers(
-        &self,
-        client: &Client,
-        permit: &mut Permit,
-        bytes: usize,
-    ) -> Result<(), Overloaded> {
-        let held = if let Held::Pool(grant) = &permit.0 { grant.amount() } else { 0 };
-        if bytes <= held {
-            permit.resize(bytes);
-            return Ok(());
-        }
-        // Not even a new connection gets a watcher if watchers are why the process is short of memory.
-        let is_full = self.is_short() && client.class == Class::Normal && {
-            let Usage { capacity, used, .. } = self.usage(Resource::Watchers);
-            used >= capacity
+    /// Whether to end a response whose client has read nothing for so many seconds. If so, it is counted.
+    pub fn gives_up_reader(&self, connection: &Connection, seconds: u32) -> bool {
+        let holds = |resource| connection.held(resource) > 0;
+        let is_in_the_way = || {
+            [Responses, Parts, Calls].into_iter().any(holds) && self.is_short()
+                || holds(Snapshots) && self.pool(Snapshots).usage().waiting > 0
         };
-        let reserve = || self.try_reserve(Resource::Watchers, &client.connection, client.class, bytes - held);
-        let Some(more) = (!is_full).then(reserve).flatten() else {
-            self.count_refusal(Resource::Watchers, client);
-            return Err(Overloaded);
-        };
-        match permit.0 {
-            Held::Pool(_) => permit.resize(bytes),
-            _ => *permit = more,
-        }
-        Ok(())
+        let gives_up = seconds >= STALL_SECONDS && is_in_the_way()
+            || seconds >= LIST_SECONDS && connection.has_open_list();
+        self.0.stalled_readers.fetch_add(u64::from(gives_up), Relaxed);
+        gives_up
+    }
+
+    /// Whether to end a request of which nothing has arrived for so many seconds.
+    pub fn gives_up_sender(&self, connection: &Connection, seconds: u32) -> bool {
+        seconds >= STALL_SECONDS && connection.held(Requests) > 0 && self.is_contended()
+    }
+
+    /// The number of responses that were given up since the start.
+    pub fn stalled_readers(&self) -> u64 {
+        self.0.stalled_readers.load(Relaxed)
     }
 
     /// Records that a request of this client was refused for lack of a resource.
-    pub fn count_refusal(&self, resource: Resource, client: &Client) {
-        self.pool(resource).count_refusal();
-        self.refusals.record(client);
+    pub fn refuse(&self, resource: Resource, client: &Client) -> Overloaded {
+        self.pool(resource).update(|usage| usage.refused += 1);
+        self.0.refusals.record(client);
+        Overloaded
     }
 
-    /// How much of a resource is in use.
+    /// How much of the resources with this one's name is in use.
     pub fn usage(&self, resource: Resource) -> Usage {
-        self.pool(resource).usage()
+        let mut sum = Usage::default();
+        for one in self.named(resource).map(|pool| pool.usage()) {
+            (sum.capacity, sum.used) = (sum.capacity + one.capacity, sum.used + one.used);
+            sum.waiting += one.waiting;
+            (sum.delayed, sum.refused) = (sum.delayed + one.delayed, sum.refused + one.refused);
+        }
+        if resource.is_memory() {
+            sum.withheld =
+                if self.is_short() { self.mark().saturating_sub(sum.capacity.max(sum.used)) } else { 0 };
+            sum.capacity = self.mark();
+        }
+        sum
     }
 
-    /// Whether any request waits for a resource.
-    pub fn is_contended(&self, resource: Resource) -> bool {
-        self.pool(resource).is_contended()
-    }
-
-    /// The connections that wait for a resource.
+    /// The connections that wait for the resources with this one's name.
     pub fn waiting(&self, resource: Resource) -> Vec<Waiting> {
-        self.pool(resource).waiting()
+        self.named(resource).flat_map(|pool| pool.waiting()).collect()
     }
 
     /// The connections whose requests were refused recently.
     pub fn refusals(&self) -> &Refusals {
-        &self.refusals
+        &self.0.refusals
     }
 
-    /// Reserves bytes if that needs no waiting.
-    pub fn try_reserve(
-        &self,
-        resource: Resource,
-        connection: &Connection,
-        class: Class,
-        bytes: usize,
-    ) -> Option<Permit> {
-        if self.mode == Mode::Off {
-            return Some(Permit::default());
-        }
-        let allowance = self.of_allowance(resource, bytes).and_then(|bytes| connection.try_allowance(bytes));
-        if allowance.is_some() {
-            self.growth.add(bytes);
-        }
-        let grant = || self.pool(resource).try_grant(connection, class, bytes).map(Held::Pool);
-        allowance.map(Held::Allowance).or_else(grant).map(Permit)
+    /// Whether a reservation can come from the allowance of its connection.
+    fn is_small(&self, resource: Resource, bytes: usize) -> bool {
+        bytes <= SMALL && AWAITED.contains(&resource) && !self.is_critical()
     }
 
-    /// Reserves `bytes` for a response that can also proceed with [`SMALL`] bytes from the allowance, whichever is free first.
-    /// Returns the bytes that were reserved.
-    pub async fn reserve_or_small(&self, client: &Client, bytes: usize) -> (Permit, usize) {
-        if let Some(permit) = self.try_reserve(Resource::Responses, &client.connection, client.class, bytes) {
-            return (permit, bytes);
-        }
-        let demand = Demand { amount: bytes, cost: bytes };
-        tokio::select! {
-            biased;
-            small = client.connection.allowance(SMALL) => (Permit(Held::Allowance(small)), SMALL),
-            grant = self.pool(Resource::Responses).grant(client, demand) => (Permit(Held::Pool(grant)), bytes),
-        }
-    }
-
-    /// Reserves bytes. While the request waits, it occupies `queued` bytes of [`Resource::Queue`].
-    ///
-    /// # Errors
-    /// The queue has no room for them. Never if `queued` is 0, which is for calls that have started.
-    pub async fn reserve(
-        &self,
-        resource: Resource,
-        client: &Client,
-        bytes: usize,
-        queued: usize,
-    ) -> Result<Permit, Overloaded> {
-        self.acquire(resource, client, Demand { amount: bytes, cost: bytes }, queued).await
-    }
-
-    /// Waits for a turn at a resource that is not memory. Its `cost` is in keys, and
-    /// a cheap turn comes before an expensive one.
-    ///
-    /// # Errors
-    /// As for [`Budget::reserve`].
-    pub async fn turn(
-        &self,
-        resource: Resource,
-        client: &Client,
-        cost: usize,
-        queued: usize,
-    ) -> Result<Permit, Overloaded> {
-        let amount = if resource == Resource::Writes { cost.min(WRITE_KEYS) } else { 1 };
-        self.acquire(resource, client, Demand { amount, cost }, queued).await
-    }
-
-    async fn acquire(
-        &self,
-        resource: Resource,
-        client: &Client,
-        demand: Demand,
-        queued: usize,
-    ) -> Result<Permit, Overloaded> {
-        if let Some(permit) = self.try_reserve(resource, &client.connection, client.class, demand.amount) {
-            return Ok(permit);
-        }
-        let pool = self.pool(resource);
-        let _place = match queued {
-            0 => None,
-            bytes => match self.try_reserve(Resource::Queue, &client.connection, client.class, bytes) {
-                None => {
-                    self.count_refusal(resource, client);
-                    return Err(Overloaded);
-                }
-                place => place,
-            },
-        };
-        let small = self.of_allowance(resource, demand.amount);
-        Ok(Permit(tokio::select! {
-            biased;
-            grant = pool.grant(client, demand) => Held::Pool(grant),
-            allowance = client.connection.allowance(small.unwrap_or(0)), if small.is_some() => Held::Allowance(allowance),
-        }))
-    }
-
-    /// What a reservation counts against the allowance of a connection, if it can come from there.
-    fn of_allowance(&self, resource: Resource, bytes: usize) -> Option<usize> {
-        let weight = if resource != Resource::Calls && self.is_short() { SHORT_WEIGHT } else { 1 };
-        (resource.has_allowance() && bytes <= SMALL).then(|| SMALL.min(weight * bytes))
+    fn named(&self, resource: Resource) -> impl Iterator<Item = &Arc<Pool>> {
+        POOLS.into_iter().filter(move |one| one.name() == resource.name()).map(|one| self.pool(one))
     }
 
     fn pool(&self, resource: Resource) -> &Arc<Pool> {
-        &self.pools[resource as usize]
+        &self.0.pools[resource as usize]
     }
 }

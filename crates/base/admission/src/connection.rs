@@ -1,14 +1,15 @@
-//! The account of a client connection: its allowance, and whether its client still reads.
+//! The account of a client connection: what it holds, and whether its client still sends and reads.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
-use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
-/// The bytes that a connection may hold without a reservation in a pool.
-const ALLOWANCE: usize = 128 << 10;
+use crate::budget::{Class, POOLS, Resource};
+
+/// The bytes that a connection gets even while memory is short.
+pub(crate) const ALLOWANCE: usize = 128 << 10;
 
 /// The largest reservation that can come from the allowance, in bytes.
 pub const SMALL: usize = 48 << 10;
@@ -22,40 +23,28 @@ struct Account {
     id: u64,
     /// The address of the client, for operators.
     address: String,
-    allowance: Mutex<Ledger>,
-    reads: AtomicU64,
-    writes: AtomicU64,
+    /// The bytes of the allowance that requests and responses use.
+    allowance: AtomicUsize,
+    returned: Notify,
+    /// What it holds of each pool, by class.
+    held: [[AtomicUsize; 2]; POOLS.len()],
+    lists: AtomicUsize,
+    received: AtomicU64,
     is_blocked: AtomicBool,
     unblocked: Notify,
-    is_closed: AtomicBool,
-    closed: Notify,
 }
-
-/// The use of an allowance.
-#[derive(Debug, Default)]
-struct Ledger {
-    used: usize,
-    /// By their bytes, then by arrival.
-    waiters: BTreeMap<(usize, u64), oneshot::Sender<Allowance>>,
-    arrivals: u64,
-}
-
-/// The place of a waiter in a [`Ledger`].
-struct Place<'a>(&'a Account, (usize, u64));
 
 /// A part of the allowance, which returns when this is dropped.
-#[derive(Debug)]
-pub(crate) struct Allowance {
-    connection: Connection,
-    bytes: usize,
-}
+pub(crate) struct Allowance(Connection, usize);
+
+/// A list that is being sent. After a compaction it keeps old pages of the database, so it may not stall for ever.
+pub struct OpenList(Connection);
 
 impl Connection {
     /// A new connection from `address`.
     pub fn new(address: String) -> Connection {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let id = NEXT.fetch_add(1, Ordering::Relaxed);
-        Connection(Arc::new(Account { id, address, ..Account::default() }))
+        Connection(Arc::new(Account { id: NEXT.fetch_add(1, Relaxed), address, ..Account::default() }))
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -66,74 +55,61 @@ impl Connection {
         &self.0.address
     }
 
+    pub(crate) fn account(&self, resource: Resource, class: Class) -> &AtomicUsize {
+        &self.0.held[resource as usize][class as usize]
+    }
+
+    /// What it holds of a resource, beside its allowance.
+    pub fn held(&self, resource: Resource) -> usize {
+        self.0.held[resource as usize].iter().map(|held| held.load(Relaxed)).sum()
+    }
+
     pub(crate) fn try_allowance(&self, bytes: usize) -> Option<Allowance> {
-        let mut ledger = self.0.allowance.lock();
-        (bytes <= SMALL && ledger.used + bytes <= ALLOWANCE).then(|| {
-            ledger.used += bytes;
-            Allowance { connection: self.clone(), bytes }
-        })
+        let add = |used: usize| Some(used + bytes).filter(|&used| used <= ALLOWANCE);
+        self.0.allowance.fetch_update(SeqCst, SeqCst, add).ok().map(|_| Allowance(self.clone(), bytes))
     }
 
-    /// Waits until the allowance has room for at most [`SMALL`] bytes. Dropping the future leaves the queue.
+    /// Waits until the allowance has room. This is only a shortcut past the queue of a pool, and need not be fair.
     pub(crate) async fn allowance(&self, bytes: usize) -> Allowance {
-        assert!(bytes <= SMALL, "{bytes} bytes never fit into the allowance");
-        let (granted, grant) = oneshot::channel();
-        let place = self.change(|ledger| {
-            ledger.arrivals += 1;
-            ledger.waiters.insert((bytes, ledger.arrivals), granted);
-            (bytes, ledger.arrivals)
-        });
-        let _place = Place(&self.0, place);
-        grant.await.expect("a waiter leaves the queue only with an allowance, or with this future")
+        loop {
+            if let Some(allowance) = self.try_allowance(bytes) {
+                return allowance;
+            }
+            self.0.returned.notified().await;
+        }
     }
 
-    /// Changes the ledger, and grants what fits afterwards.
-    fn change<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
-        let mut guard = self.0.allowance.lock();
-        let ledger = &mut *guard;
-        let (result, mut served) = (change(ledger), Vec::new());
-        while let Some(first) =
-            ledger.waiters.first_entry().filter(|first| ledger.used + first.key().0 <= ALLOWANCE)
-        {
-            let ((bytes, _), granted) = first.remove_entry();
-            ledger.used += bytes;
-            served.push((bytes, granted));
-        }
-        // An allowance that its waiter no longer wants is dropped here, which takes the lock.
-        drop(guard);
-        for (bytes, granted) in served {
-            let _ = granted.send(Allowance { connection: self.clone(), bytes });
-        }
-        result
+    /// Records that a list is being sent, until the result is dropped.
+    pub fn open_list(&self) -> OpenList {
+        self.0.lists.fetch_add(1, Relaxed);
+        OpenList(self.clone())
+    }
+
+    pub(crate) fn has_open_list(&self) -> bool {
+        self.0.lists.load(Relaxed) > 0
     }
 
     /// Records that bytes were read from the socket.
-    pub fn record_read(&self) {
-        self.0.reads.fetch_add(1, Ordering::Relaxed);
+    pub fn record_read(&self, bytes: usize) {
+        self.0.received.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// The number of such reads.
-    pub fn reads(&self) -> u64 {
-        self.0.reads.load(Ordering::Relaxed)
+    /// The bytes that were read from the socket.
+    pub fn received(&self) -> u64 {
+        self.0.received.load(Relaxed)
     }
 
     /// Records a write to the socket, which is blocked if the socket had no room.
     pub fn record_write(&self, is_blocked: bool) {
         if self.is_blocked() != is_blocked {
-            self.0.is_blocked.store(is_blocked, Ordering::SeqCst);
+            self.0.is_blocked.store(is_blocked, SeqCst);
             self.0.unblocked.notify_waiters();
         }
-        self.0.writes.fetch_add(u64::from(!is_blocked), Ordering::Relaxed);
-    }
-
-    /// The number of writes that were not blocked.
-    pub fn writes(&self) -> u64 {
-        self.0.writes.load(Ordering::Relaxed)
     }
 
     /// Whether the last write was blocked.
     pub fn is_blocked(&self) -> bool {
-        self.0.is_blocked.load(Ordering::SeqCst)
+        self.0.is_blocked.load(SeqCst)
     }
 
     /// Waits until the last write was not blocked.
@@ -146,37 +122,26 @@ impl Connection {
             changed.await;
         }
     }
-
-    /// Makes the server close the connection.
-    pub fn close(&self) {
-        self.0.is_closed.store(true, Ordering::SeqCst);
-        self.0.closed.notify_waiters();
-    }
-
-    /// Waits for [`Connection::close`].
-    pub async fn closed(&self) {
-        let closed = self.0.closed.notified();
-        if !self.0.is_closed.load(Ordering::SeqCst) {
-            closed.await;
-        }
-    }
 }
 
 impl Allowance {
     pub(crate) fn resize(&mut self, bytes: usize) {
-        let before = std::mem::replace(&mut self.bytes, bytes);
-        self.connection.change(|ledger| ledger.used = ledger.used - before + bytes);
-    }
-}
-
-impl Drop for Place<'_> {
-    fn drop(&mut self) {
-        self.0.allowance.lock().waiters.remove(&self.1);
+        let (account, before) = (&self.0.0, std::mem::replace(&mut self.1, bytes));
+        account.allowance.fetch_add(bytes.wrapping_sub(before), SeqCst);
+        if bytes < before {
+            account.returned.notify_one();
+        }
     }
 }
 
 impl Drop for Allowance {
     fn drop(&mut self) {
         self.resize(0);
+    }
+}
+
+impl Drop for OpenList {
+    fn drop(&mut self) {
+        self.0.0.lists.fetch_sub(1, Relaxed);
     }
 }

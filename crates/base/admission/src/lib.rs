@@ -5,46 +5,34 @@
 //! that starts every request at once runs out of memory, and all other clients wait behind that one.
 //!
 //! # The idea
-//! A request reserves what it needs before it allocates, and holds a [`Permit`] until the memory is freed. What does not
-//! fit waits. A [`Budget`] has one pool for each [`Resource`]:
+//! The member measures its process ([`Budget::measured`]). Memory is *short* from a mark at three quarters of the limit. A call
+//! holds a [`Permit`] for each [`Resource`] that it uses:
 //!
-//! | resource | unit | reserved for |
+//! | resource | unit | held for |
 //! |---|---|---|
 //! | `Requests` | bytes | a long request, from its first bytes until it is applied |
-//! | `Responses` | bytes | a long response or a step through history, until it is written to the socket |
-//! | `Queue` | bytes | a request that waits for any other resource. If this one is full, the request is refused |
-//! | `Reads` | threads | a long walk through the index, or one part of a long list |
-//! | `Writes` | keys | a write that visits many keys, for which all other entries have to wait |
-//! | `Watchers` | bytes | a watcher, or the receive buffer of a stream, until it ends. One that does not fit is refused at once |
-//! | `Calls` | bytes | a short call, while many are in flight. One that does not fit is refused at once |
-//! | `Snapshots` | threads | a snapshot that is sent to a client |
-//! | `Hashes` | threads | a hash of the whole store that a client asks for |
+//! | `Responses` | bytes | what a response is made from: the references of a list, or a step through history |
+//! | `Parts` | bytes | an encoded part of a response, until it is written to the socket |
+//! | `Queue`, `Calls`, `Watchers` | bytes | a request that waits, a short call while many are in flight, a watcher or a stream |
+//! | `Reads`, `PartReads` | threads | a long walk through the index, and reading a part of a list that has begun |
+//! | `Writes` | keys | a long write, for which all other entries have to wait |
+//! | `Snapshots`, `Hashes` | threads | a snapshot for a client, a hash of the whole store |
 //!
-//! Work that is too short for another thread takes turns on the thread of its connection ([`Budget::pace`]).
-//!
-//! A request takes resources in the order `Requests`, `Responses`, then `Reads` or `Writes`, and waits for each at most once
-//! while it holds an earlier one. So requests cannot wait for each other in a circle.
-//!
-//! Four rules keep one client from affecting the others:
-//!
-//! - **A modest client never waits.** Each connection has a small allowance of its own, which no other one can use.
-//! - **A connection holds no more than it leaves free.** One connection gets half of a pool, two get a third each, and so
-//!   on. So there is room for a new client even if the others have stopped reading, and the heaviest is refused first.
-//!   Long messages leave room for shorter ones.
-//! - **Waiting requests take turns**, by user and then by connection, weighted by their cost (weighted fair queueing).
-//!   Every second response is the newest one, which therefore does not wait for a whole round of stalled readers.
-//! - **[`Class::Priority`] goes first**, for three of four turns, and has an eighth of each pool that the others cannot use.
-//!
-//! The pools count only what was reserved. The member also measures what the process really uses, and the pools of memory shrink
-//! to a quarter as that approaches the limit ([`Budget::set_headroom`]).
+//! 1. **All may use the memory that is free.** The first three are promised before they are allocated, and wait for room. The next
+//!    three exist already, and are refused if memory is short. Promises never cause a refusal.
+//! 2. **Each resource has a floor, and each connection an allowance**, which are granted even if memory is short. A call takes the
+//!    first three in their order, and never waits for one that it holds. So the floors let every call finish.
+//! 3. **Nothing overtakes the request whose turn is next.** Turns go by user and then by connection, weighted by cost
+//!    (weighted fair queueing). Work that is too short for another thread takes turns on its own ([`Budget::pace`]).
+//! 4. **Only a client without progress loses a call**, and only if it holds what others lack ([`Budget::gives_up_reader`]).
 //!
 //! # Left out
 //! Nothing here reads a clock or knows a request. The caller estimates costs, drops a wait whose deadline has passed, and
-//! ends the call of a client that does not read. Raft, lease renewals and health checks never come here.
+//! counts the seconds without progress. Raft, lease renewals and health checks never come here.
 
 mod budget;
 mod connection;
-mod growth;
+mod gauge;
 mod limit;
 mod pace;
 mod pool;
@@ -54,7 +42,7 @@ mod stream_buffer;
 mod tests;
 
 pub use budget::{Budget, CALL_BYTES, Class, Client, Mode, Overloaded, Permit, Resource};
-pub use connection::{Connection, SMALL};
+pub use connection::{Connection, OpenList, SMALL};
 pub use limit::{MemoryLimit, Shares, system_limit};
 pub use pace::PACED_KEYS;
 pub use pool::{Usage, Waiting};

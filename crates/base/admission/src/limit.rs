@@ -96,7 +96,7 @@ fn group_limit(line: &str, read: &dyn Fn(&Path) -> Option<String>) -> Option<usi
 /// The division of a memory limit, in bytes. The rest is for the index, leases and connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// The [`Budget`](crate::Budget) for requests and responses.
+    /// What requests and responses should have at least. They may use all that is free, but one decoded request only this much.
     pub in_flight: usize,
     /// Applied changes that are not flushed.
     pub write_buffer: usize,
@@ -110,10 +110,6 @@ pub struct Shares {
     pub records: usize,
     /// Events that wait for watchers.
     pub events: usize,
-    /// Short calls. As for watchers, [`Shares::limit_for`] leaves it out.
-    pub calls: usize,
-    /// Watchers. Most members use little of it, so [`Shares::limit_for`] leaves it out.
-    pub watchers: usize,
 }
 
 impl Shares {
@@ -128,14 +124,7 @@ impl Shares {
             cache: share(32, 32 * MIB),
             records: share(32, 64 * MIB) - share(32, 32 * MIB),
             events: share(32, 256 * MIB),
-            calls: share(4, unlimited_or(128 * MIB)),
-            watchers: share(4, usize::MAX / 4),
         }
-    }
-
-    /// By how much a process that uses `used` bytes may grow. A margin is left for what grows between two measurements.
-    pub fn headroom(limit: usize, used: usize) -> usize {
-        (limit - (limit / 8).min(256 * MIB)).saturating_sub(used)
     }
 
     /// The smallest limit that leaves `state` bytes beside the shares.
@@ -200,7 +189,7 @@ mod tests {
     fn the_limit_that_is_advised_leaves_room_for_the_state() {
         for state in [32 * MIB, 100 * MIB, 900 * MIB, 5_000 * MIB] {
             let limit = Shares::limit_for(state);
-            let Shares { in_flight, write_buffer, log, cache, records, events, .. } = Shares::of(Some(limit));
+            let Shares { in_flight, write_buffer, log, cache, records, events } = Shares::of(Some(limit));
             assert!(state + in_flight + write_buffer + log + cache + records + events <= limit, "{state}");
         }
     }

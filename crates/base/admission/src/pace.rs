@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
-use crate::budget::Client;
-use crate::pool::{Demand, Grant, Pool, Rules};
+use crate::budget::{Client, Resource};
+use crate::pool::{Grant, Pool};
 
 /// The work between two polls, in keys visited: about a millisecond.
 const QUANTUM: usize = 20_000;
@@ -26,8 +26,7 @@ struct Pacer {
 
 thread_local! {
     static PACER: Pacer = {
-        let pool = Pool::new(Rules { overdraws: true, ..Rules::default() }, true, None);
-        pool.set_capacity(QUANTUM);
+        let pool = Pool::new(Resource::Reads, QUANTUM, None);
         Pacer { pool, spent: RefCell::default(), is_refilling: Cell::new(false) }
     };
 }
@@ -36,13 +35,13 @@ thread_local! {
 pub(crate) async fn turn(client: &Client, cost: usize) {
     let Ok(runtime) = Handle::try_current() else { return };
     let (pool, amount) = (PACER.with(|pacer| Arc::clone(&pacer.pool)), cost.min(QUANTUM));
-    let grant = match pool.try_grant(&client.connection, client.class, amount) {
+    let grant = match pool.grant_if(client, amount, |usage| usage.waiting == 0 && pool.fits(usage, amount)) {
         Some(grant) => grant,
         None => {
             if !PACER.with(|pacer| pacer.is_refilling.replace(true)) {
                 runtime.spawn(Refill.run());
             }
-            pool.grant(client, Demand { amount, cost }).await
+            pool.grant(client, amount, cost).await
         }
     };
     PACER.with(|pacer| pacer.spent.borrow_mut().push(grant));
@@ -56,7 +55,7 @@ impl Refill {
         loop {
             tokio::task::yield_now().await;
             drop(PACER.with(|pacer| pacer.spent.take()));
-            if !PACER.with(|pacer| pacer.pool.is_contended()) {
+            if PACER.with(|pacer| pacer.pool.usage().waiting == 0) {
                 return;
             }
         }

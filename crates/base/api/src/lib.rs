@@ -51,7 +51,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 pub use error::{Code, Error};
 pub use key_range::KeyRange;
-pub use method::{Method, MethodKind, Requirement, UnaryRequest};
+pub use method::{Method, MethodKind, Requirement, ResponseSize, UnaryRequest};
 
 /// Users, roles and permissions as they are stored.
 #[allow(missing_docs, unreachable_pub, clippy::all)]

@@ -38,6 +38,19 @@ pub enum Requirement {
     Root,
 }
 
+/// How the memory of an RPC's response is bounded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResponseSize {
+    /// It does not grow with the stored data. It is counted only while its client does not read it.
+    Short,
+    /// One page of about a mebibyte, which is reserved before the RPC starts.
+    Page,
+    /// A list of users, roles or permissions, which is measured and reserved before the RPC starts.
+    Names,
+    /// The RPC finds the size itself, and reserves each part before it reads it.
+    Cursor,
+}
+
 /// It changes the cluster, unless its request says otherwise.
 const WRITES: u8 = 1;
 /// It waits for other clients, so its latency says nothing about the member.
@@ -104,93 +117,94 @@ macro_rules! methods {
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
 impl Method {
-    /// The requirement, the flags, and the JSON paths below `/v3/`.
+    /// The requirement, the size of the response, the flags, and the JSON paths below `/v3/`.
     #[rustfmt::skip]
-    const fn row(self) -> (Requirement, u8, &'static [&'static str]) {
+    const fn row(self) -> (Requirement, ResponseSize, u8, &'static [&'static str]) {
         use Method::*;
         use Requirement::*;
+        use ResponseSize::*;
         match self {
-            Range                => (PerRequest, LEARNER | CONSOLE | REPEAT,           &["kv/range"]),
-            RangeStream          => (PerRequest, 0,                                    &[]),
-            Put                  => (PerRequest, WRITES,                               &["kv/put"]),
-            DeleteRange          => (PerRequest, WRITES,                               &["kv/deleterange"]),
-            Txn                  => (PerRequest, WRITES,                               &["kv/txn"]),
-            Compact              => (Root,       WRITES,                               &["kv/compaction"]),
+            Range                => (PerRequest, Cursor, LEARNER | CONSOLE | REPEAT,           &["kv/range"]),
+            RangeStream          => (PerRequest, Cursor, 0,                                    &[]),
+            Put                  => (PerRequest, Cursor, WRITES,                               &["kv/put"]),
+            DeleteRange          => (PerRequest, Cursor, WRITES,                               &["kv/deleterange"]),
+            Txn                  => (PerRequest, Cursor, WRITES,                               &["kv/txn"]),
+            Compact              => (Root,       Short,  WRITES,                               &["kv/compaction"]),
 
-            Watch                => (PerRequest, 0,                                    &["watch"]),
+            Watch                => (PerRequest, Cursor, 0,                                    &["watch"]),
 
-            LeaseGrant           => (User,       WRITES | REPEAT,                      &["lease/grant"]),
-            LeaseRevoke          => (User,       WRITES | REPEAT,                      &["lease/revoke", "kv/lease/revoke"]),
-            LeaseKeepAlive       => (PerRequest, 0,                                    &["lease/keepalive"]),
-            LeaseTimeToLive      => (User,       CONSOLE | REPEAT,                     &["lease/timetolive", "kv/lease/timetolive"]),
-            LeaseLeases          => (User,       CONSOLE | REPEAT,                     &["lease/leases", "kv/lease/leases"]),
+            LeaseGrant           => (User,       Short,  WRITES | REPEAT,                      &["lease/grant"]),
+            LeaseRevoke          => (User,       Short,  WRITES | REPEAT,                      &["lease/revoke", "kv/lease/revoke"]),
+            LeaseKeepAlive       => (PerRequest, Short,  0,                                    &["lease/keepalive"]),
+            LeaseTimeToLive      => (User,       Cursor, CONSOLE | REPEAT,                     &["lease/timetolive", "kv/lease/timetolive"]),
+            LeaseLeases          => (User,       Cursor, CONSOLE | REPEAT,                     &["lease/leases", "kv/lease/leases"]),
 
-            MemberAdd            => (Root,       WRITES | MEMBER,                      &["cluster/member/add"]),
-            MemberRemove         => (Root,       WRITES | MEMBER,                      &["cluster/member/remove"]),
-            MemberUpdate         => (Root,       WRITES | MEMBER,                      &["cluster/member/update"]),
-            MemberList           => (PerRequest, CONSOLE | REPEAT,                     &["cluster/member/list"]),
-            MemberPromote        => (Root,       WRITES | MEMBER,                      &["cluster/member/promote"]),
+            MemberAdd            => (Root,       Short,  WRITES | MEMBER,                      &["cluster/member/add"]),
+            MemberRemove         => (Root,       Short,  WRITES | MEMBER,                      &["cluster/member/remove"]),
+            MemberUpdate         => (Root,       Short,  WRITES | MEMBER,                      &["cluster/member/update"]),
+            MemberList           => (PerRequest, Short,  CONSOLE | REPEAT,                     &["cluster/member/list"]),
+            MemberPromote        => (Root,       Short,  WRITES | MEMBER,                      &["cluster/member/promote"]),
 
-            Alarm                => (User,       WRITES | REPEAT,                      &["maintenance/alarm"]),
-            Status               => (User,       LEARNER | NO_WAIT | CONSOLE | REPEAT, &["maintenance/status"]),
-            Defragment           => (Root,       WRITES,                               &["maintenance/defragment"]),
-            Hash                 => (Root,       REPEAT,                               &["maintenance/hash"]),
-            HashKV               => (Root,       REPEAT,                               &["maintenance/hashkv"]),
-            Snapshot             => (Root,       LEARNER,                              &["maintenance/snapshot"]),
-            MoveLeader           => (Root,       WRITES | MEMBER | REPEAT,             &["maintenance/transfer-leadership"]),
-            Downgrade            => (Root,       WRITES | MEMBER,                      &["maintenance/downgrade"]),
+            Alarm                => (User,       Short,  WRITES | REPEAT,                      &["maintenance/alarm"]),
+            Status               => (User,       Short,  LEARNER | NO_WAIT | CONSOLE | REPEAT, &["maintenance/status"]),
+            Defragment           => (Root,       Short,  WRITES,                               &["maintenance/defragment"]),
+            Hash                 => (Root,       Short,  REPEAT,                               &["maintenance/hash"]),
+            HashKV               => (Root,       Short,  REPEAT,                               &["maintenance/hashkv"]),
+            Snapshot             => (Root,       Cursor, LEARNER,                              &["maintenance/snapshot"]),
+            MoveLeader           => (Root,       Short,  WRITES | MEMBER | REPEAT,             &["maintenance/transfer-leadership"]),
+            Downgrade            => (Root,       Short,  WRITES | MEMBER,                      &["maintenance/downgrade"]),
 
-            Lock                 => (PerRequest, WRITES | BLOCKS,                      &["lock/lock"]),
-            Unlock               => (PerRequest, WRITES,                               &["lock/unlock"]),
+            Lock                 => (PerRequest, Short,  WRITES | BLOCKS,                      &["lock/lock"]),
+            Unlock               => (PerRequest, Short,  WRITES,                               &["lock/unlock"]),
 
-            Campaign             => (PerRequest, WRITES | BLOCKS,                      &["election/campaign"]),
-            Proclaim             => (PerRequest, WRITES,                               &["election/proclaim"]),
-            Leader               => (PerRequest, 0,                                    &["election/leader"]),
-            Observe              => (PerRequest, 0,                                    &["election/observe"]),
-            Resign               => (PerRequest, WRITES,                               &["election/resign"]),
+            Campaign             => (PerRequest, Short,  WRITES | BLOCKS,                      &["election/campaign"]),
+            Proclaim             => (PerRequest, Short,  WRITES,                               &["election/proclaim"]),
+            Leader               => (PerRequest, Cursor, 0,                                    &["election/leader"]),
+            Observe              => (PerRequest, Cursor, 0,                                    &["election/observe"]),
+            Resign               => (PerRequest, Short,  WRITES,                               &["election/resign"]),
 
-            AuthEnable           => (PerRequest, WRITES,                               &["auth/enable"]),
-            AuthDisable          => (PerRequest, WRITES,                               &["auth/disable"]),
-            AuthStatus           => (PerRequest, NO_WAIT,                              &["auth/status"]),
-            Authenticate         => (Open,       NO_WAIT | CONSOLE,                    &["auth/authenticate"]),
-            UserAdd              => (PerRequest, WRITES,                               &["auth/user/add"]),
-            UserGet              => (PerRequest, CONSOLE | REPEAT,                     &["auth/user/get"]),
-            UserList             => (PerRequest, REPEAT,                               &["auth/user/list"]),
-            UserDelete           => (PerRequest, WRITES,                               &["auth/user/delete"]),
-            UserChangePassword   => (PerRequest, WRITES,                               &["auth/user/changepw"]),
-            UserGrantRole        => (PerRequest, WRITES,                               &["auth/user/grant"]),
-            UserRevokeRole       => (PerRequest, WRITES,                               &["auth/user/revoke"]),
-            RoleAdd              => (PerRequest, WRITES,                               &["auth/role/add"]),
-            RoleGet              => (PerRequest, CONSOLE | REPEAT,                     &["auth/role/get"]),
-            RoleList             => (PerRequest, REPEAT,                               &["auth/role/list"]),
-            RoleDelete           => (PerRequest, WRITES,                               &["auth/role/delete"]),
-            RoleGrantPermission  => (PerRequest, WRITES,                               &["auth/role/grant"]),
-            RoleRevokePermission => (PerRequest, WRITES,                               &["auth/role/revoke"]),
+            AuthEnable           => (PerRequest, Short,  WRITES,                               &["auth/enable"]),
+            AuthDisable          => (PerRequest, Short,  WRITES,                               &["auth/disable"]),
+            AuthStatus           => (PerRequest, Short,  NO_WAIT,                              &["auth/status"]),
+            Authenticate         => (Open,       Short,  NO_WAIT | CONSOLE,                    &["auth/authenticate"]),
+            UserAdd              => (PerRequest, Short,  WRITES,                               &["auth/user/add"]),
+            UserGet              => (PerRequest, Names,  CONSOLE | REPEAT,                     &["auth/user/get"]),
+            UserList             => (PerRequest, Names,  REPEAT,                               &["auth/user/list"]),
+            UserDelete           => (PerRequest, Short,  WRITES,                               &["auth/user/delete"]),
+            UserChangePassword   => (PerRequest, Short,  WRITES,                               &["auth/user/changepw"]),
+            UserGrantRole        => (PerRequest, Short,  WRITES,                               &["auth/user/grant"]),
+            UserRevokeRole       => (PerRequest, Short,  WRITES,                               &["auth/user/revoke"]),
+            RoleAdd              => (PerRequest, Short,  WRITES,                               &["auth/role/add"]),
+            RoleGet              => (PerRequest, Names,  CONSOLE | REPEAT,                     &["auth/role/get"]),
+            RoleList             => (PerRequest, Names,  REPEAT,                               &["auth/role/list"]),
+            RoleDelete           => (PerRequest, Short,  WRITES,                               &["auth/role/delete"]),
+            RoleGrantPermission  => (PerRequest, Short,  WRITES,                               &["auth/role/grant"]),
+            RoleRevokePermission => (PerRequest, Short,  WRITES,                               &["auth/role/revoke"]),
 
-            Overview             => (Root,       LEARNER | NO_WAIT | REPEAT,           &["inspect/overview"]),
-            BackUp               => (Root,       LEARNER | MEMBER,                     &["inspect/backup"]),
-            Usage                => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/usage"]),
-            Largest              => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/largest"]),
-            Search               => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/search"]),
-            Members              => (Root,       LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/members"]),
-            Render               => (User,       LEARNER | CONSOLE,                    &["inspect/render"]),
-            History              => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/history"]),
-            Moment               => (Root,       LEARNER | REPEAT,                     &["inspect/moment"]),
-            Diff                 => (Root,       LEARNER,                              &["inspect/diff"]),
-            Log                  => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/log"]),
-            Locks                => (Root,       LEARNER | CONSOLE | REPEAT,           &["inspect/locks"]),
-            Top                  => (Root,       LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/top"]),
-            Curves               => (Root,       LEARNER | NO_WAIT | CONSOLE,          &["inspect/curves"]),
+            Overview             => (Root,       Short,  LEARNER | NO_WAIT | REPEAT,           &["inspect/overview"]),
+            BackUp               => (Root,       Short,  LEARNER | MEMBER,                     &["inspect/backup"]),
+            Usage                => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/usage"]),
+            Largest              => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/largest"]),
+            Search               => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/search"]),
+            Members              => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/members"]),
+            Render               => (User,       Page,   LEARNER | CONSOLE,                    &["inspect/render"]),
+            History              => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/history"]),
+            Moment               => (Root,       Short,  LEARNER | REPEAT,                     &["inspect/moment"]),
+            Diff                 => (Root,       Cursor, LEARNER,                              &["inspect/diff"]),
+            Log                  => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/log"]),
+            Locks                => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/locks"]),
+            Top                  => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/top"]),
+            Curves               => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE,          &["inspect/curves"]),
 
-            PromoteReplica       => (PerRequest, WRITES | NO_WAIT,                     &["inspect/promotereplica"]),
-            HealthCheck          => (Open,       0,                                    &[]),
-            HealthList           => (Open,       0,                                    &[]),
-            HealthWatch          => (Open,       0,                                    &[]),
+            PromoteReplica       => (PerRequest, Short,  WRITES | NO_WAIT,                     &["inspect/promotereplica"]),
+            HealthCheck          => (Open,       Short,  0,                                    &[]),
+            HealthList           => (Open,       Short,  0,                                    &[]),
+            HealthWatch          => (Open,       Short,  0,                                    &[]),
         }
     }
 
     const fn has(self, flag: u8) -> bool {
-        self.row().1 & flag != 0
+        self.row().2 & flag != 0
     }
 
     /// What the caller needs before the RPC starts.
@@ -198,9 +212,14 @@ impl Method {
         self.row().0
     }
 
+    /// How the memory of the response is bounded.
+    pub const fn response_size(self) -> ResponseSize {
+        self.row().1
+    }
+
     /// The paths of the JSON gateway, below `/v3/`. Empty if it is served only by gRPC.
     pub const fn json_paths(self) -> &'static [&'static str] {
-        self.row().2
+        self.row().3
     }
 
     /// Whether the access log and `cairn top` count it as a write, if it names no keys.

@@ -27,6 +27,8 @@ pub(crate) struct Caller {
     pub(crate) has_valid_version: bool,
     /// `grpc-encoding`.
     pub(crate) encoding: Option<HeaderValue>,
+    /// Whether the client compresses its requests, and accepts such responses.
+    pub(crate) wants_gzip: bool,
     pub(crate) wants_previews: bool,
     pub(crate) connection: Connection,
     pub(crate) remote: Option<SocketAddr>,
@@ -46,7 +48,14 @@ impl Caller {
         let remote = extensions.get::<ClientAddress>().map(|client| client.0);
         let mut counters = handlers.metrics.of(method.path(), headers);
         (counters.remote, counters.slow) = (remote, handlers.member.config().warning_request);
+        let names_gzip = |value: &HeaderValue| {
+            value.as_bytes().split(|&byte| byte == b',').any(|one| one.trim_ascii() == b"gzip")
+        };
+        let wants_gzip = ["grpc-encoding", "grpc-accept-encoding"]
+            .iter()
+            .all(|&name| headers.get_all(name).iter().any(names_gzip));
         Caller {
+            wants_gzip,
             handlers: Arc::clone(handlers),
             method,
             counters,
@@ -54,7 +63,7 @@ impl Caller {
             requires_leader: leader::is_required(headers),
             has_valid_version: calls::version_is_text(headers),
             encoding: headers.get("grpc-encoding").cloned(),
-            wants_previews: extensions.get::<WantsPreviews>().is_some(),
+            wants_previews: wants_gzip || extensions.get::<WantsPreviews>().is_some(),
             connection: extensions.get().cloned().unwrap_or_else(|| Connection::new(String::new())),
             remote,
             common_name: extensions.get().map(|client: &ClientCertificate| client.common_name.clone()),

@@ -7,9 +7,8 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use admission::{Budget, Connection, Overloaded, Permit, Resource, StreamBuffer};
+use admission::{Connection, Overloaded, Permit, StreamBuffer};
 use api::{Method, MethodKind};
 use bytes::{Buf as _, Bytes};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -20,7 +19,6 @@ use ports::http_limits::STREAM_WINDOW;
 use server::Member;
 use service::Call;
 use service::flow::{self, Flow, RequestMemory};
-use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
@@ -32,9 +30,6 @@ const SHORT: usize = 4 << 10;
 
 /// The copies of a request that exist at a time: as received, as an entry, and in the buffer of the WAL.
 const COPIES: usize = 3;
-
-/// How long an admitted request may take to arrive while others wait for its memory.
-const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A message that inflates to more than it announces gets so many times the memory for the next attempt. A permit that only
 /// doubles would not wait for its turn.
@@ -52,7 +47,7 @@ pub(crate) struct Requests<B = ports::RequestBody> {
     /// The most bytes of a message, before and after it is inflated.
     limit: usize,
     /// Runs while an admitted request arrives.
-    timeout: Option<(Pin<Box<Sleep>>, Budget)>,
+    upload: Option<Box<ports::Upload>>,
 }
 
 /// The start of a message.
@@ -125,7 +120,8 @@ impl Requests {
         };
         memory.fit(prefix.length, prefix.length.min(STREAM_WINDOW as usize)).await?;
         if prefix.length >= SHORT && !waits_long(call.method) && !self.body.is_end_stream() {
-            self.timeout = Some((Box::pin(sleep(SEND_TIMEOUT)), member.memory().budget().clone()));
+            self.upload =
+                Some(Box::new(ports::Upload::new(member.memory().budget().clone(), connection.clone())));
         }
         let mut message = match self.data.len() == prefix.length {
             true => std::mem::take(&mut self.data),
@@ -182,7 +178,7 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Requests<B> {
                 return Err(status);
             }
         };
-        Ok(Requests { body, data: Bytes::new(), is_gzip, limit, timeout: None })
+        Ok(Requests { body, data: Bytes::new(), is_gzip, limit, upload: None })
     }
 
     /// The next message of a stream. It is a copy, since a watcher would keep the buffer of the connection for days.
@@ -247,26 +243,21 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Requests<B> {
             // An empty slice still owns the buffer of the connection.
             self.data = Bytes::new();
             match Pin::new(&mut self.body).poll_frame(context) {
-                Poll::Ready(Some(Ok(frame))) => self.data = frame.into_data().unwrap_or_default(),
+                Poll::Ready(Some(Ok(frame))) => {
+                    self.data = frame.into_data().unwrap_or_default();
+                    self.upload.iter_mut().for_each(|upload| upload.progress());
+                }
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(Status::from_error(error.into()))),
                 Poll::Ready(None) => return Poll::Ready(Ok(false)),
-                Poll::Pending => return self.poll_timeout(context).map(Err),
+                Poll::Pending => {
+                    return self
+                        .upload
+                        .as_mut()
+                        .map_or(Poll::Pending, |upload| upload.poll_stalled(context).map(Err));
+                }
             }
         }
         Poll::Ready(Ok(true))
-    }
-
-    fn poll_timeout(&mut self, context: &mut Context<'_>) -> Poll<Status> {
-        while let Some((timeout, budget)) = &mut self.timeout
-            && timeout.as_mut().poll(context).is_ready()
-        {
-            if budget.is_contended(Resource::Requests) {
-                let text = "the request arrives too slowly, and other requests wait for its memory";
-                return Poll::Ready(Status::unavailable(text));
-            }
-            timeout.as_mut().reset(Instant::now() + SEND_TIMEOUT);
-        }
-        Poll::Pending
     }
 }
 
@@ -335,7 +326,7 @@ pub(crate) fn admit_received(
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use admission::Mode;
+    use admission::{Budget, Mode, Resource};
     use futures_util::FutureExt as _;
     use http_body::Frame;
     use http_body_util::StreamBody;
@@ -353,7 +344,7 @@ mod tests {
 
     /// Reads a stream in frames of `size` bytes. Returns the lengths of its messages, its status and its reservation.
     fn read(stream: &[u8], size: usize) -> (Vec<usize>, Code, usize) {
-        let budget = Budget::new(Mode::Enforce, 1 << 20, 1);
+        let budget = Budget::new(Mode::Enforce, None, 1);
         let mut memory = Memory::Buffer(StreamBuffer::new(&budget, None));
         let frames = stream.chunks(size).map(|data| Ok(Frame::data(Bytes::copy_from_slice(data))));
         let (body, gzip) = (StreamBody::new(stream::iter(frames)), HeaderValue::from_static("gzip"));

@@ -75,7 +75,7 @@ async fn long_range(
             server::slow_range(&reader, &request, Ok(extent), took);
         }
     }));
-    Ok(RpcOutput::Body(response.into_body(member)?))
+    Ok(RpcOutput::Body(response.into_body()?))
 }
 
 /// The response to a put, a deletion or a transaction.
@@ -98,5 +98,5 @@ pub(crate) async fn respond(
     // A write has taken effect, so its response is not refused.
     let flow = Flow::of(&**member, call, b"").started();
     let response = Box::pin(LongResponse::admit(segments, flow, permit)).await?;
-    Ok(RpcOutput::Body(response.into_body(member)?))
+    Ok(RpcOutput::Body(response.into_body()?))
 }

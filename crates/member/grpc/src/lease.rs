@@ -20,12 +20,11 @@ use crate::{long_response, status};
 
 /// The response with a list of keys or leases. A long one is encoded on another thread.
 pub(crate) async fn respond(
-    member: &Arc<Member>,
     listed: Result<Listed<impl prost::Message + 'static>, service::Error>,
 ) -> Result<RpcOutput, Status> {
     let Listed { response, long } = listed.map_err(status::of)?;
     let Some(LongList { flow, permit, length }) = long else { return RpcOutput::message(&response) };
-    Ok(RpcOutput::Body(long_response::encoded(member, flow, response, permit, length).await?))
+    Ok(RpcOutput::Body(long_response::encoded(flow, response, permit, length).await?))
 }
 
 /// The responses to the renewals in `requests`.

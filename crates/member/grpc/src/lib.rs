@@ -6,7 +6,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `services`, `rpcs` | the steps that every call takes, and the function of each RPC |
-//! | `messages`, `codec` | gRPC's framing of responses, and protobuf that is written by hand |
+//! | `messages`, `compressed`, `codec` | gRPC's framing and compression of responses, and protobuf that is written by hand |
 //! | `caller`, `access`, `leader` | a call's metadata: its client, its credentials and `hasleader` |
 //! | `cancel` | work that continues when its call is canceled |
 //! | `status` | errors as gRPC statuses |
@@ -23,6 +23,7 @@ mod caller;
 mod cancel;
 mod cluster;
 mod codec;
+mod compressed;
 mod election;
 mod health;
 mod incoming;

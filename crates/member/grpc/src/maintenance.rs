@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admission::{Permit, Resource};
+use admission::Resource;
 use api::etcdserverpb::downgrade_request::DowngradeAction;
 use api::etcdserverpb::{
     AlarmType, DefragmentRequest, DefragmentResponse, DowngradeInfo, DowngradeRequest, DowngradeResponse,
@@ -22,7 +22,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Response, Status};
 
 use crate::messages::{RpcOutput, stream_body};
-use crate::{outgoing, status};
+use crate::status;
 
 /// The size in bytes below which a store is rewritten in a few seconds.
 const SMALL_STORE: u64 = 512 << 20;
@@ -182,8 +182,7 @@ pub(crate) async fn snapshot(
         call.record(|details| details.bytes += bytes.len());
         Ok(SnapshotResponse { header: None, remaining_bytes: remaining, blob: bytes, version })
     });
-    let body = stream_body(responses);
-    Ok(RpcOutput::Body(outgoing::within(shared, &flow, Resource::Snapshots, Permit::default(), body)))
+    Ok(RpcOutput::Body(stream_body(responses)))
 }
 
 pub(crate) async fn move_leader(

@@ -60,6 +60,15 @@ impl RequestMessages {
     }
 }
 
+/// A message with gRPC's framing.
+pub(crate) fn framed(message: &impl Message) -> Result<Bytes, Status> {
+    let length = message.encoded_len();
+    let mut framed = Vec::with_capacity(PREFIX + length);
+    framed.extend(prefix(length)?);
+    message.encode_raw(&mut framed);
+    Ok(framed.into())
+}
+
 /// Refuses a message of more than `limit` bytes, in the words of Go's gRPC library.
 pub(crate) fn check_length(length: usize, limit: usize) -> Result<(), Status> {
     if length <= limit {
@@ -68,8 +77,7 @@ pub(crate) fn check_length(length: usize, limit: usize) -> Result<(), Status> {
     Err(Status::resource_exhausted(format!("grpc: received message larger than max ({length} vs. {limit})")))
 }
 
-/// What the function of an RPC has produced. Responses are not compressed: a message begins with its length, and a long one
-/// is never in memory as a whole.
+/// What the function of an RPC has produced.
 pub(crate) enum RpcOutput {
     /// A whole response. Its first [`PREFIX`] bytes are gRPC's framing, so that neither transport copies it.
     Message(Bytes),

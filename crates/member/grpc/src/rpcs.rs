@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use api::Method;
-use api::etcdserverpb::PutRequest;
+use admission::Resource;
+use api::etcdserverpb::{AuthRoleGetRequest, PutRequest};
+use api::{Method, ResponseSize};
 use futures_util::future::BoxFuture;
 use prost::Message;
+use service::flow::{Flow, SHORT_RESPONSE};
 use service::locks::{self, election};
 use service::{Call, CallObserver as _, cost, leases, users};
 use tonic::Status;
@@ -13,7 +15,9 @@ use tonic::Status;
 use crate::messages::{RequestMessages, RpcOutput};
 use crate::record::CallRecord;
 use crate::services::Handlers;
-use crate::{cancel, cluster, inspect, kv, lease, maintenance, status, stream_range, watch, watch_body};
+use crate::{
+    cancel, cluster, inspect, kv, lease, maintenance, outgoing, status, stream_range, watch, watch_body,
+};
 
 /// Calls a function of `service` that continues after its call is canceled, if it says that it must finish.
 macro_rules! to_the_end {
@@ -60,8 +64,44 @@ pub(crate) async fn call(
         }
         Method::LeaseGrant => message(leases::grant(member, call, requests.into_one()?).await),
         Method::LeaseRevoke => message(leases::revoke(member, call, requests.into_one()?).await),
-        _ => call_other(handlers, call, record, requests).await,
+        _ => match response_bytes(member, call.method, &requests) {
+            ..=SHORT_RESPONSE => call_other(handlers, call, record, requests).await,
+            bytes => Box::pin(call_within(bytes, handlers, call, record, requests)).await,
+        },
     }
+}
+
+/// The memory of a page while it is built: as it is read, decoded and encoded.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// The memory that the method table wants reserved before an RPC starts.
+fn response_bytes(member: &server::Member, method: Method, requests: &RequestMessages) -> usize {
+    match (method.response_size(), requests) {
+        (ResponseSize::Short | ResponseSize::Cursor, _) => 0,
+        (ResponseSize::Names, RequestMessages::One(request)) => {
+            let role = (method == Method::RoleGet)
+                .then(|| AuthRoleGetRequest::decode(request.clone()).unwrap_or_default().role);
+            2 * service::ServiceHost::shared(member).auth.read(|store| store.list_bytes(role.as_deref()))
+        }
+        (ResponseSize::Page | ResponseSize::Names, _) => PAGE_BYTES,
+    }
+}
+
+/// Waits for the memory of a response, which keeps as much of it as it needs until it is sent.
+async fn call_within(
+    bytes: usize,
+    handlers: &Handlers,
+    call: &Call,
+    record: &Arc<CallRecord>,
+    requests: RequestMessages,
+) -> Result<RpcOutput, Status> {
+    let permit = Flow::of(&*handlers.member, call, b"").reserve(Resource::Responses, bytes, 0).await?;
+    Ok(match call_other(handlers, call, record, requests).await? {
+        RpcOutput::Message(framed) if framed.len() > SHORT_RESPONSE => {
+            RpcOutput::Body(outgoing::whole(framed, permit))
+        }
+        output => output,
+    })
 }
 
 /// Each RPC has a boxed future of its own, so it is compiled only here and not in the crates that await [`call`].
@@ -116,11 +156,11 @@ fn call_other<'a>(
 
         Method::LeaseTimeToLive => Box::pin(async move {
             let listed = to_the_end!(shared, call, record, leases::time_to_live, requests.into_one()?);
-            lease::respond(shared, listed).await
+            lease::respond(listed).await
         }),
         Method::LeaseLeases => Box::pin(async move {
             let listed = leases::list(member, call, requests.into_one()?).await;
-            lease::respond(shared, listed).await
+            lease::respond(listed).await
         }),
         Method::LeaseKeepAlive => Box::pin(async move {
             let (requests, messages) = (requests.into_stream(), handlers.metrics.messages(call.method));

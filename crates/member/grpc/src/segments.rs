@@ -85,6 +85,14 @@ impl Segments {
         })
     }
 
+    /// The bytes that are encoded already.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        self.segments
+            .iter()
+            .map(|segment| if let Segment::Encoded(bytes) = segment { bytes.len() } else { 0 })
+            .sum()
+    }
+
     /// This message as a field of another one.
     pub(crate) fn nested(self, field: u8) -> Segments {
         let mut prefix = Vec::new();

@@ -28,7 +28,7 @@ use crate::record::{CallRecord, Observers};
 use crate::reflection::{self, Reflection};
 use crate::segments::PREFIX;
 use crate::trace::Tracer;
-use crate::{rpcs, status};
+use crate::{compressed, rpcs, status};
 
 /// All services of a member. Clones share them.
 #[derive(Clone)]
@@ -173,7 +173,9 @@ impl Handlers {
             true => Err(deadline::exceeded()),
             false => self.dispatch(rpc, &mut call, &record).await,
         };
-        let response = match output {
+        let output =
+            if caller.wants_gzip { output.and_then(|output| self.compress(output, &call)) } else { output };
+        let mut response = match output {
             Ok(RpcOutput::Message(framed)) => {
                 counted.succeed();
                 return Reply::Message(framed);
@@ -189,11 +191,28 @@ impl Handlers {
             Ok(RpcOutput::Body(body)) => success(HeaderMap::new(), body),
             Err(status) => refused(status.into_http()),
         };
+        if caller.wants_gzip {
+            response.headers_mut().insert("grpc-encoding", HeaderValue::from_static("gzip"));
+        }
         // The span of a unary call ends with its record.
         if let Some(trace) = record.trace.as_ref().filter(|_| method.kind() != MethodKind::Unary) {
             trace.end(code_in(response.headers()) as i64);
         }
         counted.finish(response).into()
+    }
+
+    fn compress(&self, output: RpcOutput, call: &Call) -> Result<RpcOutput, Status> {
+        Ok(match output {
+            RpcOutput::Message(framed) => {
+                RpcOutput::WithMetadata(compressed::message(&framed)?, Box::default())
+            }
+            RpcOutput::WithMetadata(framed, metadata) => {
+                RpcOutput::WithMetadata(compressed::message(&framed)?, metadata)
+            }
+            RpcOutput::Body(body) => {
+                RpcOutput::Body(compressed::body(body, Flow::of(&*self.member, call, b"")))
+            }
+        })
     }
 
     /// Checks that a call may start, receives its request, and calls its function.

@@ -42,24 +42,11 @@ pub(crate) fn chunks(member: Arc<Member>, caller: LongCall, call: Call, mut requ
     let limit = if request.limit == 0 { i64::MAX } else { request.limit };
     request.limit = FIRST_CHUNK.min(limit);
     let flow = Flow::of(&*member, &call, &request.key);
-    let connection = flow.connection().clone();
-    let progress = Progress {
-        member: Arc::clone(&member),
-        caller,
-        call,
-        flow,
-        request,
-        limit,
-        sent: 0,
-        revision: 0,
-        done: false,
-    };
+    let progress = Progress { member, caller, call, flow, request, limit, sent: 0, revision: 0, done: false };
     let chunks = futures_util::stream::try_unfold(progress, |mut progress| async move {
         Ok::<_, Status>(if progress.done { None } else { Some((progress.next().await?, progress)) })
     });
-    outgoing::watched(&member, connection, |windows| {
-        outgoing::body(chunks.map_ok(move |chunk| chunk.into_pieces(&windows)).try_flatten())
-    })
+    outgoing::body(chunks.map_ok(LongResponse::into_pieces).try_flatten())
 }
 
 impl Progress {

@@ -1,7 +1,7 @@
 //! The memory limit of a member, and its budget for the work in flight (crate `admission`).
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use admission::{Budget, MemoryLimit, Resource, Shares};
@@ -11,9 +11,9 @@ use crate::config::Config;
 /// The interval at which the limit of the cgroup, and the budget's refusals, are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The time between two measurements of the process's memory: while much is reserved, and while a part of the budget is withheld.
+/// The time between two measurements of the process's memory: while much is reserved or requests wait, and while memory is short.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
-const WITHHELD_INTERVAL: Duration = Duration::from_secs(1);
+const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// With this much headroom, measurements are ten times as far apart.
 const AMPLE_HEADROOM: usize = 1 << 30;
@@ -21,7 +21,7 @@ const AMPLE_HEADROOM: usize = 1 << 30;
 /// For how many intervals a refused client is shown to operators: ten minutes.
 const REFUSALS_KEPT: u32 = 60;
 
-/// The most threads for long reads. One connection gets half of them.
+/// The most threads for long reads.
 const MAX_READERS: usize = 16;
 
 /// The memory limit and the budget.
@@ -30,7 +30,6 @@ pub struct Memory {
     /// In bytes; 0 without a limit.
     limit: AtomicUsize,
     budget: Budget,
-    stalled_readers: AtomicU64,
 }
 
 fn read(path: &Path) -> Option<String> {
@@ -65,12 +64,6 @@ pub(crate) fn engine_settings(config: &Config) -> engine::Settings {
     }
 }
 
-fn resize(budget: &Budget, shares: Shares) {
-    budget.set_bytes(shares.in_flight);
-    budget.set_call_bytes(shares.calls);
-    budget.set_watcher_bytes(shares.watchers);
-}
-
 /// The memory of this process that no file backs, in bytes.
 fn anonymous_bytes() -> Option<usize> {
     let pages = read(Path::new("/proc/self/statm"))?;
@@ -82,15 +75,8 @@ fn anonymous_bytes() -> Option<usize> {
 impl Memory {
     pub(crate) fn new(config: &Config) -> Memory {
         let limit = config.memory_limit.bytes(read);
-        let shares = Shares::of(limit);
-        let budget = Budget::new(config.overload, shares.in_flight, config.shards.clamp(2, MAX_READERS));
-        resize(&budget, shares);
-        Memory {
-            setting: config.memory_limit,
-            limit: AtomicUsize::new(limit.unwrap_or(0)),
-            budget,
-            stalled_readers: AtomicU64::new(0),
-        }
+        let budget = Budget::new(config.overload, limit, config.shards.clamp(2, MAX_READERS));
+        Memory { setting: config.memory_limit, limit: AtomicUsize::new(limit.unwrap_or(0)), budget }
     }
 
     /// The budget for requests and responses.
@@ -103,14 +89,9 @@ impl Memory {
         Some(self.limit.load(Ordering::Relaxed)).filter(|&limit| limit > 0)
     }
 
-    /// Counts a call that was canceled because its client did not read.
-    pub fn count_stalled_reader(&self) {
-        self.stalled_readers.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// The number of such calls since the start.
+    /// The number of calls that were canceled because their client did not read.
     pub fn stalled_readers(&self) -> u64 {
-        self.stalled_readers.load(Ordering::Relaxed)
+        self.budget.stalled_readers()
     }
 
     /// Logs an error if the limit is too small for the data. Call it once the index is built, before clients are served.
@@ -136,19 +117,20 @@ impl Memory {
         clock::race(self.follow_limit(clock), self.follow_use(clock)).await;
     }
 
-    /// Shrinks the budget as the process approaches its limit, and restores it afterwards.
+    /// Measures the process for the budget.
     async fn follow_use(&self, clock: &impl clock::Clock) {
         loop {
-            let measured = self.limit().and_then(|limit| Some(Shares::headroom(limit, anonymous_bytes()?)));
-            let headroom = measured.unwrap_or(usize::MAX);
-            self.budget.set_headroom(headroom);
-            let is_withheld = Resource::ALL.iter().any(|&resource| self.budget.usage(resource).withheld > 0);
-            let interval = if is_withheld { WITHHELD_INTERVAL } else { CHECK_INTERVAL };
-            let grown = async {
-                self.budget.grown().await;
-                clock.sleep(if headroom < AMPLE_HEADROOM { BUSY_INTERVAL } else { 10 * BUSY_INTERVAL }).await;
+            let used = anonymous_bytes();
+            self.budget.measured(self.limit(), used);
+            let is_ample = self.budget.mark().saturating_sub(used.unwrap_or(0)) >= AMPLE_HEADROOM;
+            let interval = if self.budget.is_short() { SHORT_INTERVAL } else { CHECK_INTERVAL };
+            let stale = async {
+                if !self.budget.is_contended() {
+                    self.budget.stale().await;
+                }
+                clock.sleep(if is_ample { 10 * BUSY_INTERVAL } else { BUSY_INTERVAL }).await;
             };
-            clock::race(grown, duties::sleep_until_aligned_tick(clock, interval)).await;
+            clock::race(stale, duties::sleep_until_aligned_tick(clock, interval)).await;
         }
     }
 
@@ -161,7 +143,7 @@ impl Memory {
             let limit = self.setting.bytes(read);
             if limit != self.limit() {
                 self.limit.store(limit.unwrap_or(0), Ordering::Relaxed);
-                resize(&self.budget, Shares::of(limit));
+                self.budget.measured(limit, anonymous_bytes());
                 tracing::info!("memory-limit" = limit, "the memory limit has changed");
             }
             let now = (self.refused(), self.stalled_readers());

@@ -20,9 +20,6 @@ pub const SHORT_RESPONSE: usize = 4 << 10;
 /// The bytes of a long response that are read at a time.
 pub const PART: usize = 256 << 10;
 
-/// The bytes of parts that are being read or wait in HTTP/2's buffer, if no record is long.
-const WINDOW: usize = 4 * PART;
-
 /// A read that may visit more keys runs on another thread, since other clients of this one would wait meanwhile.
 pub const LONG_READ_KEYS: usize = 2_048;
 
@@ -37,6 +34,9 @@ const FREE_PROPOSALS: u64 = 1_024;
 
 /// A turn costs at least so many keys: replicating, syncing and applying an entry takes as long as visiting them.
 const ENTRY_KEYS: usize = 200;
+
+/// So many bytes that a request has reserved count as a key. That keeps about 8 MB of large values in the log at a time.
+const RESERVED_BYTES_PER_KEY: usize = 128;
 
 /// How long a large write waits for a flush before it is proposed all the same, and how often it checks.
 const MAX_FLUSH_WAIT: Duration = Duration::from_secs(1);
@@ -68,11 +68,6 @@ pub struct Flow {
     may_be_refused: bool,
     /// See [`Call::wants_previews`].
     pub wants_previews: bool,
-}
-
-/// The memory that sending `bytes` occupies at a time, if the longest record has `record` bytes.
-pub fn window(bytes: usize, record: usize) -> usize {
-    bytes.min(WINDOW + 2 * record)
 }
 
 /// The error of a request for which the budget has no room.
@@ -109,26 +104,27 @@ impl Flow {
 
     /// Records that the call was refused for lack of a resource, so that operators see its client.
     pub fn count_refusal(&self, resource: Resource) {
-        self.budget.count_refusal(resource, &self.client);
+        self.budget.refuse(resource, &self.client);
     }
 
-    /// Whether any request waits for this resource.
-    pub fn is_contended(&self, resource: Resource) -> bool {
-        self.budget.is_contended(resource)
+    /// Whether parts should be as small as possible.
+    pub fn is_tight(&self) -> bool {
+        self.client.connection.held(Resource::Parts) > 0 && self.budget.is_short()
+            || self.budget.is_critical()
     }
 
     fn queued(&self, held: usize) -> usize {
         if self.may_be_refused { CALL_BYTES + held } else { 0 }
     }
 
-    /// Reserves bytes for a response, if that needs no waiting.
-    pub fn try_reserve(&self, bytes: usize) -> Option<Permit> {
-        self.budget.try_reserve(Resource::Responses, &self.client.connection, self.client.class, bytes)
+    /// Reserves bytes if that needs no waiting.
+    pub fn try_reserve(&self, resource: Resource, bytes: usize) -> Option<Permit> {
+        self.budget.try_reserve(resource, &self.client, bytes)
     }
 
-    /// Reserves bytes for a response, or fewer if those are free first. Returns how many.
-    pub async fn reserve_or_small(&self, bytes: usize) -> (Permit, usize) {
-        self.budget.reserve_or_small(&self.client, bytes).await
+    /// Reserves bytes that only make the call faster, if they are to spare.
+    pub fn try_spare(&self, resource: Resource, bytes: usize) -> Option<Permit> {
+        self.budget.try_spare(resource, &self.client, bytes)
     }
 
     /// Makes `permit` hold the memory of a stream's watchers. False if there is no room for more.
@@ -160,16 +156,15 @@ impl Flow {
         Ok(Call { memory: Some(memory), ..call.clone() })
     }
 
-    /// Reserves the lists and the response of a query before it runs. None if it lists nothing.
+    /// Reserves the lists of a query before it runs. None if it lists nothing.
     async fn reserve_lists(&self, cost: Cost) -> Result<Option<Permit>, Etcd> {
         if cost.memory == 0 {
             return Ok(None);
         }
-        let bytes = cost.memory + window(cost.bytes, cost.record);
-        self.reserve(Resource::Responses, bytes, 0).await.map(Some)
+        self.reserve(Resource::Responses, cost.memory, 0).await.map(Some)
     }
 
-    /// Runs a long selection on another thread, once there is memory for it and for its response.
+    /// Runs a long selection on another thread, once there is memory for it.
     pub(crate) async fn select<T: Send + 'static>(
         self,
         cost: Cost,
@@ -181,7 +176,7 @@ impl Flow {
 
     /// Waits for a turn at work that visits so many keys.
     pub async fn turn(&self, resource: Resource, keys: usize) -> Result<Permit, Etcd> {
-        self.budget.turn(resource, &self.client, keys, self.queued(0)).await.map_err(overloaded)
+        self.budget.reserve(resource, &self.client, keys, self.queued(0)).await.map_err(overloaded)
     }
 
     /// Waits until this thread may visit so many keys, or do as much other work.
@@ -197,7 +192,17 @@ impl Flow {
         keys: usize,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let turn = self.turn(Resource::Reads, keys).await?;
+        self.read_on(Resource::Reads, keys, work).await
+    }
+
+    /// The same on one of these `threads`.
+    pub async fn read_on<T: Send + 'static>(
+        &self,
+        threads: Resource,
+        keys: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let turn = self.turn(threads, keys).await?;
         let work = move || {
             // The turn lasts until the work ends, even if the call is canceled.
             let _turn = turn;
@@ -257,8 +262,10 @@ pub(crate) async fn admit_write(
     host: &impl ServiceHost,
     call: &Call,
     key: &[u8],
-    cost: Cost,
+    mut cost: Cost,
 ) -> Result<WritePermits, Error> {
+    let bytes = call.memory.as_ref().map_or(0, |memory| memory.0.lock().shared());
+    cost.keys = cost.keys.saturating_add(bytes / RESERVED_BYTES_PER_KEY);
     let is_crowded = || host.service().calls.load(Ordering::Relaxed) > FREE_CALLS;
     let needs_turn = cost.keys > LONG_WRITE_KEYS
         || cost.keys > CROWDED_WRITE_KEYS && is_crowded()
@@ -311,7 +318,7 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// Counts a call, and reserves its memory if many are in flight or responses wait. `length` returns that of its request.
+/// Counts a call, and reserves its memory if many are in flight. `length` returns that of its request.
 pub fn admit_call<'a>(
     host: &'a impl ServiceHost,
     call: &Call,
@@ -319,8 +326,7 @@ pub fn admit_call<'a>(
     length: impl FnOnce() -> usize,
 ) -> Result<InFlight<'a>, Error> {
     let calls = &host.service().calls;
-    let is_free = calls.fetch_add(1, Ordering::Relaxed) < FREE_CALLS
-        && !host.service().settings.budget.is_contended(Resource::Responses);
+    let is_free = calls.fetch_add(1, Ordering::Relaxed) < FREE_CALLS;
     let mut in_flight = InFlight { calls, _memory: Permit::default() };
     // A long request has its memory already, and the steps of a lock are never refused.
     if !is_free && call.memory.is_none() && call.direct_observer().is_some() {
@@ -328,7 +334,7 @@ pub fn admit_call<'a>(
         if frees_resources(call.method) {
             flow.client.class = Class::Priority;
         }
-        let memory = flow.budget.hold_call(&flow.client, SHORT_CALL_BYTES + 2 * length());
+        let memory = flow.budget.charge(Resource::Calls, &flow.client, SHORT_CALL_BYTES + 2 * length());
         in_flight._memory = memory.map_err(overloaded)?;
     }
     Ok(in_flight)

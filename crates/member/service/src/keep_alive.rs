@@ -27,7 +27,7 @@ const MAX_BATCH: usize = 1_000;
 /// wait, and renewals that are not read meanwhile would wait for the next one too.
 const MAX_BATCHES: usize = 64;
 
-/// The same while the process is short of memory.
+/// The same while the process is close to its memory limit.
 const SHORT_BATCHES: usize = 8;
 
 /// A stream reads no further requests while it waits for the revocation of so many expired leases.
@@ -56,7 +56,7 @@ where
         while responses.ready.is_empty() {
             // An idle stream does not keep the memory of its last burst.
             responses.ready.shrink_to(8);
-            let most = if host.service().settings.budget.is_short() { SHORT_BATCHES } else { MAX_BATCHES };
+            let most = if host.service().settings.budget.is_critical() { SHORT_BATCHES } else { MAX_BATCHES };
             let has_room = batches.len() < most && responses.expired.len() < MAX_EXPIRED;
             let retry = async { host.sleep(responses.retry_at.saturating_sub(host.now())).await };
             let step = tokio::select! {

@@ -200,10 +200,10 @@ async fn write_txn(
     kept: usize,
 ) -> Result<KvReply, Error> {
     flow::check_txn(host, cost, kept)?;
+    let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
     if call.memory.as_ref().is_some_and(|memory| memory.0.lock().is_shared()) || kept > 0 {
         Box::pin(flow::wait_for_flush(host)).await;
     }
-    let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
     permits.hold_until_applied(call);
     let (header, body) = quota::execute_txn(host, call, request).await?;
     let permit = permits.applied();

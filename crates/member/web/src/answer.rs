@@ -173,10 +173,6 @@ impl RequestHandler for MemberAnswer {
         Some(self.0.member.memory().budget().clone())
     }
 
-    fn count_stalled_reader(&self) {
-        self.0.member.memory().count_stalled_reader();
-    }
-
     async fn page(
         &self,
         client: &Client,

@@ -99,6 +99,57 @@ fn all_members_of_a_gzip_message_are_inflated() {
 }
 
 #[test]
+fn a_compressed_call_gets_compressed_responses_of_any_length() {
+    with_member(async |_, channel| {
+        let gzip = CompressionEncoding::Gzip;
+        let mut kv = KvClient::new(channel.clone()).send_compressed(gzip).accept_compressed(gzip);
+        let mut watches = api::etcdserverpb::watch_client::WatchClient::new(channel.clone())
+            .send_compressed(gzip)
+            .accept_compressed(gzip);
+        let create = WatchCreateRequest {
+            key: "a".into(),
+            range_end: "z".into(),
+            prev_kv: true,
+            ..Default::default()
+        };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let requests = futures_util::StreamExt::chain(tokio_stream::iter([create]), tokio_stream::pending());
+        let mut events = watches.watch(requests).await.unwrap().into_inner();
+        assert!(events.message().await.unwrap().unwrap().created);
+        for (key, length) in
+            [("a", 10), ("b", 20_000), ("c", 100_000), ("d", 700_000), ("d", 600_000), ("e", 600_000)]
+        {
+            kv.put(put(key, length)).await.unwrap();
+            let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
+            let list = kv.range(all.clone()).await.unwrap();
+            assert_eq!(list.metadata().get("grpc-encoding").unwrap(), "gzip");
+            let plain = KvClient::new(channel.clone()).range(all).await.unwrap().into_inner();
+            assert!(list.get_ref().kvs == plain.kvs, "{key}");
+            assert!(events.message().await.unwrap().unwrap().events[0].kv.as_ref() == plain.kvs.last());
+        }
+    });
+}
+
+#[test]
+fn long_lists_of_keys_equal_those_with_values() {
+    with_member(async |_, channel| {
+        let mut kv = KvClient::new(channel);
+        for at in 0..300 {
+            kv.put(put(&format!("k{:03000}", at * 7 % 300), 1)).await.unwrap();
+        }
+        let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
+        for (limit, revision, min_mod_revision) in [(0, 0, 0), (130, 0, 0), (0, 250, 40)] {
+            let range = RangeRequest { limit, revision, min_mod_revision, ..all.clone() };
+            let mut expected = kv.range(range.clone()).await.unwrap().into_inner();
+            expected.kvs.iter_mut().for_each(|pair| pair.value.clear());
+            assert!(
+                kv.range(RangeRequest { keys_only: true, ..range }).await.unwrap().into_inner() == expected
+            );
+        }
+    });
+}
+
+#[test]
 fn the_limit_of_a_message_applies_to_all_its_gzip_members_together() {
     with_member(async |_, channel| {
         let message = put("k", MAX_REQUEST - 100).encode_to_vec();

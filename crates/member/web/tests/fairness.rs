@@ -91,10 +91,12 @@ impl Observer {
     async fn during_list(&self, what: &str, other: &Channel, list: impl Future<Output = ()>) -> Work {
         let budget = self.1.memory().budget();
         let mut threads = Vec::new();
-        for _ in 0..budget.usage(Resource::Reads).capacity {
+        for resource in
+            [Resource::Reads, Resource::PartReads].repeat(budget.usage(Resource::Reads).capacity / 2)
+        {
             let connection = Connection::new(String::new());
             let client = Client { connection, user: String::new(), class: Class::Normal };
-            threads.push(budget.turn(Resource::Reads, &client, 1, 0).await.unwrap());
+            threads.push(budget.reserve(resource, &client, 1, 0).await.unwrap());
         }
         let meanwhile = async {
             while budget.usage(Resource::Reads).waiting == 0 {

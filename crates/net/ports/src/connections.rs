@@ -23,6 +23,9 @@ use crate::traffic::{Counted, TrafficCounters};
 /// How long open connections may take to end once the process stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The unsent bytes that the system buffers for a client. With its default of megabytes, a slow reader would seem to have stalled.
+const UNSENT_BYTES: u32 = 128 << 10;
+
 /// etcd's words for a failed handshake.
 const REJECTED: &str = "rejected connection on client endpoint";
 
@@ -100,6 +103,7 @@ impl Connections {
             tokio::select! {
                 accepted = queue.0.recv() => {
                     let Some(Accepted { connection, protocols, answer }) = accepted else { break };
+                    connection.limit_unsent(UNSENT_BYTES);
                     match connection.into_tokio() {
                         Ok((socket, acceptor)) if acceptor.is_plain_only() => {
                             self.connect(Stream::Plain(socket), protocols, answer);
@@ -138,14 +142,13 @@ impl Connections {
             settings.keepalive_min_time = Duration::ZERO;
         }
         let (revoked, closing) = (stream.revoked(), self.closing.subscribe());
-        let socket = Counted::new(stream, self.counters.clone(), client.connection.clone());
+        let socket = Counted::new(stream, self.counters.clone(), client.connection.clone(), answer.budget());
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 ended = serve(socket, settings, answer, Arc::clone(&client), protocols, closing) => if let Err(error) = ended {
                     tracing::debug!(%error, "connection ended");
                 },
-                () = client.connection.closed() => {}
                 () = revoked => {
                     let remote = client.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
                     tracing::warn!("remote-addr" = remote, "closed a connection whose certificate was revoked");

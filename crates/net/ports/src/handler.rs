@@ -29,13 +29,10 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         body: &mut Option<RequestBody>,
     ) -> impl Future<Output = Response<Body>> + Send;
 
-    /// The budget against which short responses count while their client does not read them.
+    /// The budget that counts short responses while their client does not read them, and decides when it has stalled.
     fn budget(&self) -> Option<Budget> {
         None
     }
-
-    /// Counts a call that was canceled because its client did not read the response.
-    fn count_stalled_reader(&self) {}
 }
 
 /// The request of a gRPC call.

@@ -54,10 +54,10 @@ const METADATA: u32 = 16 << 20;
 /// The bytes that a client may send on one stream before they are read.
 pub const STREAM_WINDOW: u32 = 256 << 10;
 
-/// The same for all streams of a connection. Requests that wait for the memory budget hold at most 56 MiB of it, so they never
-/// block lease renewals. h2 closes a connection if small frames that wait make up half of this window, so it has room for
+/// The same for all streams of a connection. It grows by what requests hold while they wait for the memory budget, so
+/// they never block others. h2 closes a connection if small frames that wait make up half of this window, so it has room for
 /// 130,000 that come one by one while nothing is read.
-const CONNECTION_WINDOW: u32 = 64 << 20;
+pub(crate) const CONNECTION_WINDOW: u32 = 64 << 20;
 
 /// The bytes of a stream that are encoded before the client has room for them.
 const SEND_BUFFER: usize = 400 << 10;

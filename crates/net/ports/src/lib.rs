@@ -20,7 +20,7 @@
 //! | `handler` | the interface to the server that responds |
 //! | `http_limits` | the limits that a client can reach |
 //! | `head_timeout` | closes connections whose requests do not arrive |
-//! | `traffic` | counts bytes, and records blocked writes |
+//! | `traffic`, `stall` | counts bytes, and the seconds for which a client makes no progress |
 //! | `calls` | gRPC calls: deadlines, counts, log |
 //! | `profile`, `thread_times` | `/debug/pprof/` |
 //! | `drain_body` | reads bodies that no path needs |
@@ -51,6 +51,7 @@ mod keepalive_limits;
 mod listen;
 mod long_chunk;
 pub mod profile;
+mod stall;
 mod thread_times;
 mod traffic;
 
@@ -58,7 +59,8 @@ pub use connections::{Connections, Dealer, Port, Queue, queues};
 pub use handler::{Client, GrpcRequest, Protocols, Reply, RequestHandler};
 pub use head_timeout::OpenRequest;
 pub use http_limits::Http2;
-pub use http2::{RequestBody, RequestHead, StreamHandle, current_stream};
+pub use http2::{RequestBody, RequestHead};
 pub use listen::{bind, bind_to};
 pub use long_chunk::LongChunk;
+pub use stall::Upload;
 pub use traffic::TrafficCounters;

@@ -1,12 +1,15 @@
-//! Counts the bytes of a connection, and stops reading from a client that does not read.
+//! Counts the bytes of a connection, and stops reading from a client that does not read. If the budget gives that
+//! client up, writing fails, which closes the connection.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use admission::Connection;
+use admission::{Budget, Connection};
 use prometheus::{IntCounter, IntGauge};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::stall::Stall;
 
 /// The bytes that are read while nothing can be written. Each further request would add a response to those that wait.
 const MAX_UNANSWERED: usize = 64 << 10;
@@ -30,6 +33,9 @@ pub(crate) struct Counted<T> {
     inner: T,
     counters: TrafficCounters,
     connection: Connection,
+    budget: Option<Budget>,
+    /// Runs while writes are blocked.
+    stall: Stall,
     /// The bytes that were read since writes are blocked.
     unanswered: usize,
     /// The bytes that were read since a read was last pending.
@@ -43,9 +49,14 @@ impl<T> Drop for Counted<T> {
 }
 
 impl<T> Counted<T> {
-    pub(crate) fn new(inner: T, counters: TrafficCounters, connection: Connection) -> Self {
+    pub(crate) fn new(
+        inner: T,
+        counters: TrafficCounters,
+        connection: Connection,
+        budget: Option<Budget>,
+    ) -> Self {
         counters.open.inc();
-        Self { inner, counters, connection, unanswered: 0, in_a_row: 0 }
+        Self { inner, counters, connection, budget, stall: Stall::default(), unanswered: 0, in_a_row: 0 }
     }
 }
 
@@ -57,7 +68,18 @@ impl<T: Unpin> Counted<T> {
     ) -> Poll<io::Result<usize>> {
         let written = write(Pin::new(&mut self.inner), context);
         self.connection.record_write(written.is_pending());
+        if let Some(budget) = self.budget.as_ref().filter(|_| written.is_pending()) {
+            while self.stall.poll_tick(context).is_ready() {
+                if budget.gives_up_reader(&self.connection, self.stall.seconds) {
+                    return Poll::Ready(Err(io::Error::new(
+                        io::ErrorKind::TimedOut,
+                        "the client does not read",
+                    )));
+                }
+            }
+        }
         if let Poll::Ready(Ok(bytes)) = written {
+            self.stall = Stall::default();
             self.counters.sent.inc_by(bytes as u64);
             if std::mem::take(&mut self.unanswered) >= MAX_UNANSWERED {
                 context.waker().wake_by_ref();
@@ -87,7 +109,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
         let length = buffer.filled().len() - before;
         if length > 0 {
             self.counters.received.inc_by(length as u64);
-            self.connection.record_read();
+            self.connection.record_read(length);
         }
         self.in_a_row = if read.is_ready() { self.in_a_row + length } else { 0 };
         self.unanswered += if self.connection.is_blocked() { length } else { 0 };
@@ -117,7 +139,11 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Counted<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(context)
+        // TLS may hold the last bytes of a write.
+        match Pin::new(&mut self.inner).poll_flush(context) {
+            Poll::Ready(flushed) if !self.connection.is_blocked() => Poll::Ready(flushed),
+            flushed => self.write(context, |_, _| flushed.map_ok(|()| 0)).map_ok(drop),
+        }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -141,7 +167,7 @@ mod tests {
         let open = IntGauge::new("open", "connections").unwrap();
         let counters =
             TrafficCounters { received: counter("received"), sent: counter("sent"), open: open.clone() };
-        let mut near = Counted::new(near, counters, Connection::new(String::new()));
+        let mut near = Counted::new(near, counters, Connection::new(String::new()), None);
         far.write_all(b"hello").await.unwrap();
         let mut five = [0; 5];
         near.read_exact(&mut five).await.unwrap();

@@ -198,6 +198,15 @@ enum StdStream {
 }
 
 impl Incoming {
+    /// Makes writes wait while so many bytes are not sent yet, where the system can do that.
+    pub fn limit_unsent(&self, bytes: u32) {
+        #[cfg(target_os = "linux")]
+        if let StdStream::Tcp(stream, _) = &self.stream {
+            let _ = SockRef::from(stream).set_tcp_notsent_lowat(bytes);
+        }
+        let _ = bytes;
+    }
+
     /// Moves the connection to the current runtime. The acceptor is to do its handshake.
     ///
     /// # Errors

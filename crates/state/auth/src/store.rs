@@ -236,6 +236,20 @@ impl Store {
         self.users.keys().cloned().collect()
     }
 
+    /// The most bytes of memory that a list of users, of roles, or of the permissions of `role` occupies.
+    pub fn list_bytes(&self, role: Option<&str>) -> usize {
+        let Some(role) = role else {
+            return self
+                .users
+                .keys()
+                .chain(self.roles.keys())
+                .map(|name| size_of::<String>() + name.len())
+                .sum();
+        };
+        let permissions = self.roles.get(role).into_iter().flat_map(|role| &role.key_permission);
+        permissions.map(|one| size_of::<Permission>() + one.key.len() + one.range_end.len()).sum()
+    }
+
     /// The hashes of all users' passwords.
     pub fn password_hashes(&self) -> impl Iterator<Item = &[u8]> {
         self.users.values().map(|user| &user.password[..]).filter(|hash| !hash.is_empty())

@@ -65,6 +65,7 @@ mod hash;
 mod history;
 mod hot;
 mod index;
+mod key_list;
 mod list;
 mod open;
 mod overlay;

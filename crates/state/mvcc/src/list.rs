@@ -16,6 +16,7 @@ use bytes::BytesMut;
 use crate::error::{ReadError, missing_row};
 use crate::fetch::{FEW, Fetch, is_dense};
 use crate::hot::HotRecords;
+use crate::key_list::KeyList;
 use crate::overlay::Overlay;
 use crate::query::Records;
 use crate::select::Stored;
@@ -64,6 +65,7 @@ pub struct RecordList(List);
 enum List {
     InMemory(Records),
     Stored(Vec<Stored>, Rows),
+    Keys(Box<KeyList>),
 }
 
 impl From<Records> for RecordList {
@@ -83,11 +85,16 @@ impl RecordList {
         RecordList(List::Stored(stored, rows))
     }
 
+    pub(crate) fn keys(keys: Box<KeyList>) -> RecordList {
+        RecordList(List::Keys(keys))
+    }
+
     /// The number of records.
     pub fn len(&self) -> usize {
         match &self.0 {
             List::InMemory(records) => records.len(),
             List::Stored(stored, _) => stored.len(),
+            List::Keys(keys) => keys.lengths.len(),
         }
     }
 
@@ -101,6 +108,7 @@ impl RecordList {
         match &self.0 {
             List::InMemory(records) => records[at].0.len(),
             List::Stored(stored, _) => stored[at].length as usize,
+            List::Keys(keys) => keys.lengths[at] as usize,
         }
     }
 
@@ -119,6 +127,7 @@ impl RecordList {
         match &self.0 {
             List::InMemory(records) => size_of_val(&records[..]) + self.bytes(),
             List::Stored(stored, _) => size_of_val(&stored[..]),
+            List::Keys(keys) => keys.memory(),
         }
     }
 
@@ -127,6 +136,7 @@ impl RecordList {
         match &mut self.0 {
             List::InMemory(records) => records.truncate(len),
             List::Stored(stored, _) => stored.truncate(len),
+            List::Keys(keys) => keys.lengths.truncate(len),
         }
     }
 
@@ -157,6 +167,7 @@ impl RecordList {
         match &self.0 {
             List::InMemory(records) => Ok(records[part].to_vec()),
             List::Stored(stored, rows) => rows.fetch(None)?.fetch(&stored[part]),
+            List::Keys(keys) => Ok(keys.read(part)),
         }
     }
 
@@ -168,6 +179,7 @@ impl RecordList {
         match self.0 {
             List::InMemory(records) => Ok(records),
             List::Stored(stored, rows) => rows.fetch(None)?.fetch(&stored),
+            List::Keys(keys) => Ok(keys.read(0..keys.lengths.len())),
         }
     }
 
@@ -183,8 +195,8 @@ impl RecordList {
     ) -> Result<(), ReadError> {
         let (stored, rows) = match &self.0 {
             List::Stored(stored, rows) => (&stored[part], rows),
-            List::InMemory(records) => {
-                for record in &records[part] {
+            List::InMemory(_) | List::Keys(_) => {
+                for record in self.read(part)? {
                     prefix(record.0.len(), out);
                     out.extend_from_slice(&record.0);
                 }

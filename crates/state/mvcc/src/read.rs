@@ -106,6 +106,7 @@ impl Shared {
         let (revision, Selection { count, more, pick, .. }, rows) = self.pick(query, overlay)?;
         let records = match pick {
             Pick::Records(records) => records,
+            Pick::Keys(keys) => keys.read(0..keys.lengths.len()),
             Pick::Stored(stored) => rows.fetch(overlay)?.fetch(&stored)?,
         };
         Ok(RangeResult { revision, records, count, more })
@@ -120,6 +121,7 @@ impl Shared {
         let (revision, Selection { count, more, pick, .. }, rows) = self.pick(query, overlay)?;
         let records = match pick {
             Pick::Records(records) => records.into(),
+            Pick::Keys(keys) => RecordList::keys(keys),
             Pick::Stored(stored) => RecordList::stored(stored, rows),
         };
         Ok(Selected { revision, records, count, more })

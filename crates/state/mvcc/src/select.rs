@@ -4,15 +4,17 @@ use std::ops::ControlFlow;
 
 use api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use api::key_range::KeyRange;
+use bytes::Bytes;
 
 use crate::best::Best;
 use crate::chunks::Chunks;
 use crate::event::Event;
 use crate::history::Version;
 use crate::index::Index;
+use crate::key_list::{KeyList, STRIDE};
 use crate::overlay::Overlay;
 use crate::query::{RangeQuery, Records};
-use crate::record::{Header, Record};
+use crate::record::{self, Header, Record};
 use crate::revision::Revision;
 
 /// The keys at one revision: the index, and the changes of the transaction that reads.
@@ -24,6 +26,9 @@ pub(crate) struct Source<'a> {
 
 /// The number of keys that counts as one node in a budget.
 const KEYS_PER_NODE: usize = 8;
+
+/// A list without values that has more bytes becomes a [`KeyList`].
+const COPIED_BYTES: usize = 128 << 10;
 
 /// The answer to a query before its records are read.
 pub(crate) struct Selection {
@@ -41,6 +46,8 @@ pub(crate) enum Pick {
     Records(Records),
     /// Records to be read from the backend, in this order.
     Stored(Vec<Stored>),
+    /// Records without values, to be read from the index.
+    Keys(Box<KeyList>),
 }
 
 /// The revision and the length of a stored record.
@@ -166,7 +173,10 @@ impl<'a> Source<'a> {
         let (pick, more) = if by_value {
             self.in_key_order(query, KeyOrder { limit: usize::MAX, ..KeyOrder::default() }, budget)?
         } else if query.is_key_order() {
-            let picker = KeyOrder { keys_only: query.keys_only, limit: query.most(), ..KeyOrder::default() };
+            // The changes of a transaction are not in the index, so its keys are copied.
+            let room = if self.overlay.is_some() { usize::MAX } else { COPIED_BYTES };
+            let picker =
+                KeyOrder { keys_only: query.keys_only, limit: query.most(), room, ..KeyOrder::default() };
             self.in_key_order(query, picker, budget)?
         } else {
             self.sorted(query, budget)?
@@ -197,7 +207,7 @@ impl<'a> Source<'a> {
                 true => picker.take(key, version),
                 false => ControlFlow::Continue(()),
             });
-        done.then(|| picker.finish())
+        done.then(|| picker.finish(self, query))
     }
 
     /// Selects records in the order of a number in the index, or in descending order of keys.
@@ -231,7 +241,7 @@ impl<'a> Source<'a> {
     }
 }
 
-fn passes(query: &RangeQuery, version: &Version) -> bool {
+pub(crate) fn passes(query: &RangeQuery, version: &Version) -> bool {
     let within = |at: i64, min: i64, max: i64| (min == 0 || at >= min) && (max == 0 || at <= max);
     within(version.main, query.min_mod_revision, query.max_mod_revision)
         && within(version.create, query.min_create_revision, query.max_create_revision)
@@ -245,25 +255,45 @@ struct KeyOrder {
     stored: Vec<Stored>,
     records: Records,
     chunks: Chunks,
+    /// The bytes of records without values so far, and the most that are copied.
+    bytes: usize,
+    room: usize,
+    lengths: Vec<u32>,
+    starts: Vec<Bytes>,
     more: bool,
 }
 
 impl KeyOrder {
     fn take(&mut self, key: &[u8], version: &Version) -> ControlFlow<()> {
-        if self.stored.len() + self.records.len() == self.limit {
+        if self.stored.len() + self.lengths.len() == self.limit {
             self.more = true;
             return ControlFlow::Break(());
         }
         if self.keys_only {
-            self.records.push(key_record(&mut self.chunks, key, version));
+            if self.lengths.len().is_multiple_of(STRIDE) {
+                self.starts.push(Bytes::copy_from_slice(key));
+            }
+            let length = record::encoded_len(&header(key, version), &[]);
+            self.lengths.push(length as u32);
+            self.bytes += length;
+            if self.bytes <= self.room {
+                self.records.push(key_record(&mut self.chunks, key, version));
+            }
         } else {
             self.stored.push(Stored::of(version));
         }
         ControlFlow::Continue(())
     }
 
-    fn finish(self) -> (Pick, bool) {
-        let pick = if self.keys_only { Pick::Records(self.records) } else { Pick::Stored(self.stored) };
+    fn finish(self, source: &Source<'_>, query: &RangeQuery) -> (Pick, bool) {
+        let pick = if !self.keys_only {
+            Pick::Stored(self.stored)
+        } else if self.bytes <= self.room {
+            Pick::Records(self.records)
+        } else {
+            let (index, at, query) = (source.index.clone(), source.at, query.clone());
+            Pick::Keys(Box::new(KeyList { index, at, query, lengths: self.lengths, starts: self.starts }))
+        };
         (pick, self.more)
     }
 }
@@ -276,12 +306,16 @@ struct Ranked {
 }
 
 /// A record without its value.
-fn key_record(chunks: &mut Chunks, key: &[u8], version: &Version) -> Record {
-    Record(chunks.encode(&Header {
+pub(crate) fn key_record(chunks: &mut Chunks, key: &[u8], version: &Version) -> Record {
+    Record(chunks.encode(&header(key, version)))
+}
+
+fn header<'a>(key: &'a [u8], version: &Version) -> Header<'a> {
+    Header {
         key,
         create_revision: version.create,
         mod_revision: version.main,
         version: version.version,
         lease: version.lease,
-    }))
+    }
 }

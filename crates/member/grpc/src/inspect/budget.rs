@@ -27,6 +27,7 @@ pub(super) fn of(member: &Member) -> MemoryBudget {
     let mut report = MemoryBudget {
         mode: mode.to_owned(),
         limit: signed(memory.limit().unwrap_or(0)),
+        capacity: signed(budget.mark()),
         canceled: signed(memory.stalled_readers()),
         ..MemoryBudget::default()
     };
@@ -34,11 +35,7 @@ pub(super) fn of(member: &Member) -> MemoryBudget {
     let mut clients: BTreeMap<(String, String), (i64, i64)> = BTreeMap::new();
     for resource in Resource::ALL {
         let usage = budget.usage(resource);
-        // The other resources are turns, or watchers.
-        if matches!(resource, Resource::Requests | Resource::Responses | Resource::Queue | Resource::Calls) {
-            report.capacity = report.capacity.saturating_add(signed(usage.capacity));
-            report.reserved += signed(usage.used);
-        }
+        report.reserved += if resource.is_memory() { signed(usage.used) } else { 0 };
         report.waiting += signed(usage.waiting);
         report.delayed += signed(usage.delayed);
         report.refused += signed(usage.refused);

@@ -14,20 +14,18 @@ use service::flow::Flow;
 use tonic::Status;
 
 use super::{ANSWER, apart, flow};
-use crate::messages::{RpcOutput, stream_body};
+use crate::messages::{RpcOutput, framed};
 use crate::{outgoing, status};
 
-/// The memory of a call while it is sent: a response as it is read, decoded and encoded, and the one before it.
-const WINDOW: usize = 4 << 20;
+/// The memory of a response as it is read, decoded and encoded.
+const PART: usize = 4 << 20;
 
-/// Serves the stream within one window of the budget.
+/// Serves the stream one response at a time, each once there is memory for it.
 pub(crate) async fn diff(
     member: &Arc<Member>,
     call: &Call,
     request: DiffRequest,
 ) -> Result<RpcOutput, Status> {
-    let sending = flow(member, call);
-    let permit = sending.reserve(Resource::Responses, WINDOW, 0).await?;
     let caller = LongCall::of(&**member, call, Right::Root).map_err(status::of)?;
     if request.key.is_empty() {
         return Err(status::etcd(Etcd::EmptyKey));
@@ -44,16 +42,16 @@ pub(crate) async fn diff(
     let differing = Differing {
         member: Arc::clone(member),
         caller,
-        flow: flow(member, call).started(),
+        flow: flow(member, call),
         range_end: request.range_end,
         next: Some(query),
     };
-    let body = stream_body(futures_util::stream::unfold(differing, |mut differing| async move {
+    let body = outgoing::body(futures_util::stream::unfold(differing, |mut differing| async move {
         let query = differing.next.take()?;
-        let answer = differing.answer(query).await;
+        let answer = differing.part(query).await;
         Some((answer, differing))
     }));
-    Ok(RpcOutput::Body(outgoing::within(member, &sending, Resource::Responses, permit, body)))
+    Ok(RpcOutput::Body(body))
 }
 
 /// A call of `Diff` between two answers.
@@ -67,6 +65,12 @@ struct Differing {
 }
 
 impl Differing {
+    async fn part(&mut self, query: DifferencesQuery) -> Result<Bytes, Status> {
+        let permit = self.flow.reserve(Resource::Parts, PART, 0).await?;
+        self.flow = self.flow.clone().started();
+        Ok(outgoing::charge(framed(&self.answer(query).await?)?, permit))
+    }
+
     async fn answer(&mut self, query: DifferencesQuery) -> Result<DiffResponse, Status> {
         self.caller.check_again(&*self.member).map_err(status::of)?;
         let store = self.member.store().clone();

@@ -90,11 +90,9 @@ fn memory(memory: &Memory) -> Registry {
     counter("cairn_budget_delayed_total", "Reservations that had to wait for a resource.", |usage| {
         usage.delayed
     });
-    counter(
-        "cairn_budget_refused_total",
-        "Requests that were refused because the queue was full.",
-        |usage| usage.refused,
-    );
+    counter("cairn_budget_refused_total", "Requests that were refused because memory was short.", |usage| {
+        usage.refused
+    });
     to.0
 }
 

@@ -3,7 +3,6 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use admission::{Budget, Class, Client, Connection, Overloaded, PACED_KEYS, Permit, Resource};
 use api::error::Error as Etcd;
@@ -13,7 +12,6 @@ use http_body::{Body, Frame};
 use parking_lot::Mutex;
 use ports::http_limits::STREAM_WINDOW;
 use prost_reflect::MessageDescriptor;
-use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
 use crate::json::split::Text;
@@ -24,9 +22,6 @@ const SHORT: usize = 4 << 10;
 
 /// The copies of a request that exist at a time: as text, parsed and encoded, and later as an entry and in the WAL's buffer.
 const COPIES: usize = 3;
-
-/// How long an admitted request may take to arrive while others wait for its memory.
-const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Parsing takes about as long as visiting one key for so many bytes of text and of the parsed form.
 const BYTES_PER_KEY: usize = 50;
@@ -63,7 +58,7 @@ pub(super) async fn parse(
     let received = std::mem::take(&mut *reservation.lock());
     let mut permit =
         Box::pin(budget.enlarge_request(client, received, length, parsed)).await.map_err(refusal)?;
-    let turn = Box::pin(budget.turn(Resource::Reads, client, keys, 0)).await.map_err(refusal)?;
+    let turn = Box::pin(budget.reserve(Resource::Reads, client, keys, 0)).await.map_err(refusal)?;
     let (kind, reservation) = (kind.clone(), Arc::clone(reservation));
     let parse = tokio::task::spawn_blocking(move || {
         // The turn and the memory last until the work ends, even if the call is canceled.
@@ -100,7 +95,7 @@ enum State {
     Short,
     /// With the frame that made the body long.
     Waiting(BoxFuture<'static, Result<Permit, Overloaded>>, Option<Frame<Bytes>>),
-    Reserved(Pin<Box<Sleep>>),
+    Reserved(ports::Upload),
 }
 
 impl<B: Body> Admitted<B> {
@@ -143,7 +138,8 @@ where
         loop {
             if let State::Waiting(permit, frame) = &mut this.state {
                 let (permit, frame) = (ready!(permit.as_mut().poll(context)), frame.take());
-                this.state = State::Reserved(Box::pin(sleep(SEND_TIMEOUT)));
+                this.state =
+                    State::Reserved(ports::Upload::new(this.budget.clone(), this.client.connection.clone()));
                 *this.reservation.lock() = permit.map_err(refusal)?;
                 return Poll::Ready(frame.map(Ok));
             }
@@ -151,21 +147,18 @@ where
             let Some(frame) = next else { return Poll::Ready(None) };
             let frame = frame.map_err(|error| Status::from_error(Box::new(error)))?;
             this.received += frame.data_ref().map_or(0, Bytes::len);
+            if let State::Reserved(upload) = &mut this.state {
+                upload.progress();
+            }
             if this.received <= SHORT || !matches!(this.state, State::Short) {
                 return Poll::Ready(Some(Ok(frame)));
             }
             this.state = State::Waiting(this.reserve(), Some(frame));
         }
-        while let State::Reserved(timeout) = &mut this.state
-            && timeout.as_mut().poll(context).is_ready()
-        {
-            if this.budget.is_contended(Resource::Requests) {
-                let text = "the request arrives too slowly, and other requests wait for its memory";
-                return Poll::Ready(Some(Err(Status::unavailable(text))));
-            }
-            timeout.as_mut().reset(Instant::now() + SEND_TIMEOUT);
+        match &mut this.state {
+            State::Reserved(upload) => upload.poll_stalled(context).map(|status| Some(Err(status))),
+            _ => Poll::Pending,
         }
-        Poll::Pending
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The budget counts the protobuf of a response, and hyper would buffer a mebibyte of its JSON for a client that does not read.
 //! So a response is converted in short steps, and only while the socket has room. Its piece of protobuf is kept meanwhile, which
-//! lets `grpc` see that the client has stopped reading.
+//! lets the budget see that the client holds memory.
 //!
 //! Over HTTP/1.1 a response is one chunk, which begins with its length. So a response of several steps is converted twice, and the
 //! first pass only counts its text. If it is not in memory as a whole, `grpc` sends it twice.
@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use admission::{Budget, Client, PACED_KEYS, Resource};
+use admission::{Budget, Client, PACED_KEYS};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use grpc::{PREVIEW, RequestMemory, RequestMessages, ResponseMessages, Services, WantsPreviews};
@@ -263,7 +263,7 @@ impl JsonResponses {
 
     /// Moves the next bytes of the source to the buffer, once the socket has room and it is this connection's turn.
     fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let is_scarce = self.budget.is_short() || self.budget.is_contended(Resource::Responses);
+        let is_scarce = self.budget.is_critical();
         let step = if is_scarce { SHORT_STEP } else { STEP };
         let length = step.min(self.source.len());
         let (must_write, keys) = (self.gathered >= STEPS_PER_WRITE * step, length / BYTES_PER_KEY);

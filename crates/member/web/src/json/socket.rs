@@ -94,19 +94,11 @@ impl WebSocket {
 
     /// Makes the call and sends its responses, until there are no more or the connection is closed.
     pub(crate) async fn serve(self, json: &Json, services: &Services) {
-        let connection =
-            self.call.extensions().get().cloned().unwrap_or_else(|| Connection::new(String::new()));
-        tokio::select! {
-            () = self.call(json, services, &connection) => {}
-            () = connection.closed() => {}
-        }
-    }
-
-    async fn call(self, json: &Json, services: &Services, connection: &Connection) {
         let upgraded = match self.upgrade.await {
-            Ok(upgraded) => {
-                Metered::new(TokioIo::new(upgraded), StreamBuffer::new(&json.budget, Some(connection)))
-            }
+            Ok(upgraded) => Metered::new(
+                TokioIo::new(upgraded),
+                StreamBuffer::new(&json.budget, self.call.extensions().get()),
+            ),
             Err(error) => return tracing::debug!(%error, "no WebSocket came of a connection"),
         };
         let limits = Limits::default().max_payload_len(Some(json.limit));

@@ -19,7 +19,7 @@ pub(super) struct Keepalive {
     timeout: Duration,
     timer: Pin<Box<Sleep>>,
     connection: Connection,
-    /// The reads of the connection, and when their number last changed.
+    /// The bytes that the connection has received, and when their number last changed.
     reads: u64,
     last_seen: Instant,
     /// Whether the timer runs for the timeout.
@@ -48,7 +48,7 @@ impl Keepalive {
 
     /// Call it after the connection has read its socket.
     pub(super) fn poll(&mut self, context: &mut Context<'_>, now: Instant) -> io::Result<()> {
-        let reads = self.connection.reads();
+        let reads = self.connection.received();
         if reads != self.reads {
             (self.reads, self.last_seen) = (reads, now);
             if std::mem::take(&mut self.is_overdue) {

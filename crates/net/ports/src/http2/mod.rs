@@ -27,6 +27,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use admission::Resource;
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::coop::has_budget_remaining;
@@ -35,10 +36,10 @@ use tokio::time::Instant;
 pub use body::RequestBody;
 pub use head::RequestHead;
 pub(crate) use head::head_bytes;
-pub use wakers::{StreamHandle, current_stream};
 
 use crate::Http2;
 use crate::handler::{Client, Protocols, RequestHandler};
+use crate::http_limits::CONNECTION_WINDOW;
 use keepalive::Keepalive;
 use streams::Streams;
 
@@ -47,6 +48,9 @@ const WORK_PER_TURN: usize = 256;
 
 /// The work of reading from the socket and writing to it once.
 const IO_WORK: usize = 32;
+
+/// The most that the window of a connection grows for requests that wait. HTTP/2's windows end at 2 GiB.
+const MAX_WAITING: usize = i32::MAX as usize - CONNECTION_WINDOW as usize;
 
 /// Serves a connection until it ends. Once `closing` is ready, the server sends GOAWAY.
 pub(crate) async fn serve(
@@ -61,6 +65,7 @@ pub(crate) async fn serve(
     let mut keepalive =
         connection.ping_pong().and_then(|pings| Keepalive::new(pings, &settings, &client.connection));
     let mut closing = pin!(closing.fuse());
+    let (account, mut window) = (client.connection.clone(), CONNECTION_WINDOW);
     let (mut streams, mut requests) = (Streams::new(answer, client, protocols), VecDeque::new());
     // Ready with false once the connection has ended, and with true if it has more to do.
     let mut turn = |context: &mut Context<'_>| {
@@ -69,6 +74,10 @@ pub(crate) async fn serve(
         }
         let mut work = 0;
         loop {
+            let wanted = CONNECTION_WINDOW + account.held(Resource::Queue).min(MAX_WAITING) as u32;
+            if std::mem::replace(&mut window, wanted) != wanted {
+                connection.set_target_window_size(wanted);
+            }
             // This reads and writes the socket.
             while let Poll::Ready(next) = connection.poll_accept(context) {
                 let Some(request) = next else { return Poll::Ready(Ok(false)) };

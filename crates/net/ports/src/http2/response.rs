@@ -1,8 +1,8 @@
 //! Sends a response as the windows allow.
 //!
 //! A long response or a stream reserves its own memory, and is read only as the client takes it. A short one exists as a whole.
-//! If it cannot be sent at once, it counts against the budget for short calls ([`Backlog`]). While a connection holds more than its
-//! share, its new unary calls are refused before they have any effect. Its streams, such as lease renewals, continue.
+//! If it cannot be sent at once, it counts against the budget for short calls ([`Backlog`]). If that has no room, the connection's
+//! new unary calls are refused before they have any effect. Its streams, such as lease renewals, continue.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -29,21 +29,17 @@ const MAX_BUFFERED: usize = 64 << 10;
 /// The memory of a stream with an unsent response, beside that response.
 const STREAM_BYTES: usize = 1 << 10;
 
-/// For how many seconds a client may read none of its short responses: if they occupy the shared budget, and in any case.
-const SHARED_SECONDS: u32 = 10;
-const MAX_SECONDS: u32 = 300;
-
 /// The frames of a body that are sent before other streams have a turn.
 const FRAMES_PER_TURN: usize = 64;
 
-/// The short responses of a connection that wait for its client.
+/// The responses of a connection that wait for its client.
 pub(super) struct Backlog {
     budget: Option<Budget>,
     client: admission::Client,
     responses: usize,
     /// Those for which the budget had no room.
     excess: usize,
-    /// Whether the client has read any of them since the last tick.
+    /// Whether the client has read any of them since the last tick. They share its window, so that is progress for all.
     pub(super) has_moved: bool,
     /// The memory of those that h2 holds.
     buffered: Arc<AtomicUsize>,
@@ -68,8 +64,9 @@ impl Drop for Buffered {
 }
 
 /// The place of a response in a [`Backlog`].
+#[derive(Default)]
 struct Unsent {
-    permit: Permit,
+    _permit: Permit,
     is_excess: bool,
     stalled_seconds: u32,
 }
@@ -113,22 +110,22 @@ impl Backlog {
         self.excess > 0
     }
 
-    fn add(&mut self, length: usize) -> Unsent {
-        let (client, bytes) = (&self.client, STREAM_BYTES + length);
-        let (permit, is_excess) = self.budget.as_ref().map_or((Permit::default(), false), |budget| {
-            match budget.try_reserve(Resource::Calls, &client.connection, client.class, bytes) {
-                Some(permit) => (permit, false),
-                None => (budget.count_call(client, bytes), true),
-            }
-        });
+    /// `short` is the length of a response that has no reservation of its own.
+    fn add(&mut self, short: Option<usize>) -> Unsent {
+        let mut unsent = Unsent::default();
+        if let (Some(budget), Some(bytes)) = (&self.budget, short.map(|length| STREAM_BYTES + length)) {
+            let permit = budget.try_reserve(Resource::Calls, &self.client, bytes);
+            unsent.is_excess = permit.is_none();
+            unsent._permit = permit.unwrap_or_else(|| budget.count_call(&self.client, bytes));
+        }
         self.responses += 1;
-        self.excess += usize::from(is_excess);
-        Unsent { permit, is_excess, stalled_seconds: 0 }
+        self.excess += usize::from(unsent.is_excess);
+        unsent
     }
 
-    /// Call this when a response has ended in any way.
-    pub(super) fn remove(&mut self, response: Sender) {
-        if let Some(unsent) = response.unsent {
+    /// Call this when a response no longer waits, or has ended in any way.
+    pub(super) fn remove(&mut self, response: &mut Sender) {
+        if let Some(unsent) = response.unsent.take() {
             self.responses -= 1;
             self.excess -= usize::from(unsent.is_excess);
         }
@@ -144,6 +141,7 @@ pub(super) struct Sender {
     data: Bytes,
     /// Whether it exists as a whole, and has no reservation of its own.
     is_short: bool,
+    is_call: bool,
     unsent: Option<Box<Unsent>>,
 }
 
@@ -153,15 +151,23 @@ impl Sender {
         let mut head = Response::new(());
         head.headers_mut().insert(CONTENT_TYPE, const { HeaderValue::from_static(calls::CONTENT_TYPE) });
         let stream = respond.send_response(head, false).ok()?;
-        Some(Sender { stream, body: None, data, is_short: true, unsent: None })
+        Some(Sender { stream, body: None, data, is_short: true, is_call: true, unsent: None })
     }
 
     /// Begins any response. None if the stream has ended.
     pub(super) fn response(respond: &mut SendResponse<Bytes>, response: Response<Body>) -> Option<Sender> {
         let (head, body) = response.into_parts();
         let (is_empty, is_short) = (body.is_end_stream(), body.size_hint().exact().is_some());
+        let is_call = calls::is_grpc(&head.headers);
         let stream = respond.send_response(Response::from_parts(head, ()), is_empty).ok()?;
-        (!is_empty).then(|| Sender { stream, body: Some(body), data: Bytes::new(), is_short, unsent: None })
+        (!is_empty).then(|| Sender {
+            stream,
+            body: Some(body),
+            data: Bytes::new(),
+            is_short,
+            is_call,
+            unsent: None,
+        })
     }
 
     /// Sends more. Ready once the stream has ended, with an error if the client has ended it.
@@ -177,18 +183,14 @@ impl Sender {
         }
         for _ in 0..FRAMES_PER_TURN {
             while !self.data.is_empty() {
-                let sent = if self.is_short {
-                    self.send_short(slot, backlog, context)
-                } else {
-                    self.send_long(context)
-                };
-                if sent?.is_pending() {
-                    if self.is_short && self.unsent.is_none() {
-                        self.unsent = Some(Box::new(backlog.add(self.data.len())));
+                if self.send(slot, backlog, context)?.is_pending() {
+                    if self.unsent.is_none() {
+                        self.unsent = Some(Box::new(backlog.add(self.is_short.then_some(self.data.len()))));
                     }
                     return self.stream.poll_reset(context).map_ok(drop);
                 }
             }
+            backlog.remove(self);
             let Some(body) = &mut self.body else {
                 let mut trailers = HeaderMap::with_capacity(1);
                 trailers.insert(Status::GRPC_STATUS, const { HeaderValue::from_static("0") });
@@ -223,35 +225,51 @@ impl Sender {
         }
     }
 
-    /// Passes all of `data` to h2. They keep their own reservation until they are written.
-    fn send_long(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
-        ready!(self.poll_capacity(1, context))?;
-        Poll::Ready(self.stream.send_data(std::mem::take(&mut self.data), false))
-    }
-
-    /// Passes only as much of `data` to h2 as it can write soon, so that the rest can be counted and dropped.
-    fn send_short(
+    /// Passes only as much of `data` to h2 as the windows allow, so that the rest can be dropped. Each call begins a frame.
+    fn send(
         &mut self,
         slot: usize,
         backlog: &mut Backlog,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), h2::Error>> {
-        if !backlog.has_room() {
+        if self.is_short && !backlog.has_room() {
             backlog.turns.extend(backlog.waiting.insert(slot).then_some(slot));
             return Poll::Pending;
         }
         let length = ready!(self.poll_capacity(self.data.len().min(MAX_BUFFERED), context))?;
         backlog.has_moved |= self.unsent.is_some();
-        backlog.buffered.fetch_add(STREAM_BYTES + length, Ordering::Relaxed);
-        let part = Buffered(self.data.split_to(length), Arc::clone(&backlog.buffered));
-        Poll::Ready(self.stream.send_data(Bytes::from_owner(part), false))
+        // An empty rest would still own the data and their reservation.
+        let mut part = if length == self.data.len() {
+            std::mem::take(&mut self.data)
+        } else {
+            self.data.split_to(length)
+        };
+        if self.is_short {
+            backlog.buffered.fetch_add(STREAM_BYTES + length, Ordering::Relaxed);
+            part = Bytes::from_owner(Buffered(part, Arc::clone(&backlog.buffered)));
+        }
+        Poll::Ready(self.stream.send_data(part, false))
     }
 
-    /// Counts a second. Returns whether the client has not read for too long.
+    /// Counts a second. Returns whether the client has not read for too long. A blocked socket is judged in `traffic`.
     pub(super) fn tick(&mut self, backlog: &Backlog) -> bool {
-        let Some(unsent) = &mut self.unsent else { return false };
-        unsent.stalled_seconds = if backlog.has_moved { 0 } else { unsent.stalled_seconds + 1 };
-        unsent.stalled_seconds > if unsent.permit.is_shared() { SHARED_SECONDS } else { MAX_SECONDS }
+        let (Some(unsent), Some(budget)) = (&mut self.unsent, &backlog.budget) else { return false };
+        let connection = &backlog.client.connection;
+        let is_excused = backlog.has_moved || connection.is_blocked();
+        unsent.stalled_seconds = if is_excused { 0 } else { unsent.stalled_seconds + 1 };
+        budget.gives_up_reader(connection, unsent.stalled_seconds)
+    }
+
+    /// Ends the stream of a client that does not read.
+    pub(super) fn cancel(&mut self) {
+        let status = Status::unavailable("the response was canceled because the client did not read it");
+        let mut trailers = HeaderMap::new();
+        if !self.is_call
+            || status.add_header(&mut trailers).is_err()
+            || self.stream.send_trailers(trailers).is_err()
+        {
+            self.stream.send_reset(Reason::CANCEL);
+        }
     }
 }
 

@@ -44,8 +44,6 @@ pub(super) struct Streams<A, F> {
     slots: Vec<Slot<F>>,
     free: Vec<usize>,
     cells: Vec<Cell<F>>,
-    /// The number of requests so far.
-    requests: u64,
     woken: Arc<Woken>,
     ready: VecDeque<usize>,
     heads: Heads,
@@ -63,7 +61,6 @@ struct Slot<F> {
 
 struct Stream<F> {
     respond: SendResponse<Bytes>,
-    number: u64,
     phase: Phase<F>,
 }
 
@@ -85,7 +82,6 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
             slots: Vec::new(),
             free: Vec::new(),
             cells: Vec::new(),
-            requests: 0,
             woken: Arc::default(),
             ready: VecDeque::new(),
             timer: Box::pin(sleep(Duration::ZERO)),
@@ -102,14 +98,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         limit: usize,
         call: impl Fn(&A, &Client, GrpcRequest) -> F,
     ) -> usize {
-        let _entered = self.woken.enter();
-        for (slot, number) in self.woken.take(&mut self.ready) {
-            let stream = self.slots.get_mut(slot).and_then(|slot| slot.stream.as_mut());
-            if let Some(stream) = stream.filter(|stream| stream.number == number) {
-                stream.respond.send_reset(Reason::CANCEL);
-                self.remove(slot);
-            }
-        }
+        self.woken.take(&mut self.ready);
         // Streams that have waited for room go first, so that others cannot keep taking it.
         let mut polled = 0;
         while polled < limit
@@ -171,17 +160,15 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
             self.slots.push(Slot { waker: SlotWaker::new(&self.woken, self.slots.len()), stream: None });
             self.slots.len() - 1
         });
-        self.requests += 1;
-        self.slots[slot].stream = Some(Stream { respond, number: self.requests, phase });
+        self.slots[slot].stream = Some(Stream { respond, phase });
         self.poll(slot);
     }
 
     fn poll(&mut self, slot: usize) {
-        let Some(Slot { waker, stream: Some(Stream { respond, number, phase }) }) = self.slots.get_mut(slot)
-        else {
+        let Some(Slot { waker, stream: Some(Stream { respond, phase }) }) = self.slots.get_mut(slot) else {
             return;
         };
-        let context = &mut Context::from_waker(waker.enter(*number));
+        let context = &mut Context::from_waker(waker.waker());
         loop {
             let reply = match phase {
                 Phase::Call(cell, _) => {
@@ -218,7 +205,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
                 self.cells.push(cell);
             }
             Phase::Page(_) => {}
-            Phase::Send(sender) => self.backlog.remove(sender),
+            Phase::Send(mut sender) => self.backlog.remove(&mut sender),
         }
     }
 
@@ -250,9 +237,8 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
                     Phase::Call(_, Some(deadline)) => due = Some(due.unwrap_or(*deadline).min(*deadline)),
                     Phase::Send(sender) => {
                         if is_tick && sender.tick(&self.backlog) {
-                            respond.send_reset(Reason::CANCEL);
+                            sender.cancel();
                             self.remove(slot);
-                            self.answer.count_stalled_reader();
                         }
                     }
                     Phase::Call(_, None) | Phase::Page(_) => {}

@@ -21,7 +21,7 @@ use crate::{GrpcRequest, Reply, TrafficCounters};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The bytes for short calls in the budget.
+/// The bytes for short calls in the budget, which is short of memory.
 const CALL_BYTES: usize = 1 << 20;
 
 /// Serves calls by their path: `/stream` returns the request piece by piece, `/4k` returns 4,000 bytes, and others never end.
@@ -51,7 +51,9 @@ impl RequestHandler for Handler {
 }
 
 fn budget() -> Budget {
-    Budget::new(Mode::Enforce, CALL_BYTES, 1)
+    let budget = Budget::new(Mode::Enforce, Some(32 * CALL_BYTES), 1);
+    budget.measured(Some(32 * CALL_BYTES), Some(25 * CALL_BYTES));
+    budget
 }
 
 /// Serves the far end of a pipe.
@@ -60,7 +62,7 @@ fn start(far: DuplexStream, budget: &Budget, settings: Http2) -> JoinHandle<io::
     let bytes = IntCounter::new("bytes", "bytes").unwrap();
     let open = IntGauge::new("open", "connections").unwrap();
     let counters = TrafficCounters { received: bytes.clone(), sent: bytes, open };
-    let socket = Counted::new(far, counters, connection.clone());
+    let socket = Counted::new(far, counters, connection.clone(), Some(budget.clone()));
     let client = Arc::new(Client { remote: None, is_secure: false, common_name: None, connection });
     let (handler, closing) = (Handler(budget.clone()), std::future::pending());
     tokio::spawn(serve(socket, settings, handler, client, Protocols::All, closing))
@@ -107,10 +109,10 @@ async fn unread_responses_are_counted_bounded_and_dropped_while_streams_continue
         let calls: Vec<_> = (0..300).map(|_| call(&mut client, request("/4k"))).collect();
         let mut responses = futures_util::future::try_join_all(calls).await.unwrap();
         responses.retain(|response| !response.headers().contains_key("grpc-status"));
-        assert!((20..150).contains(&responses.len()), "{} calls were not refused", responses.len());
+        assert!((20..250).contains(&responses.len()), "{} calls were not refused", responses.len());
         clients.push((client, responses));
     }
-    assert!((CALL_BYTES / 2..CALL_BYTES + 10 * 6_000).contains(&used()), "{} bytes", used());
+    assert!((CALL_BYTES / 2..CALL_BYTES + 10 * (134 << 10)).contains(&used()), "{} bytes", used());
 
     let (client, responses) = &mut clients[0];
     let (renewed, mut renew) = client.send_request(request("/stream").body(()).unwrap(), false).unwrap();
@@ -123,12 +125,22 @@ async fn unread_responses_are_counted_bounded_and_dropped_while_streams_continue
     }
     assert_eq!(used(), 0);
     let dropped = responses.last_mut().unwrap().body_mut();
-    let error = loop {
-        if let Err(error) = dropped.data().await.unwrap() {
-            break error;
-        }
-    };
-    assert_eq!(error.reason(), Some(h2::Reason::CANCEL));
+    while dropped.data().await.is_some() {}
+    assert_eq!(dropped.trailers().await.unwrap().unwrap()["grpc-status"], "14");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocked_connection_is_closed_only_once_memory_is_short() {
+    let budget = Budget::new(Mode::Enforce, Some(32 * CALL_BYTES), 1);
+    let (mut client, connection) = connect(&budget, 1 << 20).await;
+    let _calls: Vec<_> = (0..100).map(|_| call(&mut client, request("/4k"))).collect();
+    let mut connection = Box::pin(connection);
+    assert!(tokio::task::unconstrained(connection.as_mut()).now_or_never().is_none());
+    sleep(1_000 * SECOND).await;
+    assert!(budget.usage(Resource::Calls).used > 100_000);
+    budget.measured(Some(32 * CALL_BYTES), Some(25 * CALL_BYTES));
+    sleep(2 * SECOND).await;
+    assert_eq!((budget.usage(Resource::Calls).used, budget.stalled_readers()), (0, 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,21 +1,11 @@
 //! Wakes single streams of a connection, whose task polls only those.
 
-use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Wake, Waker};
 
 use parking_lot::Mutex;
-
-/// The slot of a stream, and the number of its request on the connection. Slots are reused.
-pub(super) type StreamKey = (usize, u64);
-
-thread_local! {
-    /// The connection and the stream that this thread is polling.
-    static CONNECTION: RefCell<Option<Arc<Woken>>> = const { RefCell::new(None) };
-    static STREAM: Cell<StreamKey> = const { Cell::new((0, 0)) };
-}
 
 /// What has happened to the streams of a connection since its task last ran.
 #[derive(Default)]
@@ -24,7 +14,6 @@ pub(super) struct Woken(Mutex<Lists>);
 #[derive(Default)]
 struct Lists {
     slots: VecDeque<usize>,
-    aborted: Vec<StreamKey>,
     /// Set while the task sleeps.
     task: Option<Waker>,
 }
@@ -38,37 +27,22 @@ impl Woken {
         task.into_iter().for_each(Waker::wake);
     }
 
-    /// Moves the woken slots to the end of `ready`, and returns the streams that were aborted.
-    pub(super) fn take(&self, ready: &mut VecDeque<usize>) -> Vec<StreamKey> {
+    /// Moves the woken slots to the end of `ready`.
+    pub(super) fn take(&self, ready: &mut VecDeque<usize>) {
         let mut lists = self.0.lock();
         lists.task = None;
         ready.append(&mut lists.slots);
-        std::mem::take(&mut lists.aborted)
     }
 
     /// Wakes `task` when something happens. False if something has happened already.
     pub(super) fn sleep(&self, task: &Waker) -> bool {
         let mut lists = self.0.lock();
-        lists.task = (lists.slots.is_empty() && lists.aborted.is_empty()).then(|| task.clone());
+        lists.task = lists.slots.is_empty().then(|| task.clone());
         lists.task.is_some()
     }
 
     pub(super) fn trim(&self) {
         self.0.lock().slots.shrink_to_fit();
-    }
-
-    /// Makes this the connection of [`current_stream`], until the result is dropped.
-    pub(super) fn enter(self: &Arc<Self>) -> Entered {
-        CONNECTION.set(Some(Arc::clone(self)));
-        Entered
-    }
-}
-
-pub(super) struct Entered;
-
-impl Drop for Entered {
-    fn drop(&mut self) {
-        CONNECTION.set(None);
     }
 }
 
@@ -107,24 +81,7 @@ impl SlotWaker {
         self.signal.is_queued.swap(false, Ordering::AcqRel);
     }
 
-    /// The waker for polling request `number`, which becomes the [`current_stream`].
-    pub(super) fn enter(&self, number: u64) -> &Waker {
-        STREAM.set((self.signal.slot, number));
+    pub(super) fn waker(&self) -> &Waker {
         &self.waker
     }
-}
-
-/// Ends an HTTP/2 stream from outside. A body is not polled while its client does not read, so it cannot end itself then.
-pub struct StreamHandle(Arc<Woken>, StreamKey);
-
-impl StreamHandle {
-    /// Resets the stream and drops its response, unless it has ended.
-    pub fn abort(&self) {
-        self.0.post(|lists| lists.aborted.push(self.1));
-    }
-}
-
-/// The HTTP/2 stream that the caller serves. None over HTTP/1.1, and outside of a request.
-pub fn current_stream() -> Option<StreamHandle> {
-    CONNECTION.with_borrow(Option::clone).map(|woken| StreamHandle(woken, STREAM.get()))
 }

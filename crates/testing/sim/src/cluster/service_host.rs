@@ -28,7 +28,7 @@ pub(crate) fn new_service(member_id: u64, plan: &Plan) -> Service {
         auth_token: AuthToken::Simple,
         client_cert_auth: true,
         priority_prefix: String::new(),
-        budget: Budget::new(Mode::default(), 64 << 20, 2),
+        budget: Budget::new(Mode::default(), Some(256 << 20), 2),
         spawn_blocking: |job| job(),
     })
 }

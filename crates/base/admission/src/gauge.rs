@@ -1,0 +1,52 @@
+//! How much memory is free: the last measurement of the process, and what was reserved since.
+
+use std::cell::Cell;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicIsize};
+
+use tokio::sync::Notify;
+
+/// A thread asks for a measurement whenever it has reserved so many more bytes. So an idle member need not poll.
+const REPORTED_BYTES: usize = 1 << 20;
+
+thread_local! {
+    static UNREPORTED: Cell<usize> = const { Cell::new(0) };
+}
+
+#[derive(Default)]
+pub(crate) struct Gauge {
+    /// The bytes by which the process may grow until it reaches the mark. Negative above it.
+    pub(crate) free: AtomicIsize,
+    /// The bytes that are reserved, and that a measurement may not show yet.
+    pub(crate) promised: AtomicIsize,
+    /// Whether the process is so close to its limit that connections have no allowance.
+    pub(crate) is_critical: AtomicBool,
+    pub(crate) stale: Notify,
+}
+
+impl Gauge {
+    /// Whether `bytes` can be promised. Promises leave as much free as they take, since memory that cannot wait needs room too.
+    pub(crate) fn can_promise(&self, bytes: usize) -> bool {
+        self.has(bytes.saturating_add(2 * self.promised.load(Relaxed).max(0) as usize))
+    }
+
+    /// Whether `bytes` are free, whatever was promised.
+    pub(crate) fn has(&self, bytes: usize) -> bool {
+        usize::try_from(self.free.load(Relaxed)).is_ok_and(|free| bytes <= free)
+    }
+
+    pub(crate) fn add(&self, bytes: isize, is_promise: bool) {
+        match is_promise {
+            true => self.promised.fetch_add(bytes, Relaxed),
+            false => self.free.fetch_sub(bytes, Relaxed),
+        };
+        self.note_growth(bytes.max(0) as usize);
+    }
+
+    pub(crate) fn note_growth(&self, bytes: usize) {
+        match UNREPORTED.take().saturating_add(bytes) {
+            unreported @ ..REPORTED_BYTES => UNREPORTED.set(unreported),
+            _ => self.stale.notify_one(),
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Compresses the responses of a call with gzip.
+//!
+//! A message begins with its compressed length, and a long one is never in memory as a whole. So it is compressed twice: its
+//! preview only to count. Blocks are compressed independently, so that both passes agree and a stream keeps no compressor.
+
+use std::cell::RefCell;
+
+use bytes::{Buf as _, Bytes};
+use flate2::{Compress, Compression, Crc, FlushCompress};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use service::flow::Flow;
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::messages::PREVIEW;
+use crate::outgoing::{self, keeping};
+use crate::segments::{PREFIX, prefix};
+
+/// The bytes that are compressed at a time.
+const BLOCK: usize = 32 << 10;
+
+/// Compressing so many bytes takes about as long as visiting one key.
+const BYTES_PER_KEY: usize = 8;
+
+/// The header of a gzip member without a name or a time (RFC 1952), and the bytes of its end.
+const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 255];
+const END_BYTES: usize = 10;
+
+thread_local! {
+    static COMPRESSOR: RefCell<Compress> = RefCell::new(Compress::new(Compression::fast(), false));
+}
+
+/// Appends deflate blocks that end at a byte and refer to nothing before them.
+fn deflate(block: &[u8], out: &mut Vec<u8>) -> Result<(), Status> {
+    out.reserve(2 * block.len() + 128);
+    COMPRESSOR.with_borrow_mut(|compressor| {
+        compressor.reset();
+        match compressor.compress_vec(block, out, FlushCompress::Sync) {
+            Ok(_) if compressor.total_in() == block.len() as u64 && out.len() < out.capacity() => Ok(()),
+            _ => Err(Status::internal("a response cannot be compressed")),
+        }
+    })
+}
+
+/// An empty last block, the checksum and the length.
+fn end(sum: &Crc) -> impl Iterator<Item = u8> + use<> {
+    [3, 0].into_iter().chain(sum.sum().to_le_bytes()).chain(sum.amount().to_le_bytes())
+}
+
+/// What precedes so many bytes of deflate blocks.
+fn start(deflated: usize) -> Result<Vec<u8>, Status> {
+    Ok([&[1][..], &prefix(HEADER.len() + deflated + END_BYTES)?[1..], &HEADER[..]].concat())
+}
+
+/// Compresses a short framed message.
+pub(crate) fn message(framed: &[u8]) -> Result<Bytes, Status> {
+    let (mut blocks, mut sum) = (Vec::new(), Crc::new());
+    sum.update(&framed[PREFIX..]);
+    framed[PREFIX..].chunks(BLOCK).try_for_each(|block| deflate(block, &mut blocks))?;
+    Ok(start(blocks.len())?.into_iter().chain(blocks).chain(end(&sum)).collect())
+}
+
+/// Compresses a body in which each message lies within one frame, or follows its preview.
+pub(crate) fn body(body: Body, flow: Flow) -> Body {
+    let state = Compressor { body, flow, source: Bytes::new(), left: 0, sum: Crc::new(), last: None };
+    let frames = futures_util::stream::unfold(Some(state), |state| async {
+        let mut state = state?;
+        Some(match state.next().await {
+            Ok(piece) => (Ok(Frame::data(piece)), Some(state)),
+            Err(status) => (state.last.map_or_else(|| outgoing::trailers(&status), Ok), None),
+        })
+    });
+    Body::new(StreamBody::new(futures_util::StreamExt::fuse(frames)))
+}
+
+struct Compressor {
+    body: Body,
+    flow: Flow,
+    /// What is left of the last frame. Compressed pieces keep its reservation.
+    source: Bytes,
+    /// The bytes of the current message that are not compressed yet, and the checksum of the others.
+    left: usize,
+    sum: Crc,
+    /// The trailers of the body.
+    last: Option<Frame<Bytes>>,
+}
+
+impl Compressor {
+    /// The next piece. The end of the body is an error, too.
+    async fn next(&mut self) -> Result<Bytes, Status> {
+        let mut piece = Vec::new();
+        if self.left == 0 {
+            let is_previewed = self.length().await?.is_none();
+            if is_previewed {
+                self.length().await?;
+            } else if self.left <= BLOCK {
+                return self.short().await;
+            }
+            let (again, mut deflated) = ((!is_previewed).then(|| (self.source.clone(), self.left)), 0);
+            while self.left > 0 {
+                self.block(&mut piece).await?;
+                deflated += std::mem::take(&mut piece).len();
+            }
+            match again {
+                Some(again) => (self.source, self.left) = again,
+                None => _ = self.length().await?,
+            }
+            self.sum.reset();
+            piece = start(deflated)?;
+        }
+        self.block(&mut piece).await?;
+        if self.left == 0 {
+            piece.extend(end(&self.sum));
+        }
+        Ok(keeping(piece.into_boxed_slice().into(), self.source.clone()))
+    }
+
+    /// Compresses a message of one block in one pass.
+    async fn short(&mut self) -> Result<Bytes, Status> {
+        let mut blocks = Vec::new();
+        self.sum.reset();
+        self.block(&mut blocks).await?;
+        let piece = start(blocks.len())?.into_iter().chain(blocks).chain(end(&self.sum)).collect();
+        Ok(keeping(piece, self.source.clone()))
+    }
+
+    /// Reads the length of the next message. None for [`PREVIEW`].
+    async fn length(&mut self) -> Result<Option<usize>, Status> {
+        let prefix = self.read(PREFIX).await?;
+        self.left = (&prefix[1..]).get_u32() as usize;
+        Ok((prefix != PREVIEW).then_some(self.left))
+    }
+
+    async fn block(&mut self, out: &mut Vec<u8>) -> Result<(), Status> {
+        let block = self.read(self.left.min(BLOCK)).await?;
+        self.left -= block.len();
+        self.flow.pace(admission::PACED_KEYS + block.len() / BYTES_PER_KEY).await;
+        self.sum.update(&block);
+        deflate(&block, out)
+    }
+
+    async fn read(&mut self, length: usize) -> Result<Vec<u8>, Status> {
+        let mut bytes = Vec::with_capacity(length);
+        while bytes.len() < length {
+            if self.source.is_empty() {
+                // The body must not wait for memory that this still holds.
+                self.source = Bytes::new();
+                let frame = self.body.frame().await.ok_or_else(|| Status::ok(""))??;
+                self.source = frame.into_data().map_err(|trailers| {
+                    self.last = Some(trailers);
+                    Status::ok("")
+                })?;
+            }
+            let part = self.source.len().min(length - bytes.len());
+            bytes.extend_from_slice(&self.source[..part]);
+            self.source.advance(part);
+        }
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,53 @@
+//! A long list of keys without values, which is read from a snapshot of the index while it is sent.
+//!
+//! The index shares the common starts of keys, so a copy of them can be many times its size.
+
+use std::ops::{ControlFlow, Range};
+
+use api::key_range::KeyRange;
+use bytes::Bytes;
+
+use crate::chunks::Chunks;
+use crate::index::Index;
+use crate::query::{RangeQuery, Records};
+use crate::select::{Source, key_record, passes};
+
+/// The list keeps one of so many keys, from which a read can start.
+pub(crate) const STRIDE: usize = 64;
+
+pub(crate) struct KeyList {
+    pub(crate) index: Index,
+    pub(crate) at: i64,
+    pub(crate) query: RangeQuery,
+    /// The bytes of each record.
+    pub(crate) lengths: Vec<u32>,
+    /// The key at each multiple of [`STRIDE`].
+    pub(crate) starts: Vec<Bytes>,
+}
+
+impl KeyList {
+    pub(crate) fn memory(&self) -> usize {
+        let starts: usize = self.starts.iter().map(|key| size_of::<Bytes>() + key.len()).sum();
+        size_of_val(&self.lengths[..]) + starts
+    }
+
+    /// The records at these positions.
+    pub(crate) fn read(&self, part: Range<usize>) -> Records {
+        let Some(start) = self.starts.get(part.start / STRIDE).filter(|_| !part.is_empty()) else {
+            return Vec::new();
+        };
+        let (mut records, mut chunks) = (Vec::with_capacity(part.len()), Chunks::default());
+        let mut position = part.start / STRIDE * STRIDE;
+        // The last position is in the range of the query, so the walk needs no other end.
+        Source::latest(&self.index, self.at, None).visit(&KeyRange::From(start.clone()), |key, version| {
+            if passes(&self.query, version) {
+                if position >= part.start {
+                    records.push(key_record(&mut chunks, key, version));
+                }
+                position += 1;
+            }
+            if position < part.end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        records
+    }
+}
