@@ -165,7 +165,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
         local.wake_streams();
         if std::mem::take(&mut mail.stopping) {
-            // Present requests are still answered. Streams end, and new requests are refused.
+            // Streams end. Requests are served as long as connections admit them, since no client repeats a failed write.
             local.stopping = true;
             for (_, waker) in local.stream_wakers.drain() {
                 waker.wake();
@@ -254,7 +254,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     /// Proposes an encoded request. `answer` gets the result once it is applied.
     ///
     /// # Errors
-    /// That of `encode`, or the member stops.
+    /// That of `encode`.
     pub fn propose<H: Host>(
         &self,
         host: &H,
@@ -262,9 +262,6 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
     ) -> Result<(), Error> {
         let local = &mut *self.local.borrow_mut();
-        if local.stopping {
-            return Err(Error::Stopped);
-        }
         let id = RequestId::new(local.next_request, self.number);
         local.next_request = RequestId::next(local.next_request);
         let proposal = encode(id)?;
@@ -277,22 +274,14 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     }
 
     /// Joins the next read round of this thread, if the read needs one.
-    ///
-    /// # Errors
-    /// The member stops.
-    pub fn read<H: Host>(&self, host: &H, reader: R) -> Result<(), Error> {
+    pub fn read<H: Host>(&self, host: &H, reader: R) {
         let local = &mut *self.local.borrow_mut();
-        if local.stopping {
-            return Err(Error::Stopped);
-        }
         // The call then ends while its state is still in the processor's cache.
         if host.engine().status.can_read_locally() {
-            reader.complete(Ok(()));
-            return Ok(());
+            return reader.complete(Ok(()));
         }
         local.reads.join(reader, host.now());
         local.schedule();
-        Ok(())
     }
 
     /// Calls `f` with this thread's watchers, then wakes the streams that have something to send.

@@ -197,7 +197,7 @@ fn writes_watches_and_leases_work_without_raft() {
 fn a_read_waits_for_its_index_however_late_that_arrives() {
     let follower = Follower::new();
     let result = Rc::default();
-    follower.shard.read(&follower, Slot(Rc::clone(&result))).unwrap();
+    follower.shard.read(&follower, Slot(Rc::clone(&result)));
     let [round] = follower.take_inputs().reads.try_into().unwrap();
     follower.now.set(Duration::from_secs(3));
     follower.shard.sweep(&follower, Duration::from_secs(7));

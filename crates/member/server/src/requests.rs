@@ -69,7 +69,7 @@ impl Member {
             return Err(Error::NoLeader);
         }
         let began = Instant::now();
-        let confirmed = Shard::with(Shard::read)?.await.unwrap_or(Err(Error::Stopped));
+        let confirmed = Shard::with(Shard::read).await.unwrap_or(Err(Error::Stopped));
         if began.elapsed() > SLOW_READ {
             self.metrics().slow_read_indexes.inc();
         }

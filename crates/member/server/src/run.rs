@@ -239,6 +239,7 @@ impl Server {
                             } else {
                                 serve(number).await;
                             }
+                            service::locks::wait_for_releases(&*member).await;
                         } => {}
                     }
                 });
@@ -249,14 +250,13 @@ impl Server {
         Ok(())
     }
 
-    /// Stops the member, in limited time: the leadership is transferred, connections end, committed entries are applied
-    /// and flushed, and the WAL is closed.
+    /// Stops the member, in limited time: the leadership is transferred, streams end, connections end once their calls
+    /// are served, committed entries are applied and flushed, and the WAL is closed.
     ///
     /// A background job, such as a hash, may hold the database a little longer. To open it again in this process, drop
     /// all references to the member, and wait on the result.
     pub fn stop(mut self) -> Closing {
         let member = Arc::clone(&self.member);
-        wait(service::locks::cancel_waiters(&*member));
         scheduled::flush(&member);
         wait(duties::leadership::hand_over(&*member));
         member.phases.stopping.set();

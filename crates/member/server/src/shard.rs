@@ -128,10 +128,10 @@ impl Shard {
     }
 
     /// Joins the next read round of this thread.
-    pub(crate) fn read(&self) -> Result<oneshot::Receiver<Confirmed>, Error> {
+    pub(crate) fn read(&self) -> oneshot::Receiver<Confirmed> {
         let (result, receiver) = oneshot::channel();
-        self.pipeline.read(&*self.member, Task { result, ignores_request_timeout: false })?;
-        Ok(receiver)
+        self.pipeline.read(&*self.member, Task { result, ignores_request_timeout: false });
+        receiver
     }
 
     /// Calls `f` with this thread's watchers, then wakes the streams that have something to send.

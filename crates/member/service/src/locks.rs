@@ -55,11 +55,12 @@ pub async fn unlock(
     Ok(UnlockResponse { header: Session::open(host, call)?.delete(request.key).await?.header })
 }
 
-/// Fails the locks and campaigns that wait at a member which is about to stop, and deletes their keys. Those would otherwise get
-/// the lock without their clients knowing. Without a quorum this gives up.
-pub async fn cancel_waiters(host: &impl ServiceHost) {
+/// Waits until a member that stops has deleted the keys of its waiting locks and campaigns, which end with their watch streams.
+/// Those keys would otherwise get the lock without their clients knowing. Without a quorum this gives up.
+pub async fn wait_for_releases(host: &impl ServiceHost) {
     let service = host.service();
-    if clock::timeout(host, 2 * service.settings.election_timeout, service.places.close()).await.is_none() {
+    if clock::timeout(host, 2 * service.settings.election_timeout, service.places.released()).await.is_none()
+    {
         tracing::warn!("the keys of waiting lock requests were not deleted, and stay until their leases end");
     }
 }

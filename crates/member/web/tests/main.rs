@@ -15,6 +15,7 @@ mod metrics;
 mod revoked;
 mod scrape;
 mod sockets;
+mod stop;
 mod stream_buffers;
 mod tls;
 mod traces;

@@ -20,8 +20,8 @@ use crate::http2;
 use crate::keepalive_limits::PingLimited;
 use crate::traffic::{Counted, TrafficCounters};
 
-/// How long open connections may take to end once the process stops.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the calls of open connections may take to end once the process stops.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The unsent bytes that the system buffers for a client. With its default of megabytes, a slow reader would seem to have stalled.
 const UNSENT_BYTES: u32 = 128 << 10;
@@ -172,6 +172,7 @@ async fn serve(
     let in_flight = InFlight::default();
     let mut socket = HeadTimeout::new(socket, in_flight.clone());
     let first = tokio::select! {
+        biased;
         first = read_preface(&mut socket) => first?,
         () = &mut closing => return Ok(()),
     };

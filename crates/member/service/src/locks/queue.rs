@@ -15,13 +15,12 @@
 //! | waits behind an older one | writes it again, so that the earlier call does not delete it, but this one does |
 //! | is the oldest | writes it again and has the lock; from now on no call deletes it |
 //!
-//! A member that stops cancels its calls first, and waits until their keys are deleted ([`Places::close`]).
+//! A member that stops ends the calls that wait, and runs until their keys are deleted ([`Places::released`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::Error as Etcd;
 use api::etcdserverpb::request_op::Request as Operation;
 use api::etcdserverpb::watch_create_request::FilterType;
 use api::etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest};
@@ -49,11 +48,11 @@ pub(super) struct LockWaiter<H: LockHost> {
     pub(super) header: Option<ResponseHeader>,
     /// Whether dropping this releases the place in the queue.
     is_waiting: bool,
-    closing: Closing,
+    unreleased: Unreleased,
 }
 
-/// Becomes true when the member begins to stop. The stop waits until all of these are dropped.
-type Closing = Receiver<bool>;
+/// A stop waits until all of these are dropped.
+type Unreleased = Receiver<()>;
 
 /// The key for a lease below a name. It is the one of etcd's client library, whose locks are in the same queue.
 fn key(name: &Bytes, lease: i64) -> Bytes {
@@ -78,10 +77,7 @@ impl<H: LockHost> LockWaiter<H> {
     }
 
     async fn take_place(session: Session<H>, name: Bytes, lease: i64, value: Bytes) -> Result<Self, Error> {
-        let (key, closing) = (key(&name, lease), session.places().closing.subscribe());
-        if *closing.borrow() {
-            return Err(Etcd::Stopped.into());
-        }
+        let (key, unreleased) = (key(&name, lease), session.places().unreleased.subscribe());
         loop {
             let create = TxnRequest {
                 compare: vec![txn::created_at(&key, 0)],
@@ -96,7 +92,7 @@ impl<H: LockHost> LockWaiter<H> {
                 revision,
                 header,
                 is_waiting,
-                closing: closing.clone(),
+                unreleased: unreleased.clone(),
             };
             if created.succeeded {
                 let revision = txn::revision(created.header.as_ref());
@@ -129,15 +125,6 @@ impl<H: LockHost> LockWaiter<H> {
     ///
     /// If this is dropped before, its place is released.
     pub(super) async fn wait(&mut self) -> Result<Option<ResponseHeader>, Error> {
-        let mut closing = self.closing.clone();
-        let stopped = async move {
-            _ = closing.wait_for(|is_closing| *is_closing).await;
-            Err(Etcd::Stopped.into())
-        };
-        clock::race(self.wait_for_turn(), stopped).await
-    }
-
-    async fn wait_for_turn(&mut self) -> Result<Option<ResponseHeader>, Error> {
         loop {
             let before = txn::last_before(&self.name, self.revision);
             let read = TxnRequest {
@@ -210,13 +197,13 @@ impl<H: LockHost> Drop for LockWaiter<H> {
             self.session.clone(),
             self.key.clone(),
             revision,
-            self.closing.clone(),
+            self.unreleased.clone(),
         ));
     }
 }
 
 /// Deletes a key unless it was written after `revision`.
-async fn release(session: Session<impl LockHost>, key: Bytes, revision: i64, _closing: Closing) {
+async fn release(session: Session<impl LockHost>, key: Bytes, revision: i64, _unreleased: Unreleased) {
     // There may be no quorum for a while, or all writes may be refused. Deleting it twice does no harm.
     loop {
         if !session.refuses_writes() {
@@ -234,7 +221,7 @@ async fn release(session: Session<impl LockHost>, key: Bytes, revision: i64, _cl
 pub(crate) struct Places {
     /// By their keys and the revisions at which these were created.
     waiting: Mutex<BTreeMap<(Bytes, i64), Place>>,
-    closing: Sender<bool>,
+    unreleased: Sender<()>,
 }
 
 struct Place {
@@ -245,10 +232,9 @@ struct Place {
 }
 
 impl Places {
-    /// Ends all waits and refuses new ones. Returns once their keys are deleted.
-    pub(super) async fn close(&self) {
-        self.closing.send_replace(true);
-        self.closing.closed().await;
+    /// Returns once no call waits, and the keys of canceled ones are deleted.
+    pub(super) async fn released(&self) {
+        self.unreleased.closed().await;
     }
 
     /// A call has written a key at `written`, and waits with it.

@@ -52,7 +52,11 @@ const IO_WORK: usize = 32;
 /// The most that the window of a connection grows for requests that wait. HTTP/2's windows end at 2 GiB.
 const MAX_WAITING: usize = i32::MAX as usize - CONNECTION_WINDOW as usize;
 
-/// Serves a connection until it ends. Once `closing` is ready, the server sends GOAWAY.
+/// How long a client without open streams may take to confirm the first GOAWAY. An idle one may not read its socket at all.
+const GOAWAY_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(500);
+
+/// Serves a connection until it ends. Once `closing` is ready, a first GOAWAY asks the client to send no more requests. A second one
+/// names the last request that is served, so that the client can repeat later ones elsewhere.
 pub(crate) async fn serve(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     settings: Http2,
@@ -64,13 +68,14 @@ pub(crate) async fn serve(
     let mut connection = Box::pin(settings.builder().handshake(socket)).await.map_err(io::Error::other)?;
     let mut keepalive =
         connection.ping_pong().and_then(|pings| Keepalive::new(pings, &settings, &client.connection));
-    let mut closing = pin!(closing.fuse());
     let (account, mut window) = (client.connection.clone(), CONNECTION_WINDOW);
+    let (mut closing, mut unconfirmed) = (pin!(closing.fuse()), None);
     let (mut streams, mut requests) = (Streams::new(answer, client, protocols), VecDeque::new());
     // Ready with false once the connection has ended, and with true if it has more to do.
     let mut turn = |context: &mut Context<'_>| {
         if closing.as_mut().poll(context).is_ready() {
             connection.graceful_shutdown();
+            unconfirmed = Some(Box::pin(tokio::time::sleep(GOAWAY_TIMEOUT)));
         }
         let mut work = 0;
         loop {
@@ -82,6 +87,13 @@ pub(crate) async fn serve(
             while let Poll::Ready(next) = connection.poll_accept(context) {
                 let Some(request) = next else { return Poll::Ready(Ok(false)) };
                 requests.push_back(request.map_err(io::Error::other)?);
+            }
+            if unconfirmed
+                .take_if(|timer| timer.poll_unpin(context).is_ready() && !connection.has_streams())
+                .is_some()
+            {
+                connection.abrupt_shutdown(h2::Reason::NO_ERROR);
+                continue;
             }
             let now = Instant::now();
             if let Some(keepalive) = &mut keepalive {

@@ -159,11 +159,8 @@ impl Thread<'_> {
     /// Waits for the next read round.
     pub(crate) fn linearize(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let (sender, confirmed) = oneshot::channel();
-        let joined = self.shard().shard.read(self, TaskWaiter { sender, ignores_timeout: false });
-        async move {
-            joined?;
-            confirmed.await.unwrap_or(Err(Error::Stopped))
-        }
+        self.shard().shard.read(self, TaskWaiter { sender, ignores_timeout: false });
+        async move { confirmed.await.unwrap_or(Err(Error::Stopped)) }
     }
 
     /// Runs `handle` on the member of another machine, as a request to its peer port does. The network may lose the request or the
