@@ -19,15 +19,22 @@ pub(crate) const OPERATION_BYTES: usize = 1 << 10;
 /// Executing an operation takes about as long as visiting so many keys.
 const OPERATION_KEYS: usize = 30;
 
-fn all_of(store: &Store, key: &bytes::Bytes, range_end: &bytes::Bytes) -> Cost {
+/// [`Store::cost`], or [`Store::counted_cost`].
+type Price = fn(&Store, &RangeQuery) -> Cost;
+
+fn all_of(store: &Store, price: Price, key: &bytes::Bytes, range_end: &bytes::Bytes) -> Cost {
     match range_end.is_empty() {
         true => Cost::default(),
-        false => store.cost(&RangeQuery::new(KeyRange::from_request(key, range_end))),
+        false => price(store, &RangeQuery::new(KeyRange::from_request(key, range_end))),
     }
 }
 
 pub(crate) fn delete(store: &Store, request: &DeleteRangeRequest) -> Cost {
-    let all = all_of(store, &request.key, &request.range_end);
+    priced_delete(store, Store::cost, request)
+}
+
+fn priced_delete(store: &Store, price: Price, request: &DeleteRangeRequest) -> Cost {
+    let all = all_of(store, price, &request.key, &request.range_end);
     Cost { keys: all.keys * STORED_KEY, ..if request.prev_kv { all } else { Cost::default() } }
 }
 
@@ -58,7 +65,7 @@ pub(crate) fn copy(bytes: usize) -> Cost {
 }
 
 fn compare(store: &Store, compare: &Compare) -> Cost {
-    let all = all_of(store, &compare.key, &compare.range_end);
+    let all = all_of(store, Store::cost, &compare.key, &compare.range_end);
     let reads_values = compare.target() == CompareTarget::Value;
     Cost {
         keys: if reads_values { all.keys * STORED_KEY + all.bytes / 100 } else { all.keys },
@@ -66,17 +73,36 @@ fn compare(store: &Store, compare: &Compare) -> Cost {
     }
 }
 
-/// The cost of both branches, since it is not known which one runs.
+/// The cost of the comparisons and of the larger branch.
 pub(crate) fn txn(store: &Store, request: &TxnRequest) -> Cost {
-    let operations = request.success.iter().chain(&request.failure).map(|op| match &op.request {
+    priced_txn(store, Store::cost, request)
+}
+
+/// The memory of a transaction's operations and lists, whose keys are counted. That may take as long as the transaction.
+pub(crate) fn counted_memory(store: &Store, request: &TxnRequest) -> usize {
+    priced_txn(store, Store::counted_cost, request)
+        .memory
+        .saturating_add(operations(count_operations(request)).memory)
+}
+
+fn priced_txn(store: &Store, price: Price, request: &TxnRequest) -> Cost {
+    let operation = |op: &RequestOp| match &op.request {
         Some(Request::RequestRange(range)) if !range.range_end.is_empty() => {
-            store.cost(&apply::read::query(range))
+            price(store, &apply::read::query(range))
         }
-        Some(Request::RequestDeleteRange(request)) => delete(store, request),
-        Some(Request::RequestTxn(nested)) => txn(store, nested),
+        Some(Request::RequestDeleteRange(request)) => priced_delete(store, price, request),
+        Some(Request::RequestTxn(nested)) => priced_txn(store, price, nested),
         Some(Request::RequestRange(_) | Request::RequestPut(_)) | None => Cost::default(),
-    });
-    request.compare.iter().map(|one| compare(store, one)).chain(operations).sum()
+    };
+    let [a, b] =
+        [&request.success, &request.failure].map(|branch| branch.iter().map(operation).sum::<Cost>());
+    let larger = Cost {
+        keys: a.keys.max(b.keys),
+        memory: a.memory.max(b.memory),
+        bytes: a.bytes.max(b.bytes),
+        record: a.record.max(b.record),
+    };
+    request.compare.iter().map(|one| compare(store, one)).chain([larger]).sum()
 }
 
 /// The number of comparisons and operations of a transaction, which nesting allows by the hundred thousand.

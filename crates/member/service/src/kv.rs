@@ -192,6 +192,29 @@ async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Resul
     reply
 }
 
+/// Refuses a transaction that cannot fit the memory limit, and returns the cost to reserve. An estimate never refuses: if that is too
+/// large, the keys are counted.
+async fn check_memory(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: &TxnRequest,
+    estimate: Cost,
+    kept: usize,
+) -> Result<Cost, Error> {
+    if flow::check_txn(host, estimate, kept).is_ok() {
+        return Ok(estimate);
+    }
+    let flow = Box::new(Flow::of(host, call, cost::first_key(request)));
+    let counted = Box::new((host.shared().store.clone(), request.clone(), call.memory.clone()));
+    let count = move || {
+        // Another thread keeps the request's memory until it ends, even if the call is canceled.
+        let (store, request, _memory) = *counted;
+        cost::counted_memory(&store, &request)
+    };
+    let cost = Cost { memory: Box::pin(flow.read(estimate.keys, count)).await?, ..estimate };
+    flow::check_txn(host, cost, kept).map(|()| cost)
+}
+
 async fn write_txn(
     host: &impl ServiceHost,
     call: &Call,
@@ -199,7 +222,7 @@ async fn write_txn(
     cost: Cost,
     kept: usize,
 ) -> Result<KvReply, Error> {
-    flow::check_txn(host, cost, kept)?;
+    let cost = check_memory(host, call, &request, cost, kept).await?;
     let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
     if call.memory.as_ref().is_some_and(|memory| memory.0.lock().is_shared()) || kept > 0 {
         Box::pin(flow::wait_for_flush(host)).await;
@@ -249,7 +272,7 @@ async fn read_txn_locally(
     let store = &host.shared().store;
     let ranges = cost::txn(store, request);
     let cost: Cost = [ranges, cost::operations(count)].into_iter().sum();
-    flow::check_txn(host, cost, 0)?;
+    let cost = check_memory(host, call, request, cost, 0).await?;
     let (reply, permit) = if ranges.keys <= LONG_READ_KEYS && count <= THREAD_OPERATIONS {
         if cost.keys >= PACED_KEYS {
             Flow::of(host, call, cost::first_key(request)).pace(cost.keys).await;

@@ -9,6 +9,7 @@ mod fairness;
 mod inspect;
 mod json;
 mod known_faults;
+mod large_transactions;
 mod locks;
 mod log;
 mod metrics;

@@ -4,7 +4,7 @@ use api::etcdserverpb::range_request::SortTarget;
 use api::key_range::KeyRange;
 
 use crate::query::RangeQuery;
-use crate::select::Stored;
+use crate::select::{Source, Stored};
 use crate::store::Store;
 
 /// The keys that a walk may visit for each one that exists: a leaf of deleted keys is skipped unless one of them exists.
@@ -40,6 +40,20 @@ impl std::iter::Sum for Cost {
 impl Store {
     /// Estimates a query. This visits the nodes of the index at both ends of the range; a single key costs nothing.
     pub fn cost(&self, query: &RangeQuery) -> Cost {
+        self.cost_of(query, None)
+    }
+
+    /// As [`cost`](Self::cost), for the exact number of keys that match. Counting them may take as long as the query.
+    pub fn counted_cost(&self, query: &RangeQuery) -> Cost {
+        let (index, current) = {
+            let state = self.shared.state.read();
+            (state.index.clone(), state.current)
+        };
+        let at = if (1..current).contains(&query.revision) { query.revision } else { current };
+        self.cost_of(query, Some(Source::new(&index, current, at, None).count_matching(query)))
+    }
+
+    fn cost_of(&self, query: &RangeQuery, matching: Option<usize>) -> Cost {
         if matches!(query.range, KeyRange::Key(_) | KeyRange::Empty) {
             return Cost::default();
         }
@@ -57,7 +71,7 @@ impl Store {
         if query.count_only {
             return Cost { keys: counted, ..Cost::default() };
         }
-        let existing = if is_past { versions } else { live };
+        let existing = matching.unwrap_or(if is_past { versions } else { live });
         let wanted = query.keys_to_visit().min(existing);
         let walked = wanted.saturating_mul(LEAF).min(wanted + versions - live);
         let listed = query.most().min(existing);

@@ -156,6 +156,19 @@ impl<'a> Source<'a> {
         Some(base + own.iter().map(change).sum::<i64>())
     }
 
+    /// The number of keys that exist in the range of a query and pass its filters.
+    pub(crate) fn count_matching(&self, query: &RangeQuery) -> usize {
+        if !query.has_filters() {
+            return self.count(&query.range, usize::MAX).map_or(0, |count| count as usize);
+        }
+        let mut count = 0;
+        self.visit(&query.range, |_, version| {
+            count += usize::from(passes(query, version));
+            ControlFlow::Continue(())
+        });
+        count
+    }
+
     /// Selects the answer to a query; `None` if this takes visiting more than `budget` keys.
     pub(crate) fn select(&self, query: &RangeQuery, budget: usize) -> Option<Selection> {
         if let KeyRange::Key(key) = &query.range {
