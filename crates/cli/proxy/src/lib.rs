@@ -19,6 +19,7 @@
 //! | `gateway` | the TCP gateway |
 //! | `grpc_proxy` | the gRPC proxy: flags, start, stop |
 //! | `services` | routes RPCs |
+//! | `inflate` | requests that are compressed |
 //! | `upstream` | requests to the cluster |
 //! | `pages` | metrics and health over HTTP |
 //! | `register` | registers the proxy for clients with etcd's resolver |
@@ -31,6 +32,7 @@ mod command;
 mod discover;
 mod gateway;
 mod grpc_proxy;
+mod inflate;
 mod kv;
 mod metrics;
 mod namespace;

@@ -26,13 +26,14 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::service_fn;
 
 use crate::cluster::Members;
+use crate::inflate::inflate_messages;
 use crate::kv::Ranges;
 use crate::pages::Pages;
 use crate::payloads::{CallLog, Payloads};
 use crate::upstream::{Answers, Upstream};
 use crate::watch::{self, Feeds};
 
-/// The compression of requests, as for members.
+/// The compression of requests, and of the responses to those.
 const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 
 /// Messages up to this size are read even if `--max-send-bytes` is less, so that the error has etcd's text (Go's figure).
@@ -119,6 +120,12 @@ impl Services {
         let log = self.0.payloads.clone().map(|payloads| payloads.of_call(method, remote));
         let limit = self.0.upstream.max_send.saturating_add(512 << 10).max(LEAST_LIMIT);
         let mut grpc = Grpc::new(Raw).max_decoding_message_size(limit).accept_compressed(GZIP);
+        let request = if request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip") {
+            grpc = grpc.send_compressed(GZIP);
+            request.map(|body| inflate_messages(body, limit))
+        } else {
+            request.map(Body::new)
+        };
         let services = self.clone();
         if method.kind() == MethodKind::Unary {
             let answer = service_fn(move |request: Request<Bytes>| {

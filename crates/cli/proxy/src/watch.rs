@@ -18,7 +18,8 @@
 //! revision.
 //!
 //! A watcher without start revision starts after the newest revision in any answer of this proxy, once the cluster has
-//! confirmed that its client may read the keys.
+//! confirmed that its client may read the keys. The client is told that the watcher exists only when the cluster has created the
+//! watch of its feed. If the cluster refuses that watch later, the streams of its readers end, so no watcher stays silent.
 //!
 //! | module | contents |
 //! |---|---|
@@ -35,6 +36,8 @@ mod kind;
 mod mailbox;
 mod piece;
 mod stream;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use feeds::Feeds;
 pub(crate) use stream::answers;

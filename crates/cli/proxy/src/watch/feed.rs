@@ -45,6 +45,8 @@ pub(super) struct Feed {
     progress_wanted: Notify,
     /// Notifies that a reader has taken all events, or has left.
     drained: Notify,
+    /// Notifies that the cluster has created the watch, or that the feed has ended.
+    answered: Notify,
     /// Whether there are other feeds of its kind.
     pub(super) is_crowded: AtomicBool,
     /// The bytes in all feeds.
@@ -64,6 +66,8 @@ struct State {
     wanted: i64,
     /// How often the cluster has told of progress by itself.
     notices: u64,
+    /// Whether the cluster has ever created the watch.
+    is_confirmed: bool,
     end: Option<End>,
     readers: HashMap<u64, Reader>,
     next_reader: u64,
@@ -92,13 +96,15 @@ pub(super) enum End {
 }
 
 impl End {
-    /// The end of the feed, if opening the watch again would fail with this status, too.
+    /// The end of the feed, if this status is a refusal by the cluster.
     fn of(status: &Status) -> Option<End> {
         let has_no_leader = status.message() == api::Error::NoLeader.message();
         let is_final = match status.code() {
-            Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument | Code::Unimplemented => {
-                true
-            }
+            Code::Unauthenticated
+            | Code::PermissionDenied
+            | Code::InvalidArgument
+            | Code::Unimplemented
+            | Code::ResourceExhausted => true,
             _ => has_no_leader,
         };
         is_final.then(|| End::refused(status.message()))
@@ -133,6 +139,7 @@ impl Feed {
             position,
             wanted: newest,
             notices: 0,
+            is_confirmed: false,
             end: None,
             readers: HashMap::new(),
             next_reader: 0,
@@ -144,6 +151,7 @@ impl Feed {
             state: Mutex::new(state),
             progress_wanted: Notify::new(),
             drained: Notify::new(),
+            answered: Notify::new(),
             is_crowded: AtomicBool::new(false),
             kept,
             task: OnceLock::new(),
@@ -159,6 +167,24 @@ impl Feed {
     pub(super) fn stop(&self) {
         if let Some(task) = self.task.get() {
             task.abort();
+        }
+    }
+
+    /// Waits until the cluster has created the watch.
+    ///
+    /// # Errors
+    /// The cluster refuses it.
+    pub(super) async fn confirmed(&self) -> Result<(), Status> {
+        loop {
+            let answered = self.answered.notified();
+            match &*self.state.lock() {
+                State { end: Some(End::Refused(status)), .. } => return Err(status.clone()),
+                State { end: Some(End::Compacted(_)), .. } | State { is_confirmed: true, .. } => {
+                    return Ok(());
+                }
+                _ => {}
+            }
+            answered.await;
         }
     }
 
@@ -277,7 +303,7 @@ impl Feed {
                         answer.leave(&upstream.namespace);
                         upstream.seen.note(&answer.header.unwrap_or_default());
                         if answer.canceled {
-                            return canceled(&answer);
+                            return Some(canceled(&answer));
                         }
                         let revision = answer.header.map_or(0, |header| header.revision);
                         if from_now && answer.created && revision > self.state.lock().position {
@@ -300,6 +326,10 @@ impl Feed {
     fn take_in(&self, answer: &WatchResponse, metrics: &Metrics) {
         let mut state = self.state.lock();
         let revision = answer.header.map_or(0, |header| header.revision);
+        if answer.created {
+            state.is_confirmed = true;
+            self.answered.notify_waiters();
+        }
         // Skips events that arrived before the last connection broke, if they are sent again.
         let known = answer.events.partition_point(|event| revision_of(event) <= state.position);
         if let Some(piece) = Piece::new(&answer.events[known..]) {
@@ -365,6 +395,7 @@ impl Feed {
         let mut state = self.state.lock();
         state.end = Some(end);
         state.notify(|_| true);
+        self.answered.notify_waiters();
     }
 }
 
@@ -391,16 +422,12 @@ fn progress(ask: &mpsc::UnboundedSender<RequestUnion>) {
     let _ = ask.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
 }
 
-/// The end of the feed, if a watch that the cluster canceled is not to be opened again.
-fn canceled(answer: &WatchResponse) -> Option<End> {
-    if answer.compact_revision > 0 {
-        return Some(End::Compacted(answer.compact_revision));
+/// The end of a feed whose watch the cluster has canceled.
+fn canceled(answer: &WatchResponse) -> End {
+    match answer.compact_revision {
+        ..=0 => End::refused(&answer.cancel_reason),
+        revision => End::Compacted(revision),
     }
-    let reason = &answer.cancel_reason;
-    let is_refusal = ["Unauthenticated", "PermissionDenied", "InvalidArgument"]
-        .iter()
-        .any(|code| reason.contains(&format!("code = {code} ")));
-    is_refusal.then(|| End::refused(reason))
 }
 
 #[cfg(test)]

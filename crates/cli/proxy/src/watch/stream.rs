@@ -74,11 +74,12 @@ struct Client {
     round: Option<ProgressRound>,
 }
 
-/// A watcher whose permission is being checked.
-struct Creating {
-    create: WatchCreateRequest,
-    kind: Arc<Kind>,
-    answer: BoxFuture<'static, Result<(), Status>>,
+/// A watcher that waits for the cluster.
+enum Creating {
+    /// Its permission is being checked.
+    Checking { create: WatchCreateRequest, kind: Arc<Kind>, answer: BoxFuture<'static, Result<(), Status>> },
+    /// Its feed is being opened. It starts after the revision of `header`, unless it has a start revision.
+    Opening { id: i64, header: ResponseHeader, watcher: Watcher },
 }
 
 struct Watcher {
@@ -126,11 +127,11 @@ impl Client {
             let is_free = creating.is_none();
             tokio::select! {
                 () = mailbox.filled() => {}
-                answer = checked(creating) => {
-                    if let Some(Creating { create, kind, .. }) = self.creating.take() {
-                        self.create(&create, kind, answer)?;
-                    }
-                }
+                answer = answered(creating) => match self.creating.take() {
+                    Some(Creating::Checking { create, kind, .. }) => self.open(&create, kind, answer)?,
+                    Some(Creating::Opening { id, header, watcher }) => self.confirm(id, header, watcher, answer)?,
+                    None => {}
+                },
                 question = asked(questions), if is_free => match question {
                     Some(question) => self.take(question?)?,
                     None => self.questions = None,
@@ -150,7 +151,7 @@ impl Client {
                 let kind = Arc::new(Kind::new(&self.asker, &create, &self.feeds.upstream.namespace));
                 let (feeds, of) = (Arc::clone(&self.feeds), Arc::clone(&kind));
                 let answer = async move { feeds.check(&of).await }.boxed();
-                self.creating = Some(Creating { create, kind, answer });
+                self.creating = Some(Creating::Checking { create, kind, answer });
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id),
             // Without watchers there is no progress.
@@ -163,8 +164,8 @@ impl Client {
         Ok(())
     }
 
-    /// Creates a watcher if the permission check has succeeded.
-    fn create(
+    /// Subscribes a new watcher to a feed if the permission check has succeeded.
+    fn open(
         &mut self,
         create: &WatchCreateRequest,
         kind: Arc<Kind>,
@@ -193,12 +194,6 @@ impl Client {
             }
         };
         let header = self.header();
-        self.answer(WatchResponse {
-            header: Some(header),
-            watch_id: id,
-            created: true,
-            ..WatchResponse::default()
-        });
         let next = if create.start_revision == 0 { header.revision + 1 } else { create.start_revision };
         let subscription = self.feeds.subscribe(&kind, next, &self.mailbox, id);
         let watcher = Watcher {
@@ -210,7 +205,35 @@ impl Client {
             may_split: create.fragment,
             notices: None,
         };
+        self.creating = Some(Creating::Opening { id, header, watcher });
+        Ok(())
+    }
+
+    /// Confirms a watcher if the cluster has created the watch of its feed, and otherwise passes the refusal on.
+    fn confirm(
+        &mut self,
+        id: i64,
+        header: ResponseHeader,
+        watcher: Watcher,
+        opened: Result<(), Status>,
+    ) -> Result<(), Status> {
+        match opened {
+            // As on a member, this ends the stream.
+            Err(status) if status.message() == api::Error::NoLeader.message() => return Err(status),
+            Err(status) => {
+                self.refuse(status.message());
+                return Ok(());
+            }
+            Ok(()) => {}
+        }
+        self.answer(WatchResponse {
+            header: Some(header),
+            watch_id: id,
+            created: true,
+            ..WatchResponse::default()
+        });
         self.watchers.insert(id, Some(watcher));
+        self.ready.push_back(id);
         // A new round includes this watcher.
         self.round = None;
         Ok(())
@@ -381,9 +404,10 @@ impl Client {
     }
 }
 
-async fn checked(creating: &mut Option<Creating>) -> Result<(), Status> {
+async fn answered(creating: &mut Option<Creating>) -> Result<(), Status> {
     match creating {
-        Some(creating) => (&mut creating.answer).await,
+        Some(Creating::Checking { answer, .. }) => answer.await,
+        Some(Creating::Opening { watcher, .. }) => watcher.subscription.feed.confirmed().await,
         None => std::future::pending().await,
     }
 }
