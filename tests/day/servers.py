@@ -1,0 +1,155 @@
+"""The servers of one case, and the link to them."""
+
+import contextlib
+import http.client
+import pathlib
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Callable
+
+from suite import free_port
+
+# The seconds after which a start or a stop counts as hung.
+HUNG = 300
+
+
+def address() -> str:
+    return f"127.0.0.1:{free_port()}"
+
+
+def connect(to: str) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", int(to.split(":")[1])))
+
+
+def is_healthy(at: str) -> bool:
+    with contextlib.closing(http.client.HTTPConnection(at, timeout=HUNG)) as connection:
+        connection.request("GET", "/health")
+        return connection.getresponse().status == http.HTTPStatus.OK
+
+
+def is_listening(at: str) -> bool:
+    connect(at).close()
+    return True
+
+
+class Process:
+    def __init__(self, command: list[str], log: pathlib.Path, is_ready: Callable[[], bool]) -> None:
+        self.command, self.log, self.is_ready = command, log, is_ready
+        self.start()
+
+    def start(self) -> None:
+        with self.log.open("ab") as log:
+            self.child = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def wait_until_ready(self) -> None:
+        limit = time.monotonic() + HUNG
+        while self.child.poll() is None and time.monotonic() < limit:
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                if self.is_ready():
+                    return
+            time.sleep(0.05)
+        raise RuntimeError(f"{self.log.stem} does not start: {self.log.read_text(errors='replace')[-2_000:]}")
+
+    def kill(self) -> None:
+        self.child.kill()
+        self.child.wait()
+
+    def restart(self) -> None:
+        self.child.terminate()
+        self.child.wait(HUNG)
+        self.start()
+        self.wait_until_ready()
+
+
+class Servers:
+    """Members, and what clients reach them through. They end with `stack`."""
+
+    def __init__(self, stack: contextlib.ExitStack, binary: str, directory: pathlib.Path, tls: list[str]) -> None:
+        """`tls` has the flags for a certificate, if clients use TLS."""
+        self.stack, self.binary, self.directory, self.tls = stack, binary, directory, tls
+        self.members: list[Process] = []
+        # The addresses of the members for peers and for a proxy, and those that the clients use.
+        self.peers: list[str] = []
+        self.plain: list[str] = []
+        self.endpoints: list[str] = []
+
+    def run(self, name: str, arguments: list[str], is_ready: Callable[[], bool]) -> Process:
+        process = Process([self.binary, *arguments], self.directory / f"{name}.log", is_ready)
+        self.stack.callback(process.kill)
+        return process
+
+    def serve(self, name: str, peer: str, flags: list[str]) -> Process:
+        plain, secure = address(), address()
+        urls = f"http://{plain},https://{secure}" if self.tls else f"http://{plain}"
+        self.plain.append(plain)
+        self.endpoints.append(secure if self.tls else plain)
+        common = [f"--name={name}", f"--data-dir={self.directory / name}", *self.tls]
+        common += [f"--listen-client-urls={urls}", f"--advertise-client-urls={urls}"]
+        common += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
+        # A busy machine must cause no election and no timeout.
+        common += ["--unsafe-no-fsync", "--election-timeout=5000"]
+        return self.run(name, common + flags, lambda: is_healthy(plain))
+
+    def start_members(self, count: int, flags: list[str]) -> None:
+        self.peers = [f"http://{address()}" for _ in range(count)]
+        cluster = "--initial-cluster=" + ",".join(f"m{at}={peer}" for at, peer in enumerate(self.peers))
+        self.members = [self.serve(f"m{at}", peer, [cluster, *flags]) for at, peer in enumerate(self.peers)]
+        for member in self.members:
+            member.wait_until_ready()
+
+    def start_replica(self, flags: list[str]) -> None:
+        self.endpoints = []
+        sources = [f"--replica-of={','.join(self.peers)}", f"--replica-max-lag={HUNG}s"]
+        self.serve("replica", f"http://{address()}", sources + flags).wait_until_ready()
+
+    def start_proxy(self, command: str) -> None:
+        listen = address()
+        flags = [f"--listen-addr={listen}", f"--endpoints={','.join(self.plain)}"]
+        if command == "grpc-proxy":
+            flags += [f"--advertise-client-url={listen}", f"--data-dir={self.directory / 'proxy'}", *self.tls]
+        self.run("proxy", [command, "start", *flags], lambda: is_listening(listen)).wait_until_ready()
+        self.endpoints = [listen]
+
+    def slow_down(self, bytes_per_second: int) -> None:
+        """Puts one link between the clients and all endpoints."""
+        up, down = Direction(bytes_per_second), Direction(bytes_per_second)
+        for at, endpoint in enumerate(self.endpoints):
+            listener = self.stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1_024))
+            # This ends a blocked `accept`.
+            self.stack.callback(listener.shutdown, socket.SHUT_RDWR)
+            threading.Thread(target=relay, args=(listener, endpoint, up, down), daemon=True).start()
+            self.endpoints[at] = f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+class Direction:
+    """One direction of a link, whose connections share its bandwidth."""
+
+    def __init__(self, bytes_per_second: int) -> None:
+        self.bytes_per_second, self.free_at, self.booking = bytes_per_second, 0.0, threading.Lock()
+
+    def carry(self, source: socket.socket, target: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(16 << 10):
+                with self.booking:
+                    arrival = self.free_at = max(self.free_at, time.monotonic()) + len(data) / self.bytes_per_second
+                time.sleep(max(arrival - time.monotonic(), 0))
+                target.sendall(data)
+        with contextlib.suppress(OSError):
+            target.shutdown(socket.SHUT_WR)
+
+
+def relay(listener: socket.socket, endpoint: str, up: Direction, down: Direction) -> None:
+    def serve(client: socket.socket) -> None:
+        with client, contextlib.suppress(OSError), connect(endpoint) as server:
+            for side in client, server:
+                side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            upload = threading.Thread(target=up.carry, args=(client, server), daemon=True)
+            upload.start()
+            down.carry(server, client)
+            upload.join()
+
+    with contextlib.suppress(OSError):
+        while True:
+            threading.Thread(target=serve, args=(listener.accept()[0],), daemon=True).start()
