@@ -29,8 +29,8 @@ async fn cluster(size: usize) -> Result<Cluster> {
 async fn cluster_with(size: usize, flags: &[&str]) -> Result<Cluster> {
     let cluster = Cluster::start(Plan::of(size).flags(&["--auto-repair"]).flags(flags)).await?;
     for index in cluster.indexes() {
-        let record = cluster.data_directory(index).join("repair.json");
-        let voters = format!("\"voters\": {size}");
+        let record = cluster.data_directory(index).join("member/repair.json");
+        let voters = format!("\"voters\":{size}");
         wait_for("it knows the others", async || {
             fs::read_to_string(&record).ok().filter(|record| record.contains(&voters))
         })
@@ -114,7 +114,7 @@ fn begin_as_fbcf692(data: &Path) -> Result<()> {
     const FIXTURE: &str =
         include_str!("../../crates/member/server/tests/fixtures/repair-fbcf692/leaving/repair.json");
     let (path, mut record) = (data.join("repair.json"), serde_json::from_str::<serde_json::Value>(FIXTURE)?);
-    let own: serde_json::Value = serde_json::from_slice(&fs::read(&path)?)?;
+    let own: serde_json::Value = serde_json::from_slice(&fs::read(data.join("member/repair.json"))?)?;
     for field in ["cluster", "member", "peer_urls", "others"] {
         record[field] = own[field].clone();
     }
@@ -403,7 +403,7 @@ async fn a_learner_remains_one_and_does_not_block_the_repair_of_a_voter() -> Res
     cluster.start_member(learner)?;
     logs(&cluster, learner, "published local member").await?;
     write(&cluster).await?;
-    let record = cluster.data_directory(learner).join("repair.json");
+    let record = cluster.data_directory(learner).join("member/repair.json");
     wait_for("it knows the others", async || record.exists().then_some(())).await?;
     for index in [learner, 2] {
         damage(&mut cluster, index)?;
@@ -509,8 +509,8 @@ async fn a_member_repairs_itself_once_it_has_the_secret_that_it_asks_for_also_fr
     client.user_add("root", "word", None).await?;
     client.user_grant_role("root", "root").await?;
     client.auth_enable().await?;
-    let record = cluster.data_directory(2).join("repair.json");
-    let is_closed = || fs::read_to_string(&record).ok().filter(|record| record.contains("\"closed\": true"));
+    let record = cluster.data_directory(2).join("member/repair.json");
+    let is_closed = || fs::read_to_string(&record).ok().filter(|record| record.contains("\"closed\":true"));
     wait_for("it knows that users log in", async || is_closed()).await?;
     damage(&mut cluster, 2)?;
     cluster.start_member(2)?;
@@ -575,7 +575,7 @@ async fn a_member_that_runs_while_the_majority_is_restored_is_repaired() -> Resu
 async fn members_that_have_lost_a_file_are_repaired() -> Result<()> {
     let mut cluster = cluster(3).await?;
     write(&cluster).await?;
-    for (index, lost) in [(0, &["member/cairn.redb", "repair.json"][..]), (1, &["member/wal"])] {
+    for (index, lost) in [(0, &["member/cairn.redb", "member/repair.json"][..]), (1, &["member/wal"])] {
         let data = cluster.data_directory(index).to_owned();
         cluster.kill(index)?;
         for path in lost.iter().map(|name| data.join(name)) {

@@ -126,7 +126,7 @@ async fn a_used_database_without_its_log_is_refused() -> Result<()> {
 
 /// The log is in a directory of its own, and a restore replaces the data directory alone.
 #[tokio::test]
-async fn restored_data_refuse_the_log_of_another_life() -> Result<()> {
+async fn restored_data_refuse_a_foreign_log() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let [data, log, backup] = ["data", "log", "backup.db"].map(|name| directory.path().join(name));
     let server = Server::start(&data, &["--wal-dir", log.to_str().context("a name")?])?;
@@ -144,7 +144,7 @@ async fn restored_data_refuse_the_log_of_another_life() -> Result<()> {
     let restored = Command::new(tests::binary()).args(restore).output()?;
     ensure!(restored.status.success(), "{restored:?}");
     for _ in 0..2 {
-        refused(stopped.refusal()?, &["of another life", log.to_str().context("a name")?, "data/member"]);
+        refused(stopped.refusal()?, &["belong to the", log.to_str().context("a name")?, "data/member"]);
     }
     let server = Server::start(&data, &[])?;
     let found = server.client().await?.get("k", None).await?;
@@ -154,7 +154,7 @@ async fn restored_data_refuse_the_log_of_another_life() -> Result<()> {
 
 /// As `etcdutl snapshot restore` leaves it without `--wal-dir`: the log that belongs to the data is beside them.
 #[tokio::test]
-async fn restored_data_of_etcd_refuse_the_log_of_another_life() -> Result<()> {
+async fn restored_data_of_etcd_refuse_a_foreign_log() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let [data, old, log] = ["data", "old", "log"].map(|name| directory.path().join(name));
     let put_and_export = async |value: &str| {
@@ -178,7 +178,7 @@ async fn restored_data_of_etcd_refuse_the_log_of_another_life() -> Result<()> {
     let flag = format!("--wal-dir={}", log.display());
     let before = tree(&data)?;
     let refusal = Server::refusal(&data, &[&flag])?;
-    refused(refusal, &["of another life", log.to_str().context("a name")?, "data/member/wal"]);
+    refused(refusal, &["belong to the", log.to_str().context("a name")?, "data/member/wal"]);
     assert!(before == tree(&data)?, "files have been touched");
     // A log that was copied there is no other one.
     fs::remove_dir_all(&log)?;

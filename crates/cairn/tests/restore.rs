@@ -208,12 +208,16 @@ fn raised_revisions_make_older_ones_unreadable() {
 /// The fixture is the file `member/origin` of this restore. Members that different releases have restored compare its digest.
 #[test]
 fn a_stored_origin_is_read_and_equals_that_of_a_new_restore() {
-    let stored = Origin::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/restored")).unwrap();
+    let restored = datadir::DataDir::new(&backup.path("a"), None);
+    let stored = Origin::read(
+        &restored.with_member(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/restored")),
+    )
+    .unwrap();
     let parent = Some(Parent { life: "72769b07b64b61e4".parse().unwrap(), index: 1_000, revision: 5 });
     assert_eq!((stored.parent, stored.revision, stored.unconfirmed.len()), (parent, 1_005, 1));
     let backup = Backup::new();
     run(&Restore { bump: Some(1_000), parent, ..backup.to("a") }).unwrap();
-    assert_eq!(Origin::read(&backup.path("a/member")).unwrap(), stored);
+    assert_eq!(Origin::read(&restored).unwrap(), stored);
 }
 
 #[test]
@@ -411,6 +415,17 @@ fn an_empty_directory_may_be_restored_to_and_the_log_may_be_in_another() {
     assert_eq!(names(&backup.path("logs")), ["wal"]);
     assert!(Wal::exists(&RealDisk, &wal_dir).unwrap());
     open(&backup.path("a"));
+}
+
+#[test]
+fn what_cairn_leaves_beside_member_does_not_stop_a_restore() {
+    let backup = Backup::new();
+    let kept = ["a/member-damaged-2026-01-01T000000Z", "a/member.handed-over-00000000000000ff"];
+    kept.iter().for_each(|name| fs::create_dir_all(backup.path(name)).unwrap());
+    fs::write(backup.path("a/repair.json"), "{}").unwrap();
+    run(&backup.to("a")).unwrap();
+    assert!(kept.iter().all(|name| backup.path(name).exists()) && !backup.path("a/repair.json").exists());
+    assert!(matches!(run(&backup.to("a")), Err(Error::DataDir(_))), "a member is never replaced");
 }
 
 #[test]

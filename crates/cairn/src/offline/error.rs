@@ -57,6 +57,16 @@ impl Error {
     }
 }
 
+impl From<datadir::Error> for Error {
+    fn from(error: datadir::Error) -> Self {
+        match error {
+            datadir::Error::Io(call, path, error) => Error::Io(call, path, error),
+            datadir::Error::InUse(path) => Error::InUse(path),
+            damaged => Error::Refused(damaged.into()),
+        }
+    }
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

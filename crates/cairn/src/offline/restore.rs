@@ -21,6 +21,7 @@ use apply::{Machine, Options};
 use backend::{Backend, Storage};
 use backup::{Origin, Parent};
 use bolt::digest;
+use datadir::{DataDir, StateFile};
 use migrate::{Phase, Progress, ProgressReader};
 use prost::Message as _;
 use raft::{HardState, SnapshotMeta};
@@ -28,7 +29,7 @@ use wal::{RealDisk, Wal};
 
 use super::error::Error;
 use super::kind;
-use super::staging::{RemoveOnDrop, Staging, is_free, make_dir, rename, resolve, sync_dir};
+use super::staging::{RemoveOnDrop, Staging, is_free, make_dir, own_as, rename, resolve, sync_dir};
 
 /// What to restore. The names and URLs of the members are already checked.
 #[derive(Clone, Debug)]
@@ -97,8 +98,8 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     // An empty directory may be a mount point, which cannot be replaced.
     let data =
         if is_there { Staging::within(&options.data_dir) } else { Staging::beside(&options.data_dir) }?;
-    let member_dir = data.path().join("member");
-    make_dir(&member_dir)?;
+    let (new, place) = (DataDir::new(data.path(), None), DataDir::new(&options.data_dir, None));
+    new.create()?;
     let (log, log_dir) = match &log_place {
         LogPlace::Inside(relative) => (None, data.path().join(relative)),
         LogPlace::Apart(dir) => {
@@ -112,9 +113,8 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     let file = ProgressReader::new(&file, Phase::Reading, &mut progress)
         .map_err(Error::io("read", &options.snapshot))?;
     let (meta, revision, total) = {
-        let backend =
-            Backend::open(Storage::File(member_dir.join("cairn.redb")), backend::Options::default())
-                .map_err(Error::Backend)?;
+        let backend = Backend::open(Storage::File(new.database()), backend::Options::default())
+            .map_err(Error::Backend)?;
         let founded = apply::restore(&backend, file, &founders, options.bump).map_err(Error::State)?;
         let total = backend.size();
         progress(Phase::Opening, 0, total);
@@ -124,18 +124,18 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
         let unconfirmed = ids.iter().copied().filter(|id| *id != member_id).collect();
         let origin =
             Origin { parent: options.parent, state, revision: shared.store.current_revision(), unconfirmed };
-        origin.write(&member_dir).map_err(Error::io("write", &member_dir))?;
+        origin.write(&new)?;
         (founded.meta, shared.store.current_revision(), total)
     };
     progress(Phase::Opening, total, total);
     let mut metadata = Metadata { node_id: Some(member_id), cluster_id: Some(cluster_id) }.encode_to_vec();
-    server::bind_log(&mut metadata, &member_dir).map_err(Error::io("write", &member_dir))?;
+    server::bind_log(&mut metadata, &new).map_err(Error::io("write", new.member()))?;
     write_log(&log_dir, &metadata, &meta)?;
     if is_there {
-        migrate::own_as(&options.data_dir, &member_dir).map_err(Error::Refused)?;
+        own_as(&options.data_dir, new.member())?;
     }
     let above_log = log_dir.ancestors().skip(1).take_while(|dir| dir.starts_with(data.path()));
-    for dir in [log_dir.as_path(), &member_dir].into_iter().chain(above_log).chain([data.path()]) {
+    for dir in [log_dir.as_path(), new.member()].into_iter().chain(above_log).chain([data.path()]) {
         sync_dir(dir)?;
     }
     // The log comes first: a log without a store is ignored, but a store without its log is an error.
@@ -147,7 +147,7 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
         (_, LogPlace::Inside(relative)) if is_there && !relative.starts_with("member") => {
             let top: PathBuf = relative.components().take(1).collect();
             let (built, dir) = (data.path().join(&top), options.data_dir.join(&top));
-            migrate::own_as(&options.data_dir, &built).map_err(Error::Refused)?;
+            own_as(&options.data_dir, &built)?;
             rename(&built, &dir)?;
             Some(dir)
         }
@@ -155,7 +155,9 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     };
     let named = published.as_deref().map(RemoveOnDrop::new);
     if is_there {
-        data.publish(Some("member"), &options.data_dir.join("member"))?;
+        // The restored member has the IDs of the former one, and must not continue its repair.
+        place.remove(StateFile::RepairInProgress)?;
+        data.publish(Some("member"), place.member())?;
     } else {
         data.publish(None, &options.data_dir)?;
     }

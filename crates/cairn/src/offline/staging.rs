@@ -3,8 +3,9 @@
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
+use datadir::{DataDir, FileSystem as _, Local};
 use wal::{Disk as _, Guard, RealDisk};
 
 use super::error::Error;
@@ -101,13 +102,15 @@ impl Drop for RemoveOnDrop<'_> {
     }
 }
 
-/// True if a member can be restored to `dir`: it does not exist or has no files of others.
+/// True if a member can be restored to `dir`: it does not exist, or has only what Cairn leaves beside `member`.
 pub(crate) fn is_free(dir: &Path) -> bool {
     match fs::read_dir(dir) {
         // The next restore removes the remains of an earlier one. A new ext4 volume is not empty.
         Ok(mut entries) => entries.all(|entry| {
             entry.is_ok_and(|entry| {
-                [BUILDING, DOWNLOADING, "lost+found"].iter().any(|name| entry.file_name() == *name)
+                let name = entry.file_name();
+                let name = name.to_string_lossy();
+                [BUILDING, DOWNLOADING, "lost+found"].contains(&&*name) || DataDir::is_leftover(&name)
             })
         }),
         Err(error) => error.kind() == io::ErrorKind::NotFound,
@@ -142,16 +145,12 @@ pub(crate) fn sync_dir(dir: &Path) -> Result<(), Error> {
 
 /// The absolute form of a path that need not exist, without symbolic links and `..`.
 pub(crate) fn resolve(path: &Path) -> Result<PathBuf, Error> {
-    let mut resolved = PathBuf::new();
-    for component in std::path::absolute(path).map_err(Error::io("stat", path))?.components() {
-        if component == Component::ParentDir {
-            resolved.pop();
-        } else {
-            resolved.push(component);
-            resolved = resolved.canonicalize().unwrap_or(resolved);
-        }
-    }
-    Ok(resolved)
+    Local::SYNCED.resolve(path).map_err(Error::io("stat", path))
+}
+
+/// Gives a new directory and everything in it the owner of `model`.
+pub(crate) fn own_as(model: &Path, dir: &Path) -> Result<(), Error> {
+    Local::SYNCED.own_as(model, dir).map_err(Error::io("chown", dir))
 }
 
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

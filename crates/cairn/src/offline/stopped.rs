@@ -1,9 +1,8 @@
 //! Access to the files of a stopped member.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
-use wal::{Disk as _, RealDisk};
+use datadir::DataDir;
 
 use super::error::Error;
 
@@ -13,21 +12,14 @@ use super::error::Error;
 /// # Errors
 /// The directory has no member of Cairn, or it is running.
 pub(crate) fn store(data_dir: &Path) -> Result<(PathBuf, impl Sized), Error> {
-    let member = data_dir.join("member");
-    let path = member.join("cairn.redb");
-    if let Err(error) = path.metadata() {
-        let etcds = member.join("snap").join("db");
-        return Err(if migrate::has_database(&member) {
-            Error::Foreign(etcds)
-        } else {
-            Error::Io("stat", path, error)
+    let dir = DataDir::new(data_dir, None);
+    if let Err(error) = dir.database().metadata() {
+        return Err(match dir.has_etcd_database() {
+            true => Error::Foreign(dir.etcd_database()),
+            false => Error::Io("stat", dir.database(), error),
         });
     }
-    let alone = RealDisk.lock(&member).map_err(|error| match error.kind() {
-        io::ErrorKind::WouldBlock => Error::InUse(data_dir.to_owned()),
-        _ => Error::Io("lock", member.clone(), error),
-    })?;
-    Ok((path, alone))
+    Ok((dir.database(), dir.lock()?))
 }
 
 /// Checks that a data directory has a stopped member of Cairn.

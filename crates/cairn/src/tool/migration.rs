@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use migrate::{Exported, MemberDirs};
+use datadir::DataDir;
+use migrate::Exported;
 
 use super::commands::Call;
 use super::failure::Failure;
@@ -64,10 +65,10 @@ pub(super) fn finish(args: &[String]) -> Option<ExitCode> {
     Some(code)
 }
 
-fn member_dirs(call: &Call) -> Result<MemberDirs, Failure> {
+fn member_dirs(call: &Call) -> Result<DataDir, Failure> {
     required(call, &["data-dir"])?;
     let wal_dir = PathBuf::from(call.flags.text("wal-dir"));
-    Ok(MemberDirs::new(Path::new(call.flags.text("data-dir")), Some(&wal_dir)))
+    Ok(DataDir::new(Path::new(call.flags.text("data-dir")), Some(&wal_dir)))
 }
 
 /// `migrate export`.
@@ -84,7 +85,7 @@ pub(super) fn export(call: &Call) -> Result<String, Failure> {
             false => migrate::export(&dirs, to, progress),
         })
     })?;
-    Ok(summary(&exported, if in_place { &dirs.data_dir } else { to }))
+    Ok(summary(&exported, if in_place { dirs.root() } else { to }))
 }
 
 /// The result of an export, and what to do next.
@@ -103,7 +104,8 @@ fn summary(exported: &Exported, at: &Path) -> String {
 
 /// `migrate clean`.
 pub(super) fn clean(call: &Call) -> Result<String, Failure> {
-    let removed = migrate::clean(&member_dirs(call)?)?;
+    let dirs = member_dirs(call)?;
+    let removed = dirs.recover().and_then(|()| dirs.remove_converted()).map_err(migrate::Error::from)?;
     if removed.is_empty() {
         return Ok("There is nothing to remove.\n".to_owned());
     }

@@ -4,9 +4,8 @@
 //! joins an existing cluster. From then on a first start and a restart are the same: read the WAL after the database's consistent
 //! index, finish an interrupted install, and let Raft apply what is committed.
 
-use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,8 +87,8 @@ pub enum StartupError {
     #[error("{0}")]
     Raft(raft::Error),
     /// The record of lost entries cannot be read or removed.
-    #[error("{0}: {1}")]
-    LossRecord(PathBuf, io::Error),
+    #[error("{0}")]
+    LossRecord(datadir::Error),
 }
 
 /// What a member has read from its disk.
@@ -196,7 +195,7 @@ pub fn restore_node(
     config: raft::Config,
     machine: &Machine,
     ((index, term), recovered): ((Index, Term), Recovered),
-    loss: &LossRecord<'_>,
+    loss: &LossRecord,
     settings: &DutySettings,
 ) -> Result<Node, StartupError> {
     let conf_state = machine.conf_state().clone();
@@ -210,6 +209,6 @@ pub fn restore_node(
     let mut node = Node::new(config, restored).map_err(StartupError::Raft)?;
     node.compare_logs(history);
     let resumed = loss.resume(&mut node, settings.force_new_cluster);
-    resumed.map_err(|error| StartupError::LossRecord(loss.path(), error))?;
+    resumed.map_err(StartupError::LossRecord)?;
     Ok(node)
 }

@@ -21,32 +21,33 @@ pub(crate) mod first_state;
 pub(crate) mod force_new_cluster;
 pub(crate) mod log_id;
 mod missing_files;
-pub(crate) mod no_sync;
 pub(crate) mod takeover;
 pub(crate) mod urls;
 
 use std::fmt;
 use std::fs::File;
 use std::io::{self, BufReader};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use apply::{Machine, Member as Other, Quota, Shared};
 use backend::{Backend, Options, Storage, Target};
+use datadir::DataDir;
 use duties::startup::{self, DataDirectory, FirstLog, StartupError, StoredMember};
 use engine::Node;
 use raft::{Entry, Index, SnapshotMeta, Term};
 use replica::wire::Position;
-use wal::{Disk, Guard, RealDisk, Wal, WalError};
+use wal::{Disk, Guard, Wal, WalError};
 
 use crate::bootstrap::first_start::FirstStart;
-use crate::bootstrap::no_sync::NoSync;
-use crate::config::{Config, has_wal};
+use crate::config::Config;
 use crate::membership::{directories, outdated, shared_secret};
-use crate::repair::check_forced_start;
+use crate::repair::{check_forced_start, move_record};
 use crate::snapshots;
+
+const DAMAGED_FILE: &str = "this file is damaged. Check the disk. Then replace the member, or start all members with \
+                            --auto-repair; if it is the only member, restore a backup";
 
 /// The reason why a member could not start. Nothing on disk was changed, unless the text says so.
 #[derive(Debug)]
@@ -119,6 +120,16 @@ impl fmt::Display for StartError {
 
 impl std::error::Error for StartError {}
 
+impl From<datadir::Error> for StartError {
+    fn from(error: datadir::Error) -> Self {
+        match error {
+            datadir::Error::Io(_, path, error) => Self::Io(path, error),
+            datadir::Error::InUse(path) => Self::InUse(path),
+            datadir::Error::Damaged(path) => Self::Damaged(path, DAMAGED_FILE.to_owned()),
+        }
+    }
+}
+
 /// Where a process gets the order of its entries from.
 pub(crate) enum Ordering {
     Raft(Box<Node>),
@@ -145,17 +156,13 @@ pub(crate) struct Parts {
 }
 
 /// Takes over etcd's directories, creates those that are missing, and locks the data directory for this process.
-fn claim_dirs(config: &Config, member_dir: &Path, wal_dir: &Path) -> Result<Box<dyn Guard>, StartError> {
+fn claim_dirs(config: &Config, dir: &DataDir) -> Result<Box<dyn Guard>, StartError> {
     takeover::take_over(config)?;
-    refuse_foreign(config, member_dir)?;
+    refuse_foreign(config, dir)?;
     missing_files::check(config)?;
-    make_data_dir(&config.data_dir)?;
-    make_dir(member_dir)?;
-    let lock = RealDisk.lock(member_dir).map_err(|error| match error.kind() {
-        io::ErrorKind::WouldBlock => StartError::InUse(config.data_dir.clone()),
-        _ => StartError::Io(member_dir.to_owned(), error),
-    })?;
-    if let Some(parent) = wal_dir.parent() {
+    dir.create()?;
+    let lock = dir.lock()?;
+    if let Some(parent) = dir.wal().parent() {
         std::fs::create_dir_all(parent).map_err(|error| StartError::Io(parent.to_owned(), error))?;
     }
     Ok(lock)
@@ -172,17 +179,14 @@ impl Drop for Closing {
     }
 }
 
-/// The disk, without syncs under `--unsafe-no-fsync`.
-pub(crate) fn disk(config: &Config) -> Arc<dyn Disk> {
-    if config.no_fsync { Arc::new(NoSync) } else { Arc::new(RealDisk) }
-}
-
 /// Opens the data directory, and creates it if it is missing.
 pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts, StartError> {
-    let (member_dir, wal_dir) = (config.data_dir.join("member"), config.wal_dir());
-    let lock = claim_dirs(config, &member_dir, &wal_dir)?;
+    let dir = config.dir();
+    let lock = claim_dirs(config, &dir)?;
     outdated::check_start(config)?;
-    let (disk, new) = (disk(config), !has_wal(&wal_dir));
+    // Its readers could not report damage as such.
+    backup::Origin::read(&dir)?;
+    let new = !dir.has_wal();
 
     let mut closing = Closing(None);
     let storage = Storage::File(config.backend_path());
@@ -192,12 +196,13 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     let opened = opened.map_err(|error| if new { error } else { error.for_known_store() });
     let backend = opened.map_err(StartError::Backend)?;
     closing.0 = Some(backend.clone());
-    leave_note(&member_dir);
+    leave_note(&dir);
+    move_record(config);
     if config.force_new_cluster {
         check_forced_start(config, new).map_err(StartError::Cluster)?;
     }
     let settings = config.duty_settings();
-    let mut files = MemberFiles { config, disk, member_dir, wal_dir, remotes: Vec::new() };
+    let mut files = MemberFiles { config, dir, remotes: Vec::new() };
     let stored = startup::recover(&mut files, &settings, &backend, machine_options(config));
     let StoredMember { id, cluster_id, mut machine, shared, mut wal, mut log, log_start } =
         stored.map_err(|error| error.into_start_error(config))?;
@@ -215,8 +220,7 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
         node.limit_backlog(crate::memory::shares(config).log);
         Ordering::Raft(Box::new(node))
     };
-    let directory_ids = directories::Ids::open(config, new)
-        .map_err(|error| StartError::Io(directories::path(config), error))?;
+    let directory_ids = directories::Ids::open(config, new)?;
     let remotes = files.remotes;
     Ok(Parts { id, cluster_id, backend, machine, shared, wal, ordering, directory_ids, new, remotes, lock })
 }
@@ -230,8 +234,7 @@ fn last_position(wal: &Wal, last: Option<&Entry>, (index, term): (Index, Term)) 
 
 /// The state of a replica after all entries of its WAL, which are committed.
 pub(crate) fn replay(config: &Config, backend: &Backend) -> Result<Machine, StartError> {
-    let (member_dir, wal_dir) = (config.data_dir.join("member"), config.wal_dir());
-    let mut files = MemberFiles { config, disk: disk(config), member_dir, wal_dir, remotes: Vec::new() };
+    let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
     let stored = startup::recover(&mut files, &config.duty_settings(), backend, machine_options(config));
     let StoredMember { mut machine, log, .. } = stored.map_err(|error| error.into_start_error(config))?;
     force_new_cluster::apply_all(backend, &mut machine, &log.entries)?;
@@ -241,9 +244,7 @@ pub(crate) fn replay(config: &Config, backend: &Backend) -> Result<Machine, Star
 /// The data directory of a member that starts.
 struct MemberFiles<'a> {
     config: &'a Config,
-    disk: Arc<dyn Disk>,
-    member_dir: PathBuf,
-    wal_dir: PathBuf,
+    dir: DataDir,
     /// Set at a first start: the members that the log does not name yet.
     remotes: Vec<Other>,
 }
@@ -272,7 +273,7 @@ impl OpenError {
             StartupError::Removed(id) => StartError::Removed(id),
             StartupError::Version(reason) => StartError::Cluster(reason),
             StartupError::Raft(error) => StartError::Raft(error.to_string()),
-            StartupError::LossRecord(path, error) => StartError::Io(path, error),
+            StartupError::LossRecord(error) => error.into(),
         }
     }
 }
@@ -281,20 +282,19 @@ impl DataDirectory for MemberFiles<'_> {
     type Error = OpenError;
 
     fn wal(&self) -> (Arc<dyn Disk>, &Path, wal::Options) {
-        (Arc::clone(&self.disk), &self.wal_dir, crate::test_settings::wal_options())
+        (self.dir.disk(), self.dir.wal(), crate::test_settings::wal_options())
     }
 
     fn has_wal(&self) -> Result<bool, OpenError> {
-        Ok(has_wal(&self.wal_dir))
+        Ok(self.dir.has_wal())
     }
 
     fn prepare_first_start(&mut self) -> Result<FirstLog, OpenError> {
         let first_start = first_start::decide(self.config).map_err(StartError::Cluster)?;
         shared_secret::inherit(self.config, &first_start.remotes).map_err(StartError::Cluster)?;
-        first_state::record(self.config, &self.member_dir, &first_start)
-            .map_err(|error| StartError::Io(self.member_dir.clone(), error))?;
-        for dir in [&self.member_dir, &self.wal_dir] {
-            sync_above(&*self.disk, dir)?;
+        first_state::record(self.config, &first_start).map_err(StartError::from)?;
+        for dir in [self.dir.member(), self.dir.wal()] {
+            sync_above(&*self.dir.disk(), dir)?;
         }
         let FirstStart { id, cluster_id, hard_state, entries, remotes } = first_start;
         self.remotes = remotes;
@@ -302,7 +302,7 @@ impl DataDirectory for MemberFiles<'_> {
     }
 
     fn check_wal(&self, metadata: &[u8]) -> Result<(), OpenError> {
-        Ok(log_id::check(metadata, &self.member_dir, &self.wal_dir)?)
+        Ok(log_id::check(metadata, &self.dir)?)
     }
 
     fn finish_install(&self, backend: &Backend, snapshot: Option<&SnapshotMeta>) -> Result<(), OpenError> {
@@ -311,10 +311,10 @@ impl DataDirectory for MemberFiles<'_> {
 }
 
 /// Tells an operator who looks for etcd's `member/snap/db` how to make a backup. The member does without it on a full disk.
-fn leave_note(member_dir: &Path) {
+fn leave_note(dir: &DataDir) {
     const NOTE: &str = "These are the files of a Cairn member. A copy of them is no backup, and there is no snap/db.\n\
                         Use `etcdctl snapshot save FILE` while the member runs: etcd and Cairn can restore that file.\n";
-    if let Ok(file) = RealDisk.create(&member_dir.join("README.txt")) {
+    if let Ok(file) = dir.disk().create(&dir.member().join("README.txt")) {
         let _ = file.write_at(NOTE.as_bytes(), 0);
     }
 }
@@ -327,7 +327,7 @@ fn finish_install(
     snapshot: Option<&SnapshotMeta>,
 ) -> Result<(), StartError> {
     let dir = config.snapshot_dir();
-    make_dir(&dir)?;
+    config.dir().disk().create_dir(&dir).map_err(|error| StartError::Io(dir.clone(), error))?;
     if let Some(meta) = snapshot {
         let path = snapshots::incoming_path(&dir, meta.index);
         let body = File::open(&path).map_err(|error| match error.kind() {
@@ -370,13 +370,13 @@ pub(crate) fn backend_options(config: &Config) -> Options {
 }
 
 /// Refuses a directory of etcd's, or a file in its place, and leaves it unchanged.
-fn refuse_foreign(config: &Config, member_dir: &Path) -> Result<(), StartError> {
+fn refuse_foreign(config: &Config, dir: &DataDir) -> Result<(), StartError> {
     if config.data_dir.exists() && !config.data_dir.is_dir() {
         let what = "it is not a directory".to_owned();
         return Err(StartError::NotOurs(config.data_dir.clone(), what));
     }
-    let bolt = member_dir.join("snap").join("db");
-    if migrate::has_database(member_dir) && config.backend_path().exists() && !migrate::is_unused(&bolt) {
+    let bolt = dir.etcd_database();
+    if dir.has_etcd_database() && dir.has_database() && !migrate::is_unused(&bolt) {
         let what = format!(
             "there is a database of etcd, {}, beside Cairn's store. If etcd has run here since Cairn did, stop it, call \
              `cairn migrate export --in-place --data-dir {}`, which keeps what both have written, and start again. If \
@@ -387,7 +387,7 @@ fn refuse_foreign(config: &Config, member_dir: &Path) -> Result<(), StartError> 
         );
         return Err(StartError::NotOurs(config.data_dir.clone(), what));
     }
-    if migrate::has_database(member_dir) && !config.backend_path().exists() {
+    if dir.is_etcd() {
         let what = format!(
             "it belongs to etcd, whose database is {}; start without --no-takeover to go on with it",
             bolt.display()
@@ -395,22 +395,6 @@ fn refuse_foreign(config: &Config, member_dir: &Path) -> Result<(), StartError> 
         return Err(StartError::NotOurs(config.data_dir.clone(), what));
     }
     Ok(())
-}
-
-/// Creates a data directory that only this user can read, and the directories above it.
-pub(crate) fn make_data_dir(dir: &Path) -> Result<(), StartError> {
-    if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        std::fs::create_dir_all(parent).map_err(|error| StartError::Io(parent.to_owned(), error))?;
-    }
-    match std::fs::DirBuilder::new().mode(0o700).create(dir) {
-        Err(error) if !dir.is_dir() => Err(StartError::Io(dir.to_owned(), error)),
-        _ => Ok(()),
-    }
-}
-
-/// Creates a directory in the data directory, for the owner of that.
-fn make_dir(dir: &Path) -> Result<(), StartError> {
-    RealDisk.create_dir(dir).map_err(|error| StartError::Io(dir.to_owned(), error))
 }
 
 /// Syncs the directories above a new member's: synced files in them must not be lost with their directories. Those

@@ -3,12 +3,12 @@
 //! A new flag is a row in the binary's table (`cairn/flags/table.rs`) and a field here with the same name and default.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
+use datadir::{DataDir, Local};
 use duties::leadership::lost_entries::LossRecord;
 use duties::{AutoCompaction, DutySettings};
-use migrate::MemberDirs;
 use serde::Deserialize;
 use service::AuthToken;
 use smart_default::SmartDefault;
@@ -325,29 +325,30 @@ impl Config {
         Self { quota_bytes: -1, auto_repair: false, backup: None, ..self }
     }
 
+    /// The data directory, without syncs under `--unsafe-no-fsync`.
+    pub fn dir(&self) -> DataDir {
+        let dir = DataDir::new(&self.data_dir, self.wal_dir.as_deref());
+        if self.no_fsync { dir.on(Local::UNSYNCED) } else { dir }
+    }
+
     /// The directory of the WAL.
     pub fn wal_dir(&self) -> PathBuf {
-        match &self.wal_dir {
-            // A name without a directory has an empty parent, which cannot be opened for a sync.
-            Some(name) if name.parent() == Some(Path::new("")) => Path::new(".").join(name),
-            Some(dir) => dir.clone(),
-            None => self.data_dir.join("member").join("wal"),
-        }
+        self.dir().wal().to_owned()
     }
 
     /// True if the data directory has a member's data. Then the flags of a first start are ignored.
     pub fn holds_member(&self) -> bool {
-        has_wal(&self.wal_dir())
+        self.dir().has_wal()
     }
 
     /// True if the data directory is etcd's, and will be converted at the start.
     pub fn takes_over(&self) -> bool {
-        !self.no_takeover && MemberDirs::new(&self.data_dir, None).is_etcd()
+        !self.no_takeover && self.dir().is_etcd()
     }
 
     /// The directory of snapshots that are sent or received.
     pub fn snapshot_dir(&self) -> PathBuf {
-        crate::snapshots::directory(&self.data_dir.join("member"))
+        self.dir().snapshots()
     }
 
     /// The number of learners that the cluster may have for a while: a repaired voter returns as one more.
@@ -362,13 +363,13 @@ impl Config {
     }
 
     /// The record that this member has lost log entries.
-    pub(crate) fn loss_record(&self) -> LossRecord<'static> {
-        LossRecord { disk: &wal::RealDisk, member_dir: self.data_dir.join("member") }
+    pub(crate) fn loss_record(&self) -> LossRecord {
+        LossRecord(self.dir())
     }
 
     /// The path of redb's file.
     pub fn backend_path(&self) -> PathBuf {
-        self.data_dir.join("member").join("cairn.redb")
+        self.dir().database()
     }
 
     /// The time after which the outcome of a request is reported as unknown.
@@ -406,11 +407,4 @@ impl Config {
             compact_hash_check: self.compact_hash_check,
         }
     }
-}
-
-/// True if a directory has a log.
-pub(crate) fn has_wal(dir: &Path) -> bool {
-    std::fs::read_dir(dir).is_ok_and(|entries| {
-        entries.flatten().any(|entry| entry.path().extension().is_some_and(|e| e == "wal"))
-    })
 }

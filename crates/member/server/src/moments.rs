@@ -7,12 +7,11 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use backup::{KEPT, Moment, Note, time_text, unix_time};
+use datadir::StateFile;
 
 use crate::member::Member;
 use crate::spawn;
@@ -35,10 +34,6 @@ pub(crate) struct MomentsFile {
     made: u64,
 }
 
-fn path(member: &Member) -> PathBuf {
-    member.config().data_dir.join("member").join("moments")
-}
-
 fn head(member: &Member) -> [u8; HEAD] {
     let mut head = [0; HEAD];
     head[..8].copy_from_slice(FORMAT);
@@ -51,7 +46,7 @@ fn head(member: &Member) -> [u8; HEAD] {
 pub(crate) fn resume(member: &Member, last: u64) {
     let moments = member.moments();
     moments.fall_behind();
-    if let Ok(bytes) = std::fs::read(path(member))
+    if let Ok(Some(bytes)) = member.config().dir().read_bytes(StateFile::Moments)
         && let Some(notes) = bytes.strip_prefix(&head(member))
     {
         moments.restore(read(notes, last));
@@ -98,21 +93,17 @@ fn decode(bytes: &[u8]) -> Option<Note> {
 fn begin(member: &Member) {
     let written = write_anew(member);
     if let Err(error) = &written {
-        tracing::warn!(path = %path(member).display(), %error, "times of revisions are not kept for the next start");
+        tracing::warn!(%error, "times of revisions are not kept for the next start");
     }
     *member.moments_file.lock() = written.ok();
 }
 
 fn write_anew(member: &Member) -> io::Result<MomentsFile> {
-    let (to, (made, notes)) = (path(member), member.moments().complete(None, unix_time()));
-    let beside = to.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-    wal::own_as_directory(&file, &beside);
+    let (dir, (made, notes)) = (member.config().dir(), member.moments().complete(None, unix_time()));
     let mut bytes = head(member).to_vec();
     notes.iter().for_each(|note| bytes.extend(encode(note)));
-    file.write_all(&bytes)?;
-    platform::sync_data(|| file.sync_data())?;
-    std::fs::rename(&beside, &to)?;
+    dir.write_bytes(StateFile::Moments, &bytes)?;
+    let file = OpenOptions::new().append(true).open(dir.path(StateFile::Moments))?;
     Ok(MomentsFile { file, notes: notes.len(), made })
 }
 

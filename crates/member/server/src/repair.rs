@@ -1,11 +1,10 @@
 //! The files and sockets of [`duties::repair`]: `repair.json`, the damaged data, and the peer port while no member runs.
 
-mod set_aside;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-
+use datadir::{DataDir, Kept, Replacement, StateFile};
 use duties::DutySettings;
 use duties::repair::RepairFiles;
 use duties::repair::record::{self, LastRepair, Obstacle, RepairRecord, Stage};
@@ -22,29 +21,31 @@ use crate::member::Member;
 
 impl RepairFiles for Config {
     fn read_record(&self) -> RepairRecord {
-        RepairRecord::decode(&std::fs::read(self.data_dir.join(record::FILE)).unwrap_or_default())
+        let dir = self.dir();
+        let read = |file| {
+            let read = dir.read(file);
+            read.inspect_err(|error| tracing::warn!(%error, "ignoring a file; check the disk")).ok().flatten()
+        };
+        // Earlier releases always keep it beside `member`.
+        read(StateFile::RepairInProgress).or_else(|| read(StateFile::Repair)).unwrap_or_default()
     }
 
     fn update_record(&self, change: impl FnOnce(&mut RepairRecord)) -> io::Result<()> {
         // The main thread writes it when the member fails, while the member's tasks still run.
         static WRITING: Mutex<()> = Mutex::new(());
         let _writing = WRITING.lock();
-        let mut record = self.read_record();
+        let (dir, mut record) = (self.dir(), self.read_record());
         change(&mut record);
-        let path = self.data_dir.join(record::FILE);
-        let beside = path.with_extension("new");
-        let mut file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-        wal::own_as_directory(&file, &beside);
-        file.write_all(&serde_json::to_vec_pretty(&record)?)?;
-        file.sync_all()?;
-        std::fs::rename(&beside, &path)?;
-        File::open(&self.data_dir)?.sync_all()
+        if record.is_in_progress() {
+            return Ok(dir.write(StateFile::RepairInProgress, &record)?);
+        }
+        dir.write(StateFile::Repair, &record)?;
+        Ok(dir.remove(StateFile::RepairInProgress)?)
     }
 
     fn check_room(&self) -> Result<(), Obstacle> {
         let Ok(disk) = rustix::fs::statvfs(&self.data_dir) else { return Ok(()) };
-        record::check_room(set_aside::size(&self.backend_path()), disk.f_bavail.saturating_mul(disk.f_frsize))
+        record::check_room(size(&self.backend_path()), disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
     fn has_data(&self) -> bool {
@@ -52,19 +53,55 @@ impl RepairFiles for Config {
     }
 
     fn has_begun_to_set_aside(&self, repair: &LastRepair) -> bool {
-        set_aside::has_begun(self, &repair.file_time())
+        self.dir().has_committed(&replacement(repair)).unwrap_or(false)
     }
 
     fn set_aside(&self, repair: &LastRepair) -> io::Result<()> {
-        let kept = set_aside::set_aside(self, &repair.file_time())?;
+        let (dir, why) = (self.dir(), replacement(repair));
+        dir.recover()?;
+        dir.create()?;
+        let Kept { member, wal } = match dir.kept(&why) {
+            kept if kept.member.exists() => kept,
+            _ => dir.lock().and_then(|_lock| dir.stage(why)?.commit())?,
+        };
+        let kept: Vec<_> = [member].into_iter().chain(wal).collect();
         tracing::warn!(
             paths = kept.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(","),
-            bytes = kept.iter().map(|path| set_aside::size(path)).sum::<u64>(),
+            bytes = kept.iter().map(|path| size(path)).sum::<u64>(),
             damage = repair.damage,
             "set the damaged data aside; remove them when nobody needs them any more"
         );
         Ok(())
     }
+}
+
+fn replacement(repair: &LastRepair) -> Replacement {
+    Replacement::Repair(repair.file_time())
+}
+
+/// The bytes that files and directories occupy on the disk.
+fn size(path: &Path) -> u64 {
+    let own = path.symlink_metadata().map_or(0, |metadata| metadata.blocks() * 512);
+    let inside = (!path.is_symlink()).then(|| std::fs::read_dir(path).ok()).flatten();
+    own + inside.into_iter().flatten().flatten().map(|entry| size(&entry.path())).sum::<u64>()
+}
+
+/// Moves the record of an earlier release into `member`, unless a repair is in progress.
+pub(crate) fn move_record(config: &Config) {
+    if config.dir().has(StateFile::RepairInProgress).unwrap_or(false) {
+        // After a failure it stays where it is also read.
+        let _ = config.update_record(|_| {});
+    }
+}
+
+/// Instructions for putting back the data that a repair has set aside.
+fn how_to_undo(dir: &DataDir, repair: &LastRepair) -> String {
+    let Kept { member, wal } = dir.kept(&replacement(repair));
+    let log = wal.map(|kept| {
+        let (wal, kept) = (dir.wal().display(), kept.display());
+        format!("replace the files in {wal} with those in {kept}, remove that directory, ")
+    });
+    format!("{}replace {} with {}", log.unwrap_or_default(), dir.member().display(), member.display())
 }
 
 /// Records that the member is damaged, so that the next start of the process requests the repair. Returns false if the member
@@ -95,7 +132,7 @@ fn recover_record(
     let Some(found) = members::wait(rejoin::find_record(peers, settings, &urls)).flatten() else {
         return Ok(());
     };
-    crate::bootstrap::make_data_dir(&config.data_dir)?;
+    config.dir().create()?;
     Ok(config.update_record(|record| *record = found).map_err(Obstacle::from)?)
 }
 
@@ -136,7 +173,7 @@ pub(crate) fn check_forced_start(config: &Config, is_empty: bool) -> Result<(), 
         Some(last) if is_empty && config.has_begun_to_set_aside(&last) => Err(format!(
             "--force-new-cluster would begin an empty cluster: a repair has set this member's data aside, and it has received no \
              others yet. Use it on another member; or, to use the damaged data, {} and start again",
-            set_aside::how_to_undo(config, &last.file_time())
+            how_to_undo(&config.dir(), &last)
         )),
         _ => Ok(()),
     }
@@ -146,7 +183,7 @@ pub(crate) fn check_forced_start(config: &Config, is_empty: bool) -> Result<(), 
 pub fn repair_advice(member: &Member) -> Option<String> {
     let last = member.repairs.last()?;
     let since = backup::time_text(last.since);
-    let kept = set_aside::kept(member.config(), &last.file_time());
+    let kept = member.config().dir().kept(&replacement(&last)).member;
     match last.stage {
         Stage::Leaving => Some(format!(
             "This member is damaged, and has been waiting for its repair since {since}. Its log has the reason."
@@ -168,8 +205,6 @@ pub fn repair_advice(member: &Member) -> Option<String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::path::Path;
-
     use super::*;
 
     #[test]
@@ -188,13 +223,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_and_a_damaged_file_is_no_record() {
+    fn the_record_is_beside_member_only_during_a_repair() {
         let directory = tempfile::tempdir().unwrap();
         let config = Config::new(directory.path().to_owned());
-        assert_eq!(config.read_record(), RepairRecord::default());
-        config.update_record(|record| record.member = 2).unwrap();
-        assert_eq!(config.read_record(), RepairRecord { member: 2, ..RepairRecord::default() });
-        std::fs::write(directory.path().join(record::FILE), "{").unwrap();
-        assert_eq!(config.read_record(), RepairRecord::default());
+        let is_beside = || directory.path().read_dir().unwrap().count() > 1;
+        config.dir().create().unwrap();
+        std::fs::write(directory.path().join("repair.json"), r#"{"member": 2}"#).unwrap();
+        move_record(&config);
+        assert!(!is_beside() && config.read_record().member == 2, "the file of an earlier release");
+        for stage in [Stage::Leaving, Stage::Joining, Stage::Done] {
+            let last = LastRepair { since: 1, damage: "x".to_owned(), former: 2, stage, gets_vote: None };
+            config.update_record(|record| record.last = Some(last.clone())).unwrap();
+            assert_eq!((config.read_record().last, is_beside()), (Some(last), stage != Stage::Done));
+        }
+        std::fs::write(config.dir().path(StateFile::Repair), "{").unwrap();
+        assert_eq!(config.read_record(), RepairRecord::default(), "a damaged file is no record");
     }
 }

@@ -6,21 +6,17 @@ pub(crate) mod scheduled;
 pub(crate) mod transfer;
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use apply::snapshot;
+use datadir::DataDir;
 use raft::Index;
 
 use crate::background;
 
 /// The suffix of files that earlier releases made for other members.
 const OUTGOING: &str = ".out.db";
-
-/// The directory of these files.
-pub(crate) fn directory(member_dir: &Path) -> PathBuf {
-    member_dir.join("snap")
-}
 
 /// The path of the received snapshot at `index`.
 pub(crate) fn incoming_path(dir: &Path, index: Index) -> PathBuf {
@@ -37,17 +33,11 @@ pub(crate) fn incoming_members(dir: &Path, index: Index) -> io::Result<Vec<u8>> 
 
 /// Saves the data in the message of a snapshot, for an install that a crash interrupts. The file itself is durable
 /// already.
-pub(crate) fn keep_members(dir: &Path, index: Index, members: &[u8]) -> io::Result<()> {
+pub(crate) fn keep_members(dir: &DataDir, index: Index, members: &[u8]) -> io::Result<()> {
     if members.is_empty() {
         return Ok(());
     }
-    let name = snapshot::members_file_name(index);
-    let temporary = dir.join(format!("tmp.{name}"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(members)?;
-    file.sync_all()?;
-    fs::rename(temporary, dir.join(name))?;
-    File::open(dir)?.sync_all()
+    Ok(dir.write_beside_snapshots(&snapshot::members_file_name(index), members)?)
 }
 
 /// A removed file, whose space is freed in steps when this is dropped: it is as large as the state.
@@ -80,7 +70,7 @@ pub(crate) fn clean(dir: &Path, needed: Option<Index>) -> io::Result<()> {
         let entry = entry?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        let endings = [OUTGOING, ".snap.db", ".snap.members"];
+        let endings = [OUTGOING, ".snap.db", ".snap.members", ".snap.new"];
         let ours = endings.iter().any(|ending| name.ends_with(ending)) || name.starts_with("tmp");
         if ours && Some(name.as_ref()) != keep.as_deref() {
             fs::remove_file(entry.path())?;

@@ -208,7 +208,7 @@ fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
     let start = |setup: &MemberSetup| {
         change_store(setup, |_| {});
         // After this the log does not begin with the first entry.
-        let dirs = migrate::MemberDirs::new(&setup.data_dir, None);
+        let dirs = datadir::DataDir::new(&setup.data_dir, None);
         migrate::export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
         let config = Config { strict_reconfig_check: false, ..checks_sums(setup.config(&[])) };
         RunningMember::start(setup, setup.listen(), config).unwrap()

@@ -75,7 +75,7 @@ fn an_image_from_the_time_of_a_single_voter_stops_whatever_its_term() {
         other.stop();
         let error = refusal(&a);
         assert!(error.is_damage() && error.to_string().contains("member/outdated"), "{error}");
-        assert!(fs::read_to_string(a.data_dir.join("repair.json")).unwrap().contains(&b.url));
+        assert!(fs::read_to_string(a.data_dir.join("member/repair.json")).unwrap().contains(&b.url));
     }
     fs::remove_file(a.data_dir.join("member/outdated")).unwrap();
     let kept = restart(&a);

@@ -51,7 +51,7 @@ pub fn restore(
     for table in [Table::Members, Table::MembersRemoved] {
         incoming.scan_table(table, |key, _| ops.push(TableOp::delete(table, key.to_vec())))?;
     }
-    // A restored cluster is another life, and is not fenced.
+    // A restored cluster is another incarnation, and is not fenced.
     if incoming.table_get(Table::Cluster, crate::lineage::ROW)?.is_some() {
         ops.push(TableOp::delete(Table::Cluster, crate::lineage::ROW));
     }

@@ -1,17 +1,13 @@
 //! What a restore leaves in the data directory about the state that it restored.
 
 use std::collections::BTreeSet;
-use std::io::{self, Write as _};
-use std::path::Path;
 
 use apply::Shared;
+use datadir::{DataDir, StateFile};
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::{Parent, digest};
 use crate::planted::{Fault, is_planted};
-
-/// The file in the member's directory.
-const FILE: &str = "origin";
 
 /// Where a restored cluster comes from. Members that join it copy this; members of other clusters have the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,32 +25,20 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Reads the origin of the member in `member_dir`.
+    /// Reads the origin of a member.
     ///
     /// # Errors
-    /// The file exists, but cannot be read.
-    pub fn read(member_dir: &Path) -> io::Result<Origin> {
-        let path = member_dir.join(FILE);
-        match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Origin::default()),
-            Err(error) => {
-                Err(io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display())))
-            }
-            origin => origin,
-        }
+    /// The file exists, but is damaged or cannot be read.
+    pub fn read(dir: &DataDir) -> Result<Origin, datadir::Error> {
+        Ok(dir.read(StateFile::Origin)?.unwrap_or_default())
     }
 
     /// Replaces the file atomically and durably.
     ///
     /// # Errors
     /// The disk failed.
-    pub fn write(&self, member_dir: &Path) -> io::Result<()> {
-        let beside = member_dir.join(FILE).with_extension("new");
-        let mut file = std::fs::File::create(&beside)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_all()?;
-        std::fs::rename(beside, member_dir.join(FILE))?;
-        std::fs::File::open(member_dir)?.sync_all()
+    pub fn write(&self, dir: &DataDir) -> Result<(), datadir::Error> {
+        dir.write(StateFile::Origin, self)
     }
 }
 
@@ -127,13 +111,5 @@ mod tests {
         let requests =
             [lease(1, 60), lease(2, 60), lease(1, 90), alarm(AlarmType::Nospace), alarm(AlarmType::Corrupt)];
         assert_eq!(BTreeSet::from(requests.map(digest_after)).len(), 5);
-    }
-
-    #[test]
-    fn a_damaged_file_is_named() {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(FILE), "{").unwrap();
-        let error = Origin::read(dir.path()).unwrap_err().to_string();
-        assert!(error.contains(dir.path().join(FILE).to_str().unwrap()), "{error}");
     }
 }

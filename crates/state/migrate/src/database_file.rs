@@ -3,11 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use datadir::DataDir;
 use raft::{Entry, EntryKind, Index};
 
 use crate::error::Error;
 use crate::etcd::DatabaseInfo;
-use crate::{dirs, log};
+use crate::log;
 
 /// The maximum number of links to follow, as in the kernel.
 const LINKS: usize = 40;
@@ -25,7 +26,7 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
         (None, None) => return Ok(()),
     };
     let copy = format!("restore a copy of it: `cp {} copy.db`", file.display());
-    if !dirs::has_log(&log) {
+    if !DataDir::new(file, Some(&log)).has_wal() {
         let why = format!(
             "there is no write-ahead log, and {} may lack what was acknowledged last. If that etcd ran with --wal-dir, \
              name that directory with --etcd-wal-dir; if the log is lost, {copy}",
@@ -70,8 +71,9 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
 fn member_of(file: &Path) -> Option<PathBuf> {
     let is_members = |name: &PathBuf| {
         let member = name.parent()?.parent()?;
-        let is_one = dirs::has_log(&member.join("wal")) || member.file_name()? == "member";
-        (*name == dirs::database(member) && is_one).then(|| member.to_owned())
+        let dir = DataDir::new(member.parent()?, None).with_member(member.to_owned());
+        let is_one = dir.has_wal() || member.file_name()? == "member";
+        (*name == dir.etcd_database() && is_one).then(|| member.to_owned())
     };
     names(file).iter().find_map(is_members)
 }

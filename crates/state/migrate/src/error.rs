@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::dirs;
+use datadir::DataDir;
 
 /// Why a conversion failed. The old member is unchanged.
 #[derive(Debug)]
@@ -32,6 +32,16 @@ impl Error {
 
     pub(crate) fn refused(path: &Path, why: impl Into<String>) -> Error {
         Error::Refused(path.to_owned(), why.into())
+    }
+}
+
+impl From<datadir::Error> for Error {
+    fn from(error: datadir::Error) -> Self {
+        match error {
+            datadir::Error::Io(doing, path, source) => Error::Io(doing, path, source),
+            datadir::Error::InUse(path) => Error::InUse(path),
+            datadir::Error::Damaged(path) => Error::Refused(path, "it is damaged".to_owned()),
+        }
     }
 }
 
@@ -68,7 +78,11 @@ impl fmt::Display for Error {
                 f,
                 "{} is in use by another process: stop the {} that runs on it, and start again",
                 path.display(),
-                if path.ancestors().any(dirs::is_cairn) { "Cairn" } else { "etcd" }
+                if path.ancestors().any(|dir| DataDir::new(dir, None).has_database()) {
+                    "Cairn"
+                } else {
+                    "etcd"
+                }
             ),
             Error::Refused(path, why) => write!(f, "{}: {why}", path.display()),
             Error::NoSpace(path, needed, free) => write!(

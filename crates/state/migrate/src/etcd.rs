@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 
 use api::{raftpb, snappb};
 use apply::Membership;
+use datadir::DataDir;
 use prost::Message as _;
 use raft::{ConfState, Entry, HardState, Index, NodeId, Snapshot, SnapshotMeta, Term};
 use wal::{Locked, LogReader, Wal};
 
-use crate::dirs::{self, MemberDirs};
 use crate::error::Error;
 use crate::log;
 
@@ -52,9 +52,9 @@ impl EtcdMember {
     ///
     /// # Errors
     /// It is running, damaged or incomplete. Nothing has changed.
-    pub(crate) fn read(dirs: &MemberDirs) -> Result<EtcdMember, Error> {
-        let snapshots = dirs.member().join("snap");
-        let mut database = dirs::database(&dirs.member());
+    pub(crate) fn read(dirs: &DataDir) -> Result<EtcdMember, Error> {
+        let snapshots = dirs.snapshots();
+        let mut database = dirs.etcd_database();
         // NFS grants this lock only for a file that is open for writing.
         let file = File::options().read(true).write(true).open(&database);
         let file = file.map_err(Error::io("open", &database))?;
@@ -65,7 +65,7 @@ impl EtcdMember {
             Err(error) => return Err(Error::Io("lock", database, error)),
         };
         let mut info = DatabaseInfo::read(&database)?;
-        let (wal, recovered) = log::read(&dirs.wal_dir, Index(info.index))?;
+        let (wal, recovered) = log::read(dirs.wal(), Index(info.index))?;
         // A snapshot from the leader, which etcd would install at its next start.
         if let Some(meta) = &recovered.install {
             database = snapshots.join(apply::snapshot::file_name(meta.index));
@@ -98,7 +98,7 @@ impl EtcdMember {
             _held: (lock, wal),
             database,
         };
-        etcd.check_entries(&dirs.wal_dir)?;
+        etcd.check_entries(dirs.wal())?;
         Ok(etcd)
     }
 

@@ -12,31 +12,29 @@ use std::path::{Path, PathBuf};
 
 use apply::snapshot;
 use backend::{Backend, Storage};
+use datadir::{DataDir, FileSystem as _, Local, Replacement, StateFile};
 use raft::{Entry, Index, NodeId, Snapshot, Term};
 
-use crate::dirs::{self, MemberDirs};
 use crate::disk_space;
 use crate::error::Error;
 use crate::etcd::{self, EtcdMember};
-use crate::files::{lock, make_dir, own_as, remove, rename, sync};
 use crate::log;
 use crate::progress::{Phase, Progress};
-use crate::swap::{StagedMember, TO_ETCD, finish_interrupted};
 
 /// The files that keep a member from voting or from starting, which etcd would ignore, and why each prevents an export.
-const MARKS: [(&str, &str); 3] = [
+const MARKS: [(StateFile, &str); 3] = [
     (
-        "handed-over",
+        StateFile::HandedOver,
         "this member's cluster has handed over to a promoted replica, and after an export both would accept writes. Export a \
          member of the new cluster. Nothing has been changed",
     ),
     (
-        "lost-entries",
+        StateFile::LostEntries,
         "this member has lost log entries, and after an export its vote could lose acknowledged writes. Start Cairn on it \
          until it has caught up and removed this file, or replace the member. Nothing has been changed",
     ),
     (
-        "outdated",
+        StateFile::Outdated,
         "this member is an old image, and after an export it would serve as a cluster of its own. Replace the member; or, to \
          keep this data, stop the other members for good and delete this file. Nothing has been changed",
     ),
@@ -63,11 +61,10 @@ pub struct Exported {
 ///
 /// # Errors
 /// `to` is not empty, or the member is running or damaged. There is no copy then.
-pub fn export(dirs: &MemberDirs, to: &Path, progress: Progress<'_>) -> Result<Exported, Error> {
-    let staged = to.join(TO_ETCD.building);
+pub fn export(dirs: &DataDir, to: &Path, progress: Progress<'_>) -> Result<Exported, Error> {
     match fs::read_dir(to) {
         Ok(mut entries) => {
-            let is_expected = |name: &OsStr| name == TO_ETCD.building || name == "lost+found";
+            let is_expected = |name: &OsStr| *name == *Replacement::Create.building() || name == "lost+found";
             if entries.any(|entry| entry.is_ok_and(|entry| !is_expected(&entry.file_name()))) {
                 return Err(Error::refused(
                     to,
@@ -78,18 +75,15 @@ pub fn export(dirs: &MemberDirs, to: &Path, progress: Progress<'_>) -> Result<Ex
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(Error::Io("read", to.to_owned(), error)),
     }
-    finish_interrupted(dirs)?;
+    dirs.recover()?;
     let _alone = held(dirs)?;
-    make_dir(to)?;
-    remove(&staged)?;
-    make_dir(&staged)?;
-    let written = write(dirs, &staged, &staged.join("wal"), progress);
-    let exported = written.inspect_err(|_| _ = fs::remove_dir_all(&staged))?;
-    let member = to.join("member");
-    own_as(&dirs.member(), to)?;
-    rename(&staged, &member)?;
-    sync(to)?;
-    Ok(Exported { kept: dirs.member(), ..exported })
+    let copy = DataDir::new(to, None);
+    copy.recover()?;
+    let staged = copy.stage(Replacement::Create)?;
+    let exported = write(dirs, staged.dir(), progress)?;
+    Local::SYNCED.own_as(dirs.member(), to).map_err(Error::io("change the owner of", to))?;
+    staged.commit()?;
+    Ok(Exported { kept: dirs.member().to_owned(), ..exported })
 }
 
 /// Converts a stopped member for etcd, and keeps Cairn's files within it. After an interruption, another call
@@ -97,76 +91,69 @@ pub fn export(dirs: &MemberDirs, to: &Path, progress: Progress<'_>) -> Result<Ex
 ///
 /// # Errors
 /// The member is running or damaged. It is unchanged.
-pub fn export_in_place(dirs: &MemberDirs, progress: Progress<'_>) -> Result<Exported, Error> {
-    finish_interrupted(dirs)?;
-    let kept = dirs.member().join(TO_ETCD.keep);
+pub fn export_in_place(dirs: &DataDir, progress: Progress<'_>) -> Result<Exported, Error> {
+    dirs.recover()?;
+    let kept = dirs.kept(&Replacement::ToEtcd).member;
     if dirs.is_etcd() && kept.exists() {
         return exported(dirs, kept);
     }
     let _alone = held(dirs)?;
-    let staged = StagedMember::begin(dirs, &TO_ETCD)?;
-    let exported = write(dirs, &staged.member, &staged.log, progress)?;
-    Ok(Exported { kept: staged.replace_old()?, ..exported })
+    let staged = dirs.stage(Replacement::ToEtcd)?;
+    let exported = write(dirs, staged.dir(), progress)?;
+    Ok(Exported { kept: staged.commit()?.member, ..exported })
 }
 
 /// The result of an earlier call.
-fn exported(dirs: &MemberDirs, kept: PathBuf) -> Result<Exported, Error> {
+fn exported(dirs: &DataDir, kept: PathBuf) -> Result<Exported, Error> {
     let etcd = EtcdMember::read(dirs)?;
-    let (member_id, cluster_id) = log::ids(&dirs.wal_dir, &etcd.metadata)?;
+    let (member_id, cluster_id) = log::ids(dirs.wal(), &etcd.metadata)?;
     let (at, behind, version) = (etcd.at, etcd.entries.len(), etcd.version);
     Ok(Exported { member_id, cluster_id, at, behind, version, kept })
 }
 
 /// Locks a member of Cairn, so that it cannot start, and checks that it may be exported.
-fn held(dirs: &MemberDirs) -> Result<impl Sized + use<>, Error> {
-    let member = dirs.member();
-    if !dirs::is_cairn(&member) {
+fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
+    if !dirs.has_database() {
         let why = match dirs.is_etcd() {
             true => "it is etcd's already: start etcd on it",
             false => "there is no member of Cairn in it",
         };
-        return Err(Error::refused(&dirs.data_dir, why));
+        return Err(Error::refused(dirs.root(), why));
     }
-    let locked = lock(&member)?;
-    for (name, why) in MARKS {
-        let path = member.join(name);
-        if path.try_exists().map_err(Error::io("read", &path))? {
-            return Err(Error::refused(&path, why));
+    let locked = dirs.lock()?;
+    for (mark, why) in MARKS {
+        if dirs.has(mark)? {
+            return Err(Error::refused(&dirs.path(mark), why));
         }
     }
     Ok(locked)
 }
 
-fn write(
-    dirs: &MemberDirs,
-    member: &Path,
-    log_dir: &Path,
-    progress: Progress<'_>,
-) -> Result<Exported, Error> {
-    let store = dirs::store(&dirs.member());
+fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Exported, Error> {
+    let store = dirs.database();
     let backend = Backend::open(Storage::File(store), backend::Options::default())?;
-    let (held, recovered) = log::read(&dirs.wal_dir, Index(backend.consistent().index))?;
+    let (held, recovered) = log::read(dirs.wal(), Index(backend.consistent().index))?;
     if recovered.install.is_some() {
         let why =
             "another member's state has arrived and is not taken in yet: start Cairn once more and stop it";
-        return Err(Error::refused(&dirs.data_dir, why));
+        return Err(Error::refused(dirs.root(), why));
     }
-    let (member_id, cluster_id) = log::ids(&dirs.wal_dir, &recovered.metadata)?;
+    let (member_id, cluster_id) = log::ids(dirs.wal(), &recovered.metadata)?;
     let total = backend.size_in_use();
     let log_bytes: u64 = recovered.entries.iter().map(|entry: &Entry| entry.size() as u64).sum();
-    disk_space::check(log_dir.parent().unwrap_or(member), total + log_bytes)?;
+    disk_space::check(new.wal().parent().unwrap_or(new.member()), total + log_bytes)?;
 
     progress(Phase::Reading, 0, total);
     let taken = snapshot::take(&backend)?;
     let meta = taken.meta().clone();
     // A promoted replica keeps the file, and is a member.
-    if dirs.member().join("replica").exists() && !meta.conf_state.contains(NodeId(member_id)) {
+    if dirs.has(StateFile::Replica)? && !meta.conf_state.contains(NodeId(member_id)) {
         let why = "it is a replica's, and etcd has no replicas. Export a member, or promote it first. Nothing has been changed";
-        return Err(Error::refused(&dirs.data_dir, why));
+        return Err(Error::refused(dirs.root(), why));
     }
-    let snapshots = member.join("snap");
-    make_dir(&snapshots)?;
-    let database = dirs::database(member);
+    let snapshots = new.snapshots();
+    new.disk().create_dir(&snapshots).map_err(Error::io("create", &snapshots))?;
+    let database = new.etcd_database();
     let file = taken.write_to(BufWriter::new(create(&database)?))?;
     let file = file.into_inner().map_err(|error| Error::Io("write", database.clone(), error.into_error()))?;
     file.sync_all().map_err(Error::io("sync", &database))?;
@@ -176,9 +163,7 @@ fn write(
     let path = snapshots.join(name);
     let mut file = create(&path)?;
     file.write_all(&bytes).and_then(|()| file.sync_all()).map_err(Error::io("write", &path))?;
-    sync(&snapshots)?;
-    log::write(log_dir, &recovered.metadata, &meta, &recovered.hard_state, recovered.entries.iter())?;
-    sync(member)?;
+    log::write(new.wal(), &recovered.metadata, &meta, &recovered.hard_state, recovered.entries.iter())?;
     drop(held);
     Ok(Exported {
         member_id,

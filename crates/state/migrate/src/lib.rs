@@ -17,38 +17,32 @@
 //!
 //! 1. Read and check everything, and check the free space ([`take_over`], [`export`]).
 //! 2. Build the new member beside the old one, and compare the two.
-//! 3. Exchange the two directories in one step (`swap`). The old one ends within the new one, unchanged.
+//! 3. Exchange the two directories in one step ([`datadir::Replacement`]). The old one ends within the new one, unchanged.
 //!
-//! A crash before the third step leaves the old member, and later the new one. [`finish_interrupted`] completes the
+//! A crash before the third step leaves the old member, and later the new one. [`datadir::DataDir::recover`] completes the
 //! rest at the next start.
 #![forbid(unsafe_code)]
 
-#[cfg(test)]
-mod crash_tests;
 mod database_file;
 mod digest;
-mod dirs;
 mod disk_space;
 mod error;
 mod etcd;
 mod export;
-mod files;
 mod log;
 mod progress;
 #[cfg(test)]
 mod refusal_tests;
-mod swap;
+#[cfg(test)]
+mod round_trip_tests;
 mod takeover;
 #[cfg(test)]
 mod test_member;
 
 pub use database_file::check_complete;
-pub use dirs::{MemberDirs, has_database};
 pub use disk_space::check_free_space;
 pub use error::Error;
 pub use etcd::is_unused;
 pub use export::{Exported, export, export_in_place};
-pub use files::own_as;
 pub use progress::{Phase, Progress, ProgressReader};
-pub use swap::{clean, finish_interrupted};
 pub use takeover::{TakenOver, take_over};

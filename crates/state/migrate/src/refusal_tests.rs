@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use datadir::DataDir;
+
 use crate::test_member::create_member;
-use crate::{MemberDirs, clean, dirs, export, export_in_place, take_over};
+use crate::{export, export_in_place, take_over};
 
 /// The contents of all files below a directory.
 fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -38,35 +40,35 @@ fn only(dir: &Path, end: &str) -> PathBuf {
 
 #[test]
 fn invalid_files_are_named_and_not_changed() {
-    type Damage = fn(&MemberDirs);
+    type Damage = fn(&DataDir);
     let cases: [(&str, Damage, &[&str]); 4] = [
         (
             "another file in the place of the database",
-            |dirs| change(&dirs::database(&dirs.member()), |bytes| *bytes = b"no database".to_vec()),
+            |dirs| change(&dirs.etcd_database(), |bytes| *bytes = b"no database".to_vec()),
             &["snap/db", "Nothing has been changed", "`etcdctl member remove`", "`cairn snapshot restore`"],
         ),
         (
             "a database that was cut off",
-            |dirs| change(&dirs::database(&dirs.member()), |bytes| bytes.truncate(bytes.len() / 2)),
+            |dirs| change(&dirs.etcd_database(), |bytes| bytes.truncate(bytes.len() / 2)),
             &["snap/db", "Nothing has been changed", "`etcdctl member remove`", "`cairn snapshot restore`"],
         ),
         (
             "a byte of the log",
-            |dirs| change(&only(&dirs.wal_dir, ".wal"), |bytes| bytes[28] ^= 1),
+            |dirs| change(&only(dirs.wal(), ".wal"), |bytes| bytes[28] ^= 1),
             &[".wal is damaged at byte", "Nothing was changed", "restore a snapshot"],
         ),
         (
             "no log",
-            |dirs| fs::remove_dir_all(&dirs.wal_dir).unwrap(),
+            |dirs| fs::remove_dir_all(dirs.wal()).unwrap(),
             &["member/wal", "holds no write-ahead log", "--wal-dir"],
         ),
     ];
     for (what, damage, words) in cases {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = MemberDirs::new(&dir.path().join("data"), None);
+        let dirs = DataDir::new(&dir.path().join("data"), None);
         create_member(&dirs);
         export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
-        clean(&dirs).unwrap();
+        dirs.remove_converted().unwrap();
         damage(&dirs);
         let before = tree(dir.path());
         let said = take_over(&dirs, &mut |_, _, _| {}).unwrap_err().to_string();
@@ -78,7 +80,7 @@ fn invalid_files_are_named_and_not_changed() {
 #[test]
 fn a_member_that_has_lost_entries_or_is_outdated_is_not_exported() {
     let dir = tempfile::tempdir().unwrap();
-    let dirs = MemberDirs::new(&dir.path().join("data"), None);
+    let dirs = DataDir::new(&dir.path().join("data"), None);
     create_member(&dirs);
     for name in ["lost-entries", "outdated"] {
         let mark = dirs.member().join(name);

@@ -8,18 +8,16 @@ use std::path::PathBuf;
 
 use apply::{Failure, Machine, Options};
 use backend::{Backend, Storage};
+use datadir::{DataDir, Replacement};
 use mvcc::HashKv;
 use raft::{Entry, Index, SnapshotMeta};
 
 use crate::digest::Digest;
-use crate::dirs::{self, MemberDirs};
 use crate::disk_space;
 use crate::error::Error;
 use crate::etcd::{DatabaseInfo, EtcdMember};
-use crate::files::lock;
 use crate::log;
 use crate::progress::{Phase, Progress, ProgressReader};
-use crate::swap::{StagedMember, TO_CAIRN};
 
 /// A member converted from etcd.
 #[derive(Clone, Debug)]
@@ -42,29 +40,29 @@ pub struct TakenOver {
 ///
 /// # Errors
 /// The member is unchanged.
-pub fn take_over(dirs: &MemberDirs, mut progress: Progress<'_>) -> Result<TakenOver, Error> {
+pub fn take_over(dirs: &DataDir, mut progress: Progress<'_>) -> Result<TakenOver, Error> {
     let member = dirs.member();
-    let _alone = lock(&member)?;
-    if !dirs::has_log(&dirs.wal_dir) {
+    let _alone = dirs.lock()?;
+    if !dirs.has_wal() {
         let why = format!(
             "it holds no write-ahead log, but {} is there. If etcd ran with --wal-dir, start with the same flag; \
              if it never finished its first start, remove {}",
-            dirs::database(&member).display(),
+            dirs.etcd_database().display(),
             member.display()
         );
-        return Err(Error::refused(&dirs.wal_dir, why));
+        return Err(Error::refused(dirs.wal(), why));
     }
-    refuse_log_of_another_life(dirs)?;
+    refuse_foreign_log(dirs)?;
     let etcd = EtcdMember::read(dirs)?;
-    let (member_id, cluster_id) = log::ids(&dirs.wal_dir, &etcd.metadata)?;
+    let (member_id, cluster_id) = log::ids(dirs.wal(), &etcd.metadata)?;
 
     let found = Digest::read(&etcd.database, &mut progress)?;
     let log_bytes: u64 = etcd.entries.iter().map(|entry: &Entry| entry.size() as u64).sum();
-    disk_space::check(&dirs.data_dir, found.bytes + log_bytes)?;
+    disk_space::check(dirs.root(), found.bytes + log_bytes)?;
 
-    let staged = StagedMember::begin(dirs, &TO_CAIRN)?;
+    let staged = dirs.stage(Replacement::ToCairn)?;
     let hash = {
-        let store = dirs::store(&staged.member);
+        let store = staged.dir().database();
         let backend = Backend::open(Storage::File(store), backend::Options::default())?;
         let file = ProgressReader::open(&etcd.database, Phase::Reading, &mut progress)?;
         let meta =
@@ -75,7 +73,7 @@ pub fn take_over(dirs: &MemberDirs, mut progress: Progress<'_>) -> Result<TakenO
         let (index, term) = etcd.recent.after;
         let entries = etcd.recent.entries.iter().chain(&etcd.entries);
         let begin = SnapshotMeta { index, term, ..meta };
-        log::write(&staged.log, &etcd.metadata, &begin, &etcd.hard_state, entries)?;
+        log::write(staged.dir().wal(), &etcd.metadata, &begin, &etcd.hard_state, entries)?;
         progress(Phase::Opening, 0, found.bytes);
         let written = Digest::of_store(&backend)?;
         if written != found {
@@ -90,21 +88,22 @@ pub fn take_over(dirs: &MemberDirs, mut progress: Progress<'_>) -> Result<TakenO
         hash
     };
     let (index, behind) = (etcd.at.0, etcd.entries.len());
-    let kept = staged.replace_old()?;
+    let kept = staged.commit()?.member;
     Ok(TakenOver { member_id, cluster_id, index, behind, hash, kept })
 }
 
 /// Refuses `--wal-dir` if the log beside the database is the one that belongs to it. A restore without that flag leaves it there, and
 /// what the other log has would be applied on top of the restored data. One that is left over from before the flag begins as the other
 /// one does, or ends before the database.
-fn refuse_log_of_another_life(dirs: &MemberDirs) -> Result<(), Error> {
-    let (inner, database) = (dirs.member().join("wal"), dirs::database(&dirs.member()));
-    if dirs.separate_log().is_none() || !dirs::has_log(&inner) {
+fn refuse_foreign_log(dirs: &DataDir) -> Result<(), Error> {
+    let (default, database) = (DataDir::new(dirs.root(), None), dirs.etcd_database());
+    let inner = default.wal();
+    if default.separate_wal()? == dirs.separate_wal()? || !default.has_wal() {
         return Ok(());
     }
     let end = Index(DatabaseInfo::read(&database)?.index);
     // What is wrong with the log that counts is told when it is read as a whole.
-    let (Ok((_, own)), Ok((_, other))) = (log::read(&inner, end), log::read(&dirs.wal_dir, end)) else {
+    let (Ok((_, own)), Ok((_, other))) = (log::read(inner, end), log::read(dirs.wal(), end)) else {
         return Ok(());
     };
     let goes_on = !own.entries.is_empty() && other.entries.starts_with(&own.entries);
@@ -112,12 +111,12 @@ fn refuse_log_of_another_life(dirs: &MemberDirs) -> Result<(), Error> {
         return Ok(());
     }
     let why = format!(
-        "this write-ahead log is not the one that {} belongs to, which is {}, as after a restore. Move away the log that is of another \
-         life of this member; it would be applied on top of the data",
+        "this write-ahead log is not the one that {} belongs to, which is {}, as after a restore. Move away the log that does not \
+         belong to the database; it would be applied on top of the data",
         database.display(),
         inner.display()
     );
-    Err(Error::refused(&dirs.wal_dir, why))
+    Err(Error::refused(dirs.wal(), why))
 }
 
 /// The error for a cluster version that Cairn does not support.

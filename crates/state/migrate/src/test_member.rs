@@ -1,19 +1,19 @@
 //! A member for tests.
 #![allow(clippy::unwrap_used)]
 
-use std::fs;
 use std::io::Cursor;
 
 use api::etcdserverpb::Metadata;
 use api::mvccpb::KeyValue;
 use backend::{Backend, Storage, row_key};
+use datadir::DataDir;
 use prost::Message as _;
 use raft::{Entry, EntryKind, HardState, Index};
 
-use crate::{MemberDirs, dirs, log};
+use crate::log;
 
 /// Creates a member of Cairn with some keys, and with entries in its log that are not in its store.
-pub(crate) fn create_member(dirs: &MemberDirs) {
+pub(crate) fn create_member(dirs: &DataDir) {
     let mut writer = bolt::Writer::create(Cursor::new(Vec::new())).unwrap();
     for revision in 2..50 {
         let (key, value) = (format!("k{revision}").into(), vec![b'v'; 500].into());
@@ -34,8 +34,8 @@ pub(crate) fn create_member(dirs: &MemberDirs) {
         peer_urls: vec!["http://127.0.0.1:1".to_owned()],
         ..apply::Member::default()
     };
-    fs::create_dir_all(dirs.member()).unwrap();
-    let store = Storage::File(dirs::store(&dirs.member()));
+    dirs.create().unwrap();
+    let store = Storage::File(dirs.database());
     let backend = Backend::open(store, backend::Options::default()).unwrap();
     let meta = apply::restore(&backend, database, &[founder], None).unwrap().meta;
     let entry = |more| Entry {
@@ -47,5 +47,5 @@ pub(crate) fn create_member(dirs: &MemberDirs) {
     let entries: Vec<Entry> = (1..=3).map(entry).collect();
     let metadata = Metadata { node_id: Some(1), cluster_id: Some(2) }.encode_to_vec();
     let state = HardState { term: meta.term, vote: None, commit: meta.index };
-    log::write(&dirs.wal_dir, &metadata, &meta, &state, entries.iter()).unwrap();
+    log::write(dirs.wal(), &metadata, &meta, &state, entries.iter()).unwrap();
 }

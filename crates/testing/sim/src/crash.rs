@@ -43,6 +43,7 @@ pub(crate) enum Change {
     Create { path: PathBuf, inode: Inode },
     Rename { from: PathBuf, to: PathBuf, inode: Inode },
     Remove { path: PathBuf },
+    Exchange { path: PathBuf, inode: Inode, other: (PathBuf, Inode) },
 }
 
 impl Change {
@@ -50,15 +51,19 @@ impl Change {
     fn file(&self) -> Option<Inode> {
         match self {
             Change::Sector { inode, .. } | Change::Len { inode, .. } => Some(*inode),
-            Change::Create { .. } | Change::Rename { .. } | Change::Remove { .. } => None,
+            Change::Create { .. }
+            | Change::Rename { .. }
+            | Change::Remove { .. }
+            | Change::Exchange { .. } => None,
         }
     }
 
     fn is_in(&self, dir: &Path) -> bool {
         match self {
-            Change::Create { path, .. } | Change::Remove { path } | Change::Rename { to: path, .. } => {
-                path.parent() == Some(dir)
-            }
+            Change::Create { path, .. }
+            | Change::Remove { path }
+            | Change::Rename { to: path, .. }
+            | Change::Exchange { path, .. } => path.parent() == Some(dir),
             Change::Sector { .. } | Change::Len { .. } => false,
         }
     }
@@ -94,6 +99,9 @@ impl Change {
                 image.names.insert(to.clone(), *inode);
             }
             Change::Remove { path } => drop(image.names.remove(path)),
+            Change::Exchange { path, inode, other } => {
+                image.names.extend([(path.clone(), *inode), other.clone()])
+            }
         }
     }
 }

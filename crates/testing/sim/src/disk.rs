@@ -333,7 +333,7 @@ impl State {
         inode
     }
 
-    fn inode(&self, path: &Path) -> io::Result<Inode> {
+    pub(crate) fn inode(&self, path: &Path) -> io::Result<Inode> {
         self.cache.names.get(path).copied().ok_or(io::ErrorKind::NotFound.into())
     }
 

@@ -53,6 +53,7 @@ pub mod member;
 pub mod model;
 mod queue;
 pub mod replicas;
+pub mod tree;
 pub mod workload;
 
 pub use checker::{Check, History};

@@ -5,6 +5,7 @@ mod cluster;
 mod core_links;
 mod core_lives;
 mod crash_images;
+mod data_dir;
 mod disk_errors;
 mod install;
 mod kills;

@@ -4,17 +4,13 @@
 //! `member/lost-entries` exists until then. If the leader cannot resend them, or its log conflicts with committed
 //! entries, the member's data count as damaged: it is replaced under `--auto-repair`, and otherwise exits with the reason.
 
-use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
+use datadir::{DataDir, StateFile};
 use engine::Node;
 use raft::Recovery;
-use wal::Disk;
 
 use super::LeaderState;
-
-const FILE: &str = "lost-entries";
 
 const LOST: &str = "this member lacks log entries that the leader believes it has: its disk was rolled back, or a copy of it \
                     has run";
@@ -41,39 +37,29 @@ pub enum RecoveryFailure {
     NotResent,
     /// The file cannot be written.
     #[error(
-        "{LOST}. That cannot be recorded in {0}: {1}. Remove the member and add it with an empty data directory"
+        "{LOST}. That cannot be recorded: {0}. Remove the member and add it with an empty data directory"
     )]
-    NotRecorded(PathBuf, Arc<io::Error>),
+    NotRecorded(Arc<datadir::Error>),
 }
 
 /// The file whose existence records the loss.
-pub struct LossRecord<'a> {
-    /// The disk that it is on.
-    pub disk: &'a dyn Disk,
-    /// The directory `member`.
-    pub member_dir: PathBuf,
-}
+pub struct LossRecord(pub DataDir);
 
-impl LossRecord<'_> {
-    /// The path of the file.
-    pub fn path(&self) -> PathBuf {
-        self.member_dir.join(FILE)
-    }
-
+impl LossRecord {
     /// Whether the loss is recorded.
-    pub fn exists(&self) -> io::Result<bool> {
-        Ok(self.disk.list(&self.member_dir)?.iter().any(|name| name == FILE))
+    pub fn exists(&self) -> Result<bool, datadir::Error> {
+        self.0.has(StateFile::LostEntries)
     }
 
     /// Continues the recovery of an earlier process. `--force-new-cluster` accepts the loss instead.
-    pub(crate) fn resume(&self, node: &mut Node, force_new_cluster: bool) -> io::Result<()> {
+    pub(crate) fn resume(&self, node: &mut Node, force_new_cluster: bool) -> Result<(), datadir::Error> {
         // Planted: loss-forgotten-at-restart.
         if !self.exists()? || planted::is("loss-forgotten-at-restart") {
             return Ok(());
         }
         if force_new_cluster {
             tracing::warn!(
-                path = %self.path().display(),
+                path = %self.0.path(StateFile::LostEntries).display(),
                 advice = "acknowledged writes may be missing; if another member has newer data, force the new cluster there instead",
                 "forcing a new cluster from a member that has lost log entries"
             );
@@ -92,7 +78,7 @@ impl LossRecord<'_> {
                 return tracing::info!("the member has recovered its lost entries, and votes again");
             }
             (None, Err(error)) => {
-                return tracing::warn!(path = %self.path().display(), %error, "cannot remove the file");
+                return tracing::warn!(%error, "cannot remove the file");
             }
             (Some(Recovery::Diverged), _) => RecoveryFailure::Diverged,
             (Some(Recovery::InProgress), Ok(())) => {
@@ -103,17 +89,12 @@ impl LossRecord<'_> {
                 );
             }
             (Some(_), Ok(())) => RecoveryFailure::NotResent,
-            (Some(_), Err(error)) => RecoveryFailure::NotRecorded(self.path(), Arc::new(error)),
+            (Some(_), Err(error)) => RecoveryFailure::NotRecorded(Arc::new(error)),
         };
         state.recovery_failure.send_replace(Some(failure));
     }
 
-    fn set(&self, exists: bool) -> io::Result<()> {
-        if !exists {
-            self.disk.remove(&self.path())?;
-        } else if !self.exists()? {
-            self.disk.create(&self.path())?.sync_data()?;
-        }
-        self.disk.sync_dir(&self.member_dir)
+    fn set(&self, exists: bool) -> Result<(), datadir::Error> {
+        if exists { self.0.mark(StateFile::LostEntries) } else { self.0.remove(StateFile::LostEntries) }
     }
 }

@@ -1,14 +1,12 @@
 //! The file `repair.json`: how a damaged member finds its cluster, and what has become of its last repair.
 //!
-//! It is in the data directory, and not among the data: it must be readable when those are not.
+//! It is a file of its own, because it must be readable when the database is not. It is in `member`, except while a repair
+//! replaces that directory.
 
 use std::io;
 
 use joining::{MIN_VOTERS, RepairRequest};
 use serde::{Deserialize, Serialize};
-
-/// The name of the file.
-pub const FILE: &str = "repair.json";
 
 /// The seconds in which a member repairs itself once at most.
 const DAY: i64 = 24 * 60 * 60;
@@ -104,7 +102,7 @@ pub enum Obstacle {
     #[error("it runs with --force-new-cluster")]
     ForcedNewCluster,
     /// The record cannot be written.
-    #[error("cannot write {FILE}: {0}")]
+    #[error("{0}")]
     Unwritable(#[from] io::Error),
 }
 
@@ -134,9 +132,9 @@ impl RepairRecord {
         }
     }
 
-    /// Decodes the file. The record is empty if the file is missing, or is damaged too.
-    pub fn decode(bytes: &[u8]) -> RepairRecord {
-        serde_json::from_slice(bytes).unwrap_or_default()
+    /// True from the request of a repair until the member has its former role.
+    pub fn is_in_progress(&self) -> bool {
+        self.last.as_ref().is_some_and(|last| last.stage != Stage::Done)
     }
 
     /// The last repair, if it is in this stage.

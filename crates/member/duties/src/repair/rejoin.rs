@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use joining::{Grant, Network as _, Probe, RepairError, RepairRequest};
 
 use super::RepairFiles;
-use super::record::{FILE, LastRepair, Obstacle, RepairRecord, Stage};
+use super::record::{LastRepair, Obstacle, RepairRecord, Stage};
 use crate::calls::PeerNetwork;
 use crate::calls::repair::request_of_earlier_release;
 use crate::{DutySettings, Transport};
@@ -32,13 +32,13 @@ pub enum RejoinError {
     #[error("{0}")]
     Removed(String),
     /// The record has no repair any more.
-    #[error("{FILE} is gone")]
+    #[error("repair.json is gone")]
     NoRecord,
     /// The damaged files cannot be renamed.
     #[error("cannot set the damaged data aside: {0}")]
     SetAside(io::Error),
     /// The record cannot be written.
-    #[error("cannot write {FILE}: {0}")]
+    #[error("{0}")]
     Record(io::Error),
 }
 

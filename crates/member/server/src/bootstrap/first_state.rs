@@ -7,13 +7,11 @@
 //! was added after the restore, or once it has shown that it was restored too.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io;
-use std::path::Path;
 use std::time::Duration;
 
 use apply::Cluster;
 use backup::Origin;
+use datadir::{DataDir, StateFile};
 use duties::calls::hashes::{self, HashError};
 use duties::calls::members::{MEMBERS, decode};
 use duties::corruption::hash_at;
@@ -28,10 +26,7 @@ use crate::config::Config;
 use crate::member::Member;
 use crate::spawn;
 
-/// An empty file in the directory of a member that has created its cluster together with others.
-const FILE: &str = "began-empty";
-
-/// The first state of such a member. Restored states are hexadecimal digests.
+/// The first state of a member that has created its cluster together with others. Restored states are hexadecimal digests.
 const EMPTY: &str = "empty";
 
 /// Ours: the [`Origin`] of a restored cluster as JSON, in the response with its members.
@@ -58,8 +53,8 @@ struct State {
 
 impl FirstState {
     /// Reads the files in the member's directory.
-    pub(crate) fn load(&self, member_dir: &Path) -> io::Result<()> {
-        let (origin, began_empty) = (Origin::read(member_dir)?, member_dir.join(FILE).try_exists()?);
+    pub(crate) fn load(&self, dir: &DataDir) -> Result<(), datadir::Error> {
+        let (origin, began_empty) = (Origin::read(dir)?, dir.has(StateFile::BeganEmpty)?);
         *self.0.lock() = State { origin, began_empty, listed: BTreeSet::new() };
         Ok(())
     }
@@ -111,23 +106,18 @@ impl FirstState {
 }
 
 /// Records the first state at a member's first start. A member that joins takes that of its cluster.
-pub(super) fn record(config: &Config, member_dir: &Path, start: &FirstStart) -> io::Result<()> {
+pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir::Error> {
     let urls = start.remotes.iter().flat_map(|other| &other.peer_urls);
     let answers =
         members::wait(join_all(urls.map(|url| ask(&config.peer_tls, url, TIMEOUT)))).unwrap_or_default();
     // A member from before the restore does not know this one.
     let current = answers.into_iter().flatten().filter(|(known, _)| find(known, start.id).is_some());
     let origin = current.map(|(_, origin)| origin).find(|origin| origin.state.is_some()).unwrap_or_default();
-    if Origin::read(member_dir)? != origin {
-        origin.write(member_dir)?;
+    let dir = config.dir();
+    if Origin::read(&dir)? != origin {
+        origin.write(&dir)?;
     }
-    let path = member_dir.join(FILE);
-    match (start.entries.len() > 1, path.try_exists()?) {
-        (true, false) => drop(File::create(path)?),
-        (false, true) => fs::remove_file(path)?,
-        _ => return Ok(()),
-    }
-    platform::sync_all(&File::open(member_dir)?)
+    if start.entries.len() > 1 { dir.mark(StateFile::BeganEmpty) } else { dir.remove(StateFile::BeganEmpty) }
 }
 
 /// The cluster of the member at `url`, and its origin.
@@ -144,8 +134,8 @@ fn find(known: &Known, id: u64) -> Option<&apply::Member> {
 /// In a restored cluster, finds out which peers have its log, and keeps that on disk. Never ends.
 pub(crate) async fn monitor(member: &Member) {
     // The peers' thread may have confirmed members since the file was read.
-    let member_dir = member.config().data_dir.join("member");
-    let Some(mut stored) = Origin::read(&member_dir).ok().filter(|origin| origin.state.is_some()) else {
+    let dir = member.config().dir();
+    let Some(mut stored) = Origin::read(&dir).ok().filter(|origin| origin.state.is_some()) else {
         return std::future::pending().await;
     };
     loop {
@@ -159,7 +149,7 @@ pub(crate) async fn monitor(member: &Member) {
         }
         let origin = member.first_state.origin();
         if origin != stored {
-            let (new, dir) = (origin.clone(), member_dir.clone());
+            let (new, dir) = (origin.clone(), dir.clone());
             // After a failure the next round tries again.
             if matches!(spawn::blocking(move || new.write(&dir)).await, Ok(Ok(()))) {
                 stored = origin;

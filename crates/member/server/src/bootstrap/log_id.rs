@@ -1,20 +1,20 @@
-//! Recognizes the log of another life beside a restored data directory.
+//! Recognizes a WAL that does not belong to a restored data directory.
 //!
 //! With `--wal-dir` a member's log is not in its data directory. A restore that replaces only that directory would be
 //! followed by the old log, whose entries a start would apply to the restored data. Member and cluster have the same ids
 //! in both, and so may the entries. So a restored log has a random number in its metadata, where etcd passes over it, and
 //! the data directory notes that number. Other directories have neither.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::path::Path;
+use std::io;
 
+use datadir::{DataDir, StateFile};
 use prost::Message;
 
 use crate::bootstrap::StartError;
 
-/// The file in the member's directory.
-const FILE: &str = "log-id";
+/// The file has no checksum, but the number in the WAL has one. Two random numbers agree in so many of their 16 digits once in
+/// 400,000 times, so a file that does is a damaged copy.
+const RELATED_DIGITS: usize = 8;
 
 /// What a restore adds to the metadata of a log.
 #[derive(Clone, PartialEq, Message)]
@@ -27,36 +27,37 @@ struct LogId {
 ///
 /// # Errors
 /// The file in that directory cannot be written.
-pub fn bind_log(metadata: &mut Vec<u8>, member_dir: &Path) -> io::Result<()> {
+pub fn bind_log(metadata: &mut Vec<u8>, dir: &DataDir) -> io::Result<()> {
     let id = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
     metadata.extend(LogId { id: Some(id) }.encode_to_vec());
-    let mut file = File::create_new(member_dir.join(FILE))?;
-    file.write_all(name(id).as_bytes())?;
-    file.sync_all()
+    Ok(dir.write_bytes(StateFile::LogId, name(id).as_bytes())?)
 }
 
 /// Refuses a log to which the member's directory is not bound.
-pub(crate) fn check(metadata: &[u8], member_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
-    let path = member_dir.join(FILE);
-    let expected = match fs::read_to_string(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        read => read.map_err(|error| StartError::Io(path, error))?,
-    };
-    let id = LogId::decode(metadata).ok().and_then(|log| log.id);
-    if id.is_some_and(|id| name(id) == expected.trim()) {
+pub(crate) fn check(metadata: &[u8], dir: &DataDir) -> Result<(), StartError> {
+    let Some(expected) = read(dir)? else { return Ok(()) };
+    let found = LogId::decode(metadata).ok().and_then(|log| log.id);
+    if found == Some(expected) {
         return Ok(());
     }
+    let equal_digits = |id: u64| (0..16).filter(|digit| (id ^ expected) >> (4 * digit) & 0xf == 0).count();
+    if found.is_some_and(|id| equal_digits(id) >= RELATED_DIGITS) {
+        return Err(datadir::Error::Damaged(dir.path(StateFile::LogId)).into());
+    }
     let what = format!(
-        "this write-ahead log is of another life than the restored data in {}, and would be applied on top of them. Move \
-         it away, and restore the backup again with --wal-dir; or start with the --wal-dir of the restore",
-        member_dir.display()
+        "this write-ahead log does not belong to the restored data in {}, and would be applied on top of them. Move it \
+         away, and restore the backup again with --wal-dir; or start with the --wal-dir of the restore",
+        dir.member().display()
     );
-    Err(StartError::NotOurs(wal_dir.to_owned(), what))
+    Err(StartError::NotOurs(dir.wal().to_owned(), what))
 }
 
 /// The random number of a restored directory.
-pub(crate) fn restored(member_dir: &Path) -> Option<u64> {
-    u64::from_str_radix(fs::read_to_string(member_dir.join(FILE)).ok()?.trim(), 16).ok()
+pub(crate) fn read(dir: &DataDir) -> Result<Option<u64>, datadir::Error> {
+    let Some(bytes) = dir.read_bytes(StateFile::LogId)? else { return Ok(None) };
+    let text = String::from_utf8_lossy(&bytes);
+    let id = u64::from_str_radix(text.trim(), 16).ok().filter(|id| name(*id) == text.trim());
+    id.map(Some).ok_or_else(|| datadir::Error::Damaged(dir.path(StateFile::LogId)))
 }
 
 fn name(id: u64) -> String {
@@ -71,19 +72,38 @@ mod tests {
 
     use super::*;
 
+    fn created() -> (tempfile::TempDir, DataDir) {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(temporary.path(), None);
+        dir.create().unwrap();
+        (temporary, dir)
+    }
+
     #[test]
     fn a_restored_directory_takes_its_own_log_only() {
-        let directory = tempfile::tempdir().unwrap();
+        let (_temporary, dir) = created();
         let plain = Metadata { node_id: Some(7), cluster_id: Some(8) };
-        let is_taken = |metadata: &[u8]| check(metadata, directory.path(), Path::new("wal")).is_ok();
-        assert!(is_taken(&plain.encode_to_vec()), "this directory was not restored");
+        assert!(check(&plain.encode_to_vec(), &dir).is_ok(), "this directory was not restored");
         let mut own = plain.encode_to_vec();
-        bind_log(&mut own, directory.path()).unwrap();
-        assert!(is_taken(&own));
+        bind_log(&mut own, &dir).unwrap();
+        assert!(check(&own, &dir).is_ok());
         assert_eq!(Metadata::decode(&own[..]).unwrap(), plain);
-        assert!(!is_taken(&plain.encode_to_vec()));
-        let mut other = plain.encode_to_vec();
-        bind_log(&mut other, tempfile::tempdir().unwrap().path()).unwrap();
-        assert!(!is_taken(&other));
+        let other = LogId { id: read(&dir).unwrap().map(|id| !id) };
+        for foreign in [plain.encode_to_vec(), other.encode_to_vec()] {
+            assert!(matches!(check(&foreign, &dir), Err(StartError::NotOurs(..))));
+        }
+    }
+
+    #[test]
+    fn a_flipped_bit_is_damage_and_not_another_log() {
+        let ((_temporary, dir), mut metadata) = (created(), Vec::new());
+        bind_log(&mut metadata, &dir).unwrap();
+        let bytes = dir.read_bytes(StateFile::LogId).unwrap().unwrap();
+        for bit in 0..8 * bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            std::fs::write(dir.path(StateFile::LogId), damaged).unwrap();
+            assert!(check(&metadata, &dir).unwrap_err().is_damage(), "bit {bit}");
+        }
     }
 }

@@ -4,11 +4,11 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use backend::{Backend, Options, Storage};
+use datadir::StateFile;
 use wal::{Disk as _, RealDisk, WalError};
 
 use super::StartError;
 use crate::config::Config;
-use crate::membership::directories;
 
 const ADVICE: &str = "If a disk is not mounted, or --data-dir or --wal-dir is wrong, correct that. Otherwise this member cannot run \
                       under its ID again, and emptying its directories can lose acknowledged writes. In a cluster of three or \
@@ -28,7 +28,8 @@ impl Config {
                 .unwrap_or(false)
         };
         !self.holds_member()
-            && (directories::path(self).exists() || self.backend_path().exists() && has_applied())
+            && (self.dir().has(StateFile::DirectoryIds).unwrap_or(false)
+                || self.backend_path().exists() && has_applied())
     }
 }
 

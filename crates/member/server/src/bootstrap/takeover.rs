@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use migrate::{MemberDirs, Phase};
+use datadir::DataDir;
+use migrate::Phase;
 
 use crate::bootstrap::StartError;
 use crate::config::Config;
@@ -10,10 +11,10 @@ use crate::config::Config;
 /// The interval of progress messages in the log.
 const TELL: Duration = Duration::from_secs(3);
 
-/// Converts the data directory if it is etcd's and the flags allow it, and finishes an interrupted conversion.
+/// Converts the data directory if it is etcd's and the flags allow it, and finishes an interrupted replacement.
 pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
-    let dirs = MemberDirs::new(&config.data_dir, Some(&config.wal_dir()));
-    migrate::finish_interrupted(&dirs).map_err(refused)?;
+    let dirs = config.dir();
+    recover(&dirs)?;
     if config.no_takeover || !dirs.is_etcd() {
         return Ok(());
     }
@@ -47,6 +48,11 @@ pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
         "took over the data directory of etcd"
     );
     Ok(())
+}
+
+/// Finishes an interrupted replacement of `member`. This is the first access of a start, so its errors have advice on permissions.
+pub(crate) fn recover(dir: &DataDir) -> Result<(), StartError> {
+    dir.recover().map_err(|error| refused(error.into()))
 }
 
 fn refused(error: migrate::Error) -> StartError {

@@ -9,18 +9,15 @@
 //! and are never refused. Those that a directory has had since its creation are odd.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use datadir::StateFile;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use wal::Disk;
 
-use crate::bootstrap::{self, log_id};
+use crate::bootstrap::{StartError, log_id};
 use crate::config::Config;
 use crate::member::Member;
 use crate::spawn;
@@ -34,12 +31,7 @@ const INTERVAL: Duration = Duration::from_millis(50);
 /// The most IDs of unknown peers that are kept: any request can add one.
 const MAX_PRESENTED: usize = 64;
 
-/// The file that has the IDs. It exists from the first start on.
-pub(crate) fn path(config: &Config) -> PathBuf {
-    config.data_dir.join("member").join("directory-ids")
-}
-
-/// The contents of the file: this as JSON, and a line with its checksum.
+/// The contents of the file `directory-ids`, which exists from the first start on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ids {
     own: u64,
@@ -52,50 +44,25 @@ impl Ids {
     ///
     /// `--force-new-cluster` gives the directory another ID. Members that it has left behind, known or not, then have not met this
     /// directory, and cannot show it to be outdated.
-    pub(crate) fn open(config: &Config, is_new: bool) -> io::Result<Ids> {
-        let path = path(config);
-        let is_forced = config.force_new_cluster && !is_new;
-        let mut peers = BTreeMap::new();
-        match fs::read(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound && !platform::is_data_lost(&error) => {
-                return Err(error);
+    pub(crate) fn open(config: &Config, is_new: bool) -> Result<Ids, StartError> {
+        let (dir, is_forced) = (config.dir(), config.force_new_cluster && !is_new);
+        let peers = match dir.read::<Ids>(StateFile::DirectoryIds) {
+            Ok(Some(ids)) if !is_forced => return Ok(ids),
+            Err(damage @ datadir::Error::Damaged(_)) => {
+                tracing::warn!(%damage, "replacing a damaged file; check the disk");
+                BTreeMap::new()
             }
-            read => {
-                if let Some(ids) = read.ok().and_then(|bytes| Ids::decode(&bytes)) {
-                    if !is_forced {
-                        return Ok(ids);
-                    }
-                    peers = ids.peers;
-                }
-            }
-        }
-        let random = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
-        let own = match log_id::restored(&config.data_dir.join("member")).filter(|_| !is_forced) {
+            read => read?.unwrap_or_default().peers,
+        };
+        let random = crate::run::random();
+        let own = match log_id::read(&dir)?.filter(|_| !is_forced) {
             Some(restored) => restored | 1,
             None if is_new => random | 1,
             None => (random | 2) & !1,
         };
         let ids = Ids { own, peers };
         // A member must start on a full disk. It presents no ID then.
-        Ok(ids.write(&*bootstrap::disk(config), &path).map(|()| ids).unwrap_or_default())
-    }
-
-    fn decode(bytes: &[u8]) -> Option<Ids> {
-        let (json, checksum) = std::str::from_utf8(bytes).ok()?.split_once('\n')?;
-        let is_intact = checksum == format!("{:08x}\n", crc32c::crc32c(json.as_bytes()));
-        serde_json::from_str(json).ok().filter(|_| is_intact)
-    }
-
-    fn write(&self, disk: &dyn Disk, path: &Path) -> io::Result<()> {
-        let json = serde_json::to_string(self)?;
-        let text = format!("{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes()));
-        let beside = path.with_extension("new");
-        let mut file = File::create(&beside)?;
-        wal::own_as_directory(&file, &beside);
-        file.write_all(text.as_bytes())?;
-        disk.open(&beside)?.sync_data()?;
-        disk.rename(&beside, path)?;
-        path.parent().map_or(Ok(()), |directory| disk.sync_dir(directory))
+        Ok(dir.write(StateFile::DirectoryIds, &ids).map(|()| ids).unwrap_or_default())
     }
 
     /// True if a request of the member `from` shows that one of the two directories has changed.
@@ -209,9 +176,9 @@ async fn remember(member: &Arc<Member>) -> bool {
             state.presented.retain(|id, _| !ids.peers.contains_key(id));
             state.ids = ids.clone();
         }
-        let (disk, path) = (bootstrap::disk(member.config()), path(member.config()));
+        let dir = member.config().dir();
         // Without an ID of its own the file would keep the next start from making one.
-        let write = move || if ids.own == 0 { Ok(()) } else { ids.write(&*disk, &path) };
+        let write = move || if ids.own == 0 { Ok(()) } else { dir.write(StateFile::DirectoryIds, &ids) };
         if let Ok(Err(error)) = spawn::blocking(write).await {
             tracing::warn!(%error, "cannot write member/directory-ids");
         }
@@ -222,6 +189,8 @@ async fn remember(member: &Arc<Member>) -> bool {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use std::fs;
 
     use super::*;
 
@@ -260,11 +229,11 @@ mod tests {
         fs::create_dir(directory.path().join("member")).unwrap();
         let created = Ids::open(&config, true).unwrap();
         assert_eq!((created.own % 2, Ids::open(&config, false).unwrap()), (1, created));
-        let bytes = fs::read(path(&config)).unwrap();
+        let bytes = fs::read(config.dir().path(StateFile::DirectoryIds)).unwrap();
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
-            fs::write(path(&config), damaged).unwrap();
+            fs::write(config.dir().path(StateFile::DirectoryIds), damaged).unwrap();
             assert_eq!(Ids::open(&config, false).unwrap().own % 2, 0, "byte {at}");
         }
     }

@@ -9,18 +9,17 @@
 //! counts as damaged, and the file `member/outdated` keeps it from starting again.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use apply::Cluster;
+use datadir::StateFile;
 use duties::calls::members::{MEMBERS, decode};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use peer::client;
 use tokio::sync::Notify;
 
-use super::copy_note::set_record;
 use super::directories::RECENT;
 use crate::bootstrap::StartError;
 use crate::calls::members::Known;
@@ -65,26 +64,20 @@ impl UnknownPeers {
     }
 }
 
-fn path(config: &Config) -> PathBuf {
-    config.data_dir.join("member").join("outdated")
-}
-
 fn reason(config: &Config) -> String {
     format!(
         "the cluster has members that this data directory does not know: it is an old image, or was emptied. Writes that this \
          member has accepted since are not in the cluster. Remove it with `etcdctl member remove` at another member, and add it \
          again with an empty data directory. To keep this data instead, stop the other members for good and delete {}",
-        path(config).display()
+        config.dir().path(StateFile::Outdated).display()
     )
 }
 
 /// Refuses a directory that an earlier process has found outdated. `--force-new-cluster` accepts it.
 pub(crate) fn check_start(config: &Config) -> Result<(), StartError> {
-    let path = path(config);
-    let failed = |error| StartError::Io(path.clone(), error);
-    match path.try_exists().map_err(failed)? {
+    match config.dir().has(StateFile::Outdated)? {
         false => Ok(()),
-        true if config.force_new_cluster => set_record(&path, false).map_err(failed),
+        true if config.force_new_cluster => Ok(config.dir().remove(StateFile::Outdated)?),
         true => Err(StartError::Damaged(config.data_dir.clone(), reason(config))),
     }
 }
@@ -100,9 +93,8 @@ pub(crate) async fn monitor(member: &Arc<Member>) -> String {
         tokio::time::sleep(pause).await;
         pause = (2 * pause).min(MAX_INTERVAL);
     };
-    let path = path(member.config());
-    if let Err(error) = set_record(&path, true) {
-        tracing::warn!(path = %path.display(), %error, "cannot create or remove the file");
+    if let Err(error) = member.config().dir().mark(StateFile::Outdated) {
+        tracing::warn!(%error, "cannot create or remove the file");
     }
     duties::repair::record_newer_members(&**member, &known);
     reason(member.config())

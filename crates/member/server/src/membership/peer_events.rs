@@ -174,7 +174,7 @@ pub(crate) fn start(
     failures: mpsc::UnboundedSender<ThreadFailure>,
 ) -> std::io::Result<Peers> {
     let config = member.config();
-    member.first_state.load(&config.data_dir.join("member"))?;
+    member.first_state.load(&config.dir())?;
     let settings = Settings {
         version: ETCD_VERSION,
         min_cluster_version: MIN_CLUSTER_VERSION,

@@ -10,12 +10,10 @@
 //! It is not an entry of the log, because a new member needs it before it can trust any sender of the log. Members of etcd have
 //! no secret, so beside one it is never turned on. The word `unsigned` in the secret turns it off.
 
-use std::fs::File;
-use std::io;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use apply::Member as Other;
+use datadir::StateFile;
 use futures_util::future::join_all;
 use peer::client::{self, Credentials};
 
@@ -32,16 +30,8 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a secret may take to reach all members before the log names those without it.
 const INTRODUCTION: Duration = Duration::from_secs(60);
 
-/// The file in the member's directory whose presence says that the secret is demanded.
-pub(crate) const NOTE: &str = "secret-is-demanded";
-
-fn note(config: &Config) -> PathBuf {
-    config.data_dir.join("member").join(NOTE)
-}
-
-fn write_note(config: &Config) -> io::Result<()> {
-    File::create(note(config))?.sync_all()?;
-    File::open(config.data_dir.join("member"))?.sync_all()
+fn is_noted(config: &Config) -> bool {
+    config.dir().has(StateFile::SecretIsDemanded).unwrap_or(false)
 }
 
 /// Adopts the requirement of the cluster that a new member joins. `others` are its members.
@@ -61,25 +51,23 @@ pub(crate) fn inherit(config: &Config, others: &[Other]) -> Result<(), String> {
         return Err("cannot ask any member whether the cluster requires signatures".to_owned());
     }
     match responses.contains(&true) {
-        true => write_note(config).map_err(|error| format!("{}: {error}", note(config).display())),
+        true => config.dir().mark(StateFile::SecretIsDemanded).map_err(|error| error.to_string()),
         false => Ok(()),
     }
 }
 
 /// Before the member speaks with others: demands the secret if it did so before.
 pub(crate) fn resume(config: &Config) {
-    let (secret, note) = (&config.secret, note(config));
+    let secret = &config.secret;
     if secret.is_set() && !secret.takes_unsigned() {
-        if note.exists() {
+        if is_noted(config) {
             secret.demand();
         }
         return;
     }
     // Without a secret, or while it is taken away, the next one is introduced anew.
-    if let Err(error) = std::fs::remove_file(&note)
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
-        tracing::warn!(path = %note.display(), %error, "cannot remove a file");
+    if let Err(error) = config.dir().remove(StateFile::SecretIsDemanded) {
+        tracing::warn!(%error, "cannot remove a file");
     }
     if secret.is_set() {
         tracing::warn!(
@@ -91,7 +79,7 @@ pub(crate) fn resume(config: &Config) {
 /// Demands the secret as soon as all members know it, and stores the requirement, also one that a peer has announced.
 pub(crate) async fn demand_once_shared(member: &Member) {
     let config = member.config();
-    if !config.secret.is_set() || config.secret.takes_unsigned() || note(config).exists() {
+    if !config.secret.is_set() || config.secret.takes_unsigned() || is_noted(config) {
         return;
     }
     let started = Instant::now();
@@ -104,7 +92,7 @@ pub(crate) async fn demand_once_shared(member: &Member) {
             .map(|other| other.name.as_str())
             .collect();
         if config.secret.is_demanded() || strangers.is_empty() && cluster.members.contains_key(&member.id()) {
-            if let Err(error) = write_note(config) {
+            if let Err(error) = config.dir().mark(StateFile::SecretIsDemanded) {
                 tracing::warn!(%error, "cannot note that all members share a secret; after a restart they are asked again");
             }
             config.secret.demand();

@@ -20,20 +20,19 @@ use api::etcdserverpb::Metadata;
 use apply::{Machine, Shared};
 use backend::{Backend, Storage, Target};
 use backup::Origin;
+use datadir::{DataDir, Replacement, StateFile};
 use futures_util::future::join_all;
 use prost::Message as _;
 use raft::{HardState, SnapshotMeta};
 use replica::wire::{Reason, Request, Source};
 use replica::{Error, Link as _};
-use wal::{Disk as _, Guard, RealDisk, Wal};
+use wal::Wal;
 
-use super::record::{self, Record, Stage, member_dir};
+use super::record::{Record, Stage, UNREADABLE};
 use super::{follower, link, random_id};
 use crate::bootstrap::{self, StartError};
 use crate::config::Config;
 
-/// The directory in which a new replica is built.
-const STAGING: &str = "member.fetching";
 /// The time limit of a greeting, and the pause between two attempts to fetch the first snapshot.
 const GREETING: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(250);
@@ -59,19 +58,23 @@ fn io_error(path: &Path) -> impl Fn(io::Error) -> StartError {
 /// The directory does not fit the settings, all sources refuse, or the disk has failed.
 pub async fn prepare_role(config: &Config) -> Result<Role, StartError> {
     let refusal = |what: &str| Err(StartError::NotOurs(config.data_dir.clone(), what.to_owned()));
-    let (dir, successor_path) = (member_dir(config), record::successor_path(config));
-    let (path, has_flag) = (dir.join(record::FILE), !config.replica_of.is_empty());
+    let (dir, has_flag) = (config.dir(), !config.replica_of.is_empty());
+    let unreadable = |error| match error {
+        datadir::Error::Damaged(path) => StartError::Damaged(path, UNREADABLE.to_owned()),
+        error => error.into(),
+    };
+    bootstrap::takeover::recover(&dir)?;
     loop {
-        let found: Option<Record> = record::read(&path).map_err(io_error(&path))?;
+        let found: Option<Record> = dir.read(StateFile::Replica).map_err(unreadable)?;
         let successor = match has_flag {
-            true => record::read(&successor_path).map_err(io_error(&successor_path))?,
+            true => dir.read(StateFile::HandedOver).map_err(unreadable)?,
             false => None,
         };
         let Some(found) = found.filter(|_| successor.is_none()) else {
             if !has_flag {
                 return Ok(Role::Member(None));
             }
-            if successor.is_none() && (has_files(&dir) || config.holds_member()) {
+            if successor.is_none() && (has_files(dir.member()) || config.holds_member()) {
                 return refusal(MEMBERS_DIRECTORY);
             }
             create(config, successor).await?;
@@ -86,11 +89,9 @@ pub async fn prepare_role(config: &Config) -> Result<Role, StartError> {
             }
             Stage::Following { .. } => return Ok(Role::Replica),
             Stage::Fetched => {
-                let _lock = lock(config, &dir)?;
+                let _lock = dir.lock()?;
                 begin_log(config, &found, &open_store(config, &dir)?)?;
-                Record { stage: Stage::Following { claim: None }, ..found }
-                    .write(&dir)
-                    .map_err(io_error(&path))?;
+                Record { stage: Stage::Following { claim: None }, ..found }.write(&dir)?;
             }
             Stage::Promoting { life, age } => promote(config, found, life, age)?,
             Stage::Promoted { sources, .. } if !config.replica_of.iter().all(|url| sources.contains(url)) => {
@@ -112,7 +113,7 @@ pub async fn prepare_role(config: &Config) -> Result<Role, StartError> {
 
 /// Whether the member in the data directory has been a replica, or is about to stop being one.
 pub fn is_promoted(config: &Config) -> bool {
-    let found = record::read::<Record>(&member_dir(config).join(record::FILE)).ok().flatten();
+    let found = config.dir().read::<Record>(StateFile::Replica).ok().flatten();
     found.is_some_and(|found| matches!(found.stage, Stage::Promoting { .. } | Stage::Promoted { .. }))
 }
 
@@ -129,15 +130,8 @@ fn has_files(dir: &Path) -> bool {
     fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
 }
 
-fn lock(config: &Config, dir: &Path) -> Result<Box<dyn Guard>, StartError> {
-    RealDisk.lock(dir).map_err(|error| match error.kind() {
-        io::ErrorKind::WouldBlock => StartError::InUse(config.data_dir.clone()),
-        _ => StartError::Io(dir.to_owned(), error),
-    })
-}
-
-fn open_store(config: &Config, dir: &Path) -> Result<Backend, StartError> {
-    Backend::open(Storage::File(dir.join("cairn.redb")), bootstrap::backend_options(config))
+fn open_store(config: &Config, dir: &DataDir) -> Result<Backend, StartError> {
+    Backend::open(Storage::File(dir.database()), bootstrap::backend_options(config))
         .map_err(StartError::Backend)
 }
 
@@ -158,15 +152,9 @@ fn begin_log(config: &Config, record: &Record, backend: &Backend) -> Result<(), 
     segments(config).try_for_each(fs::remove_file).map_err(io_error(&dir))?;
     dir.parent().map_or(Ok(()), fs::create_dir_all).map_err(io_error(&dir))?;
     let metadata = Metadata { node_id: Some(record.id), cluster_id: Some(record.cluster_id) }.encode_to_vec();
-    let mut wal = Wal::bootstrap(
-        bootstrap::disk(config),
-        &dir,
-        &metadata,
-        crate::test_settings::wal_options(),
-        None,
-        &[],
-    )
-    .map_err(StartError::Wal)?;
+    let mut wal =
+        Wal::bootstrap(config.dir().disk(), &dir, &metadata, crate::test_settings::wal_options(), None, &[])
+            .map_err(StartError::Wal)?;
     let state = HardState { term: meta.term, vote: None, commit: meta.index };
     wal.append_install(&meta, &state).and_then(|()| wal.sync()).map_err(StartError::Wal)
 }
@@ -247,19 +235,12 @@ async fn greet(
     Ok(found)
 }
 
-/// Removes the staging directory when it is dropped, and the data directory if that was created for it and is still empty.
-struct Staging {
-    path: PathBuf,
-    is_data_dir_new: bool,
-    _lock: Box<dyn Guard>,
-}
+/// Removes a data directory when it is dropped, if that is still empty.
+struct NewDataDir<'a>(&'a Path);
 
-impl Drop for Staging {
+impl Drop for NewDataDir<'_> {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.path);
-        if let Some(data_dir) = self.path.parent().filter(|_| self.is_data_dir_new) {
-            let _ = fs::remove_dir(data_dir);
-        }
+        let _ = fs::remove_dir(self.0);
     }
 }
 
@@ -270,15 +251,12 @@ async fn create_from(
     (url, source): (&str, &Source),
     successor: Option<u64>,
 ) -> Result<Result<(), Error>, StartError> {
-    let (dir, path, is_data_dir_new) =
-        (member_dir(config), config.data_dir.join(STAGING), !config.data_dir.exists());
-    bootstrap::make_data_dir(&config.data_dir)?;
-    let staging = Staging { path, is_data_dir_new, _lock: lock(config, &config.data_dir)? };
-    let _member_lock = successor.map(|_| lock(config, &dir)).transpose()?;
-    let _ = fs::remove_dir_all(&staging.path);
-    RealDisk.create_dir(&staging.path).map_err(io_error(&staging.path))?;
+    let dir = config.dir();
+    let _new = (!dir.root().exists()).then(|| NewDataDir(dir.root()));
+    let _lock = successor.map(|_| dir.lock()).transpose()?;
+    let staged = dir.stage(successor.map_or(Replacement::Create, Replacement::Handover))?;
 
-    let file = staging.path.join("fetched");
+    let file = staged.dir().member().join("fetched");
     let request = Request { replica: id, ..Request::default() };
     let meta: SnapshotMeta = match follower::fetch(&link::of(config), url, (request, 0), &file).await {
         Ok(meta) => meta,
@@ -287,7 +265,7 @@ async fn create_from(
     };
     let life = {
         let (backend, body) =
-            (open_store(config, &staging.path)?, fs::File::open(&file).map_err(io_error(&file))?);
+            (open_store(config, staged.dir())?, fs::File::open(&file).map_err(io_error(&file))?);
         apply::snapshot::finish(&backend, BufReader::new(body), &meta, Target::Beside)
             .map_err(StartError::Machine)?;
         open_machine(&backend)?.1.cluster.get().lineage.life
@@ -296,35 +274,13 @@ async fn create_from(
         return Ok(Err(Error::Failed("it has changed during the transfer".to_owned())));
     }
     fs::remove_file(&file).map_err(io_error(&file))?;
-    Record { id, cluster_id: source.cluster_id, stage: Stage::Fetched }
-        .write(&staging.path)
-        .map_err(io_error(&staging.path))?;
-    if let Some(successor) = successor {
-        set_aside(config, successor).map_err(io_error(&dir))?;
+    Record { id, cluster_id: source.cluster_id, stage: Stage::Fetched }.write(staged.dir())?;
+    let kept = staged.commit()?.member;
+    if successor.is_some() {
+        tracing::warn!(path = %kept.display(), "moved the member's files aside; the source has all of their data, so they can be deleted");
     }
-    fs::rename(&staging.path, &dir)
-        .and_then(|()| RealDisk.sync_dir(&config.data_dir))
-        .map_err(io_error(&dir))?;
     tracing::info!(source = url, "snapshot-index" = meta.index.0, "created a replica from a snapshot");
     Ok(Ok(()))
-}
-
-/// Moves the files of a member that has handed over out of the way.
-fn set_aside(config: &Config, successor: u64) -> io::Result<()> {
-    let (dir, wal_dir, name) =
-        (member_dir(config), config.wal_dir(), format!("handed-over-{successor:016x}"));
-    if !wal_dir.starts_with(&dir) {
-        // The directory itself may be a mount point.
-        fs::create_dir_all(wal_dir.join(&name))?;
-        for segment in segments(config) {
-            fs::rename(&segment, wal_dir.join(&name).join(segment.file_name().unwrap_or_default()))?;
-        }
-        RealDisk.sync_dir(&wal_dir)?;
-    }
-    let aside = config.data_dir.join(format!("member.{name}"));
-    fs::rename(&dir, &aside)?;
-    tracing::warn!(path = %aside.display(), "moved the member's files aside; the source has all of their data, so they can be deleted");
-    Ok(())
 }
 
 /// By how much a promotion without a handover raises the revisions of a replica that was current `age` seconds ago. Clients may have
@@ -335,8 +291,8 @@ fn bump(age: i64) -> u64 {
 
 /// Makes a member of the replica: first its store, in one transaction, then its WAL, and the record last.
 fn promote(config: &Config, record: Record, life: u64, age: i64) -> Result<(), StartError> {
-    let dir = member_dir(config);
-    let _lock = lock(config, &dir)?;
+    let dir = config.dir();
+    let _lock = dir.lock()?;
     let backend = open_store(config, &dir)?;
     if open_machine(&backend)?.1.cluster.get().lineage.life != life {
         let (name, peer_urls, client_urls) =
@@ -354,7 +310,7 @@ fn promote(config: &Config, record: Record, life: u64, age: i64) -> Result<(), S
         if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(bump(age)) };
     let origin =
         Origin { state: Some(format!("{life:016x}")), revision: first_revision, ..Origin::default() };
-    origin.write(&dir).map_err(io_error(&dir))?;
+    origin.write(&dir)?;
     let stage = Stage::Promoted {
         sources: config.replica_of.clone(),
         is_planned,
@@ -362,7 +318,7 @@ fn promote(config: &Config, record: Record, life: u64, age: i64) -> Result<(), S
         first_revision,
         age,
     };
-    Record { stage, ..record }.write(&dir).map_err(io_error(&dir))?;
+    Record { stage, ..record }.write(&dir)?;
     tracing::warn!(
         planned = is_planned,
         "last-revision" = last_revision,

@@ -78,7 +78,7 @@ impl Follower {
         }
         drop(rival_noted_at);
         let time = backup::unix_time().saturating_sub_unsigned(member.now().saturating_sub(at).as_secs());
-        record::write_current_at(member.config(), time)
+        Ok(record::write_current_at(member.config(), time)?)
     }
 
     /// Takes the inputs that a member would give to Raft.

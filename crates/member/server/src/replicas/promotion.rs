@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::follower::{self, Follower};
 use super::random_id;
-use super::record::{self, Record, Rival, Stage, member_dir};
+use super::record::{self, Record, Rival, Stage};
 use crate::member::Member;
 use crate::spawn;
 
@@ -132,10 +132,11 @@ async fn take_step(member: &Member, action: Action, force: bool) -> Result<bool,
     // Before any wait, so that every revert from now on voids this promotion.
     let number = member.cluster().lineage.fence_number;
     let _promoting = follower.promoting.lock().await;
-    let path = member_dir(member.config()).join(record::FILE);
-    let unfit = |error: io::Error| PromotionError::Unfit(format!("{}: {error}", path.display()));
+    let unfit = |error: io::Error| PromotionError::Unfit(error.to_string());
+    let record =
+        member.config().dir().read(datadir::StateFile::Replica).map_err(|error| unfit(error.into()))?;
     let record: Record =
-        record::read(&path).and_then(|found| found.ok_or(io::ErrorKind::NotFound.into())).map_err(unfit)?;
+        record.ok_or_else(|| unfit(io::Error::other("the file member/replica is missing")))?;
     let Stage::Following { claim } = record.stage else {
         // An earlier request has taken the last step.
         replication.promoted.set();
@@ -183,8 +184,8 @@ fn fence(member: &Member) -> Option<Fence> {
 }
 
 async fn store(member: &Member, record: &Record, stage: Stage) -> io::Result<()> {
-    let (record, dir) = (Record { stage, ..record.clone() }, member_dir(member.config()));
-    spawn::blocking(move || record.write(&dir)).await?
+    let (record, dir) = (Record { stage, ..record.clone() }, member.config().dir());
+    Ok(spawn::blocking(move || record.write(&dir)).await??)
 }
 
 fn check_fitness(member: &Member, follower: &Follower) -> Result<(), PromotionError> {

@@ -1,4 +1,4 @@
-//! The files that give a data directory its role. Each is JSON, and a line with its checksum.
+//! The files that give a data directory its role.
 //!
 //! | file in `member/` | meaning |
 //! |---|---|
@@ -7,19 +7,12 @@
 //! | `replica-rival` | another replica has announced its promotion: [`Rival`] |
 //! | `handed-over` | the cluster of this member has handed over to this life, which therefore has all of its data |
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
-
-use serde::de::DeserializeOwned;
+use datadir::{DataDir, Error, StateFile};
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 
-/// The name of a [`Record`].
-pub(super) const FILE: &str = "replica";
-
-const UNREADABLE: &str = "the file is damaged, or a later release has written it. A replica needs an empty data directory then. A \
+pub(super) const UNREADABLE: &str = "the file is damaged, or a later release has written it. A replica needs an empty data directory then. A \
     member, also a promoted replica, has data of its own: delete only this file, and remove --replica-of";
 
 /// The identity of a replica, and how far it has come.
@@ -54,95 +47,56 @@ pub(super) struct Rival {
 impl Rival {
     /// The rival in this life, if one is noted.
     pub(super) fn read(config: &Config, life: u64) -> Option<Rival> {
-        read::<Rival>(&Rival::path(config)).ok()?.filter(|rival| rival.life == life)
+        config.dir().read::<Rival>(StateFile::ReplicaRival).ok()?.filter(|rival| rival.life == life)
     }
 
-    pub(super) fn write(&self, config: &Config) -> io::Result<()> {
-        replace(&Rival::path(config), self, true)
+    pub(super) fn write(&self, config: &Config) -> Result<(), Error> {
+        config.dir().write(StateFile::ReplicaRival, self)
     }
 
     /// If this fails, a promotion needs `--force`.
     pub(super) fn forget(config: &Config) {
-        let _ = fs::remove_file(Rival::path(config));
+        let _ = config.dir().remove(StateFile::ReplicaRival);
     }
-
-    fn path(config: &Config) -> PathBuf {
-        member_dir(config).join("replica-rival")
-    }
-}
-
-pub(super) fn member_dir(config: &Config) -> PathBuf {
-    config.data_dir.join("member")
-}
-
-fn encode(value: &impl Serialize) -> io::Result<String> {
-    let json = serde_json::to_string(value)?;
-    Ok(format!("{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes())))
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (json, checksum) = std::str::from_utf8(bytes).ok()?.split_once('\n')?;
-    serde_json::from_str(json)
-        .ok()
-        .filter(|_| checksum == format!("{:08x}\n", crc32c::crc32c(json.as_bytes())))
-}
-
-/// None if the file does not exist.
-pub(super) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    match fs::read(path) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            Ok(None)
-        }
-        bytes => decode(&bytes?).map(Some).ok_or_else(|| io::Error::other(UNREADABLE)),
-    }
-}
-
-/// Replaces a file atomically, and with `is_synced` durably.
-fn replace(path: &Path, value: &impl Serialize, is_synced: bool) -> io::Result<()> {
-    let beside = path.with_extension("new");
-    let mut file = File::create(&beside)?;
-    wal::own_as_directory(&file, &beside);
-    let sync = |file: &File| if is_synced { platform::sync_all(file) } else { Ok(()) };
-    let written = file.write_all(encode(value)?.as_bytes()).and_then(|()| sync(&file));
-    written.inspect_err(|_| drop(fs::remove_file(&beside)))?;
-    fs::rename(&beside, path)?;
-    path.parent().map_or(Ok(()), |dir| sync(&File::open(dir)?))
 }
 
 impl Record {
-    pub(super) fn write(&self, member_dir: &Path) -> io::Result<()> {
-        replace(&member_dir.join(FILE), self, true)
+    pub(super) fn write(&self, dir: &DataDir) -> Result<(), Error> {
+        dir.write(StateFile::Replica, self)
     }
 }
 
-pub(super) fn successor_path(config: &Config) -> PathBuf {
-    member_dir(config).join("handed-over")
-}
-
-pub(super) fn write_successor(config: &Config, life: u64) -> io::Result<()> {
-    replace(&successor_path(config), &life, true)
-}
-
-fn current_at_path(config: &Config) -> PathBuf {
-    member_dir(config).join("replica-current-at")
+pub(super) fn write_successor(config: &Config, life: u64) -> Result<(), Error> {
+    config.dir().write(StateFile::HandedOver, &life)
 }
 
 /// The seconds since the noted time at which the replica was current.
 pub(super) fn read_age(config: &Config) -> Option<i64> {
-    backup::unix_time().checked_sub(read(&current_at_path(config)).ok()??).filter(|age| *age >= 0)
+    backup::unix_time()
+        .checked_sub(config.dir().read(StateFile::ReplicaCurrentAt).ok()??)
+        .filter(|age| *age >= 0)
 }
 
 /// `time` is in seconds since 1970.
-pub(super) fn write_current_at(config: &Config, time: i64) -> io::Result<()> {
-    replace(&current_at_path(config), &time, false)
+pub(super) fn write_current_at(config: &Config, time: i64) -> Result<(), Error> {
+    config.dir().write(StateFile::ReplicaCurrentAt, &time)
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use super::*;
 
     #[test]
     fn records_of_the_first_release_are_read_and_damage_is_found() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(temporary.path(), None);
+        dir.create().unwrap();
+        let decode = |bytes: &[u8]| {
+            std::fs::write(dir.path(StateFile::Replica), bytes).unwrap();
+            dir.read::<Record>(StateFile::Replica).ok().flatten()
+        };
         let promoted = Stage::Promoted {
             sources: vec!["u".into()],
             is_planned: true,
@@ -162,7 +116,7 @@ mod tests {
             let json = format!(r#"{{"id":1,"cluster_id":2,"stage":{json}}}"#);
             let file = format!("{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes()));
             assert_eq!(decode(file.as_bytes()), Some(Record { id: 1, cluster_id: 2, stage }));
-            assert_eq!(decode::<Record>(file.replacen('1', "3", 1).as_bytes()), None);
+            assert_eq!(decode(file.replacen('1', "3", 1).as_bytes()), None);
         }
     }
 }

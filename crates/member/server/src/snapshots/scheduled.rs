@@ -72,7 +72,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let archive =
         Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
-    let parent = Origin::read(&member.config().data_dir.join("member"))?.parent;
+    let parent = Origin::read(&member.config().dir())?.parent;
     let beginning = Beginning { parent, is_forced: member.config().force_new_cluster };
     let source = ThisMember { member: Arc::clone(member), reader, beginning };
     // A drill that was interrupted has left its files.
@@ -166,7 +166,7 @@ pub async fn back_up_now(member: &Member) -> Result<Full, String> {
 }
 
 fn drill_dir(member: &Member) -> PathBuf {
-    member.config().data_dir.join("member").join("drill")
+    member.config().dir().drill()
 }
 
 /// Restores a route beside the member's data, and compares the hashes of both.

@@ -112,6 +112,6 @@ fn prepare(member: &Member, file: &Path, snapshot: &Snapshot) -> Result<Prepared
     let prepared = snapshot::prepare(member.backend(), BufReader::new(body), snapshot, Target::Beside);
     member.metrics().snapshot_installs.dec();
     let prepared = prepared?;
-    keep_members(&member.config().snapshot_dir(), snapshot.meta.index, &snapshot.data)?;
+    keep_members(&member.config().dir(), snapshot.meta.index, &snapshot.data)?;
     Ok(prepared)
 }

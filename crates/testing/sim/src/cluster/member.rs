@@ -194,8 +194,13 @@ pub(crate) fn target(disk: &Disk, index: Index) -> Target<'static> {
 }
 
 /// The record that the member on a disk has lost entries.
-pub(crate) fn loss_record(disk: &Disk) -> LossRecord<'_> {
-    LossRecord { disk, member_dir: PathBuf::from("/member") }
+pub(crate) fn loss_record(disk: &Disk) -> LossRecord {
+    LossRecord(data_dir(disk))
+}
+
+/// The data directory of the member on a disk.
+pub(crate) fn data_dir(disk: &Disk) -> datadir::DataDir {
+    datadir::DataDir::new(Path::new("/"), None).on(crate::tree::Tree::new(disk.clone(), &["/member"]))
 }
 
 /// The files of a member that starts.

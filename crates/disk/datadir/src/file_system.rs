@@ -1,0 +1,217 @@
+//! What a data directory needs of a file system beyond what the WAL does, and the file system of this machine.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown, symlink};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+use wal::{Disk, DiskFile, Guard, RealDisk};
+
+/// What a name in a directory stands for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A file of this size.
+    File(u64),
+    /// A directory.
+    Directory,
+    /// A symbolic link to this path.
+    Link(PathBuf),
+}
+
+/// A [`Disk`] with directories and links. [`Disk::rename`] also moves files and directories to other directories; overlayfs
+/// returns `CrossesDevices` for a directory of a lower layer. A change of a name is durable only after [`Disk::sync_dir`].
+pub trait FileSystem: Disk {
+    /// The contents of a file.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// What `path` is. A link at its end is not followed.
+    fn kind(&self, path: &Path) -> io::Result<Kind>;
+    /// The absolute form of a path that need not exist, without links and `..`.
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf>;
+    /// Creates a directory that only its owner can read, and its missing parents.
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
+    /// Creates a symbolic link to `target`.
+    fn link(&self, target: &Path, path: &Path) -> io::Result<()>;
+    /// Exchanges two names atomically; `Unsupported` if the file system cannot.
+    fn exchange(&self, one: &Path, other: &Path) -> io::Result<()>;
+    /// Removes a directory with its contents.
+    fn remove_all(&self, dir: &Path) -> io::Result<()>;
+    /// Copies a file, a link or a directory without its contents, with its mode and owner. A file's data are synced.
+    fn copy(&self, from: &Path, to: &Path) -> io::Result<()>;
+    /// Gives `dir` and everything in it the owner of `model`, since root may work on the member of a service that runs as
+    /// another user.
+    fn own_as(&self, model: &Path, dir: &Path) -> io::Result<()>;
+}
+
+/// The file system of this machine.
+#[derive(Clone, Copy, Debug)]
+pub struct Local {
+    syncs: bool,
+}
+
+impl Local {
+    /// As it is.
+    pub const SYNCED: Local = Local { syncs: true };
+    /// For `--unsafe-no-fsync`: it loses its last changes if the machine crashes.
+    pub const UNSYNCED: Local = Local { syncs: false };
+
+    fn wrap(self, file: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
+        if self.syncs { file } else { Box::new(UnsyncedFile(file)) }
+    }
+}
+
+impl FileSystem for Local {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        fs::read(path)
+    }
+
+    fn kind(&self, path: &Path) -> io::Result<Kind> {
+        Ok(match path.symlink_metadata()? {
+            found if found.is_dir() => Kind::Directory,
+            found if found.is_symlink() => Kind::Link(fs::read_link(path)?),
+            found => Kind::File(found.len()),
+        })
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        let mut resolved = PathBuf::new();
+        for component in std::path::absolute(path)?.components() {
+            if component == Component::ParentDir {
+                resolved.pop();
+            } else {
+                resolved.push(component);
+                resolved = resolved.canonicalize().unwrap_or(resolved);
+            }
+        }
+        Ok(resolved)
+    }
+
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        dir.parent().map_or(Ok(()), fs::create_dir_all)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)
+    }
+
+    fn link(&self, target: &Path, path: &Path) -> io::Result<()> {
+        symlink(target, path)
+    }
+
+    fn exchange(&self, one: &Path, other: &Path) -> io::Result<()> {
+        renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE).map_err(|errno| match errno {
+            Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP => io::ErrorKind::Unsupported.into(),
+            errno => errno.into(),
+        })
+    }
+
+    fn remove_all(&self, dir: &Path) -> io::Result<()> {
+        fs::remove_dir_all(dir)
+    }
+
+    fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let original = from.symlink_metadata()?;
+        match self.kind(from)? {
+            Kind::File(_) => fs::copy(from, to).and_then(|_| File::open(to)?.sync_all())?,
+            Kind::Directory => {
+                fs::create_dir(to).and_then(|()| fs::set_permissions(to, original.permissions()))?
+            }
+            Kind::Link(target) => symlink(target, to)?,
+        }
+        if geteuid().is_root() { lchown(to, Some(original.uid()), Some(original.gid())) } else { Ok(()) }
+    }
+
+    fn own_as(&self, model: &Path, dir: &Path) -> io::Result<()> {
+        let owner = model.metadata().map(|model| (model.uid(), model.gid()))?;
+        let mut left = Vec::from_iter(geteuid().is_root().then(|| dir.to_owned()));
+        while let Some(path) = left.pop() {
+            let found = path.symlink_metadata()?;
+            if (found.uid(), found.gid()) != owner {
+                lchown(&path, Some(owner.0), Some(owner.1))?;
+            }
+            if found.is_dir() {
+                left.extend(self.list(&path)?.into_iter().map(|name| path.join(name)));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Disk for Local {
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        RealDisk.list(dir)
+    }
+
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        RealDisk.create_dir(dir)
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        Ok(self.wrap(RealDisk.create(path)?))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        Ok(self.wrap(RealDisk.open(path)?))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove(path)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        if self.syncs { RealDisk.sync_dir(dir) } else { Ok(()) }
+    }
+
+    fn lock(&self, dir: &Path) -> io::Result<Box<dyn Guard>> {
+        let guard = RealDisk.lock(dir)?;
+        Ok(if self.syncs { guard } else { Box::new(UnsyncedGuard(guard)) })
+    }
+}
+
+/// Locks a directory, without syncing it.
+struct UnsyncedGuard(#[expect(dead_code, reason = "kept for as long as the lock lasts")] Box<dyn Guard>);
+
+impl Guard for UnsyncedGuard {}
+
+struct UnsyncedFile(Box<dyn DiskFile>);
+
+impl DiskFile for UnsyncedFile {
+    fn size(&self) -> io::Result<u64> {
+        self.0.size()
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.0.read_at(buf, offset)
+    }
+
+    fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_at(buf, offset)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn allocate(&self, size: u64) -> io::Result<()> {
+        self.0.allocate(size)
+    }
+
+    fn set_len(&self, size: u64) -> io::Result<()> {
+        self.0.set_len(size)
+    }
+
+    fn claim(&self) -> io::Result<()> {
+        self.0.claim()
+    }
+
+    fn expect_small_writes(&self) {
+        self.0.expect_small_writes();
+    }
+
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        self.0.is_at(path)
+    }
+}

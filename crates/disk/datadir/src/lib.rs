@@ -1,0 +1,241 @@
+//! The data directory of a member or a replica.
+//!
+//! Besides its database and its WAL, a member has small files that record what it is and what has happened to it. They decide
+//! whether it may vote, so each must survive a crash whole, and damage must not pass for another value. [`DataDir`] names all
+//! of these ([`StateFile`]), and is the only code that reads or writes them. Their meaning belongs to the callers.
+//!
+//! ```text
+//! DATA/member/cairn.redb    the database
+//! DATA/member/wal/          the WAL, unless --wal-dir or a link puts it elsewhere
+//! DATA/member/snap/         snapshots in transfer
+//! DATA/member/NAME          the state files
+//! ```
+//!
+//! Runbooks for etcd move `member` away and expect an empty directory. So nothing is stored beside `member`, except by a
+//! [`Replacement`] of it.
+//!
+//! One checksummed superblock would be simpler than separate files, but earlier releases must be able to open the directory
+//! after a rollback. So the names and encodings are theirs.
+//!
+//! All I/O goes through a [`FileSystem`], so the simulator can cut the power at every step.
+
+mod file_system;
+mod replacement;
+mod state_file;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use wal::{Disk, Guard};
+
+pub use file_system::{FileSystem, Kind, Local};
+pub use replacement::{Kept, Replacement, Staged};
+pub use state_file::StateFile;
+
+/// The reason why an operation on a data directory failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A system call failed: what it was to do, the path, and the error.
+    #[error("cannot {0} {path}: {2}", path = .1.display())]
+    Io(&'static str, PathBuf, io::Error),
+    /// Another process has locked this data directory.
+    #[error("data directory {} is in use by another process", .0.display())]
+    InUse(PathBuf),
+    /// This file fails its checksum or cannot be decoded, or the disk has lost it.
+    #[error("{} is damaged", .0.display())]
+    Damaged(PathBuf),
+}
+
+impl Error {
+    /// For `map_err`.
+    fn io<'a>(doing: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
+        move |error| Error::Io(doing, path.to_owned(), error)
+    }
+}
+
+impl From<Error> for io::Error {
+    fn from(error: Error) -> io::Error {
+        let kind = match &error {
+            Error::Io(_, _, cause) => cause.kind(),
+            Error::InUse(_) => io::ErrorKind::WouldBlock,
+            Error::Damaged(_) => io::ErrorKind::InvalidData,
+        };
+        io::Error::new(kind, error)
+    }
+}
+
+/// The paths of a member on a file system. It holds no open file and no cache.
+#[derive(Clone)]
+pub struct DataDir {
+    fs: Arc<dyn FileSystem>,
+    root: PathBuf,
+    member: PathBuf,
+    wal: PathBuf,
+}
+
+impl DataDir {
+    /// The directory of `--data-dir` and `--wal-dir` on this machine. An empty `wal_dir` counts as not given.
+    pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> DataDir {
+        let member = data_dir.join("member");
+        let wal = match wal_dir.filter(|dir| !dir.as_os_str().is_empty()) {
+            // A name without a directory has an empty parent, which cannot be opened for a sync.
+            Some(name) if name.parent() == Some(Path::new("")) => Path::new(".").join(name),
+            Some(dir) => dir.to_owned(),
+            None => member.join("wal"),
+        };
+        DataDir { fs: Arc::new(Local::SYNCED), root: data_dir.to_owned(), member, wal }
+    }
+
+    /// The same paths on another file system.
+    #[must_use]
+    pub fn on(self, fs: impl FileSystem + 'static) -> DataDir {
+        DataDir { fs: Arc::new(fs), ..self }
+    }
+
+    /// The same data directory, with the files of a member that is not named `member`.
+    #[must_use]
+    pub fn with_member(&self, member: PathBuf) -> DataDir {
+        DataDir { wal: member.join("wal"), member, ..self.clone() }
+    }
+
+    /// The disk, for the WAL.
+    pub fn disk(&self) -> Arc<dyn Disk> {
+        self.fs.clone()
+    }
+
+    /// `--data-dir`.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// The directory `member`.
+    pub fn member(&self) -> &Path {
+        &self.member
+    }
+
+    /// The directory of the WAL.
+    pub fn wal(&self) -> &Path {
+        &self.wal
+    }
+
+    /// Cairn's database.
+    pub fn database(&self) -> PathBuf {
+        self.member.join("cairn.redb")
+    }
+
+    /// The directory of snapshots that are sent or received.
+    pub fn snapshots(&self) -> PathBuf {
+        self.member.join("snap")
+    }
+
+    /// etcd's database.
+    pub fn etcd_database(&self) -> PathBuf {
+        self.snapshots().join("db")
+    }
+
+    /// The directory in which a backup is restored for a test.
+    pub fn drill(&self) -> PathBuf {
+        self.member.join("drill")
+    }
+
+    /// True if the WAL has a segment.
+    pub fn has_wal(&self) -> bool {
+        self.has_segments(&self.wal).unwrap_or(false)
+    }
+
+    /// True if Cairn's database exists.
+    pub fn has_database(&self) -> bool {
+        self.size(&self.database()).is_ok_and(|size| size.is_some())
+    }
+
+    /// True if etcd's database exists. An empty file is none: it is a marker for tools such as k0s.
+    pub fn has_etcd_database(&self) -> bool {
+        self.size(&self.etcd_database()).is_ok_and(|size| size > Some(0))
+    }
+
+    /// True if there is a member of etcd, and none of Cairn.
+    pub fn is_etcd(&self) -> bool {
+        self.has_etcd_database() && !self.has_database()
+    }
+
+    /// Creates the data directory and `member`, if they are missing.
+    pub fn create(&self) -> Result<(), Error> {
+        self.fs.create_dir_all(&self.root).map_err(Error::io("create", &self.root))?;
+        self.create_dir(&self.member)
+    }
+
+    /// Locks `member` until the guard is dropped. Whatever runs, converts or replaces a member holds this lock.
+    pub fn lock(&self) -> Result<Box<dyn Guard>, Error> {
+        self.lock_dir(&self.member)
+    }
+
+    /// The directory of the WAL, if it is not within `member`. It may be on another file system.
+    pub fn separate_wal(&self) -> Result<Option<PathBuf>, Error> {
+        let (wal, member) = (self.resolve(&self.wal)?, self.resolve(&self.member)?);
+        Ok(Some(wal).filter(|wal| !wal.starts_with(member)))
+    }
+
+    // ---- calls of the file system, with the path in each error
+
+    fn lock_dir(&self, dir: &Path) -> Result<Box<dyn Guard>, Error> {
+        self.fs.lock(dir).map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => Error::InUse(self.root.clone()),
+            _ => Error::Io("lock", dir.to_owned(), error),
+        })
+    }
+
+    /// The names in a directory; none if it does not exist.
+    fn list(&self, dir: &Path) -> Result<Vec<String>, Error> {
+        Ok(found(self.fs.list(dir)).map_err(Error::io("open", dir))?.unwrap_or_default())
+    }
+
+    fn has_segments(&self, dir: &Path) -> Result<bool, Error> {
+        Ok(self.list(dir)?.iter().any(|name| name.ends_with(".wal")))
+    }
+
+    fn kind(&self, path: &Path) -> Result<Option<Kind>, Error> {
+        found(self.fs.kind(path)).map_err(Error::io("stat", path))
+    }
+
+    fn exists(&self, path: &Path) -> Result<bool, Error> {
+        Ok(self.kind(path)?.is_some())
+    }
+
+    /// The size of the file to which `path` leads, if it leads to anything.
+    fn size(&self, path: &Path) -> Result<Option<u64>, Error> {
+        Ok(match self.kind(&self.resolve(path)?)? {
+            Some(Kind::File(size)) => Some(size),
+            Some(Kind::Directory) => Some(0),
+            Some(Kind::Link(_)) | None => None,
+        })
+    }
+
+    fn resolve(&self, path: &Path) -> Result<PathBuf, Error> {
+        self.fs.resolve(path).map_err(Error::io("stat", path))
+    }
+
+    fn create_dir(&self, dir: &Path) -> Result<(), Error> {
+        self.fs.create_dir(dir).map_err(Error::io("create", dir))
+    }
+
+    fn sync(&self, dir: &Path) -> Result<(), Error> {
+        self.fs.sync_dir(dir).map_err(Error::io("sync", dir))
+    }
+
+    fn sync_parent(&self, path: &Path) -> Result<(), Error> {
+        self.sync(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+    }
+}
+
+/// None if the path of a call does not exist.
+fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}

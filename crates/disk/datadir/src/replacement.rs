@@ -1,0 +1,410 @@
+//! Replaces `member` with a directory that was built beside it, and keeps the old files.
+//!
+//! | step | `DATA/member` | `DATA/.NAME` | `DATA/.NAME.aside` | after a crash, [`DataDir::recover`] |
+//! |---|---|---|---|---|
+//! | build and sync | old | new | | removes the new one |
+//! | rename: the commit | | new | old | goes on |
+//! | rename | new | | old | goes on |
+//! | change the WAL, if it is elsewhere | new | | old | goes on |
+//! | give the old one its final name | new | | | has nothing to do |
+//!
+//! etcd would not know how to go on without `member`. So a conversion exchanges the two names in one step where the file system
+//! can, and the contents of `member` tell whether it has committed. overlayfs cannot rename a directory of a lower layer, such as
+//! one that is part of an image: the old one is copied then, and removed once the copy is complete.
+//!
+//! A WAL outside of `member` may be a volume, which cannot be renamed. Its files are moved instead, through a subdirectory.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use wal::Guard;
+
+use crate::{DataDir, Error, Kind, StateFile, found};
+
+/// The suffix of the old directory from the commit until all is done.
+const ASIDE: &str = ".aside";
+
+/// The suffix of its copy while that is incomplete.
+const COPYING: &str = ".copying";
+
+/// Why `member` is replaced, which decides where the old files are kept.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Replacement {
+    /// The conversion of a member of etcd: `member/etcd-before-cairn`.
+    ToCairn,
+    /// The conversion for etcd: `member/cairn-before-etcd`.
+    ToEtcd,
+    /// The repair that began at this time: `member-damaged-TIME`.
+    Repair(String),
+    /// A member becomes a replica of this successor of its cluster: `member.handed-over-ID`.
+    Handover(u64),
+    /// A new replica, or an exported copy. `member` is missing or empty, so nothing is kept.
+    Create,
+}
+
+impl Replacement {
+    /// The name of the directory under construction.
+    pub fn building(&self) -> String {
+        match self {
+            Self::ToCairn => ".cairn-taking-over".to_owned(),
+            Self::ToEtcd => ".cairn-exporting".to_owned(),
+            Self::Create => "member.fetching".to_owned(),
+            Self::Repair(_) | Self::Handover(_) => format!(".{}", self.kept()),
+        }
+    }
+
+    /// The same in the directory of a separate WAL, which may be the data directory.
+    fn building_wal(&self) -> String {
+        if self.is_conversion() { self.building() } else { format!(".{}", self.kept_wal()) }
+    }
+
+    /// The final name of the old directory.
+    fn kept(&self) -> String {
+        match self {
+            Self::Repair(_) => format!("member-{}", self.kept_wal()),
+            Self::Handover(_) => format!("member.{}", self.kept_wal()),
+            Self::ToCairn | Self::ToEtcd | Self::Create => self.kept_wal(),
+        }
+    }
+
+    /// The same in the directory of a separate WAL.
+    fn kept_wal(&self) -> String {
+        match self {
+            Self::ToCairn => "etcd-before-cairn".to_owned(),
+            Self::ToEtcd => "cairn-before-etcd".to_owned(),
+            Self::Repair(time) => format!("damaged-{time}"),
+            Self::Handover(successor) => format!("handed-over-{successor:016x}"),
+            Self::Create => "before-creation".to_owned(),
+        }
+    }
+
+    fn is_conversion(&self) -> bool {
+        matches!(self, Self::ToCairn | Self::ToEtcd)
+    }
+
+    /// The replacement that has kept old files under this name beside `member`.
+    fn of_kept(name: &str) -> Option<Replacement> {
+        let repair = name.strip_prefix("member-damaged-").map(|time| Self::Repair(time.to_owned()));
+        let successor = || u64::from_str_radix(name.strip_prefix("member.handed-over-")?.get(..16)?, 16).ok();
+        repair.or_else(|| successor().map(Self::Handover))
+    }
+
+    /// The unfinished replacement to which this name belongs.
+    fn of_unfinished(name: &str) -> Option<Replacement> {
+        let name = name.trim_end_matches(ASIDE).trim_end_matches(COPYING);
+        let fixed =
+            [Self::ToCairn, Self::ToEtcd, Self::Create].into_iter().find(|one| one.building() == name);
+        fixed.or_else(|| Self::of_kept(name.strip_prefix('.')?))
+    }
+}
+
+/// Where the files of a replaced member are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Kept {
+    /// Its directory `member`.
+    pub member: PathBuf,
+    /// The files of its WAL, if that was not within `member`.
+    pub wal: Option<PathBuf>,
+}
+
+/// A member under construction. It is removed when dropped before its commit.
+pub struct Staged {
+    steps: Steps,
+    new: DataDir,
+    /// It is on the new directory, so it also keeps other processes from that member until all is done.
+    _lock: Box<dyn Guard>,
+}
+
+impl Staged {
+    /// The new member. Its writer syncs the files that it creates.
+    pub fn dir(&self) -> &DataDir {
+        &self.new
+    }
+
+    /// Makes it the member, durably. If this fails, [`DataDir::recover`] leaves the old member or the new one.
+    pub fn commit(self) -> Result<Kept, Error> {
+        let Steps { dir, why, building, .. } = &self.steps;
+        let model = if dir.exists(&dir.member)? { &dir.member } else { &dir.root };
+        for new in self.steps.wal_staging()?.iter().chain([building]) {
+            dir.fs.own_as(model, new).map_err(Error::io("change the owner of", new))?;
+            dir.sync_tree(new)?;
+            dir.sync_parent(new)?;
+        }
+        if *why == Replacement::Create {
+            // This fails unless `member` is missing or empty.
+            dir.rename(building, &dir.member)?;
+        } else {
+            self.steps.swap()?;
+        }
+        self.steps.finish()
+    }
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        if matches!(self.steps.is_committed(), Ok(false)) {
+            // The next start removes what is left.
+            let _ = self.steps.discard();
+        }
+    }
+}
+
+impl DataDir {
+    /// Begins to build a member that is to replace this one, which the caller has recovered and locked.
+    ///
+    /// What belongs to the machine and not to the data is carried over: a link `member/wal`, and `secret-is-demanded` unless
+    /// etcd is involved, which has no secret.
+    pub fn stage(&self, why: Replacement) -> Result<Staged, Error> {
+        let steps = Steps::new(self, why);
+        self.fs.create_dir_all(&self.root).map_err(Error::io("create", &self.root))?;
+        self.create_dir(&steps.building)?;
+        let _lock = self.lock_dir(&steps.building)?;
+        let mut staged = Staged { new: self.with_member(steps.building.clone()), steps, _lock };
+        let (why, new) = (&staged.steps.why, &mut staged.new);
+        if let Some(Kind::Link(target)) = self.kind(&self.member.join("wal"))? {
+            self.fs.link(&target, &new.wal).map_err(Error::io("create", &new.wal))?;
+        }
+        if !why.is_conversion() && self.has(StateFile::SecretIsDemanded)? {
+            new.mark(StateFile::SecretIsDemanded)?;
+        }
+        match self.separate_wal()? {
+            Some(wal) if *why != Replacement::Create && self.exists(&wal)? => {
+                // A recovery finds this directory through the other one.
+                self.sync(&self.root)?;
+                let staging = wal.join(why.building_wal());
+                new.wal = staging.join("wal");
+                self.create_dir(&staging)?;
+                self.create_dir(&new.wal)?;
+            }
+            _ => {
+                let (wal, member) = (self.resolve(&self.wal)?, self.resolve(&self.member)?);
+                new.wal = new.member.join(wal.strip_prefix(member).unwrap_or(Path::new("wal")));
+            }
+        }
+        Ok(staged)
+    }
+
+    /// Completes a replacement that was interrupted after its commit, and removes members under construction.
+    pub fn recover(&self) -> Result<(), Error> {
+        // A member that this user may not read is reported as that.
+        self.list(&self.member)?;
+        let mut names = self.list(&self.root)?;
+        // Earlier releases change the WAL last.
+        names.extend(self.list(&self.wal)?);
+        let unfinished: BTreeSet<_> =
+            names.iter().filter_map(|name| Replacement::of_unfinished(name)).collect();
+        unfinished.into_iter().try_for_each(|why| Steps::new(self, why).resume())
+    }
+
+    /// Where this replacement keeps the old files.
+    pub fn kept(&self, why: &Replacement) -> Kept {
+        let above = if why.is_conversion() { &self.member } else { &self.root };
+        let is_separate = self.separate_wal().is_ok_and(|wal| wal.is_some());
+        Kept { member: above.join(why.kept()), wal: is_separate.then(|| self.wal.join(why.kept_wal())) }
+    }
+
+    /// True if this replacement has moved any of the old files, so that the member must not start with the rest.
+    pub fn has_committed(&self, why: &Replacement) -> Result<bool, Error> {
+        let Kept { member, wal } = self.kept(why);
+        // Earlier releases move the WAL of a repair first.
+        let has_wal = wal.map_or(Ok(false), |wal| self.exists(&wal))?;
+        Ok(has_wal || self.exists(&member)? || self.exists(&Steps::new(self, why.clone()).aside)?)
+    }
+
+    /// Removes the old files that conversions have kept. Returns their paths.
+    pub fn remove_converted(&self) -> Result<Vec<PathBuf>, Error> {
+        let kept = [Replacement::ToCairn.kept(), Replacement::ToEtcd.kept()];
+        let mut removed = Vec::new();
+        for dir in [&self.member, &self.wal] {
+            for name in self.list(dir)?.iter().filter(|name| kept.iter().any(|kept| name.starts_with(kept))) {
+                self.remove_all(&dir.join(name))?;
+                removed.push(dir.join(name));
+            }
+        }
+        Ok(removed)
+    }
+
+    /// True if Cairn leaves this name beside `member`, and a start would not take it for a member.
+    pub fn is_leftover(name: &str) -> bool {
+        let record = Path::new(StateFile::RepairInProgress.name());
+        Replacement::of_kept(name).is_some()
+            || name == Replacement::Create.building()
+            || [record, &record.with_extension("new")].contains(&Path::new(name))
+    }
+
+    /// Renames durably. A crash could otherwise keep a later change of names and lose this one.
+    fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
+        self.fs.rename(from, to).map_err(Error::io("rename", from))?;
+        self.sync_parent(to)?;
+        if from.parent() == to.parent() { Ok(()) } else { self.sync_parent(from) }
+    }
+
+    /// Removes a directory with its contents durably, if it exists.
+    fn remove_all(&self, dir: &Path) -> Result<(), Error> {
+        let removed = found(self.fs.remove_all(dir)).map_err(Error::io("remove", dir))?;
+        removed.map_or(Ok(()), |()| self.sync_parent(dir))
+    }
+
+    fn sync_tree(&self, dir: &Path) -> Result<(), Error> {
+        for path in self.list(dir)?.iter().map(|name| dir.join(name)) {
+            if self.kind(&path)? == Some(Kind::Directory) {
+                self.sync_tree(&path)?;
+            }
+        }
+        self.sync(dir)
+    }
+
+    fn copy_tree(&self, from: &Path, to: &Path) -> Result<(), Error> {
+        self.fs.copy(from, to).map_err(Error::io("copy", from))?;
+        if self.kind(from)? != Some(Kind::Directory) {
+            return Ok(());
+        }
+        self.list(from)?.iter().try_for_each(|name| self.copy_tree(&from.join(name), &to.join(name)))?;
+        self.sync(to)
+    }
+
+    /// Moves the files of a WAL, but no subdirectories.
+    fn move_files(&self, from: &Path, to: &Path) -> Result<(), Error> {
+        for name in self.list(from)?.iter().filter(|name| !Self::is_leftover(name)) {
+            let path = from.join(name);
+            if matches!(self.kind(&path)?, Some(Kind::File(_))) {
+                self.fs.rename(&path, &to.join(name)).map_err(Error::io("rename", &path))?;
+            }
+        }
+        self.sync(to)?;
+        self.sync(from)
+    }
+
+    /// Renames `old` to `kept`, with a number if that exists. Returns its new path.
+    fn keep(&self, old: &Path, kept: &Path) -> Result<PathBuf, Error> {
+        let (mut free, mut number) = (kept.to_owned(), 1);
+        while self.exists(&free)? {
+            number += 1;
+            free = with_suffix(kept, &format!(".{number}"));
+        }
+        self.rename(old, &free).map(|()| free)
+    }
+}
+
+/// The steps of one replacement. Each can be repeated.
+struct Steps {
+    dir: DataDir,
+    why: Replacement,
+    building: PathBuf,
+    aside: PathBuf,
+}
+
+impl Steps {
+    fn new(dir: &DataDir, why: Replacement) -> Steps {
+        let building = dir.root.join(why.building());
+        Steps { dir: dir.clone(), why, aside: with_suffix(&building, ASIDE), building }
+    }
+
+    /// The subdirectory of a separate WAL through which its files are changed, if it exists.
+    fn wal_staging(&self) -> Result<Option<PathBuf>, Error> {
+        let Some(wal) = self.dir.separate_wal()? else { return Ok(None) };
+        let staging = wal.join(self.why.building_wal());
+        Ok((self.dir.exists(&staging)? && staging != self.dir.resolve(&self.building)?).then_some(staging))
+    }
+
+    fn is_committed(&self) -> Result<bool, Error> {
+        let dir = &self.dir;
+        let (cairn, etcd) = (dir.size(&dir.database())?, dir.size(&dir.etcd_database())?);
+        let is_exchanged = match self.why {
+            Replacement::ToCairn => cairn.is_some(),
+            Replacement::ToEtcd => cairn.is_none() && etcd > Some(0),
+            _ => false,
+        };
+        Ok(is_exchanged || dir.exists(&self.aside)?)
+    }
+
+    fn resume(&self) -> Result<(), Error> {
+        let dir = &self.dir;
+        let mut locks = Vec::new();
+        for path in [&dir.member, &self.building, &self.aside] {
+            if dir.exists(path)? {
+                locks.push(dir.lock_dir(path)?);
+            }
+        }
+        // A process that was killed may have left its last rename unsynced.
+        dir.sync(&dir.root)?;
+        if dir.exists(&self.aside)? && dir.exists(&self.building)? {
+            self.move_in()?;
+        }
+        if self.is_committed()? { self.finish().map(drop) } else { self.discard() }
+    }
+
+    /// Commits, and gives the new directory the name `member`.
+    fn swap(&self) -> Result<(), Error> {
+        let (dir, member) = (&self.dir, &self.dir.member);
+        if self.why.is_conversion() {
+            match dir.fs.exchange(&self.building, member) {
+                Ok(()) => return dir.sync(&dir.root),
+                Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::CrossesDevices) => {}
+                Err(error) => return Err(Error::Io("replace", member.clone(), error)),
+            }
+        }
+        // A damaged member may have lost it.
+        dir.create_dir(member)?;
+        match dir.rename(member, &self.aside) {
+            Err(Error::Io(_, _, error)) if error.kind() == ErrorKind::CrossesDevices => {
+                let copy = with_suffix(&self.building, COPYING);
+                dir.copy_tree(member, &copy)?;
+                dir.rename(&copy, &self.aside)?;
+            }
+            renamed => renamed?,
+        }
+        self.move_in()
+    }
+
+    fn move_in(&self) -> Result<(), Error> {
+        // It is still there if it was copied.
+        self.dir.remove_all(&self.dir.member)?;
+        self.dir.rename(&self.building, &self.dir.member)
+    }
+
+    /// Changes a separate WAL, and gives the old files their final names.
+    fn finish(&self) -> Result<Kept, Error> {
+        let (dir, mut kept) = (&self.dir, self.dir.kept(&self.why));
+        if let Some(staging) = self.wal_staging()? {
+            let [new, old, ready] = ["wal", "old", "ready"].map(|name| staging.join(name));
+            dir.sync(&staging)?;
+            // While the new WAL waits, all files are the old one's. Earlier releases empty `new` without renaming it.
+            if dir.exists(&new)? && (!self.why.is_conversion() || dir.has_segments(&new)?) {
+                dir.create_dir(&old)?;
+                dir.sync(&staging)?;
+                dir.move_files(&dir.wal, &old)?;
+                dir.rename(&new, &ready)?;
+            }
+            if dir.exists(&ready)? {
+                dir.move_files(&ready, &dir.wal)?;
+            }
+            if dir.exists(&old)? {
+                kept.wal = Some(dir.keep(&old, &dir.wal.join(self.why.kept_wal()))?);
+            }
+            dir.remove_all(&staging)?;
+        }
+        if dir.exists(&dir.wal)? {
+            // A process that was killed may have left that removal unsynced.
+            dir.sync(&dir.wal)?;
+        }
+        for old in [&self.aside, &self.building] {
+            if dir.exists(old)? {
+                kept.member = dir.keep(old, &kept.member)?;
+            }
+        }
+        Ok(kept)
+    }
+
+    fn discard(&self) -> Result<(), Error> {
+        let others = [with_suffix(&self.building, COPYING), self.building.clone()];
+        self.wal_staging()?.iter().chain(&others).try_for_each(|dir| self.dir.remove_all(dir))
+    }
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}

@@ -1,0 +1,43 @@
+//! Converts a member to etcd and back. The simulator interrupts the replacement of the directory.
+#![allow(clippy::unwrap_used)]
+
+use std::fs::{self, File};
+
+use backend::{Backend, Storage};
+use datadir::DataDir;
+use raft::Index;
+
+use crate::digest::Digest;
+use crate::etcd::EtcdMember;
+use crate::test_member::create_member;
+use crate::{export, export_in_place, log, take_over};
+
+/// The contents of a member, and the number of entries behind them in its log.
+fn held(dir: &DataDir) -> (Digest, usize) {
+    if dir.is_etcd() {
+        let etcd = EtcdMember::read(dir).unwrap();
+        let mut reader = bolt::Reader::open(File::open(&etcd.database).unwrap()).unwrap();
+        return (Digest::of_database(&mut reader).unwrap(), etcd.entries.len());
+    }
+    let backend = Backend::open(Storage::File(dir.database()), backend::Options::default()).unwrap();
+    let (_, recovered) = log::read(dir.wal(), Index(backend.consistent().index)).unwrap();
+    (Digest::of_store(&backend).unwrap(), recovered.entries.len())
+}
+
+#[test]
+fn a_member_keeps_its_data_and_its_log_wherever_that_is() {
+    for wal_dir in [None, Some("log"), Some("data/member/log")] {
+        let temporary = tempfile::tempdir().unwrap();
+        let path = |name| temporary.path().join(name);
+        let dir = DataDir::new(&path("data"), wal_dir.map(path).as_deref());
+        create_member(&dir);
+        let before = held(&dir);
+        export(&dir, &path("copy"), &mut |_, _, _| {}).unwrap();
+        assert_eq!(held(&DataDir::new(&path("copy"), None)), before);
+        export_in_place(&dir, &mut |_, _, _| {}).unwrap();
+        assert!(dir.is_etcd() && held(&dir) == before);
+        take_over(&dir, &mut |_, _, _| {}).unwrap();
+        assert!(!dir.is_etcd() && held(&dir) == before);
+        assert_eq!(fs::read_dir(dir.root()).unwrap().count(), 1);
+    }
+}

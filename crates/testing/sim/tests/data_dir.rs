@@ -1,0 +1,211 @@
+//! The data directory with a loss of power, a kill or an error at every step.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use datadir::{DataDir, FileSystem as _, Kind, Replacement, StateFile};
+use sim::tree::{Renames, Tree};
+use sim::{CrashPoint, Disk, DiskFailure, Image, Random};
+use wal::Disk as _;
+
+/// The most images of one crash point.
+const IMAGES: usize = 8;
+
+const SEGMENTS: [&str; 2] = ["0.wal", "1.wal"];
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Wal {
+    Inside,
+    Flag,
+    Link,
+}
+
+#[derive(Clone, Debug)]
+struct Case {
+    why: Replacement,
+    wal: Wal,
+    renames: Renames,
+}
+
+/// Every replacement, with every place of the WAL, on every kind of file system.
+fn cases() -> impl Iterator<Item = Case> {
+    let whys = [
+        Replacement::ToCairn,
+        Replacement::ToEtcd,
+        Replacement::Repair("t".into()),
+        Replacement::Handover(7),
+    ];
+    whys.into_iter().flat_map(|why| {
+        let places = [Wal::Inside, Wal::Flag, Wal::Link].into_iter();
+        let all = places
+            .flat_map(|wal| [Renames::Exchange, Renames::Plain, Renames::None].map(|renames| (wal, renames)));
+        all.map(move |(wal, renames)| Case { why: why.clone(), wal, renames })
+    })
+}
+
+fn write(tree: &Tree, path: &Path, text: &str) -> io::Result<()> {
+    tree.create_dir_all(path.parent().unwrap())?;
+    let file = tree.create(path)?;
+    file.write_at(text.as_bytes(), 0)?;
+    file.sync_data()
+}
+
+impl Case {
+    fn open(&self, disk: &Disk) -> (Tree, DataDir) {
+        let mut tree = Tree::new(disk.clone(), &["/data", "/log"]);
+        tree.renames = self.renames;
+        let wal_dir = (self.wal == Wal::Flag).then_some(Path::new("/log"));
+        (tree.clone(), DataDir::new(Path::new("/data"), wal_dir).on(tree))
+    }
+
+    fn is_conversion(&self) -> bool {
+        matches!(self.why, Replacement::ToCairn | Replacement::ToEtcd)
+    }
+
+    /// The databases of the old member and of the new one.
+    fn databases(&self, old: &DataDir, new: &DataDir) -> (PathBuf, PathBuf) {
+        (
+            if self.why == Replacement::ToCairn { old.etcd_database() } else { old.database() },
+            if self.why == Replacement::ToEtcd { new.etcd_database() } else { new.database() },
+        )
+    }
+
+    fn old_member(&self) -> Image {
+        let disk = Disk::new(&Image::default());
+        let (tree, dir) = self.open(&disk);
+        dir.create().unwrap();
+        if self.wal == Wal::Link {
+            tree.link(Path::new("/log"), dir.wal()).unwrap();
+        }
+        write(&tree, &self.databases(&dir, &dir).0, "old").unwrap();
+        SEGMENTS.iter().for_each(|name| write(&tree, &dir.wal().join(name), "old").unwrap());
+        dir.mark(StateFile::SecretIsDemanded).unwrap();
+        disk.image()
+    }
+
+    fn replace(&self, disk: &Disk) -> io::Result<()> {
+        let (tree, dir) = self.open(disk);
+        let _lock = dir.lock()?;
+        let staged = dir.stage(self.why.clone())?;
+        write(&tree, &self.databases(&dir, staged.dir()).1, "new")?;
+        for name in SEGMENTS.iter().filter(|_| self.is_conversion()) {
+            write(&tree, &staged.dir().wal().join(name), "new")?;
+        }
+        staged.commit()?;
+        disk.acknowledge(1);
+        Ok(())
+    }
+
+    /// Recovers, and checks that the disk has the old member, or the new one with all old files. Returns true for the new one.
+    fn recover(&self, disk: &Disk) -> bool {
+        let (tree, dir) = self.open(disk);
+        dir.recover().unwrap();
+        let read = |path: &Path| tree.read(path).ok().map(|bytes| String::from_utf8(bytes).unwrap());
+        let wal = |dir: &Path| SEGMENTS.map(|name| read(&dir.join(name)));
+        let both = |text: Option<&str>| SEGMENTS.map(|_| text.map(str::to_owned));
+        let is_new = read(&self.databases(&dir, &dir).1).as_deref() == Some("new");
+        let (old, old_wal) = if is_new {
+            assert_eq!(wal(dir.wal()), both(self.is_conversion().then_some("new")), "{self:?}");
+            let kept = dir.kept(&self.why);
+            (dir.with_member(kept.member.clone()), kept.wal.unwrap_or(kept.member.join("wal")))
+        } else {
+            (dir.clone(), dir.wal().to_owned())
+        };
+        assert_eq!(read(&self.databases(&old, &dir).0).as_deref(), Some("old"), "{self:?}");
+        assert_eq!(wal(&old_wal), both(Some("old")), "{self:?}");
+        assert_eq!(dir.has_committed(&self.why).unwrap(), is_new, "{self:?}");
+        assert_eq!(
+            dir.has(StateFile::SecretIsDemanded).unwrap(),
+            !(is_new && self.is_conversion()),
+            "{self:?}"
+        );
+        assert_eq!(matches!(tree.kind(dir.wal()), Ok(Kind::Link(_))), self.wal == Wal::Link, "{self:?}");
+        let names = ["/data", "/log"].map(|volume| tree.list(Path::new(volume)).unwrap()).concat();
+        assert!(!names.iter().any(|name| name.starts_with('.')), "{self:?} leaves {names:?}");
+        is_new
+    }
+}
+
+/// Calls `check` with disks that a loss of power can leave after each recorded call from `first` on, and with whether the work
+/// had returned by then.
+fn lose_power_anywhere(disk: &Disk, first: usize, mut check: impl FnMut(&Disk, bool)) {
+    let (mut point, mut random) = (CrashPoint::new(disk), Random::new(1));
+    while point.advance() {
+        if point.position() >= first {
+            for image in point.images(IMAGES, &mut random) {
+                check(&Disk::new(&image), point.acknowledged() > 0);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_loss_of_power_at_any_step_of_a_replacement_leaves_the_old_member_or_the_new_one() {
+    for case in cases() {
+        let disk = Disk::new(&case.old_member());
+        case.replace(&disk).unwrap();
+        let mut outcomes = [0, 0];
+        lose_power_anywhere(&disk, 0, |disk, has_returned| {
+            let is_new = case.recover(disk);
+            assert!(is_new || !has_returned, "{case:?} was not durable");
+            outcomes[usize::from(is_new)] += 1;
+        });
+        assert!(!outcomes.contains(&0), "{case:?}: {outcomes:?}");
+    }
+}
+
+#[test]
+fn so_does_an_error_or_a_kill_at_any_step_and_a_loss_of_power_during_the_recovery() {
+    for case in cases().filter(|case| matches!(case.why, Replacement::ToCairn | Replacement::Repair(_))) {
+        let old = case.old_member();
+        for failure in [DiskFailure::Call, DiskFailure::KillInSync] {
+            for calls in 0.. {
+                let disk = Disk::new(&old);
+                disk.set_failure(failure(calls));
+                if case.replace(&disk).is_ok() && !disk.has_failed() {
+                    break;
+                }
+                let (has_failed, disk) = (disk.has_failed(), disk.restart());
+                let first = disk.position();
+                let is_new = case.recover(&disk);
+                if is_new && !has_failed {
+                    lose_power_anywhere(&disk, first, |disk, _| _ = case.recover(disk));
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_loss_of_power_at_any_step_of_a_write_leaves_the_old_value_or_the_new_one() {
+    let open =
+        |disk: &Disk| DataDir::new(Path::new("/"), None).on(Tree::new(disk.clone(), &["/", "/member"]));
+    // Each value spans several sectors.
+    let [old, new] = ["old", "new"].map(|text| std::collections::BTreeMap::from([(1, text.repeat(500))]));
+    for file in [StateFile::Origin, StateFile::DirectoryIds, StateFile::RepairInProgress] {
+        let disk = Disk::new(&Image::default());
+        open(&disk).write(file, &old).unwrap();
+        open(&disk).mark(StateFile::Outdated).unwrap();
+        let disk = Disk::new(&disk.image());
+        open(&disk).write(file, &new).unwrap();
+        disk.acknowledge(1);
+        lose_power_anywhere(&disk, 0, |disk, has_returned| {
+            let found = open(disk).read(file).unwrap();
+            assert!(
+                found.as_ref() == Some(&new) || found.as_ref() == Some(&old) && !has_returned,
+                "{file:?}"
+            );
+            open(disk).write(file, &new).unwrap();
+        });
+        for exists in [false, true] {
+            let disk = Disk::new(&disk.image());
+            let (dir, marker) =
+                (open(&disk), if exists { StateFile::LostEntries } else { StateFile::Outdated });
+            if exists { dir.mark(marker) } else { dir.remove(marker) }.unwrap();
+            disk.acknowledge(1);
+            lose_power_anywhere(&disk, 0, |disk, has_returned| {
+                assert!(open(disk).has(marker).unwrap() == exists || !has_returned, "{marker:?}");
+            });
+        }
+    }
+}
