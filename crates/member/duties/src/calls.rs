@@ -4,9 +4,8 @@
 
 pub(crate) mod first_state;
 pub mod hashes;
-mod join;
+pub(crate) mod join;
 pub mod members;
-mod network;
 pub(crate) mod promote;
 pub(crate) mod repair;
 pub(crate) mod sums;
@@ -17,16 +16,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use go::page::{error, not_allowed};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
-use joining::Probe;
 use peer::client::ClientError;
 
 use self::hashes::HASH_KV;
 use self::join::JOIN;
 use self::members::MEMBERS;
-pub use self::network::PeerNetwork;
 use self::repair::{CONDITION, REPAIR, REPAIRED, SUSPECTED};
 use self::sums::SUMS;
 use self::versions::{DOWNGRADE_ENABLED, VERSION};
+use crate::joining::Probe;
 use crate::{CorruptionHost, LocalMember, RepairHost};
 
 /// The paths that need no signature, even if the members share a secret.

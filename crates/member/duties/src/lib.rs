@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | [`startup`] | Creates or reads the WAL, and restores Raft | [`startup::DataDirectory`] |
 //! | [`membership`] | Adds, removes and promotes members, and maintains the cluster version | [`MembershipHost`] |
+//! | [`joining`] | Finds the cluster of a machine without data, and decides on admissions and repairs | [`MembershipHost`] |
 //! | [`leadership`] | Ticks, transfers the leadership, and keeps an unfit member from leading or voting | [`MembershipHost`] |
 //! | [`compaction`] | Compacts on schedule, removes compacted rows, and clears the alarm `NOSPACE` | [`CompactionHost`] |
 //! | [`snapshots`] | Sends and receives snapshots for lagging members | [`engine::Host`] |
@@ -16,7 +17,7 @@
 //! | [`backups`] | Confirms the leadership for the writer of backups, and judges its drills | [`LocalMember`] |
 //! | [`calls`] | Encodes the HTTP requests that the duties of different members exchange | [`Transport`] |
 //!
-//! [`run`] starts them in order. The writer of backups is in the crate `backup`, and the rules for admissions in `joining`.
+//! [`run`] starts them in order. The writer of backups is in the crate `backup`.
 //!
 //! A run of the simulator must be repeatable, so every `select!` here is `biased`.
 
@@ -24,6 +25,7 @@ pub mod backups;
 pub mod calls;
 pub mod compaction;
 pub mod corruption;
+pub mod joining;
 pub mod leadership;
 mod lifecycle;
 mod local;

@@ -18,11 +18,12 @@ use std::time::Duration;
 
 use apply::{ChangeContext, Cluster, Member, Rejection, Repair};
 use engine::Error;
-use joining::{Admissions, CAUGHT_UP_PERCENT, HEALTHY, has_caught_up};
+use raft::quorum::majority;
 use raft::{Change, ChangeKind, ConfChange, NodeId, Term};
 
 use crate::calls::promote;
 use crate::corruption::copies::is_leader_disputed;
+use crate::joining::{Admissions, CAUGHT_UP_PERCENT, HEALTHY, has_caught_up};
 use crate::leadership::LeaderState;
 use crate::{LocalMember, Measurement, Transport};
 
@@ -141,7 +142,7 @@ fn check_addition(host: &impl MembershipHost, is_learner: bool) -> Result<(), Ch
     }
     let voters = cluster.voters();
     // The new member does not run yet. A cluster of one must be able to grow.
-    if voters.len() > 1 && count_healthy(host, &voters) < quorum(voters.len() + 1) {
+    if voters.len() > 1 && count_healthy(host, &voters) < majority(voters.len() + 1) {
         return Err(ChangeError::Unhealthy);
     }
     Ok(())
@@ -170,7 +171,8 @@ fn check_removal(host: &impl MembershipHost, id: u64) -> Result<(), ChangeError>
     }
     let voters = cluster.voters();
     // A member that is down does not count for the running quorum.
-    if uptime(host, id).is_some() && count_healthy(host, &voters) < 1 + quorum(voters.len().saturating_sub(1))
+    if uptime(host, id).is_some()
+        && count_healthy(host, &voters) < 1 + majority(voters.len().saturating_sub(1))
     {
         return Err(ChangeError::Unhealthy);
     }
@@ -341,7 +343,7 @@ async fn sleep_unless_stopping(member: &impl LocalMember, time: Duration) -> Res
         .map_or(Ok(()), |()| Err(Error::Stopped))
 }
 
-/// Removes a damaged member and reserves a place for its successor, as the leader of `term`. [`joining`] has checked the quorum.
+/// Removes a damaged member and reserves a place for its successor, as the leader of `term`. [`crate::joining`] has checked the quorum.
 pub(crate) async fn remove_for_repair(
     host: &impl MembershipHost,
     term: Term,
@@ -409,10 +411,6 @@ pub fn is_learner(cluster: &Cluster, id: u64) -> bool {
     cluster.members.get(&id).is_some_and(|member| member.is_learner)
 }
 
-fn quorum(voters: usize) -> usize {
-    voters / 2 + 1
-}
-
 /// Counts the voters, and those among them that have started. A member has a name once it has started.
 fn started(cluster: &Cluster, excluded: Option<u64>) -> (usize, usize) {
     let voters = cluster.members.values().filter(|other| !other.is_learner && Some(other.id) != excluded);
@@ -423,19 +421,19 @@ fn ready_to_add_voter(cluster: &Cluster) -> bool {
     match started(cluster, None) {
         // A cluster of one may grow, or it could never be restored from one member.
         (1, 1) => true,
-        (all, started) => started >= quorum(all + 1),
+        (all, started) => started >= majority(all + 1),
     }
 }
 
 fn ready_to_remove_voter(cluster: &Cluster, id: u64) -> bool {
     let (all, started) = started(cluster, Some(id));
-    started >= quorum(all)
+    started >= majority(all)
 }
 
 /// The learner has started, and counts as a voter.
 fn ready_to_promote(cluster: &Cluster) -> bool {
     let (all, started) = started(cluster, None);
-    started + 1 >= quorum(all + 1)
+    started + 1 >= majority(all + 1)
 }
 
 /// Peer URLs in the form and order in which etcd hashes and shows them; none if one is invalid, or there are none.

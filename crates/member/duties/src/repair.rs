@@ -1,6 +1,6 @@
 //! `--auto-repair`: a member whose data are damaged returns without them, and gets those of the others.
 //!
-//! The leader decides through the log; the rules are in [`joining`]. This module has the damaged member's side.
+//! The leader decides through the log; the rules are in [`crate::joining`]. This module has the damaged member's side.
 //!
 //! | step | `repair.json` | after a crash |
 //! |---|---|---|
@@ -37,14 +37,14 @@ use std::time::Duration;
 use api::etcdserverpb::AlarmType;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use backend::Backend;
-use joining::{ALARM_AFTER, Condition, Known, MIN_VOTERS, RepairError};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::record::{LastRepair, Obstacle, RepairRecord, Stage};
 use self::rejoin::{log_refusal, log_waiting, record_damage};
+use crate::calls::first_state;
 use crate::calls::repair::{report_suspicion, request_vote};
-use crate::calls::{PeerNetwork, first_state};
+use crate::joining::{ALARM_AFTER, Condition, Known, MIN_VOTERS, RepairError};
 use crate::local::set_alarm;
 use crate::membership::is_learner;
 use crate::{CorruptionHost, MembershipHost, ProposalError, corruption};
@@ -287,9 +287,7 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
         let mut request = host.repairs().record.lock().request(host.repairs().process, obstacle.as_ref());
         request.member = host.id();
         let reason =
-            match joining::request_repair(host.engine().cluster_id(), &urls, &request, &PeerNetwork(host))
-                .await
-            {
+            match crate::joining::request_repair(host.engine().cluster_id(), &urls, &request, host).await {
                 // The next process asks again, and sets the data aside or exits.
                 Ok(_) | Err(RepairError::Removed(_)) => return,
                 Err(RepairError::Blocked(reason)) => request.obstacle.clone().unwrap_or(reason),

@@ -11,6 +11,7 @@ use backend::ScrubCursor;
 use bytes::Bytes;
 use clock::Clock;
 use duties::compaction::CompactionProgress;
+use duties::joining::{Admissions, Probe};
 use duties::leadership::{self, LeaderState};
 use duties::repair::Repairs;
 use duties::{
@@ -19,7 +20,6 @@ use duties::{
 };
 use engine::{Engine, Error};
 use http::{HeaderValue, Request, Response};
-use joining::{Admissions, Probe};
 use mvcc::{HashKv, ReadError};
 use peer::client::{self, ClientError, Credentials};
 use raft::{Change, Term};

@@ -1,4 +1,4 @@
-//! `--join`: the connections of a machine without data, which [`joining`] needs to find or bootstrap its cluster.
+//! `--join`: the connections of a machine without data, which [`duties::joining`] needs to find or bootstrap its cluster.
 //!
 //! The member does not serve yet, so the other machines get an answer from here, on the port for peers.
 
@@ -6,9 +6,8 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
 
 use apply::Member as Other;
-use duties::calls::PeerNetwork;
+use duties::joining::{Applicant, ClusterToJoin, Probe};
 use duties::membership::ids::cluster_id;
-use joining::{Applicant, ClusterToJoin, Probe};
 use tls::Listener;
 
 use crate::bootstrap::first_start::founders;
@@ -64,20 +63,16 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
         tokio::spawn(peer::answer_all(listener, answer.clone()));
     }
     let peers = PeerClient::new(&config.tls, &config.secret);
-    Ok(
-        match joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &PeerNetwork(&peers))
-            .await
-        {
-            ClusterToJoin::Bootstrap(names) => InitialCluster {
-                state: ClusterState::New,
-                members: names.into_iter().zip(bootstrapping.iter().map(|url| vec![url.clone()])).collect(),
-            },
-            ClusterToJoin::Joined { peer_urls, members } => InitialCluster {
-                state: ClusterState::Existing,
-                members: by_name(&config.name, &peer_urls, &members),
-            },
+    Ok(match duties::joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &peers).await {
+        ClusterToJoin::Bootstrap(names) => InitialCluster {
+            state: ClusterState::New,
+            members: names.into_iter().zip(bootstrapping.iter().map(|url| vec![url.clone()])).collect(),
         },
-    )
+        ClusterToJoin::Joined { peer_urls, members } => InitialCluster {
+            state: ClusterState::Existing,
+            members: by_name(&config.name, &peer_urls, &members),
+        },
+    })
 }
 
 /// The members as `--initial-cluster` would name them. Some have no name yet.

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use datadir::{DataDir, Kept, Replacement, StateFile};
 use duties::DutySettings;
+use duties::joining::Condition;
 use duties::repair::RepairFiles;
 use duties::repair::record::{self, LastRepair, Obstacle, RepairRecord, Stage};
 use duties::repair::rejoin::{self, RejoinError};
-use joining::Condition;
 use parking_lot::Mutex;
 use tls::Listener;
 

@@ -287,7 +287,7 @@ fn add_three_voters_at_once(after_leader: usize) {
     let ids: Vec<u64> = members.iter().map(RunningMember::id).collect();
     wait_until("all count each other as healthy", || {
         let is_healthy = |at: &RunningMember, id: u64| {
-            id == at.id() || at.member().connected_for(id).is_some_and(|time| time > joining::HEALTHY)
+            id == at.id() || at.member().connected_for(id).is_some_and(|time| time > duties::joining::HEALTHY)
         };
         members.iter().all(|at| ids.iter().all(|id| is_healthy(at, *id)))
     });

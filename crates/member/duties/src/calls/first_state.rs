@@ -44,7 +44,7 @@ fn has_majority(states: impl Iterator<Item = HeaderValue>, voters: usize) -> boo
     for state in states.filter(|state| state.as_bytes().iter().all(u8::is_ascii_hexdigit)) {
         *counts.entry(state.as_bytes().to_vec()).or_default() += 1;
     }
-    counts.into_values().any(|count| count > voters / 2)
+    counts.into_values().any(|count| count >= raft::quorum::majority(voters))
 }
 
 #[cfg(test)]

@@ -6,11 +6,11 @@ use apply::Member;
 use bytes::Bytes;
 use go::page::error;
 use http::{Request, Response, StatusCode};
-use joining::{AdmissionError, JoinRequest};
 use peer::client;
 
 use super::{JSON, Signing, Transport, members};
 use crate::RepairHost;
+use crate::joining::{AdmissionError, JoinRequest};
 use crate::membership::admission;
 
 pub(super) const JOIN: &str = "/members/join";

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use go::page::reply;
 use http::{Response, StatusCode};
-use joining::Known;
 
 use super::{CLUSTER_ID, JSON};
+use crate::joining::Known;
 
 /// The path of the member list. A machine that is not a member yet responds there with its own state.
 pub const MEMBERS: &str = "/members";

@@ -6,12 +6,10 @@ use bytes::Bytes;
 use clock::Clock;
 use go::page::{error, reply};
 use http::{Request, Response, StatusCode};
-use joining::{
-    AdmissionError, Condition, Grant, JoinRequest, Network as _, Probe, RepairError, RepairRequest,
-};
 use peer::client;
 
-use super::{JSON, PeerNetwork, Signing, TEXT, Transport, addressed, join, members};
+use super::{JSON, Signing, TEXT, Transport, addressed, join, members};
+use crate::joining::{AdmissionError, Condition, Grant, JoinRequest, Probe, RepairError, RepairRequest};
 use crate::membership::admission::missing_signature;
 use crate::repair::{self, RepairHost, leader};
 
@@ -90,13 +88,13 @@ pub(crate) async fn request_of_earlier_release(
             continue;
         }
         // These releases would let a removed member in, so that is checked here.
-        let has_place = |known: &joining::Known| {
+        let has_place = |known: &crate::joining::Known| {
             let is_own = |member: &apply::Member| {
                 member.id == request.member || member.peer_urls == request.peer_urls && !member.has_started()
             };
             known.members.iter().any(is_own)
         };
-        match PeerNetwork(transport).probe(url).await {
+        match crate::joining::probe(transport, url).await {
             Probe::Member(known) if known.cluster_id == cluster_id && has_place(&known) => {}
             Probe::Member(known) if known.cluster_id == cluster_id => {
                 let reason =

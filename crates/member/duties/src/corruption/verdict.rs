@@ -232,7 +232,7 @@ impl Findings {
 }
 
 pub(crate) fn is_majority(count: usize, voters: &[u64]) -> bool {
-    count > voters.len() / 2
+    count >= raft::quorum::majority(voters.len())
 }
 
 fn hashes(responses: &[PeerHash]) -> impl Iterator<Item = (u64, RemoteHash)> + '_ {

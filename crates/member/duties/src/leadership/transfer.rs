@@ -26,7 +26,7 @@ pub fn explain_timeout(host: &impl MembershipHost, since: Duration) -> Error {
         leader if leader == host.id() => {
             let cluster = host.cluster();
             let reached = 1 + cluster.members.keys().filter(|id| **id != leader && connected(**id)).count();
-            reached < cluster.members.len() / 2 + 1
+            reached < raft::quorum::majority(cluster.members.len())
         }
         leader => !connected(leader),
     };

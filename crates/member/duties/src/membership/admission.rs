@@ -1,20 +1,13 @@
-//! This member as the leader that admits machines and promotes learners, for [`joining`].
+//! This member as the leader that admits machines and promotes learners, for [`crate::joining`].
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use apply::{Cluster, Member};
+use apply::Member;
 use bytes::Bytes;
-use engine::Error;
 use http::Request;
-use joining::{AdmissionError, JoinRequest, Leader, RepairError, RepairRequest};
 
 use super::{ChangeError, MembershipHost, checked_urls};
 use crate::corruption::copies::is_leader_disputed;
+use crate::joining::{AdmissionError, JoinRequest, RepairError, RepairRequest};
 use crate::{LocalMember, RepairHost, repair};
-
-/// How often the leader checks whether a learner has caught up.
-const LEARNER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Lets a machine without data join, if this member leads. Returns the member list.
 pub(crate) async fn admit(
@@ -40,13 +33,13 @@ pub(crate) async fn admit(
                  --auto-replace, or with --auto-replace=false",
         ),
     };
-    let (leader, request) = (AsLeader(host), JoinRequest { peer_urls, ..request });
+    let request = JoinRequest { peer_urls, ..request };
     let Some(refusal) = refusal else {
         // Before the machine's former member is removed.
         if is_leader_disputed(host) {
-            return Err(admission_error(ChangeError::Disputed));
+            return Err(ChangeError::Disputed.into());
         }
-        return joining::admit(&leader, host.admissions(), &request).await;
+        return crate::joining::admit(host, &request).await;
     };
     let why = format!(
         "{refusal}; or add this machine by `etcdctl member add {} --peer-urls={}`, and it joins",
@@ -56,7 +49,7 @@ pub(crate) async fn admit(
     if !host.raft().is_leader() && host.raft().leader() != 0 {
         return Err(AdmissionError::NotLeader);
     }
-    joining::admit_expected(&leader, host.admissions(), &request, &why).await
+    crate::joining::admit_expected(host, &request, &why).await
 }
 
 /// Why a request to change the members, which no user has sent, needs a signature that it lacks.
@@ -78,70 +71,10 @@ pub(crate) fn missing_signature(host: &impl LocalMember, is_signed: bool) -> Opt
 /// Gives learners their votes once they have caught up, while this member leads. Does nothing without `--auto-promote`.
 pub(crate) async fn promote_learners(host: &impl MembershipHost) {
     if host.settings().auto_promote {
-        joining::promote_learners(&AsLeader(host)).await;
-    }
-}
-
-/// A member as the leader that [`joining`] needs.
-pub(crate) struct AsLeader<'a, H>(pub(crate) &'a H);
-
-impl<H: MembershipHost> Leader for AsLeader<'_, H> {
-    fn id(&self) -> u64 {
-        self.0.id()
-    }
-
-    fn is_leader(&self) -> bool {
-        self.0.raft().is_leader()
-    }
-
-    fn cluster(&self) -> Arc<Cluster> {
-        self.0.cluster()
-    }
-
-    fn connected_for(&self, id: u64) -> Option<Duration> {
-        super::uptime(self.0, id)
-    }
-
-    fn max_learners(&self) -> usize {
-        self.0.settings().max_learners
-    }
-
-    fn promotes_learners(&self) -> bool {
-        self.0.settings().auto_promote
-    }
-
-    fn raft_status(&self) -> raft::Status {
-        self.0.raft_status()
-    }
-
-    async fn linearize(&self) -> Result<(), AdmissionError> {
-        self.0.linearize().await.map_err(|error| refused(&error.to_string()))
-    }
-
-    async fn remove(&self, id: u64) -> Result<(), AdmissionError> {
-        super::remove(self.0, id).await.map(drop).map_err(admission_error)
-    }
-
-    async fn add_learner(&self, peer_urls: &[String]) -> Result<(Member, Vec<Member>), AdmissionError> {
-        super::add(self.0, peer_urls, true).await.map_err(admission_error)
-    }
-
-    async fn promote(&self, id: u64) -> Result<(), AdmissionError> {
-        super::promote_as_leader(self.0, id).await.map(drop).map_err(admission_error)
-    }
-
-    async fn pause(&self) {
-        crate::sleep_until_aligned_tick(self.0, LEARNER_INTERVAL).await;
+        crate::joining::promote_learners(host).await;
     }
 }
 
 fn refused(reason: &str) -> AdmissionError {
     AdmissionError::Refused(reason.to_owned())
-}
-
-pub(crate) fn admission_error(error: ChangeError) -> AdmissionError {
-    match error {
-        ChangeError::Failed(Error::NotLeader) => AdmissionError::NotLeader,
-        error => AdmissionError::Refused(error.to_string()),
-    }
 }

@@ -1,18 +1,17 @@
-//! This member as the leader that decides on repairs, for [`joining`].
+//! This member as the leader that decides on repairs, for [`crate::joining`].
 
 use std::time::Duration;
 
 use api::etcdserverpb::alarm_request::AlarmAction;
-use apply::{REPAIR_BLOCKED, Repair};
+use apply::REPAIR_BLOCKED;
 use futures_util::future::join_all;
-use joining::{AdmissionError, Condition, Grant, RepairError, RepairLeader, RepairRequest};
-use raft::Term;
 
 use super::RepairHost;
 use crate::calls::repair::request_condition;
+use crate::joining::{Grant, RepairError, RepairRequest};
 use crate::local::{alarmed_members, set_alarm};
 use crate::membership;
-use crate::membership::admission::{AsLeader, admission_error, missing_signature};
+use crate::membership::admission::missing_signature;
 
 /// How often the leader checks for a repair in the log, and how often while there is one.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,13 +33,13 @@ pub(crate) async fn grant(
     };
     // The request then only raises the alarm, or leads to a place that the log already has.
     request.obstacle = request.obstacle.or(refusal.map(str::to_owned));
-    joining::grant_repair(&AsLeader(host), host.admissions(), &request).await
+    crate::joining::grant_repair(host, &request).await
 }
 
 /// Continues the repair in the log while this member leads. It needs no flag: the cluster has decided on that repair.
 pub(crate) async fn continue_repairs(host: &impl RepairHost) {
     loop {
-        let is_busy = joining::continue_repairs(&AsLeader(host), host.admissions()).await;
+        let is_busy = crate::joining::continue_repairs(host).await;
         crate::sleep_until_aligned_tick(host, if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
     }
 }
@@ -48,12 +47,11 @@ pub(crate) async fn continue_repairs(host: &impl RepairHost) {
 /// Raises the alarm for a member that has found damage on its disk, unless its repair is under way. Without `--auto-repair` it
 /// asks for none. The alarm ends when the member is removed, or reports no damage any more.
 pub(crate) async fn report_unrepaired(host: &impl RepairHost, id: u64) {
-    let leader = AsLeader(host);
-    if leader.blocked().contains(&id) || super::is_expected(host, id).await {
+    if blocked(host).contains(&id) || super::is_expected(host, id).await {
         return;
     }
-    leader.set_blocked(id, true).await;
-    if leader.blocked().contains(&id) {
+    set_blocked(host, id, true).await;
+    if blocked(host).contains(&id) {
         let reason = "it reports damaged data, and is not being repaired; `cairn status` shows what to do";
         tracing::error!("member-id" = format!("{id:x}"), reason, "the repair of a member is blocked");
     }
@@ -65,7 +63,7 @@ pub(super) async fn hand_over(host: &impl RepairHost) -> bool {
     if !host.raft().is_leader() {
         return false;
     }
-    let Some(to) = joining::undamaged_voter(&AsLeader(host)).await else { return false };
+    let Some(to) = crate::joining::undamaged_voter(host).await else { return false };
     let moved = membership::move_leader(host, to).await;
     moved
         .inspect_err(|error| tracing::warn!(%error, "the damaged leader cannot transfer its leadership"))
@@ -90,47 +88,25 @@ async fn has_earlier_release(host: &impl RepairHost, damaged: u64) -> bool {
     false
 }
 
-impl<H: RepairHost> RepairLeader for AsLeader<'_, H> {
-    fn now(&self) -> Duration {
-        self.0.now()
-    }
+/// The number of learners that the cluster can have, including the successor of a repair.
+pub(crate) fn learner_limit(host: &impl RepairHost) -> usize {
+    // etcd checks its own limit when it applies the entry, and would then have other members than the rest.
+    if may_have_etcd(host) { host.settings().max_learners } else { host.settings().learner_limit }
+}
 
-    fn is_damaged(&self) -> bool {
-        self.0.damage().is_some()
-    }
+/// The members that the alarm for blocked repairs names.
+pub(crate) fn blocked(host: &impl RepairHost) -> Vec<u64> {
+    alarmed_members(host, REPAIR_BLOCKED)
+}
 
-    fn learner_limit(&self) -> usize {
-        // etcd checks its own limit when it applies the entry, and would then have other members than the rest.
-        if may_have_etcd(self.0) { self.0.settings().max_learners } else { self.0.settings().learner_limit }
+/// Raises or ends that alarm for a member. A failure is retried by a later call.
+pub(crate) async fn set_blocked(host: &impl RepairHost, id: u64, is_blocked: bool) {
+    // etcd 3.5 panics at an unknown alarm, and later versions and earlier releases of Cairn fail their health checks.
+    if is_blocked && (may_have_etcd(host) || has_earlier_release(host, id).await) {
+        return;
     }
-
-    async fn condition(&self, url: &str) -> Option<Condition> {
-        request_condition(self.0, url).await
-    }
-
-    async fn remove_for_repair(&self, term: Term, id: u64, repair: &Repair) -> Result<(), AdmissionError> {
-        membership::remove_for_repair(self.0, term, id, repair).await.map(drop).map_err(admission_error)
-    }
-
-    async fn add_successor(&self, repair: &Repair) -> Result<(), AdmissionError> {
-        membership::add_successor(self.0, repair, self.learner_limit())
-            .await
-            .map(drop)
-            .map_err(admission_error)
-    }
-
-    fn blocked(&self) -> Vec<u64> {
-        alarmed_members(self.0, REPAIR_BLOCKED)
-    }
-
-    async fn set_blocked(&self, id: u64, is_blocked: bool) {
-        // etcd 3.5 panics at an unknown alarm, and later versions and earlier releases of Cairn fail their health checks.
-        if is_blocked && (may_have_etcd(self.0) || has_earlier_release(self.0, id).await) {
-            return;
-        }
-        let action = if is_blocked { AlarmAction::Activate } else { AlarmAction::Deactivate };
-        if let Err(error) = set_alarm(self.0, REPAIR_BLOCKED, id, action).await {
-            tracing::warn!("member-id" = format!("{id:x}"), %error, "cannot change the alarm REPAIR_BLOCKED");
-        }
+    let action = if is_blocked { AlarmAction::Activate } else { AlarmAction::Deactivate };
+    if let Err(error) = set_alarm(host, REPAIR_BLOCKED, id, action).await {
+        tracing::warn!("member-id" = format!("{id:x}"), %error, "cannot change the alarm REPAIR_BLOCKED");
     }
 }

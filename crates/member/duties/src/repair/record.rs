@@ -5,8 +5,9 @@
 
 use std::io;
 
-use joining::{MIN_VOTERS, RepairRequest};
 use serde::{Deserialize, Serialize};
+
+use crate::joining::{MIN_VOTERS, RepairRequest};
 
 /// The seconds in which a member repairs itself once at most.
 const DAY: i64 = 24 * 60 * 60;
@@ -81,7 +82,7 @@ pub enum Obstacle {
     )]
     UnknownCluster,
     /// The cluster has this number of voters.
-    #[error("{}", joining::too_few_voters(*.0))]
+    #[error("{}", crate::joining::too_few_voters(*.0))]
     TooFewVoters(usize),
     /// The request would need a signature.
     #[error(

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use clock::Clock;
 use futures_util::future::join_all;
-use joining::{Grant, Network as _, Probe, RepairError, RepairRequest};
 
 use super::RepairFiles;
 use super::record::{LastRepair, Obstacle, RepairRecord, Stage};
-use crate::calls::PeerNetwork;
 use crate::calls::repair::request_of_earlier_release;
+use crate::joining::{Grant, PROBE_INTERVAL, Probe, RepairError, RepairRequest};
 use crate::{DutySettings, Transport};
 
 /// How long a damaged member requests its repair before it tries to start with its data, which a quorum may need.
@@ -66,11 +65,10 @@ pub async fn find_record(
     settings: &DutySettings,
     urls: &[String],
 ) -> Option<RepairRecord> {
-    let network = PeerNetwork(peers);
     let mut probes = Vec::new();
     for url in urls {
         if !settings.peer_urls.contains(url) {
-            probes.push(network.probe(url));
+            probes.push(crate::joining::probe(peers, url));
         }
     }
     let probes = join_all(probes).await;
@@ -92,7 +90,7 @@ pub async fn report_refusal(
     let NotRepaired::Blocked(obstacle) = refusal else { return };
     let record = files.read_record();
     let request = record.request(0, Some(&obstacle));
-    let _ = joining::request_repair(record.cluster, &record.others, &request, &PeerNetwork(peers)).await;
+    let _ = crate::joining::request_repair(record.cluster, &record.others, &request, peers).await;
 }
 
 /// Writes the beginning of a repair to the record, unless it is there.
@@ -172,7 +170,7 @@ pub async fn rejoin(
         if has_data && peers.now() - began > REQUEST_FOR {
             return Ok(None);
         }
-        PeerNetwork(peers).pause().await;
+        peers.sleep(PROBE_INTERVAL).await;
     };
     if last.stage == Stage::Leaving {
         files.set_aside(&last).map_err(RejoinError::SetAside)?;
@@ -193,7 +191,7 @@ async fn request_of_any_release(
     name: &str,
     gets_vote: Option<bool>,
 ) -> Result<Grant, RepairError> {
-    match joining::request_repair(record.cluster, &record.others, request, &PeerNetwork(peers)).await {
+    match crate::joining::request_repair(record.cluster, &record.others, request, peers).await {
         Ok(grant) => Ok(Grant { gets_vote: grant.gets_vote.or(gets_vote), ..grant }),
         Err(RepairError::Blocked(reason)) if request.obstacle.is_none() => {
             let earlier =

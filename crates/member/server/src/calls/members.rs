@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use duties::calls::members::{MEMBERS, decode};
-pub(crate) use joining::Known;
+pub(crate) use duties::joining::Known;
 use peer::client;
 
 /// Whether members that do not answer are logged.

@@ -135,7 +135,7 @@ pub(crate) async fn monitor(member: &Arc<Member>) -> String {
     loop {
         let (voters, refused) = (member.cluster().voters(), member.directories.refused());
         let against = voters.iter().filter(|id| refused.contains(id)).count();
-        if against > voters.len() / 2 && member.raft().leader() == 0 {
+        if against >= raft::quorum::majority(voters.len()) && member.raft().leader() == 0 {
             return format!(
                 "a majority of the voters has another cluster history than this data directory: member {:x} was started \
                  with an emptied directory, or this disk is from an earlier cluster with the same IDs. If this is the right \

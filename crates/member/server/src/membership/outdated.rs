@@ -160,7 +160,7 @@ fn gives_way(ours: &Cluster, theirs: &Known, has_met: bool, responding: &[u64]) 
     }
     let voters = theirs.members.iter().filter(|other| !other.is_learner);
     let running = voters.clone().filter(|other| responding.contains(&other.id)).count();
-    has_met || running > voters.count() / 2 && running > ours.voters().len()
+    has_met || running >= raft::quorum::majority(voters.count()) && running > ours.voters().len()
 }
 
 #[cfg(test)]

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clock::Clock;
+use duties::joining::{ClusterToJoin, Grant};
 use duties::repair::rejoin::RejoinError;
 use duties::{Signing, Transport};
 use http::{Request, Response};
-use joining::{ClusterToJoin, Grant};
 use peer::client::ClientError;
 
 use super::checks::LogMirror;

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use clock::Clock;
 use duties::backups::Confirmations;
 use duties::compaction::CompactionProgress;
+use duties::joining::Admissions;
 use duties::leadership::{self, LeaderState};
 use duties::repair::record::{LastRepair, Obstacle, RepairRecord};
 use duties::repair::{RepairFiles, Repairs};
@@ -25,7 +26,6 @@ use duties::{
 };
 use engine::{Engine, Error};
 use http::{HeaderValue, Request, Response, StatusCode};
-use joining::Admissions;
 use mvcc::{HashKv, ReadError};
 use peer::client::ClientError;
 use raft::{Change, Term};

@@ -1,7 +1,7 @@
 //! Machines that find their cluster by themselves: the messages between them, the faults that hit them, and what must
 //! hold meanwhile.
 //!
-//! Nobody is a member at first. Each machine runs the code of `joining` over the simulated network until it has
+//! Nobody is a member at first. Each machine runs the code of `duties::joining` over the simulated network until it has
 //! bootstrapped the cluster or joined it ([`super::applicants`]), and each member runs the leader's part of that code.
 //! Disks are lost, damaged, or come back with old data, DNS resolves only some of the names, and
 //! one machine has the name of another.
@@ -18,9 +18,8 @@ use std::collections::BTreeSet;
 
 use apply::Member;
 use bytes::Bytes;
-use duties::calls::PeerNetwork;
+use duties::joining::{Applicant, ClusterToJoin};
 use http::Request;
-use joining::{Applicant, ClusterToJoin};
 use raft::NodeId;
 
 use super::applicants::{CLUSTER, Joining, Outcome, RemovedDisk, Search, SearchHost, Wait};
@@ -104,7 +103,7 @@ impl JoinDriver<'_> {
         };
         self.begin_search(machine, Some(apply::to_json(&applicant)), async move |host| {
             Outcome::Cluster(
-                joining::find_cluster(&applicant, CLUSTER, &[peer_url(machine)], &PeerNetwork(host)).await,
+                duties::joining::find_cluster(&applicant, CLUSTER, &[peer_url(machine)], host).await,
             )
         })
     }

@@ -15,10 +15,10 @@ use std::collections::BTreeSet;
 
 use api::etcdserverpb::PutRequest;
 use apply::REPAIR_BLOCKED;
+use duties::joining::{ClusterToJoin, Condition, Grant};
 use duties::repair::RepairFiles as _;
 use duties::repair::rejoin::{self, RejoinError};
 use duties::{DutySettings, membership};
-use joining::{ClusterToJoin, Condition, Grant};
 use raft::ConfState;
 
 use super::applicants::{Joining, Outcome, RepairCounts};

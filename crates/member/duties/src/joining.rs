@@ -15,11 +15,6 @@
 //! | `search` | what a machine without data, or with damaged data, does until it has a place in a cluster |
 //! | `admission` | what the leader does for machines that join, and for learners |
 //! | `repair` | what the leader does for damaged members |
-//!
-//! Nothing here does I/O or reads a clock. [`Network`] and [`Leader`] are what the code needs of its surroundings: `server`
-//! implements them with sockets and a member, `sim` with a simulated network and a simulated member. So the simulator runs
-//! the code that ships.
-#![forbid(unsafe_code)]
 
 mod admission;
 mod bootstrap;
@@ -27,12 +22,13 @@ mod repair;
 mod search;
 
 pub use admission::{
-    AdmissionError, Admissions, CAUGHT_UP_PERCENT, HEALTHY, JoinRequest, Leader, admit, admit_expected,
+    AdmissionError, Admissions, CAUGHT_UP_PERCENT, HEALTHY, JoinRequest, admit, admit_expected,
     has_caught_up, promote_learners,
 };
 pub use bootstrap::{Applicant, Known, Probe};
 pub use repair::{
-    ALARM_AFTER, Condition, Grant, MIN_VOTERS, RepairError, RepairLeader, RepairRequest, continue_repairs,
-    grant_repair, too_few_voters, undamaged_voter,
+    ALARM_AFTER, Condition, Grant, MIN_VOTERS, RepairError, RepairRequest, continue_repairs, grant_repair,
+    too_few_voters, undamaged_voter,
 };
-pub use search::{ClusterToJoin, Network, find_cluster, request_repair};
+pub use search::{ClusterToJoin, find_cluster, request_repair};
+pub(crate) use search::{PROBE_INTERVAL, probe};

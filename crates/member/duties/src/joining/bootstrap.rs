@@ -290,7 +290,7 @@ mod tests {
                 machine.up && machine.data.is_some_and(|data| data.cluster == CLUSTER)
             };
             let founders = self.founders;
-            let quorum = founders / 2 + 1;
+            let quorum = raft::quorum::majority(founders);
             if self.machines[..founders].iter_mut().filter(takes_part).count() < quorum {
                 return;
             }

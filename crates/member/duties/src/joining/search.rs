@@ -1,33 +1,34 @@
 //! What a machine without data does until it has a cluster, and how a damaged member asks for its repair.
 
+use std::time::Duration;
+
 use apply::Member;
+use clock::Clock;
 use futures_util::future::join_all;
+use http::StatusCode;
+use peer::client::{self, ClientError};
 
-use crate::admission::{AdmissionError, JoinRequest};
-use crate::bootstrap::{Applicant, Decision, Known, Probe, decide};
-use crate::repair::{Grant, RepairError, RepairRequest};
+use super::admission::{AdmissionError, JoinRequest};
+use super::bootstrap::{Applicant, Decision, Known, Probe, decide};
+use super::repair::{Grant, RepairError, RepairRequest};
+use crate::calls::{self, Signing, Transport, members};
 
-/// How a machine without data reaches the others. Every call ends within a bounded time.
-pub trait Network {
-    /// Asks who is at an address.
-    fn probe(&self, url: &str) -> impl Future<Output = Probe>;
+/// The interval at which the addresses are probed.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-    /// Sends a request to join to the member at an address; the members after it. None: no answer.
-    fn request_admission(
-        &self,
-        url: &str,
-        request: &JoinRequest,
-    ) -> impl Future<Output = Option<Result<Vec<Member>, AdmissionError>>>;
+/// The time limit of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-    /// Sends a request for a repair to the member at an address. None: no response.
-    fn request_repair(
-        &self,
-        url: &str,
-        request: &RepairRequest,
-    ) -> impl Future<Output = Option<Result<Grant, RepairError>>>;
-
-    /// Waits between two rounds of probes.
-    fn pause(&self) -> impl Future<Output = ()>;
+/// Asks who is at an address.
+pub(crate) async fn probe(network: &impl Transport, url: &str) -> Probe {
+    match network.send(url, client::get(members::MEMBERS), Signing::Unsigned, PROBE_TIMEOUT).await {
+        Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+            apply::from_json(response.body()).map_or(Probe::Unreachable, Probe::Applicant)
+        }
+        Ok(response) => members::decode(&response).map_or(Probe::Unreachable, Probe::Member),
+        Err(ClientError::Io(_)) => network.diagnose(url).await,
+        Err(_) => Probe::Unreachable,
+    }
 }
 
 /// The cluster of a machine that had no data.
@@ -51,11 +52,11 @@ pub async fn find_cluster(
     applicant: &Applicant,
     cluster_id: u64,
     peer_urls: &[String],
-    network: &impl Network,
+    network: &(impl Transport + Clock),
 ) -> ClusterToJoin {
     let mut logged = String::new();
     loop {
-        let probes = join_all(applicant.addresses.iter().map(|url| network.probe(url))).await;
+        let probes = join_all(applicant.addresses.iter().map(|url| probe(network, url))).await;
         let reason = match decide(applicant, cluster_id, &probes) {
             Decision::Bootstrap(names) => return ClusterToJoin::Bootstrap(names),
             Decision::Join => {
@@ -73,7 +74,7 @@ pub async fn find_cluster(
             tracing::info!(name = applicant.name, reason, "waiting for a place in a cluster");
             logged = reason;
         }
-        network.pause().await;
+        network.sleep(PROBE_INTERVAL).await;
     }
 }
 
@@ -85,13 +86,13 @@ pub async fn request_repair(
     cluster_id: u64,
     addresses: &[String],
     request: &RepairRequest,
-    network: &impl Network,
+    network: &(impl Transport + Clock),
 ) -> Result<Grant, RepairError> {
     let (mut probed, mut members) = (Vec::new(), Vec::new());
     let mut next = addresses.to_vec();
     // The given addresses, then those that were added since.
     for _ in 0..2 {
-        let probes = join_all(next.iter().map(|url| network.probe(url))).await;
+        let probes = join_all(next.iter().map(|url| probe(network, url))).await;
         let mut named = Vec::new();
         for (url, probe) in next.iter().zip(&probes) {
             // Another cluster may have the address by now.
@@ -108,7 +109,7 @@ pub async fn request_repair(
     let mut reason = "no member can be reached".to_owned();
     let mut refusal = None;
     for url in &members {
-        match network.request_repair(url, request).await {
+        match calls::repair::request(network, url, request).await {
             None => {}
             Some(Err(RepairError::NotLeader)) => "the cluster has no leader now".clone_into(&mut reason),
             Some(Err(RepairError::Blocked(words))) => refusal = Some(words),
@@ -123,7 +124,7 @@ async fn join(
     applicant: &Applicant,
     peer_urls: &[String],
     probes: &[Probe],
-    network: &impl Network,
+    network: &(impl Transport + Clock),
 ) -> Result<Vec<Member>, String> {
     let request = JoinRequest {
         name: applicant.name.clone(),
@@ -143,7 +144,7 @@ async fn join(
     urls.dedup();
     let mut reason = None;
     for url in urls.into_iter().filter(|url| !peer_urls.contains(url)) {
-        match network.request_admission(url, &request).await {
+        match calls::join::request(network, url, &request).await {
             None => {}
             Some(Ok(members)) => return Ok(members),
             // Only the leader can say more.

@@ -8,12 +8,18 @@
 //! promises of its former self. So only the process that was added last, and asks again because the answer was lost, gets
 //! the same id twice.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use apply::{Cluster, Member};
 use futures_util::lock::Mutex;
+use raft::quorum::majority;
 use serde::{Deserialize, Serialize};
+
+use crate::MembershipHost;
+use crate::membership::{self, ChangeError, promote_as_leader, uptime};
+
+/// How often the leader checks whether a learner has caught up.
+const LEARNER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a connection must have lasted for its other end to count as healthy (etcd's number).
 pub const HEALTHY: Duration = Duration::from_secs(5);
@@ -46,46 +52,13 @@ pub enum AdmissionError {
     Refused(String),
 }
 
-/// A member that may lead, as far as [`admit`] and [`promote_learners`] need it.
-pub trait Leader {
-    /// Its id.
-    fn id(&self) -> u64;
-
-    /// Whether it leads now, as far as it knows.
-    fn is_leader(&self) -> bool;
-
-    /// The cluster as of the last entry that it has applied.
-    fn cluster(&self) -> Arc<Cluster>;
-
-    /// For how long a member could be reached; none if it cannot be.
-    fn connected_for(&self, id: u64) -> Option<Duration>;
-
-    /// `--max-learners`.
-    fn max_learners(&self) -> usize;
-
-    /// Whether it promotes every learner that has caught up.
-    fn promotes_learners(&self) -> bool;
-
-    /// What it knows of the other members' logs.
-    fn raft_status(&self) -> raft::Status;
-
-    /// Waits until it has applied everything that was committed when this was called.
-    fn linearize(&self) -> impl Future<Output = Result<(), AdmissionError>>;
-
-    /// Removes a member.
-    fn remove(&self, id: u64) -> impl Future<Output = Result<(), AdmissionError>>;
-
-    /// Adds a learner. Returns it, and the member list.
-    fn add_learner(
-        &self,
-        peer_urls: &[String],
-    ) -> impl Future<Output = Result<(Member, Vec<Member>), AdmissionError>>;
-
-    /// Gives a learner its vote.
-    fn promote(&self, id: u64) -> impl Future<Output = Result<(), AdmissionError>>;
-
-    /// Waits between two checks of the learners.
-    fn pause(&self) -> impl Future<Output = ()>;
+impl From<ChangeError> for AdmissionError {
+    fn from(error: ChangeError) -> Self {
+        match error {
+            ChangeError::Failed(engine::Error::NotLeader) => AdmissionError::NotLeader,
+            error => AdmissionError::Refused(error.to_string()),
+        }
+    }
 }
 
 /// The admissions and repairs that one member decides on: one at a time.
@@ -95,7 +68,7 @@ pub struct Admissions(pub(crate) Mutex<Decisions>);
 #[derive(Debug, Default)]
 pub(crate) struct Decisions {
     last: Option<Admitted>,
-    pub(crate) repairs: crate::repair::Memory,
+    pub(crate) repairs: super::repair::Memory,
 }
 
 /// The last machine that was admitted.
@@ -110,20 +83,20 @@ struct Admitted {
 /// # Errors
 /// The machine cannot join now.
 pub async fn admit(
-    leader: &impl Leader,
-    admissions: &Admissions,
+    leader: &impl MembershipHost,
     request: &JoinRequest,
 ) -> Result<Vec<Member>, AdmissionError> {
-    if !leader.is_leader() {
+    if !leader.raft().is_leader() {
         return Err(AdmissionError::NotLeader);
     }
-    let last = &mut admissions.0.lock().await.last;
-    leader.linearize().await?;
+    let last = &mut leader.admissions().0.lock().await.last;
+    leader.linearize().await.map_err(|error| AdmissionError::Refused(error.to_string()))?;
     let cluster = leader.cluster();
     let added = last.filter(|last| last.process == request.process && request.process != 0);
     let added = added.map(|last| last.id);
-    let learners = Learners { limit: leader.max_learners(), are_promoted: leader.promotes_learners() };
-    match judge(&cluster, request, added, learners, |id| leader.connected_for(id)) {
+    let learners =
+        Learners { limit: leader.settings().max_learners, are_promoted: leader.settings().auto_promote };
+    match judge(&cluster, request, added, learners, |id| uptime(leader, id)) {
         Verdict::Refuse(words) => return Err(AdmissionError::Refused(words)),
         Verdict::Added => return Ok(cluster.members.values().cloned().collect()),
         Verdict::Add => {}
@@ -135,10 +108,10 @@ pub async fn admit(
                 "peer-urls" = request.peer_urls.join(","),
                 "removing a dead member, whose machine has come back without data"
             );
-            leader.remove(id).await?;
+            membership::remove(leader, id).await?;
         }
     }
-    let (learner, members) = leader.add_learner(&request.peer_urls).await?;
+    let (learner, members) = membership::add(leader, &request.peer_urls, true).await?;
     *last = Some(Admitted { process: request.process, id: learner.id });
     tracing::info!(
         "local-member-id" = format!("{:x}", leader.id()),
@@ -159,12 +132,11 @@ pub async fn admit(
 /// # Errors
 /// There is no such place, or another machine has taken it.
 pub async fn admit_expected(
-    leader: &impl Leader,
-    admissions: &Admissions,
+    leader: &impl MembershipHost,
     request: &JoinRequest,
     why: &str,
 ) -> Result<Vec<Member>, AdmissionError> {
-    let last = &mut admissions.0.lock().await.last;
+    let last = &mut leader.admissions().0.lock().await.last;
     let cluster = leader.cluster();
     let id =
         expected(&cluster, &request.peer_urls).ok_or_else(|| AdmissionError::Refused(why.to_owned()))?.id;
@@ -273,7 +245,7 @@ fn judge(
     let voters = cluster.voters().len();
     let is_healthy = |member: &&Member| connected_for(member.id).is_some_and(|time| time > HEALTHY);
     let running = others().filter(|member| !member.is_learner).filter(is_healthy).count();
-    if running < voters / 2 + 1 {
+    if running < majority(voters) {
         return Verdict::Refuse(format!(
             "{running} of {voters} members have been connected for some time: no quorum"
         ));
@@ -286,12 +258,12 @@ fn urls_meet(some: &[String], others: &[String]) -> bool {
 }
 
 /// Gives learners their votes once they have caught up, while `leader` leads. Never ends.
-pub async fn promote_learners(leader: &impl Leader) {
+pub async fn promote_learners(leader: &impl MembershipHost) {
     loop {
-        leader.pause().await;
+        crate::sleep_until_aligned_tick(leader, LEARNER_INTERVAL).await;
         let Some(id) = learner_that_has_caught_up(leader) else { continue };
-        match leader.promote(id).await {
-            Ok(()) => tracing::info!(
+        match promote_as_leader(leader, id).await.map_err(AdmissionError::from) {
+            Ok(_) => tracing::info!(
                 "local-member-id" = format!("{:x}", leader.id()),
                 "promoted-member-id" = format!("{id:x}"),
                 "promoted a learner that has caught up"
@@ -306,16 +278,16 @@ pub async fn promote_learners(leader: &impl Leader) {
 }
 
 /// A learner that has started and has nearly all of this leader's log.
-fn learner_that_has_caught_up(leader: &impl Leader) -> Option<u64> {
+fn learner_that_has_caught_up(leader: &impl MembershipHost) -> Option<u64> {
     let cluster = leader.cluster();
     let mut learners =
         cluster.members.values().filter(|member| member.is_learner && !member.client_urls.is_empty());
     // The status of raft is not free, and learners are rare.
-    let id = learners.next().filter(|_| leader.is_leader())?.id;
+    let id = learners.next().filter(|_| leader.raft().is_leader())?.id;
     let status = leader.raft_status();
     let peer = status.peers.iter().find(|peer| peer.id.0 == id)?;
     // Not `peer.active`: raft may have looked for its quorum just before each look here.
-    let is_there = leader.connected_for(id).is_some();
+    let is_there = uptime(leader, id).is_some();
     (is_there && has_caught_up(peer.matched.0, status.stable.0)).then_some(id)
 }
 

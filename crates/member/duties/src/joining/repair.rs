@@ -24,10 +24,15 @@ use std::time::Duration;
 
 use apply::{Cluster, Member, Repair};
 use futures_util::future::join_all;
+use raft::quorum::majority;
 use raft::{Index, Term};
 use serde::{Deserialize, Serialize};
 
-use crate::admission::{AdmissionError, Admissions, HEALTHY, Leader, expected, has_caught_up};
+use super::admission::{AdmissionError, HEALTHY, expected, has_caught_up};
+use crate::RepairHost;
+use crate::calls::repair::request_condition;
+use crate::membership::{ChangeError, add_successor, promote_as_leader, remove_for_repair, uptime};
+use crate::repair::leader::{blocked, learner_limit, set_blocked};
 
 /// How long a repair may be blocked before the alarm is raised. It covers an election and [`HEALTHY`].
 pub const ALARM_AFTER: Duration = Duration::from_secs(10);
@@ -88,36 +93,10 @@ impl From<AdmissionError> for RepairError {
     }
 }
 
-/// What repairs need of a member that may lead.
-pub trait RepairLeader: Leader {
-    /// The time on a monotonic clock.
-    fn now(&self) -> Duration;
-
-    /// Whether it knows that its own data are damaged.
-    fn is_damaged(&self) -> bool;
-
-    /// The number of learners that the cluster can have, including the successor of a repair.
-    fn learner_limit(&self) -> usize;
-
-    /// Asks the process at a peer URL for its condition, in bounded time.
-    fn condition(&self, url: &str) -> impl Future<Output = Option<Condition>>;
-
-    /// Removes the member `id` for a repair. The proposal must not enter the log of another term.
-    fn remove_for_repair(
-        &self,
-        term: Term,
-        id: u64,
-        repair: &Repair,
-    ) -> impl Future<Output = Result<(), AdmissionError>>;
-
-    /// Adds the successor of a repair.
-    fn add_successor(&self, repair: &Repair) -> impl Future<Output = Result<(), AdmissionError>>;
-
-    /// The members that the alarm for blocked repairs names.
-    fn blocked(&self) -> Vec<u64>;
-
-    /// Raises or ends that alarm for a member. A failure is retried by a later call.
-    fn set_blocked(&self, id: u64, is_blocked: bool) -> impl Future<Output = ()>;
+impl From<ChangeError> for RepairError {
+    fn from(error: ChangeError) -> Self {
+        AdmissionError::from(error).into()
+    }
 }
 
 /// What a leader remembers between requests. The next leader needs none of it.
@@ -145,13 +124,13 @@ impl Memory {
     }
 
     /// Notes that a repair cannot go on, and raises the alarm once `delay` has passed.
-    async fn block(&mut self, leader: &impl RepairLeader, id: u64, reason: &str, delay: Duration) {
+    async fn block(&mut self, leader: &impl RepairHost, id: u64, reason: &str, delay: Duration) {
         let (now, committed) = (leader.now(), leader.raft_status().hard_state.commit);
         let waiting = self.waiting.entry(id).or_insert(Waiting { since: now, committed });
         waiting.committed = committed;
-        if now.saturating_sub(waiting.since) >= delay && !leader.blocked().contains(&id) {
-            leader.set_blocked(id, true).await;
-            if leader.blocked().contains(&id) {
+        if now.saturating_sub(waiting.since) >= delay && !blocked(leader).contains(&id) {
+            set_blocked(leader, id, true).await;
+            if blocked(leader).contains(&id) {
                 tracing::error!("member-id" = format!("{id:x}"), reason, "the repair of a member is blocked");
             }
         }
@@ -327,7 +306,7 @@ fn may_remove(cluster: &Cluster, member: &Member, view: &View) -> Result<(), Str
         other.connected_for.is_some_and(|time| time > HEALTHY) && (is_sound || !still_votes)
     };
     let others = voters.iter().filter(|id| **id != member.id).filter(is_reliable).count();
-    if others <= voters.len() / 2 {
+    if others < majority(voters.len()) {
         return Err(format!(
             "only {others} of {} voting members are healthy and have been connected for some time: no quorum",
             voters.len()
@@ -363,23 +342,19 @@ fn plan(cluster: &Cluster, member: &Member, salt: u64) -> Repair {
 ///
 /// # Errors
 /// The repair is not granted.
-pub async fn grant_repair(
-    leader: &impl RepairLeader,
-    admissions: &Admissions,
-    request: &RepairRequest,
-) -> Result<Grant, RepairError> {
-    if !leader.is_leader() {
+pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> Result<Grant, RepairError> {
+    if !leader.raft().is_leader() {
         return Err(RepairError::NotLeader);
     }
     let hard_state = leader.raft_status().hard_state;
     let conditions = ask_conditions(leader, request).await;
-    let memory = &mut admissions.0.lock().await.repairs;
+    let memory = &mut leader.admissions().0.lock().await.repairs;
     memory.enter(hard_state.term);
-    leader.linearize().await?;
+    leader.linearize().await.map_err(|error| AdmissionError::Refused(error.to_string()))?;
     // A removal, an addition and the grant.
     for _ in 0..3 {
         let status = leader.raft_status();
-        if !leader.is_leader() || status.hard_state.term != hard_state.term {
+        if !leader.raft().is_leader() || status.hard_state.term != hard_state.term {
             return Err(RepairError::NotLeader);
         }
         if status.applied < memory.unsettled {
@@ -390,7 +365,7 @@ pub async fn grant_repair(
         let view = View { committed, ..observe(leader, &cluster, &status, request, &conditions) };
         match decide(&cluster, request, &view) {
             Decision::Remove(id, repair) => {
-                if let Err(error) = leader.remove_for_repair(hard_state.term, id, &repair).await {
+                if let Err(error) = remove_for_repair(leader, hard_state.term, id, &repair).await {
                     memory.unsettled = leader.raft_status().last;
                     return Err(error.into());
                 }
@@ -400,7 +375,7 @@ pub async fn grant_repair(
                     "removed a damaged member, which returns without its data"
                 );
             }
-            Decision::Add(repair) => leader.add_successor(&repair).await?,
+            Decision::Add(repair) => drop(add_successor(leader, &repair, learner_limit(leader)).await?),
             Decision::Grant(id) => {
                 return Ok(Grant {
                     successor: cluster.members[&id].clone(),
@@ -420,14 +395,14 @@ pub async fn grant_repair(
 }
 
 /// The conditions of the process at the requested place and of all connected members, by peer URL.
-async fn ask_conditions(leader: &impl RepairLeader, request: &RepairRequest) -> BTreeMap<String, Condition> {
+async fn ask_conditions(leader: &impl RepairHost, request: &RepairRequest) -> BTreeMap<String, Condition> {
     let cluster = leader.cluster();
     let Ok(place) = Place::of(&cluster, request) else { return BTreeMap::new() };
     let is_asked = |member: &&Member| {
-        member.id != leader.id() && member.id != place.id() && leader.connected_for(member.id).is_some()
+        member.id != leader.id() && member.id != place.id() && uptime(leader, member.id).is_some()
     };
     let others = cluster.members.values().filter(is_asked).flat_map(|member| &member.peer_urls);
-    let ask = async |url: &String| Some((url.clone(), leader.condition(url).await?));
+    let ask = async |url: &String| Some((url.clone(), request_condition(leader, url).await?));
     let mut questions = Vec::new();
     for url in others.chain(place.peer_urls()) {
         questions.push(ask(url));
@@ -436,17 +411,17 @@ async fn ask_conditions(leader: &impl RepairLeader, request: &RepairRequest) -> 
 }
 
 fn observe(
-    leader: &impl RepairLeader,
+    leader: &impl RepairHost,
     cluster: &Cluster,
     status: &raft::Status,
     request: &RepairRequest,
     conditions: &BTreeMap<String, Condition>,
 ) -> View {
     let observed = |member: &Member| Observed {
-        connected_for: leader.connected_for(member.id),
+        connected_for: uptime(leader, member.id),
         matched: matched(status, member.id),
         is_damaged: match member.id == leader.id() {
-            true => leader.is_damaged(),
+            true => leader.damage().is_some(),
             false => member.peer_urls.iter().filter_map(|url| conditions.get(url)).any(|one| one.is_damaged),
         },
     };
@@ -456,7 +431,7 @@ fn observe(
         members: cluster.members.values().map(|member| (member.id, observed(member))).collect(),
         requester_at: requester.map(|(url, _)| url.clone()).collect(),
         committed: status.hard_state.commit,
-        learner_limit: leader.learner_limit(),
+        learner_limit: learner_limit(leader),
     }
 }
 
@@ -466,15 +441,17 @@ fn matched(status: &raft::Status, id: u64) -> Index {
 
 /// Takes the next step of the repair in the log, and ends alarms whose cause is gone, if `leader` leads. Call it every second
 /// or two. Returns true if a repair is in progress.
-pub async fn continue_repairs(leader: &impl RepairLeader, admissions: &Admissions) -> bool {
-    if !leader.is_leader() || leader.cluster().unfinished_repair().is_none() && leader.blocked().is_empty() {
+pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
+    if !leader.raft().is_leader()
+        || leader.cluster().unfinished_repair().is_none() && blocked(leader).is_empty()
+    {
         return false;
     }
-    end_alarms(leader, admissions).await;
+    end_alarms(leader).await;
     if leader.cluster().unfinished_repair().is_none() {
         return false;
     }
-    let memory = &mut admissions.0.lock().await.repairs;
+    let memory = &mut leader.admissions().0.lock().await.repairs;
     if leader.linearize().await.is_err() {
         return true;
     }
@@ -484,11 +461,12 @@ pub async fn continue_repairs(leader: &impl RepairLeader, admissions: &Admission
     let id = repair.successor;
     match cluster.members.get(&id) {
         None => {
-            if let Err(AdmissionError::Refused(reason)) = leader.add_successor(repair).await {
+            let added = add_successor(leader, repair, learner_limit(leader)).await;
+            if let Err(AdmissionError::Refused(reason)) = added.map_err(AdmissionError::from) {
                 memory.block(leader, former, &reason, ALARM_AFTER).await;
             }
         }
-        Some(_) if leader.connected_for(id).is_none() => {
+        Some(_) if uptime(leader, id).is_none() => {
             let reason = "the member was removed for its repair, and has not returned";
             memory.block(leader, id, reason, ALARM_AFTER).await;
         }
@@ -497,7 +475,7 @@ pub async fn continue_repairs(leader: &impl RepairLeader, admissions: &Admission
             // It publishes its name only after it has compared its data with those of the others.
             if successor.has_started() && has_caught_up(matched(&status, id).0, status.stable.0) {
                 // The next call retries it.
-                let _ = leader.promote(id).await;
+                let _ = promote_as_leader(leader, id).await;
             }
         }
     }
@@ -505,36 +483,37 @@ pub async fn continue_repairs(leader: &impl RepairLeader, admissions: &Admission
 }
 
 /// Ends the alarm for members that are gone, or that run and are not damaged.
-async fn end_alarms(leader: &impl RepairLeader, admissions: &Admissions) {
-    for id in leader.blocked() {
+async fn end_alarms(leader: &impl RepairHost) {
+    for id in blocked(leader) {
         let cluster = leader.cluster();
         let is_over = match cluster.members.get(&id) {
             None => cluster.unfinished_repair().is_none_or(|(former, repair)| {
                 former != id || cluster.members.contains_key(&repair.successor)
             }),
-            Some(_) if id == leader.id() => !leader.is_damaged(),
-            Some(_) if leader.connected_for(id).is_none() => false,
+            Some(_) if id == leader.id() => !leader.damage().is_some(),
+            Some(_) if uptime(leader, id).is_none() => false,
             Some(member) => {
-                let conditions = join_all(member.peer_urls.iter().map(|url| leader.condition(url))).await;
+                let conditions =
+                    join_all(member.peer_urls.iter().map(|url| request_condition(leader, url))).await;
                 conditions.into_iter().flatten().any(|condition| !condition.is_damaged)
             }
         };
         if is_over {
-            admissions.0.lock().await.repairs.waiting.remove(&id);
-            leader.set_blocked(id, false).await;
+            leader.admissions().0.lock().await.repairs.waiting.remove(&id);
+            set_blocked(leader, id, false).await;
         }
     }
 }
 
 /// The voter to which a damaged leader hands over: one that is connected and reports no damage, with the longest log.
-pub async fn undamaged_voter(leader: &impl RepairLeader) -> Option<u64> {
+pub async fn undamaged_voter(leader: &impl RepairHost) -> Option<u64> {
     let (cluster, status) = (leader.cluster(), leader.raft_status());
     let mut voters = cluster.voters();
-    voters.retain(|id| *id != leader.id() && leader.connected_for(*id).is_some());
+    voters.retain(|id| *id != leader.id() && uptime(leader, *id).is_some());
     voters.sort_by_key(|id| std::cmp::Reverse(matched(&status, *id)));
     for id in voters {
         let conditions =
-            join_all(cluster.members[&id].peer_urls.iter().map(|url| leader.condition(url))).await;
+            join_all(cluster.members[&id].peer_urls.iter().map(|url| request_condition(leader, url))).await;
         if !conditions.into_iter().flatten().any(|condition| condition.is_damaged) {
             return Some(id);
         }
