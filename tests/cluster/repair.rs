@@ -570,6 +570,48 @@ async fn a_member_that_runs_while_the_majority_is_restored_is_repaired() -> Resu
     repaired(&cluster, 2).await
 }
 
+/// One emptied member has nothing to lose, and is repaired. Two are a majority, and the third has the only copy of the data.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_emptied_member_is_repaired_and_the_only_copy_of_the_data_is_not() -> Result<()> {
+    for emptied in [&[0][..], &[0, 1]] {
+        let mut cluster = cluster(3).await?;
+        write(&cluster).await?;
+        for (index, other) in [(2, 0), (2, 1), (1, 0)] {
+            let (path, key) =
+                (cluster.data_directory(index).join("member/directory-ids"), cluster.id(other).to_string());
+            wait_for("they have met", async || {
+                fs::read_to_string(&path).ok().filter(|ids| ids.contains(&key))
+            })
+            .await?;
+        }
+        cluster.wait_for_same_data(&[0, 1, 2]).await?;
+        for index in cluster.indexes() {
+            cluster.kill(index)?;
+        }
+        for index in emptied {
+            fs::remove_dir_all(cluster.data_directory(*index))?;
+            cluster.start_member(*index)?;
+        }
+        (emptied.len()..3).try_for_each(|index| cluster.start_member(index))?;
+        if emptied.len() == 1 {
+            repaired(&cluster, 0).await?;
+            continue;
+        }
+        ensure!(!cluster.ended(2).await?.success() && cluster.log(2).contains("may be the only copy"));
+        ensure!(
+            fs::read_dir(cluster.data_directory(2))?.count() == 1,
+            "nothing was set aside, and no repair has begun"
+        );
+        cluster.kill(0)?;
+        cluster.kill(1)?;
+        cluster.flags_mut().push("--force-new-cluster".to_owned());
+        cluster.start_member(2)?;
+        let read = async || cluster.client(&[2]).await.ok()?.get("0", None).await.ok();
+        ensure!(wait_for("it serves", read).await?.count() == 1, "the advice brings the data back");
+    }
+    Ok(())
+}
+
 /// The first member has also lost the record of its cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_have_lost_a_file_are_repaired() -> Result<()> {

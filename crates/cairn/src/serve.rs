@@ -305,7 +305,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
     if let Some(error) = failure {
         // An orderly stop would acknowledge writes that may not be durable.
         tracing::error!(error, "the member cannot go on");
-        let repairs = member.damage().is_some_and(|damage| server::begin_repair(member.config(), &damage));
+        let repairs = server::begin_repair_of(member);
         handle.detach();
         return if repairs { repair::start_anew() } else { ExitCode::FAILURE };
     }

@@ -84,6 +84,9 @@ pub async fn run(
     let recover = async {
         let lost = async { DutyFailure::Recovery(host.leadership().recovery_failure().await) };
         let failure = clock::race(lost, async { DutyFailure::Untrusted(untrusted.await) }).await;
+        if matches!(failure, DutyFailure::Recovery(RecoveryFailure::Diverged)) {
+            repair::keep_only_copy(host);
+        }
         repair::record_members(host).await;
         host.repairs().note_damage(failure.to_string());
         fail(failure);

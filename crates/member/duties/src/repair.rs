@@ -14,6 +14,9 @@
 //! A member never leaves on its own. Until the repair is granted its data stay in place, and it serves and votes as it would
 //! without the flag. If the damage stops it, the process restarts, asks for some seconds, and tries to start again.
 //!
+//! A repair relies on the others having what the member loses. If they have another history, such as a majority that was emptied,
+//! they may not: a member with data then exits, and the operator decides ([`keep_only_copy`]).
+//!
 //! The alarm `CORRUPT` stops the writes of all clients, so the leader raises none for a member whose repair is under way
 //! ([`is_expected`]).
 //!
@@ -108,6 +111,8 @@ pub struct Repairs {
     /// True if the record has a newer member list than this member's data.
     is_record_newer: AtomicBool,
     damage: OnceLock<String>,
+    /// True if no other member may have this one's data.
+    may_be_only_copy: AtomicBool,
     /// The random number of this process.
     process: u64,
     /// When the repair of this member counts as blocked, unless it is granted before.
@@ -137,6 +142,11 @@ impl Repairs {
         let _ = self.damage.set(damage);
     }
 
+    /// True if the data must not be repaired, because no other member may have them.
+    pub fn may_be_only_copy(&self) -> bool {
+        self.may_be_only_copy.load(Ordering::Acquire)
+    }
+
     /// The last repair, if there was one.
     pub fn last(&self) -> Option<LastRepair> {
         self.record.lock().last.clone()
@@ -146,6 +156,18 @@ impl Repairs {
 /// True if this member has requested its repair, so that its removal is expected.
 pub fn is_requested(host: &impl RepairHost) -> bool {
     host.settings().auto_repair && host.repairs().record.lock().in_stage(Stage::Leaving).is_some()
+}
+
+/// Prevents the repair of a member that has found its cluster to have another history, unless it has nothing to lose. Call it
+/// before the damage is noted.
+pub fn keep_only_copy(host: &impl RepairHost) {
+    let state = host.engine().shared();
+    if state.store.current_revision() > 1 || state.auth.is_enabled() {
+        host.repairs().may_be_only_copy.store(true, Ordering::Release);
+        if host.settings().auto_repair {
+            log_refusal("the other members have another history", "its data may be the only copy");
+        }
+    }
 }
 
 /// What an operator can do about the damage of this member, in its present cluster.
@@ -224,6 +246,9 @@ pub(crate) async fn monitor(host: &impl RepairHost) -> String {
         }
     }
     let damage = wait_for_damage(host).await;
+    if host.repairs().may_be_only_copy() {
+        return std::future::pending().await;
+    }
     request_until_removed(host, &damage).await;
     damage
 }

@@ -100,7 +100,7 @@ pub use metrics::scrape::scrape;
 pub use metrics::{ETCD_VERSION, Metrics};
 pub use moments::revision_at;
 pub use peer::Secret;
-pub use repair::{begin_repair, is_repairing, rejoin, repair_advice};
+pub use repair::{begin_repair, begin_repair_of, is_repairing, rejoin, repair_advice};
 pub use replicas::directory::{Role, is_promoted, is_replica, prepare_role};
 pub use replicas::promotion::{PromotionError, promote};
 pub use replicas::{Replication, is_superseded, replica_obstacle, replicas};

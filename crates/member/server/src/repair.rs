@@ -121,6 +121,12 @@ pub fn begin_repair(config: &Config, damage: &str) -> bool {
     false
 }
 
+/// The same for a member that has failed while it ran. Returns false also if it is not damaged.
+pub fn begin_repair_of(member: &Member) -> bool {
+    let damage = member.damage().filter(|_| !member.repairs.may_be_only_copy());
+    damage.is_some_and(|damage| begin_repair(member.config(), &damage))
+}
+
 /// Writes `repair.json` from the member list of a peer that the flags name, if one responds.
 fn recover_record(
     config: &Config,

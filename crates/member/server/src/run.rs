@@ -396,7 +396,12 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
         outdated::wait_for_unknown_peers(member).await;
         member.moments().catch_up(backup::unix_time());
     };
-    let untrusted = clock::race(directories::monitor(member), outdated::monitor(member));
+    let other_history = async {
+        let reason = directories::monitor(member).await;
+        duties::repair::keep_only_copy(&**member);
+        reason
+    };
+    let untrusted = clock::race(other_history, outdated::monitor(member));
     let hooks = Hooks { may_serve, caught_up, untrusted };
     tokio::select! {
         () = duties::run(&**member, hooks, fail) => {}
