@@ -28,6 +28,7 @@ mod promotion;
 mod reads;
 mod repair;
 mod replicas;
+mod runbooks;
 mod scheduled_backups;
 mod secret;
 mod takeover;

@@ -27,6 +27,7 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("cargo install ", "builds, and changes the machine"),
     ("cairn --backup-url", "the member that runs has none; tests/cluster/scheduled_backups.rs has the like"),
     ("cairn restore ", "the same"),
+    ("kubectl get pod cairn-0", "needs Kubernetes"),
     ("cargo sim ", "builds, and takes its time"),
     ("scripts/test/simulate ", "the same"),
     ("scripts/test/histories ", "the same"),

@@ -95,6 +95,7 @@ impl Backup {
             skip_hash_check: false,
             bump: None,
             parent: None,
+            after_term: None,
         }
     }
 

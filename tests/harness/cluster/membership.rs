@@ -89,6 +89,20 @@ impl Cluster {
         (member.founders, member.state, member.id) = (others, "existing", None);
     }
 
+    /// Gives a stopped member another peer port, as on another machine. Returns its new peer URL.
+    ///
+    /// # Errors
+    /// When there is no port to be had.
+    pub fn change_peer_port(&mut self, index: usize) -> Result<String> {
+        self.members[index].settings.peer = testkit::Port::reserve()?;
+        Ok(self.members[index].advertised())
+    }
+
+    /// Changes the `--data-dir` of a stopped member. No file is moved.
+    pub fn set_data_directory(&mut self, index: usize, directory: &Path) {
+        self.members[index].settings.directory = directory.to_owned();
+    }
+
     /// Restores the data directory of a member from a backup, with the tool of its system.
     ///
     /// # Errors
@@ -101,13 +115,15 @@ impl Cluster {
         };
         let backup = backup.display().to_string();
         self.restore_by(index, Command::new(program).args(["snapshot", "restore", &backup]).args(flags))
+            .map(drop)
     }
 
-    /// Restores the data directory of a member by a command that takes the flags of `snapshot restore`.
+    /// Restores the data directory of a member by a command that takes the flags of `snapshot restore`. Returns what it
+    /// prints to standard error.
     ///
     /// # Errors
     /// The output of the command, if it fails.
-    pub fn restore_by(&self, index: usize, command: &mut Command) -> Result<()> {
+    pub fn restore_by(&self, index: usize, command: &mut Command) -> Result<String> {
         let member = &self.members[index];
         let output = command
             .arg("--data-dir")
@@ -117,7 +133,7 @@ impl Cluster {
             .args(["--initial-advertise-peer-urls", &member.advertised()])
             .output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(())
+        Ok(String::from_utf8(output.stderr)?)
     }
 
     /// Removes a member through another one. Its process is not touched.

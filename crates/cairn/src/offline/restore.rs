@@ -24,7 +24,7 @@ use bolt::digest;
 use datadir::{DataDir, StateFile};
 use migrate::{Phase, Progress, ProgressReader};
 use prost::Message as _;
-use raft::{HardState, SnapshotMeta};
+use raft::{HardState, SnapshotMeta, Term};
 use wal::{RealDisk, Wal};
 
 use super::error::Error;
@@ -54,7 +54,13 @@ pub struct Restore {
     pub bump: Option<u64>,
     /// The point in scheduled backups that the file is of.
     pub parent: Option<Parent>,
+    /// The highest Raft term that the former cluster is known to have had.
+    pub after_term: Option<u64>,
 }
+
+/// How far the term of a restored member is above that, which allows for elections that reached no backup. A restore keeps the
+/// cluster ID, and clients such as Patroni reject a lower term than they have seen under that ID.
+const TERM_GAP: u64 = 1_000;
 
 /// A restored member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +136,9 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     progress(Phase::Opening, total, total);
     let mut metadata = Metadata { node_id: Some(member_id), cluster_id: Some(cluster_id) }.encode_to_vec();
     server::bind_log(&mut metadata, &new).map_err(Error::io("write", new.member()))?;
-    write_log(&log_dir, &metadata, &meta)?;
+    // Only the current term is raised. The restored entries keep that of etcdutl, so that members restored by either agree.
+    let term = options.after_term.map_or(meta.term, |highest| Term(highest.saturating_add(TERM_GAP)));
+    write_log(&log_dir, &metadata, &meta, term)?;
     if is_there {
         own_as(&options.data_dir, new.member())?;
     }
@@ -209,9 +217,9 @@ fn check_digest(mut file: &File, options: &Restore, progress: &mut Progress<'_>)
 }
 
 /// Writes a log that begins behind the state of the store.
-fn write_log(dir: &Path, metadata: &[u8], meta: &SnapshotMeta) -> Result<(), Error> {
+fn write_log(dir: &Path, metadata: &[u8], meta: &SnapshotMeta, term: Term) -> Result<(), Error> {
     let options = wal::Options::default();
-    let state = HardState { term: meta.term, vote: None, commit: meta.index };
+    let state = HardState { term, vote: None, commit: meta.index };
     Wal::bootstrap(Arc::new(RealDisk), dir, metadata, options, None, &[])
         .and_then(|mut wal| {
             wal.append_install(meta, &state)?;

@@ -172,13 +172,10 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let bump = bump(call, &found);
     options.bump = Some(bump).filter(|bump| *bump > 0);
     options.parent = Some(Parent { life: found.life, index, revision: reached });
+    options.after_term = Some(found.highest_term);
     restore::make(&options)?;
-    if options.members.len() > 1 {
-        eprintln!(
-            "restore the other members to the same state with: --life {} --revision {reached} --index {index} --bump-revision {bump}",
-            found.life
-        );
-    }
+    let state = format!("--life {} --revision {reached} --index {index} --bump-revision {bump}", found.life);
+    eprint!("{}", restore::next_steps(call, &options, &state));
     Ok(format!("{} has {}\n", options.data_dir.display(), described(found.moment)))
 }
 
@@ -421,7 +418,11 @@ impl Store {
         if is_plain && archive.has_keys() {
             eprintln!("{} is not encrypted, so the key does not vouch for it", found.route.full.name);
         }
-        RestorePoint { highest_revision: found.highest_revision.max(relatives.highest_revision), ..found }
+        RestorePoint {
+            highest_revision: found.highest_revision.max(relatives.highest_revision),
+            highest_term: found.highest_term.max(relatives.highest_term),
+            ..found
+        }
     }
 
     /// The one cluster that the command is about.

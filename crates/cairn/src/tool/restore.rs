@@ -84,7 +84,54 @@ pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
         skip_hash_check: false,
         bump: None,
         parent: None,
+        after_term: None,
     })
+}
+
+/// The flags of `cairn restore` that are the same for all members. The others name one member, or select the state.
+const SHARED_FLAGS: [&str; 6] =
+    ["url", "backup-url", "key-file", "cluster", "initial-cluster", "initial-cluster-token"];
+
+/// What to do on the other machines after the restore `call`. `state` has the flags that select exactly the restored state.
+pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String {
+    if options.members.len() == 1 {
+        return "if other machines share --join with this one, restore nothing there: start them with empty data directories\n".to_owned();
+    }
+    let is_given =
+        |name: &&str| call.flags.known().iter().any(|flag| flag.name == *name) && call.flags.is_given(name);
+    // It is one of the printed commands itself.
+    if is_given(&"index") {
+        return String::new();
+    }
+    let mut steps = "restore the other members with these commands, and then start all:\n".to_owned();
+    for (name, urls) in options.members.iter().filter(|(name, _)| **name != options.name) {
+        let shared =
+            SHARED_FLAGS.into_iter().filter(is_given).map(|flag| (flag, call.flags.text(flag).to_owned()));
+        let own = [("name", name.clone()), ("initial-advertise-peer-urls", urls.join(","))];
+        let paths = ["data-dir", "wal-dir"].into_iter().filter(is_given);
+        let paths = paths.map(|flag| (flag, path_of(call.flags.text(flag), &options.name, name)));
+        let flags =
+            shared.chain(own).chain(paths).map(|(flag, value)| format!("--{flag} {}", quoted(&value)));
+        let words: Vec<String> =
+            call.args.iter().map(|url| quoted(url)).chain([state.to_owned()]).chain(flags).collect();
+        steps += &format!("\n  # on {name}\n  cairn restore {}\n", words.join(" "));
+    }
+    steps + "\n"
+}
+
+/// The path of the member `other` that corresponds to a path of `own`: `m1.etcd` becomes `m2.etcd`.
+fn path_of(path: &str, own: &str, other: &str) -> String {
+    let (above, last) = path.split_at(path.trim_end_matches('/').rfind('/').map_or(0, |slash| slash + 1));
+    match last.strip_prefix(own).filter(|rest| rest.is_empty() || rest.starts_with(['.', '/'])) {
+        Some(rest) => format!("{above}{other}{rest}"),
+        None => path.to_owned(),
+    }
+}
+
+/// A word for a POSIX shell.
+fn quoted(word: &str) -> String {
+    let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(&byte));
+    if is_plain && !word.is_empty() { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]
@@ -93,6 +140,24 @@ mod tests {
 
     use super::*;
     use crate::tool::commands::CAIRN;
+
+    #[test]
+    fn the_first_restore_prints_the_commands_for_the_other_members() {
+        let steps = |line: &str| {
+            let line: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+            let (_, call) = crate::tool::parse(&CAIRN, &line).unwrap();
+            next_steps(&call, &new_member(&call).unwrap(), "STATE")
+        };
+        let first = "restore s3://b?x=1&y=2 --time 10m --name a --initial-cluster a=http://h:1,b=http://h:2 \
+                     --initial-advertise-peer-urls http://h:1 --data-dir /a/a.etcd --wal-dir /log/all";
+        let printed = steps(first);
+        let commands: Vec<&str> = printed.lines().filter_map(|line| line.strip_prefix("  cairn ")).collect();
+        let second = "restore 's3://b?x=1&y=2' STATE --initial-cluster a=http://h:1,b=http://h:2 --name b \
+                      --initial-advertise-peer-urls http://h:2 --data-dir /a/b.etcd --wal-dir /log/all";
+        assert_eq!(commands, [second]);
+        assert_eq!(steps(&format!("{first} --index 5")), "");
+        assert!(steps("restore s3://b").contains("start them with empty data directories"));
+    }
 
     #[test]
     fn flags_are_read_as_etcdutl_reads_them() {

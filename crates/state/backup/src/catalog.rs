@@ -354,6 +354,11 @@ impl Catalog {
         self.entries.iter().map(|entry| entry.manifest.end().revision).chain(begun).max().unwrap_or(0)
     }
 
+    /// The highest Raft term in any backup.
+    pub fn highest_term(&self) -> u64 {
+        self.entries.iter().map(|entry| entry.manifest.end_entry().0).max().unwrap_or(0)
+    }
+
     /// When a latest life was last written, by the bucket's clock. Older manifests may have later times, if that clock was wrong.
     pub(crate) fn bucket_time(&self) -> i64 {
         self.lives().iter().filter(|life| life.is_latest).map(|life| self.written_at(life)).max().unwrap_or(0)

@@ -67,6 +67,8 @@ pub struct RestorePoint {
     pub route: Route,
     /// The highest revision in any life of the cluster.
     pub highest_revision: i64,
+    /// The highest Raft term in its backups.
+    pub highest_term: u64,
     /// The damage that the route avoids.
     pub avoided: Vec<String>,
 }
@@ -245,6 +247,7 @@ impl<'a> Search<'a> {
             moment,
             route,
             highest_revision: catalog.highest_revision(),
+            highest_term: catalog.highest_term(),
             avoided: self.rejected.values().cloned().collect(),
         })
     }

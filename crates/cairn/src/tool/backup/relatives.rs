@@ -24,6 +24,7 @@ pub(super) struct Relatives {
     lives: Vec<Relative>,
     /// Includes lives that have no backup yet.
     pub(super) highest_revision: i64,
+    pub(super) highest_term: u64,
 }
 
 impl Relatives {
@@ -31,10 +32,11 @@ impl Relatives {
     pub(super) async fn load(root: &Objects, keys: &Keys) -> Relatives {
         let report =
             |error: &backup::Error| eprintln!("cannot read the backups of all clusters at this URL: {error}");
-        let (mut all, mut highest_revision) = (Vec::new(), 0);
+        let (mut all, mut highest_revision, mut highest_term) = (Vec::new(), 0, 0);
         for archive in Archive::all(root, keys).await.inspect_err(report).unwrap_or_default() {
             let catalog = Catalog::load(&archive).await.inspect_err(report).unwrap_or_default();
             highest_revision = catalog.highest_revision().max(highest_revision);
+            highest_term = catalog.highest_term().max(highest_term);
             all.extend(catalog.lives().iter().map(|life| Relative {
                 cluster: archive.cluster,
                 life: life.id,
@@ -44,7 +46,7 @@ impl Relatives {
                 may_be_copy: life.is_retired || life.has_rival,
             }));
         }
-        Relatives { lives: all, highest_revision }
+        Relatives { lives: all, highest_revision, highest_term }
     }
 
     /// The newest state with data, apart from the life `found`, among the clusters that restores connect with `cluster`.
@@ -89,6 +91,7 @@ mod tests {
         let lives = [life(1, 1, None, 5), life(2, 2, Some(1), 90), life(1, 3, None, 1), life(1, 4, None, 1)];
         let all = Relatives {
             highest_revision: 700,
+            highest_term: 2,
             lives: [&lives[..], &[life(3, 5, None, 700), life(1, 6, None, 80)]].concat(),
         };
         assert_eq!(all.alternative(1, id(4)), Some(lives[1]));
