@@ -129,6 +129,25 @@ async fn members_restored_by_etcdutl_and_by_cairn_form_a_cluster() -> Result<()>
     new.wait_for_same_data(&[0, 1, 2]).await.map(drop)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn a_follower_that_etcdutl_has_restored_gets_no_entries_of_the_running_cluster() -> Result<()> {
+    let mut cluster = Cluster::start(cairn(3)).await?;
+    let leader = cluster.leader().await?;
+    let (follower, client) = (cluster.others(leader)[0], &mut cluster.client(&[leader]).await?);
+    client.put("k", "v", None).await?;
+    let backup = save(client, cluster.directory().join("backup.db")).await?;
+    cluster.kill(follower)?;
+    std::fs::remove_dir_all(cluster.data_directory(follower))?;
+    let mut restore = Command::new(System::LaterEtcd.binary()?.with_file_name("etcdutl"));
+    cluster.restore_by(follower, restore.args(["snapshot", "restore"]).arg(&backup))?;
+    cluster.start_member(follower)?;
+    let is_refused = |log: String| log.contains("refused a member that was restored from another state");
+    tests::wait_for("a refusal", async || is_refused(cluster.log(leader)).then_some(())).await?;
+    client.put("k", "w", None).await?;
+    Ok(())
+}
+
 fn etcdutl(etcd: &Path, arguments: &[&str]) -> Result<serde_json::Value> {
     let output = Command::new(etcd.join("etcdutl")).args(arguments).args(["-w", "json"]).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -188,6 +188,16 @@ fn addresses(settled: &mut Given, system: &System, join: &Join, notes: &mut Vec<
             Note::new(Level::Info, "detected default host for advertise").text("host", &host.to_string()),
         );
     }
+    // With --join, the other machines reach a member at the one address at which it listens.
+    let is_default =
+        settled.urls("initial-advertise-peer-urls").iter().map(Url::as_str).eq([DEFAULT_PEER_URL]);
+    let is_specific = |url: &Url| url.host.parse::<std::net::IpAddr>().is_ok_and(|ip| !ip.is_unspecified());
+    if let Some(url) = settled.urls("listen-peer-urls").into_iter().next().filter(is_specific)
+        && join.is_on()
+        && is_default
+    {
+        settled.put("initial-advertise-peer-urls", Value::Urls(vec![url]));
+    }
     let name = settled.text("name");
     if name != DEFAULT_NAME && settled.text("initial-cluster") == default_cluster() {
         let name = if name.is_empty() { DEFAULT_NAME } else { &name };

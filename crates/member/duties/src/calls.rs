@@ -2,7 +2,6 @@
 //!
 //! Each file has the paths of one subject, the functions that send its requests, and those that respond to them.
 
-pub(crate) mod first_state;
 pub mod hashes;
 pub(crate) mod join;
 pub mod members;

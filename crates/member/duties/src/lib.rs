@@ -8,6 +8,7 @@
 //! | [`startup`] | Creates or reads the WAL, and restores Raft | [`startup::DataDirectory`] |
 //! | [`membership`] | Adds, removes and promotes members, and maintains the cluster version | [`MembershipHost`] |
 //! | [`joining`] | Finds the cluster of a machine without data, and decides on admissions and repairs | [`MembershipHost`] |
+//! | [`identity`] | Admits or refuses peers, and stops a member that has the wrong data directory | Nothing |
 //! | [`leadership`] | Ticks, transfers the leadership, and keeps an unfit member from leading or voting | [`MembershipHost`] |
 //! | [`compaction`] | Compacts on schedule, removes compacted rows, and clears the alarm `NOSPACE` | [`CompactionHost`] |
 //! | [`snapshots`] | Sends and receives snapshots for lagging members | [`engine::Host`] |
@@ -25,6 +26,7 @@ pub mod backups;
 pub mod calls;
 pub mod compaction;
 pub mod corruption;
+pub mod identity;
 pub mod joining;
 pub mod leadership;
 mod lifecycle;

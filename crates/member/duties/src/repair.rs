@@ -45,7 +45,6 @@ use tokio::sync::Notify;
 
 use self::record::{LastRepair, Obstacle, RepairRecord, Stage};
 use self::rejoin::{log_refusal, log_waiting, record_damage};
-use crate::calls::first_state;
 use crate::calls::repair::{report_suspicion, request_vote};
 use crate::joining::{ALARM_AFTER, Condition, Known, MIN_VOTERS, RepairError};
 use crate::local::set_alarm;
@@ -270,10 +269,6 @@ async fn wait_for_damage(host: &impl RepairHost) -> String {
                 host.repairs()
                     .note_damage("its data differ from those of a majority of the members".to_owned());
             }
-        }
-        if host.raft().leader() == 0 && first_state::is_outvoted(host).await {
-            host.repairs()
-                .note_damage("a majority of the members was restored from another state".to_owned());
         }
         if let Some(damage) = host.damage() {
             return damage;

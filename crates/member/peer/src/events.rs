@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft::Message;
 use tokio::sync::oneshot;
 
-use crate::identity::Directories;
+use crate::identity::{Directories, Greeting, Refusal};
 
 /// Tells the sender of a database whether this member has taken it. If it is dropped unused, the answer is no.
 #[derive(Debug)]
@@ -63,10 +63,12 @@ pub trait Events: Send + Sync + 'static {
         Directories::default()
     }
 
-    /// Takes note of a request from a peer with this cluster's ID, which may be no member. Returns false if the `directories`
-    /// that it presents contradict those that are known here.
-    fn meets(&self, _from: u64, _urls: Vec<String>, _directories: Directories) -> bool {
-        true
+    /// Judges a request from a peer with this cluster's ID, which may be no member. `urls` are the peer URLs that it advertises.
+    ///
+    /// # Errors
+    /// Why it is refused.
+    fn admit(&self, _greeting: Greeting<'_>, _urls: Vec<String>) -> Result<(), Refusal> {
+        Ok(())
     }
 
     /// True if this member was removed from the cluster.
@@ -84,12 +86,6 @@ pub trait Events: Send + Sync + 'static {
 
     /// A peer says that this member has been removed from the cluster.
     fn removed_here(&self);
-
-    /// With `true`: a peer has refused this process, because another one runs at the member's peer URL. It sends nothing
-    /// until a peer connects to it, which `false` reports. Store this for [`crate::Settings::is_copy`].
-    fn counts_as_copy(&self, is_copy: bool) {
-        let _ = is_copy;
-    }
 
     /// The thread has panicked, most likely in one of these methods. The member should stop.
     fn failed(&self, cause: &str) {

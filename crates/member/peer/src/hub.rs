@@ -64,7 +64,7 @@ pub(crate) struct Hub {
 impl Hub {
     pub(crate) fn new(settings: Settings, events: Arc<dyn Events>, runtime: Handle) -> Hub {
         Hub {
-            standing: Standing::new(settings.is_copy),
+            standing: Standing::new(),
             bodies: Budget::new(settings.queue_bytes),
             settings,
             events,

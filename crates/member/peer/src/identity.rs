@@ -1,6 +1,6 @@
 //! The headers of members: ids, versions and URLs.
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use crate::settings::Settings;
 
@@ -39,6 +39,49 @@ impl Directories {
     pub(crate) fn write(self, headers: &mut HeaderMap) {
         let value = HeaderValue::try_from(format!("{:x},{:x}", self.sender, self.receiver));
         headers.extend(value.ok().map(|value| (DIRECTORIES, value)));
+    }
+}
+
+/// What a request of a peer with this cluster's ID presents.
+#[derive(Clone, Copy, Debug)]
+pub struct Greeting<'a> {
+    /// The sender's member ID.
+    pub from: u64,
+    /// The member that it wants to reach. Only requests for streams name it in their head.
+    pub to: Option<u64>,
+    /// The sender's [`Settings::restored_state`].
+    pub origin: Option<&'a str>,
+    /// The directories of the sender, and of the member that it wants to reach.
+    pub directories: Directories,
+    /// A stream is open from another process, which is at the sender's peer URL.
+    pub is_clone: bool,
+}
+
+/// The reason why a peer with this cluster's ID is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// Its log began with another state, or may have.
+    OtherOrigin,
+    /// One of the two had another data directory when they last met.
+    OtherDirectory,
+    /// It was removed from the cluster.
+    Removed,
+    /// It wants to reach another member.
+    Misaddressed,
+    /// Another process runs at its peer URL.
+    Clone,
+}
+
+impl Refusal {
+    /// The status and the text of the response, which etcd and earlier releases interpret.
+    pub(crate) fn response(self) -> (StatusCode, &'static str) {
+        match self {
+            Refusal::OtherOrigin => (StatusCode::PRECONDITION_FAILED, OTHER_STATE),
+            Refusal::OtherDirectory => (StatusCode::PRECONDITION_FAILED, OTHER_DIRECTORY),
+            Refusal::Removed => (StatusCode::GONE, "removed member"),
+            Refusal::Misaddressed => (StatusCode::PRECONDITION_FAILED, "to field mismatch"),
+            Refusal::Clone => (StatusCode::CONFLICT, COPY),
+        }
     }
 }
 
@@ -119,11 +162,6 @@ pub(crate) fn check(settings: &Settings, headers: &HeaderMap) -> Result<(), &'st
     if text(headers, &CLUSTER_ID) != id_text(settings.cluster_id) {
         return Err(OTHER_CLUSTER);
     }
-    // `Events::accepts` decides about a member that has none.
-    let theirs = text(headers, &RESTORED_STATE);
-    if settings.restored_state.as_ref().is_some_and(|ours| !theirs.is_empty() && theirs != ours) {
-        return Err(OTHER_STATE);
-    }
     Ok(())
 }
 
@@ -163,16 +201,6 @@ mod tests {
         assert_eq!(peer_urls(&headers), ["http://a:1", "http://b:2"]);
         let other = Settings { cluster_id: 1, ..settings() };
         assert_eq!(check(&other, &headers), Err(OTHER_CLUSTER));
-    }
-
-    #[test]
-    fn members_restored_from_different_states_refuse_each_other() {
-        let from = |state: Option<&str>| Settings { restored_state: state.map(str::to_owned), ..settings() };
-        let verdict = |ours, theirs| check(&from(ours), &introduction(&from(theirs)));
-        assert_eq!(verdict(Some("a"), Some("b")), Err(OTHER_STATE));
-        for (ours, theirs) in [(Some("a"), Some("a")), (Some("a"), None), (None, Some("a"))] {
-            assert_eq!(verdict(ours, theirs), Ok(()));
-        }
     }
 
     #[test]

@@ -117,7 +117,7 @@ use crate::hub::Hub;
 
 pub use append_batcher::AppendBatcher;
 pub use events::{Events, Measured, Receipt};
-pub use identity::Directories;
+pub use identity::{Directories, Greeting, Refusal};
 pub use secret::Secret;
 pub use settings::Settings;
 pub use snapshot::Database;
@@ -304,6 +304,11 @@ impl Peers {
     /// True while this process sends nothing, because a peer has refused it as a copy of a running member.
     pub fn is_copy(&self) -> bool {
         self.0.hub.standing.is_copy()
+    }
+
+    /// The random number of this process.
+    pub fn process(&self) -> u64 {
+        self.0.hub.settings.process
     }
 
     /// True if a member has proved that it knows this one's secret.

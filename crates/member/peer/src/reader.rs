@@ -191,7 +191,11 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
                 let failure = declined(response).await;
                 let is_copy = matches!(&failure, Failure::Declined(why) if why.ends_with(identity::COPY));
                 if status == StatusCode::CONFLICT && is_copy && hub.standing.refused() {
-                    hub.events.counts_as_copy(true);
+                    tracing::warn!(
+                        reason = "another process with this member ID was running at the member's peer URL",
+                        advice = "stop this process if its data directory is a copy; if the member has moved here, run `etcdctl member update`",
+                        "this process takes no part in the cluster until a peer connects to it"
+                    );
                 }
                 Err(failure)
             }

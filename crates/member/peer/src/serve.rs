@@ -26,7 +26,9 @@ use crate::budget::{Budget, TOO_MUCH};
 use crate::connect::PeerStream;
 use crate::framing::Kind;
 use crate::hub::Hub;
-use crate::identity::{self, CLUSTER_ID, FROM, MIN_VERSION, OTHER_CLUSTER, RAFT_TO, VERSION, hex_value};
+use crate::identity::{
+    self, CLUSTER_ID, FROM, Greeting, MIN_VERSION, OTHER_CLUSTER, RAFT_TO, Refusal, VERSION, hex_value,
+};
 use crate::link::count;
 use crate::signature::{Forged, Guest, Signed};
 use crate::writer::StreamBody;
@@ -231,20 +233,28 @@ fn stream(hub: &Arc<Hub>, request: &Request<Incoming>, path: &str) -> PeerRespon
     answer
 }
 
-/// Checks that the sender is of this cluster, and has its log. The error is the text of a 412.
-fn check_identity(hub: &Hub, headers: &HeaderMap) -> Result<(), &'static str> {
-    identity::check(&hub.settings, headers)?;
-    let from = identity::parse_id(identity::text(headers, &FROM)).unwrap_or(0);
-    if !hub.events.accepts(from, identity::restored_state(headers)) {
-        return Err(identity::OTHER_STATE);
+/// Asks the member about a request of the peer `from` to the member `to`.
+fn judge(hub: &Hub, headers: &HeaderMap, from: u64, to: Option<u64>) -> Result<(), Refusal> {
+    let greeting = Greeting {
+        from,
+        to,
+        origin: identity::restored_state(headers),
+        directories: identity::Directories::read(headers),
+        is_clone: hub.member(from).is_some_and(|link| link.is_copy(identity::process(headers))),
+    };
+    let verdict = hub.events.admit(greeting, identity::peer_urls(headers));
+    if verdict == Err(Refusal::Clone) {
+        hub.refused(
+            from,
+            &"two processes use this member ID; only the one at the member's peer URL is accepted",
+        );
     }
-    let is_known = hub.events.meets(from, identity::peer_urls(headers), identity::Directories::read(headers));
-    is_known.then_some(()).ok_or(identity::OTHER_DIRECTORY)
+    verdict
 }
 
 fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
     let who = identity::text(headers, &FROM);
-    if let Err(why) = check_identity(hub, headers) {
+    if let Err(why) = identity::check(&hub.settings, headers) {
         log_rejection(headers, why);
         return refuse(StatusCode::PRECONDITION_FAILED, why);
     }
@@ -257,10 +267,22 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
     let Some(from) = identity::parse_id(from) else {
         return refuse(StatusCode::NOT_FOUND, "invalid from");
     };
-    if hub.events.is_removed(from) {
-        let text = "rejected stream from remote peer because it was removed";
-        tracing::warn!("remote-peer-id-from" = who, "{text}");
-        return refuse(StatusCode::GONE, "removed member");
+    let to = identity::text(headers, &RAFT_TO);
+    if let Err(refusal) = judge(hub, headers, from, Some(identity::parse_id(to).unwrap_or(0))) {
+        let (code, why) = refusal.response();
+        match refusal {
+            Refusal::OtherOrigin | Refusal::OtherDirectory => log_rejection(headers, why),
+            Refusal::Removed => {
+                let text = "rejected stream from remote peer because it was removed";
+                tracing::warn!("remote-peer-id-from" = who, "{text}");
+            }
+            Refusal::Misaddressed => {
+                let text = "ignored streaming request; ID mismatch";
+                tracing::warn!("remote-peer-id-from" = who, "remote-peer-id-header" = to, "{text}");
+            }
+            Refusal::Clone => {}
+        }
+        return refuse(code, why);
     }
     let Some(link) = hub.member(from) else {
         // It may have been added while this member was behind. From now on it can be sent messages.
@@ -268,17 +290,8 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
         tracing::warn!("remote-peer-id-from" = who, "failed to find remote peer in cluster");
         return refuse(StatusCode::NOT_FOUND, "error sender not found");
     };
-    if identity::text(headers, &RAFT_TO) != identity::id_text(hub.settings.id) {
-        let to = identity::text(headers, &RAFT_TO);
-        let text = "ignored streaming request; ID mismatch";
-        tracing::warn!("remote-peer-id-from" = who, "remote-peer-id-header" = to, "{text}");
-        return refuse(StatusCode::PRECONDITION_FAILED, "to field mismatch");
-    }
-    if let Err((code, why)) = refuse_copy(hub, from, headers) {
-        return refuse(code, &why);
-    }
     if hub.standing.reached() {
-        hub.events.counts_as_copy(false);
+        tracing::info!("a peer has connected at the member's peer URL; this process takes part again");
     }
     link.is_etcd.store(!headers.contains_key(&identity::CAIRN), Ordering::Relaxed);
     match StreamBody::attach(Arc::clone(hub), link, kind) {
@@ -408,30 +421,22 @@ fn probing(hub: &Hub, guest: &Guest, headers: &HeaderMap) -> PeerResponse {
 
 /// Checks the headers of a POST. An unknown sender can be sent messages from now on.
 fn check_sender(hub: &Arc<Hub>, headers: &HeaderMap) -> Result<(), (StatusCode, String)> {
-    check_identity(hub, headers).map_err(|why| {
-        tracing::warn!(
-            "remote-peer-id" = identity::text(headers, &FROM),
-            error = why,
-            "rejected raft message"
-        );
-        (StatusCode::PRECONDITION_FAILED, why.to_owned())
-    })?;
-    if let Some(from) = identity::parse_id(identity::text(headers, &FROM))
-        && !hub.events.is_removed(from)
-    {
-        refuse_copy(hub, from, headers)?;
-        hub.add(from, &identity::peer_urls(headers), false);
+    let who = identity::text(headers, &FROM);
+    let rejected = |(code, why): (StatusCode, &str)| {
+        tracing::warn!("remote-peer-id" = who, error = why, "rejected raft message");
+        (code, why.to_owned())
+    };
+    identity::check(&hub.settings, headers)
+        .map_err(|why| rejected((StatusCode::PRECONDITION_FAILED, why)))?;
+    let from = identity::parse_id(who);
+    match (judge(hub, headers, from.unwrap_or(0), None), from) {
+        (Ok(()), Some(from)) => hub.add(from, &identity::peer_urls(headers), false),
+        // As in etcd, a removed member is refused by the sender that its message names.
+        (Ok(()) | Err(Refusal::Removed), _) => {}
+        (Err(Refusal::Clone), _) => return Err((StatusCode::CONFLICT, identity::COPY.to_owned())),
+        (Err(refusal), _) => return Err(rejected(refusal.response())),
     }
     Ok(())
-}
-
-/// Refuses a copy of a running member. It would take over the member's streams, and vote and acknowledge in its name.
-fn refuse_copy(hub: &Hub, from: u64, headers: &HeaderMap) -> Result<(), (StatusCode, String)> {
-    if !hub.member(from).is_some_and(|link| link.is_copy(identity::process(headers))) {
-        return Ok(());
-    }
-    hub.refused(from, &"two processes use this member ID; only the one at the member's peer URL is accepted");
-    Err((StatusCode::CONFLICT, identity::COPY.to_owned()))
 }
 
 // ---------------------------------------------------------------- other paths

@@ -14,11 +14,9 @@ pub struct Settings {
     pub id: u64,
     /// A random number that distinguishes this process from a copy of the member.
     pub process: u64,
-    /// True if an earlier process was refused as a copy: see [`crate::Events::counts_as_copy`].
-    pub is_copy: bool,
     /// The cluster's id. Requests with another one are refused.
     pub cluster_id: u64,
-    /// The digest of the state that this member was restored from. Requests with another one are refused.
+    /// The digest of the state that this member was restored from, which its requests and streams present.
     pub restored_state: Option<String>,
     /// The peer URLs that this member advertises, `http://host:port` or the like.
     pub urls: Vec<String>,
@@ -59,7 +57,6 @@ impl Settings {
         Settings {
             id,
             process: RandomState::new().hash_one(id),
-            is_copy: false,
             cluster_id,
             restored_state: None,
             urls,

@@ -2,8 +2,9 @@
 //!
 //! The member is the process at the member's peer URL. A peer that has a stream from there refuses any other process. But
 //! once the original stops, no peer can tell a copy from a member that has moved, and entries that the copy acknowledged
-//! would be missing from the original. So a process that was refused sends nothing and opens no stream, also after a
-//! restart, until a peer connects to it, which proves that it has the peer URL.
+//! would be missing from the original. So a process that was refused sends nothing and opens no stream until a peer connects
+//! to it, which proves that it has the peer URL. A restart forgets the refusal: copies that have replaced all members would
+//! otherwise wait for each other for ever.
 
 use tokio::sync::watch;
 
@@ -19,8 +20,8 @@ enum State {
 pub(crate) struct Standing(watch::Sender<State>);
 
 impl Standing {
-    pub(crate) fn new(is_copy: bool) -> Standing {
-        Standing(watch::Sender::new(if is_copy { State::Copy } else { State::Unproven }))
+    pub(crate) fn new() -> Standing {
+        Standing(watch::Sender::new(State::Unproven))
     }
 
     pub(crate) fn is_copy(&self) -> bool {

@@ -134,26 +134,21 @@ fn a_copy_of_a_running_member_gets_no_stream_and_is_not_heard() {
     copy.add_peer(&one);
     copy.peers.send(vec![message(2, 1, 1, Body::AppendResponse { index: Index(9), reject: None })]);
     copy.record.wait("its message is refused", |seen| seen.unreachable.contains(&1));
-    copy.record.wait("its streams are refused", |seen| seen.counts_as_copy == [true]);
+    wait_until("its streams are refused", || copy.peers.is_copy());
     assert_eq!((copy.peers.active_since(1), one.record.seen().messages.len()), (None, 0));
     one.peers.send(vec![heartbeat(1, 2, 0)]);
     two.record.wait("the original gets the message", |seen| !seen.messages.is_empty());
     assert_eq!(two.peers.status()[0].disconnects, 0);
 
-    // It stays silent without the original, and so does its next process.
+    // It stays silent without the original.
     two.peers.stop();
     wait_until("member 1 has lost the original", || one.peers.active_since(2).is_none());
-    let restarted = Member::start_with(2, |settings| settings.is_copy = true);
-    restarted.add_peer(&one);
-    for process in [&copy, &restarted] {
-        let lost = process.record.seen().unreachable.len();
-        process.peers.send(vec![message(2, 1, 1, Body::AppendResponse { index: Index(9), reject: None })]);
-        process.record.wait("its message is dropped", |seen| seen.unreachable.len() > lost);
-    }
+    let lost = copy.record.seen().unreachable.len();
+    copy.peers.send(vec![message(2, 1, 1, Body::AppendResponse { index: Index(9), reject: None })]);
+    copy.record.wait("its message is dropped", |seen| seen.unreachable.len() > lost);
     assert_eq!(one.record.seen().messages.len(), 0);
 
     // The member has moved there.
-    one.peers.update(2, std::slice::from_ref(&restarted.url));
-    restarted.record.wait("it is the member", |seen| seen.counts_as_copy == [false]);
-    wait_until("it is accepted", || restarted.peers.active_since(1).is_some());
+    one.peers.update(2, std::slice::from_ref(&copy.url));
+    wait_until("it is accepted", || !copy.peers.is_copy() && copy.peers.active_since(1).is_some());
 }

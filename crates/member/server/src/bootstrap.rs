@@ -146,7 +146,7 @@ pub(crate) struct Parts {
     pub(crate) shared: Shared,
     pub(crate) wal: Wal,
     pub(crate) ordering: Ordering,
-    pub(crate) directory_ids: directories::Ids,
+    pub(crate) directory_ids: duties::identity::DirectoryIds,
     /// True at the first start of a member.
     pub(crate) new: bool,
     /// Members that the log does not name yet.
@@ -209,6 +209,8 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     if config.force_new_cluster && !new {
         force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut log)?;
     }
+    // No leader has written to this log: it is a founder's, or a restored one.
+    let is_unused = new || !config.force_new_cluster && log_start.1 == Term(1) && log.entries.is_empty();
     let ordering = if is_replica {
         let position = last_position(&wal, log.entries.last(), log_start);
         Ordering::Source(log.entries, position)
@@ -220,7 +222,7 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
         node.limit_backlog(crate::memory::shares(config).log);
         Ordering::Raft(Box::new(node))
     };
-    let directory_ids = directories::Ids::open(config, new)?;
+    let directory_ids = directories::open(config, is_unused)?;
     let remotes = files.remotes;
     Ok(Parts { id, cluster_id, backend, machine, shared, wal, ordering, directory_ids, new, remotes, lock })
 }

@@ -68,7 +68,7 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
             Some(mut response)
                 if path == duties::calls::members::MEMBERS && response.status() == StatusCode::OK =>
             {
-                member.first_state.describe(response.headers_mut());
+                crate::bootstrap::first_state::describe(member, response.headers_mut());
                 response
             }
             Some(response) => response,

@@ -185,11 +185,11 @@ impl CorruptionHost for Member {
     }
 
     fn first_state(&self) -> Option<HeaderValue> {
-        self.first_state.name()?.parse().ok()
+        self.identity.lock().origin_name()?.parse().ok()
     }
 
     fn is_unconfirmed(&self, id: u64) -> bool {
-        self.first_state.is_unconfirmed(id)
+        self.identity.lock().origin().unconfirmed.contains(&id)
     }
 
     fn damage(&self) -> Option<String> {

@@ -48,8 +48,7 @@ pub struct Member {
     moments: Moments,
     /// Where that is kept for the next start.
     pub(crate) moments_file: Mutex<Option<MomentsFile>>,
-    pub(crate) first_state: crate::bootstrap::first_state::FirstState,
-    pub(crate) directories: crate::membership::directories::Directories,
+    pub(crate) identity: crate::membership::identity::SharedIdentity,
     pub(crate) unknown_peers: crate::membership::outdated::UnknownPeers,
     /// The state of the scheduled backups. Only the leader writes them.
     pub scheduled_backups: ScheduledBackups,
@@ -90,8 +89,7 @@ impl Member {
             authors: crate::Authors::default(),
             moments: Moments::default(),
             moments_file: Mutex::default(),
-            first_state: Default::default(),
-            directories: Default::default(),
+            identity: Default::default(),
             unknown_peers: Default::default(),
             scheduled_backups: ScheduledBackups::default(),
             peers: OnceLock::new(),

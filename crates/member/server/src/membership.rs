@@ -1,7 +1,7 @@
 //! The connections to the other members, which follow the member list.
 
-mod copy_note;
 pub(crate) mod directories;
+pub(crate) mod identity;
 pub(crate) mod outdated;
 pub(crate) mod peer_events;
 pub(crate) mod shared_secret;

@@ -126,7 +126,7 @@ impl Server {
         let replication = Replication::new(follower, promotion, wal.reader());
         let member = Arc::new_cyclic(|this| Member::new(config, engine, replication, Weak::clone(this)));
         replicas::follow_lineage(&member);
-        member.directories.load(parts.directory_ids);
+        member.identity.load(&member.config().dir(), parts.directory_ids)?;
         shared_secret::resume(member.config());
         member.moments().applied(applied.0, member.store().current_revision());
         moments::resume(&member, last);

@@ -72,7 +72,7 @@ fn a_recorded_loss_keeps_a_member_from_voting_until_the_others_have_a_quorum() {
     assert_eq!(server::voting_obstacle(members[1].member()), None);
     members.push(restart(&setups[2]));
     wait_until("it has recovered", || {
-        !record.exists() && server::voting_obstacle(members[0].member()).is_none()
+        !is_refused() && server::voting_obstacle(members[0].member()).is_none()
     });
     ready(&members);
     stop_all(members);
@@ -119,23 +119,21 @@ fn a_refused_clone_stays_out_until_the_member_is_moved_to_it() {
         wait_until("its stream is open", || running.member().peers().active_since(id).is_some());
     }
     let config = || Config { data_dir: place.data_dir.clone(), ..setup.config(&[]) };
-    let record = place.data_dir.join("member/refused-as-copy");
-    let clone = RunningMember::start(&place, listener.try_clone().unwrap(), config()).unwrap();
-    wait_until("the clone is refused", || record.exists());
-    clone.stop();
+    let clone = RunningMember::start(&place, listener, config()).unwrap();
+    let is_refused = || clone.member().peers().is_copy();
+    wait_until("the clone is refused", is_refused);
     original.stop();
     let _old_port = setup.listen();
 
-    let clone = RunningMember::start(&place, listener, config()).unwrap();
     let dropped = || clone.member().peers().status().iter().map(|peer| peer.sent_failures).sum::<u64>();
     wait_until("it has tried to campaign", || dropped() >= 4);
     assert!(server::voting_obstacle(clone.member()).unwrap().contains("refused as a copy"));
-    assert!(clone.member().peers().status().iter().all(|peer| peer.active_since.is_none()));
+    assert!(clone.member().peers().status().iter().all(|peer| peer.listening == 0));
     wait_until("the member is moved", || {
         let urls = vec![place.url.clone()];
         members[0]
             .run(move |member| async move { duties::membership::update(&*member, id, &urls).await.is_ok() })
-            || !record.exists()
+            || !is_refused()
     });
     wait_until("the clone is the member", || !record.exists() && clone.put("k", "v").is_ok());
     members.push(clone);

@@ -41,3 +41,20 @@ fn a_member_keeps_its_data_and_its_log_wherever_that_is() {
         assert_eq!(fs::read_dir(dir.root()).unwrap().count(), 1);
     }
 }
+
+#[test]
+fn only_a_restored_directory_gets_an_origin_and_it_is_that_of_cairns_restore() {
+    for is_restored in [true, false] {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(temporary.path(), None);
+        crate::test_member::create_member_with(&dir, if is_restored { 0 } else { 3 });
+        let digest = {
+            let backend = Backend::open(Storage::File(dir.database()), backend::Options::default()).unwrap();
+            backup::state_digest(&apply::Machine::open(backend, apply::Options::default()).unwrap().1)
+                .unwrap()
+        };
+        export_in_place(&dir, &mut |_, _, _| {}).unwrap();
+        take_over(&dir, &mut |_, _, _| {}).unwrap();
+        assert_eq!(backup::Origin::read(&dir).unwrap().state, is_restored.then_some(digest));
+    }
+}

@@ -8,9 +8,10 @@ use std::path::PathBuf;
 
 use apply::{Failure, Machine, Options};
 use backend::{Backend, Storage};
+use backup::Origin;
 use datadir::{DataDir, Replacement};
 use mvcc::HashKv;
-use raft::{Entry, Index, SnapshotMeta};
+use raft::{Entry, Index, SnapshotMeta, Term};
 
 use crate::digest::Digest;
 use crate::disk_space;
@@ -84,12 +85,26 @@ pub fn take_over(dirs: &DataDir, mut progress: Progress<'_>) -> Result<TakenOver
         // Opens the store as a start would, so that a member that cannot be served does not replace the old one.
         let (_machine, shared) = Machine::open(backend, Options::default())?;
         let hash = shared.store.hash_kv(0).map_err(Failure::Store)?;
+        if is_restored(&etcd, hash.revision) {
+            let state = Some(backup::state_digest(&shared).map_err(Failure::Store)?);
+            let unconfirmed =
+                shared.cluster.get().members.keys().copied().filter(|id| *id != member_id).collect();
+            let revision = shared.store.current_revision();
+            Origin { parent: None, state, revision, unconfirmed }.write(staged.dir())?;
+        }
         progress(Phase::Opening, found.bytes, found.bytes);
         hash
     };
     let (index, behind) = (etcd.at.0, etcd.entries.len());
     let kept = staged.commit()?.member;
     Ok(TakenOver { member_id, cluster_id, index, behind, hash, kept })
+}
+
+/// True for a directory as `etcdutl snapshot restore` leaves it. Its log has only the founding entries, since the first leader has
+/// term 2, and yet its database has what only a leader can write. These entries equal those of the cluster that the snapshot is
+/// from, so without an origin it would pass for a rolled-back disk, and that cluster's log would be applied on top of its data.
+fn is_restored(etcd: &EtcdMember, revision: i64) -> bool {
+    etcd.at.1 == Term(1) && etcd.entries.is_empty() && (revision > 1 || etcd.version.is_some())
 }
 
 /// Refuses `--wal-dir` if the log beside the database is the one that belongs to it. A restore without that flag leaves it there, and

@@ -14,6 +14,11 @@ use crate::log;
 
 /// Creates a member of Cairn with some keys, and with entries in its log that are not in its store.
 pub(crate) fn create_member(dirs: &DataDir) {
+    create_member_with(dirs, 3);
+}
+
+/// Restores a member, and appends so many entries to its log.
+pub(crate) fn create_member_with(dirs: &DataDir, entries: u64) {
     let mut writer = bolt::Writer::create(Cursor::new(Vec::new())).unwrap();
     for revision in 2..50 {
         let (key, value) = (format!("k{revision}").into(), vec![b'v'; 500].into());
@@ -44,7 +49,7 @@ pub(crate) fn create_member(dirs: &DataDir) {
         kind: EntryKind::Normal,
         data: [].into(),
     };
-    let entries: Vec<Entry> = (1..=3).map(entry).collect();
+    let entries: Vec<Entry> = (1..=entries).map(entry).collect();
     let metadata = Metadata { node_id: Some(1), cluster_id: Some(2) }.encode_to_vec();
     let state = HardState { term: meta.term, vote: None, commit: meta.index };
     log::write(dirs.wal(), &metadata, &meta, &state, entries.iter()).unwrap();

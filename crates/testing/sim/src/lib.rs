@@ -47,6 +47,7 @@ pub mod crash;
 pub mod disk;
 pub mod file;
 pub mod hunt;
+pub mod identity;
 pub mod image;
 pub mod linearizability;
 pub mod member;

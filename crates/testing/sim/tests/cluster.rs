@@ -34,6 +34,13 @@ fn clusters_survive_slow_rolled_back_and_cloned_disks() {
 }
 
 #[test]
+fn only_members_with_one_history_work_together_and_a_majority_of_them_always_does() {
+    let stops = of(1..301)
+        .map(|seed| sim::identity::run(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+    assert!(stops.sum::<u64>() > 0, "no member had to stop");
+}
+
+#[test]
 fn the_alarm_names_the_member_whose_data_differ() {
     run_scenario("wrong-hashes", 1..9);
 }

@@ -33,7 +33,8 @@ pub struct Seen {
     pub gone: Vec<u64>,
     pub sent: Vec<(u64, bool)>,
     pub removed_here: usize,
-    pub counts_as_copy: Vec<bool>,
+    /// The ID of the member that records this.
+    pub id: u64,
     pub failed: Vec<String>,
     pub round_trips: Vec<u64>,
     /// True if the next message causes a panic.
@@ -106,8 +107,13 @@ impl Events for Record {
     fn removed_here(&self) {
         self.note(|seen| seen.removed_here += 1);
     }
-    fn counts_as_copy(&self, is_copy: bool) {
-        self.note(|seen| seen.counts_as_copy.push(is_copy));
+    fn admit(&self, greeting: peer::Greeting<'_>, _: Vec<String>) -> Result<(), peer::Refusal> {
+        match greeting {
+            _ if self.is_removed(greeting.from) => Err(peer::Refusal::Removed),
+            peer::Greeting { to: Some(to), .. } if to != self.seen().id => Err(peer::Refusal::Misaddressed),
+            peer::Greeting { is_clone: true, .. } => Err(peer::Refusal::Clone),
+            _ => Ok(()),
+        }
     }
     fn failed(&self, cause: &str) {
         self.note(|seen| seen.failed.push(cause.to_owned()));
@@ -163,6 +169,7 @@ impl Member {
         (settings.read_timeout, settings.write_timeout) = (NEVER, NEVER);
         change(&mut settings);
         let record = Arc::new(Record::default());
+        record.seen().id = id;
         let peers = Peers::start(settings, Arc::clone(&record) as Arc<dyn Events>).unwrap();
         let (sender, other) = mpsc::channel(16);
         peers.serve(listener, sender);

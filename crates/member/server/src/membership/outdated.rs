@@ -4,9 +4,8 @@
 //! committed. So if a peer has sent a request, and a later linearizable read shows that it was never added, there are two
 //! clusters. That holds whatever their terms are, and also while the other one has no leader.
 //!
-//! The peer may itself be left from an earlier cluster with the same IDs. So this member gives way only if the peer has met this
-//! very data directory, or if such peers are a quorum of their cluster and outnumber this one's voters. It never follows them: it
-//! counts as damaged, and the file `member/outdated` keeps it from starting again.
+//! The peer may itself be left from an earlier cluster with the same IDs, so [`duties::identity::decide`] judges its member list. An
+//! outdated member never follows the others: it counts as damaged, and the file `member/outdated` keeps it from starting again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +14,13 @@ use std::time::{Duration, Instant};
 use apply::Cluster;
 use datadir::StateFile;
 use duties::calls::members::{MEMBERS, decode};
+use duties::identity::{Evidence, RECENT, Verdict};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use peer::client;
 use tokio::sync::Notify;
 
-use super::directories::RECENT;
+use super::identity;
 use crate::bootstrap::StartError;
 use crate::calls::members::Known;
 use crate::config::Config;
@@ -146,41 +146,9 @@ async fn find_newer_cluster(member: &Arc<Member>) -> Option<Known> {
     }
     let answers: BTreeMap<u64, Known> = join_all(questions).await.into_iter().flatten().collect();
     let responding: Vec<u64> = answers.keys().copied().collect();
-    let mut answers = answers.into_iter();
-    answers
-        .find(|(id, known)| gives_way(&cluster, known, peers[id].has_met, &responding))
-        .map(|(_, known)| known)
-}
-
-/// True if a member of `ours` must stop for `theirs`, the member list of one of the unknown peers that are `responding`.
-fn gives_way(ours: &Cluster, theirs: &Known, has_met: bool, responding: &[u64]) -> bool {
-    // Their list is the older one: `--force-new-cluster` has left them behind.
-    if theirs.members.iter().any(|other| ours.removed.contains(&other.id)) {
-        return false;
-    }
-    let voters = theirs.members.iter().filter(|other| !other.is_learner);
-    let running = voters.clone().filter(|other| responding.contains(&other.id)).count();
-    has_met || running >= raft::quorum::majority(voters.count()) && running > ours.voters().len()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_gives_way_to_its_own_cluster_or_to_a_majority_only() {
-        let member = |id| apply::Member { id, ..apply::Member::default() };
-        let verdict = |ours: u64, removed: &[u64], theirs: u64, has_met, responding: &[u64]| {
-            let members = (1..=ours).map(|id| (id, member(id))).collect();
-            let ours = Cluster { members, removed: removed.iter().copied().collect(), ..Cluster::default() };
-            let theirs = Known { cluster_id: 1, members: (1..=theirs).map(member).collect() };
-            gives_way(&ours, &theirs, has_met, responding)
-        };
-        assert!(verdict(1, &[], 2, true, &[2]), "an old image");
-        assert!(verdict(3, &[], 5, true, &[5]), "old images of a former quorum");
-        assert!(verdict(1, &[], 3, false, &[2, 3]), "an emptied first member");
-        assert!(!verdict(1, &[], 3, false, &[2]), "one disk of an earlier cluster");
-        assert!(!verdict(3, &[], 4, false, &[4]), "one disk of an earlier cluster");
-        assert!(!verdict(1, &[2], 3, true, &[3]), "a forced cluster");
-    }
+    let is_newer = |(id, theirs): &(u64, Known)| {
+        let evidence = Evidence::Stranger { theirs, has_met: peers[id].has_met, responding: &responding };
+        identity::judge(member, evidence) != Verdict::Admit
+    };
+    answers.into_iter().find(is_newer).map(|(_, known)| known)
 }

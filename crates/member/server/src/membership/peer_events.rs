@@ -5,12 +5,12 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use apply::{Cluster, Member as Other};
-use peer::{Events, Measured, Peers, Receipt, Settings};
+use peer::{Events, Greeting, Measured, Peers, Receipt, Refusal, Settings};
 use raft::{Body, Message, NodeId, Raft};
 use tokio::sync::mpsc;
 
 use crate::member::Member;
-use crate::membership::copy_note;
+use crate::membership::identity;
 use crate::metrics::ETCD_VERSION;
 use crate::run::ThreadFailure;
 use crate::snapshots::transfer;
@@ -81,22 +81,16 @@ impl Events for PeerEvents {
         unreadable.map_or(Ok(()), |what| Err(format!("it was posted and holds {what}")))
     }
 
-    fn accepts(&self, id: u64, restored_state: Option<&str>) -> bool {
-        self.member().is_some_and(|member| member.first_state.accepts(id, restored_state, &member.cluster()))
+    fn accepts(&self, id: u64, origin: Option<&str>) -> bool {
+        self.member().is_some_and(|member| identity::with(&member, |own, view| own.accepts(view, id, origin)))
     }
 
     fn directories(&self, to: u64) -> peer::Directories {
-        self.member().map(|member| member.directories.present(to)).unwrap_or_default()
+        self.member().map(|member| member.identity.lock().directories().present(to)).unwrap_or_default()
     }
 
-    fn meets(&self, from: u64, urls: Vec<String>, directories: peer::Directories) -> bool {
-        let Some(member) = self.member() else { return true };
-        let cluster = member.cluster();
-        let is_member = cluster.members.contains_key(&from);
-        if !is_member && !cluster.removed.contains(&from) {
-            member.unknown_peers.note(from, urls, member.directories.is_known_by(directories));
-        }
-        member.directories.admit(from, directories, is_member)
+    fn admit(&self, greeting: Greeting<'_>, urls: Vec<String>) -> Result<(), Refusal> {
+        self.member().map_or(Ok(()), |member| identity::admit(&member, greeting, urls))
     }
 
     fn is_removed(&self, id: u64) -> bool {
@@ -120,13 +114,6 @@ impl Events for PeerEvents {
     fn removed_here(&self) {
         if let Some(member) = self.member() {
             mark_removed(&member);
-        }
-    }
-
-    /// This blocks the thread for a sync, twice in the life of a process at most.
-    fn counts_as_copy(&self, is_copy: bool) {
-        if let Some(member) = self.member() {
-            copy_note::record(member.config(), is_copy);
         }
     }
 
@@ -174,7 +161,6 @@ pub(crate) fn start(
     failures: mpsc::UnboundedSender<ThreadFailure>,
 ) -> std::io::Result<Peers> {
     let config = member.config();
-    member.first_state.load(&config.dir())?;
     let settings = Settings {
         version: ETCD_VERSION,
         min_cluster_version: MIN_CLUSTER_VERSION,
@@ -184,8 +170,7 @@ pub(crate) fn start(
         tls: config.peer_tls.clone(),
         secret: config.secret.clone(),
         open_paths: duties::calls::OPEN_PATHS,
-        restored_state: member.first_state.name(),
-        is_copy: copy_note::resume(config)?,
+        restored_state: member.identity.lock().origin_name().map(str::to_owned),
         ..Settings::new(
             member.id(),
             member.cluster_id(),

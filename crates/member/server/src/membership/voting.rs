@@ -8,7 +8,8 @@ pub fn voting_obstacle(member: &Member) -> Option<String> {
     if raft.is_recovering() {
         return Some(
             "This member has lost log entries, and does not vote until it has caught up. That needs a quorum of the other \
-             members: start them. --force-new-cluster on another member than the last leader can lose acknowledged writes."
+             members: start them. If a majority reports this, delete member/lost-entries on these and restart them. That, \
+             like --force-new-cluster on another member than the last leader, can lose acknowledged writes."
                 .to_owned(),
         );
     }
@@ -25,7 +26,7 @@ pub fn voting_obstacle(member: &Member) -> Option<String> {
             |id: &u64| cluster.members.get(id).map_or_else(|| format!("{id:x}"), |other| other.name.clone());
         ids.iter().map(name).collect::<Vec<_>>().join(", ")
     };
-    let mut others = member.directories.refused();
+    let mut others = super::identity::with(member, |identity, view| identity.disputed(view));
     others.extend(raft.disputed_leader().filter(|id| !others.contains(id) && raft.leader() == 0));
     (!others.is_empty()).then(|| {
         format!(

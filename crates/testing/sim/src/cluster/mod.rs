@@ -123,9 +123,10 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 17] = [
+const SCENARIOS: [(&str, Scenario); 18] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("replicas", |seed| crate::replicas::run(seed, 20).map(drop).map_err(checks::Violation)),
+    ("identity", |seed| crate::identity::run(seed).map(drop).map_err(checks::Violation)),
     ("lease-expiry", leader_changes::expire_a_lease),
     ("short-pauses", leader_changes::pause_an_idle_leader),
     ("late-snapshot", late_members::return_with_a_snapshot),
@@ -154,8 +155,8 @@ pub fn scenarios() -> impl Iterator<Item = &'static str> {
 /// A description of what was wrong.
 pub fn run(seed: u64) -> Result<Report, String> {
     let report = storm(seed)?;
-    // The cluster of the replicas is a model.
-    let others = &SCENARIOS[2..];
+    // The clusters of the replicas and of the identities are models.
+    let others = &SCENARIOS[3..];
     run_scenario(others[(seed % others.len() as u64) as usize].0, seed).map(|()| report)
 }
 

@@ -1,0 +1,240 @@
+//! Decides whether a peer has this member's log, and whether this member has its cluster's.
+//!
+//! The IDs of a cluster and its members follow from flags. A restore, an emptied directory and a clone all keep them, and Raft
+//! cannot tell these from the member. So members present three more things, which [`decide`] compares:
+//!
+//! | what | identifies | detects |
+//! |---|---|---|
+//! | the [`Origin`] | the state with which the log began: a restored one, or the empty one | a restore on some members |
+//! | the [`DirectoryIds`] | a data directory, from its creation on | an emptied disk, the disk of an earlier cluster |
+//! | a random number | the process | a clone |
+//!
+//! etcd and earlier releases present no origin. A restored member admits such a peer only if it was added after the restore, or
+//! once a probe has shown that it was restored too. A disk that was only rolled back is admitted, and Raft recovers its entries
+//! ([`crate::leadership::lost_entries`]).
+//!
+//! [`Identity`] is what a member has learned. It does no I/O: `server` and `sim` bring the evidence, and store what changes.
+
+mod decision;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use apply::Cluster;
+use backup::Origin;
+use peer::{Directories, Greeting, Refusal};
+use serde::{Deserialize, Serialize};
+
+pub use self::decision::{Evidence, Probed, Stop, Verdict, decide};
+
+/// How long a request of a peer counts as evidence. Peers repeat a refused one ten times in a second.
+pub const RECENT: Duration = Duration::from_secs(5);
+
+/// The origin of a member that has created its cluster together with others. Restored origins are hexadecimal digests.
+const EMPTY: &str = "empty";
+
+/// The most directory IDs of unknown peers that are kept: any request can add one.
+const MAX_PRESENTED: usize = 64;
+
+/// The random IDs of a member's data directory and of those of its peers.
+///
+/// A directory of etcd or of an earlier release gets its ID late, and an older image of it gets another one. Such IDs are even,
+/// and are never refused. Those that a directory has had since its creation are odd.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectoryIds {
+    /// This directory's; zero if it has none.
+    pub own: u64,
+    /// By member ID. Removed members stay, so that one of an earlier cluster is refused before it hears of a removal.
+    pub peers: BTreeMap<u64, u64>,
+}
+
+impl DirectoryIds {
+    /// What a request to the member `to` presents.
+    pub fn present(&self, to: u64) -> Directories {
+        Directories { sender: self.own, receiver: self.peers.get(&to).copied().unwrap_or(0) }
+    }
+
+    /// True if the sender of a request has met this very directory.
+    pub fn is_known_by(&self, presented: Directories) -> bool {
+        presented.receiver != 0 && presented.receiver == self.own
+    }
+}
+
+/// The present state of a member.
+#[derive(Clone, Copy)]
+pub struct View<'a> {
+    /// Its ID.
+    pub id: u64,
+    /// The ID of its cluster.
+    pub cluster_id: u64,
+    /// Its peer URLs.
+    pub urls: &'a [String],
+    /// The members, as applied.
+    pub cluster: &'a Cluster,
+    /// Whether it knows a leader.
+    pub has_leader: bool,
+    /// Its clock.
+    pub now: Duration,
+}
+
+impl View<'_> {
+    /// True for present and removed members.
+    pub fn knows(&self, id: u64) -> bool {
+        self.cluster.members.contains_key(&id) || self.cluster.removed.contains(&id)
+    }
+}
+
+/// What a member knows about its own log and those of its peers.
+#[derive(Default)]
+pub struct Identity {
+    origin: Origin,
+    began_empty: bool,
+    directories: DirectoryIds,
+    /// The members that admitted peers list, and whether these have started. They may have done so while this member was down.
+    listed: BTreeMap<u64, bool>,
+    /// The directory IDs that peers have presented, and that are not remembered yet.
+    presented: BTreeMap<u64, u64>,
+    /// The members whose last request to this one showed another history.
+    objections: BTreeMap<u64, Objection>,
+}
+
+struct Objection {
+    at: Duration,
+    refusal: Refusal,
+    /// The origin that it presented.
+    origin: Option<String>,
+}
+
+impl Identity {
+    /// The identity of a process that starts with these files.
+    pub fn new(origin: Origin, began_empty: bool, directories: DirectoryIds) -> Identity {
+        Identity { origin, began_empty, directories, ..Identity::default() }
+    }
+
+    /// The origin, with the peers that are still unconfirmed.
+    pub fn origin(&self) -> &Origin {
+        &self.origin
+    }
+
+    /// The origin that this member presents, if it is known.
+    pub fn origin_name(&self) -> Option<&str> {
+        self.origin.state.as_deref().or(self.began_empty.then_some(EMPTY))
+    }
+
+    /// The directories that this member remembers.
+    pub fn directories(&self) -> &DirectoryIds {
+        &self.directories
+    }
+
+    /// True for a member that was restored alone, and has never served.
+    pub fn is_newly_restored(&self, view: View<'_>) -> bool {
+        let members = &view.cluster.members;
+        self.origin.state.is_some()
+            && members.len() == 1
+            && members.values().all(|own| own.client_urls.is_empty())
+    }
+
+    /// Judges a request, and notes what it shows.
+    pub fn admit(&mut self, view: View<'_>, greeting: Greeting<'_>) -> Result<(), Refusal> {
+        let Greeting { from, to, origin, directories, .. } = greeting;
+        let is_member = view.cluster.members.contains_key(&from);
+        match decide(self, view, Evidence::Request(greeting)) {
+            Verdict::Refuse(refusal) => {
+                // A request that may be for another member, which had this address, says nothing about this one.
+                let is_about_us = to == Some(view.id) || planted::is("addressee-ignored");
+                if is_member
+                    && is_about_us
+                    && matches!(refusal, Refusal::OtherOrigin | Refusal::OtherDirectory)
+                {
+                    let origin = origin.map(str::to_owned);
+                    self.objections.insert(from, Objection { at: view.now, refusal, origin });
+                }
+                Err(refusal)
+            }
+            Verdict::Admit | Verdict::Stop(_) => {
+                self.objections.remove(&from);
+                self.confirm(from, origin);
+                // A member that joins meets its peers before it knows them as members.
+                let has_room = is_member || self.presented.len() < MAX_PRESENTED;
+                if directories.sender != 0 && !self.directories.peers.contains_key(&from) && has_room {
+                    self.presented.insert(from, directories.sender);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether this member may read from the peer `id`, or send to it, if that presents this origin.
+    pub fn accepts(&mut self, view: View<'_>, id: u64, origin: Option<&str>) -> bool {
+        let is_admitted = decide(self, view, Evidence::Response { from: id, origin }) == Verdict::Admit;
+        if is_admitted {
+            self.confirm(id, origin);
+        }
+        is_admitted
+    }
+
+    /// An admitted peer that has presented the restored origin stays admitted without it, as after a rollback to etcd.
+    fn confirm(&mut self, id: u64, origin: Option<&str>) {
+        if origin.is_some() && self.origin.state.is_some() {
+            self.origin.unconfirmed.remove(&id);
+            self.listed.entry(id).or_default();
+        }
+    }
+
+    /// Judges the response of the peer `from` to a probe. If that has this member's log, notes what it knows, and returns true.
+    pub fn learn(&mut self, view: View<'_>, from: u64, theirs: Probed<'_>, has_same_hash: bool) -> bool {
+        if decide(self, view, Evidence::Probe { from, theirs, has_same_hash }) != Verdict::Admit {
+            return false;
+        }
+        for other in &theirs.known.members {
+            *self.listed.entry(other.id).or_default() |= !other.client_urls.is_empty();
+        }
+        let Origin { state, unconfirmed, .. } = theirs.origin;
+        self.origin
+            .unconfirmed
+            .retain(|other| *other != from && (state.is_none() || unconfirmed.contains(other)));
+        true
+    }
+
+    /// Remembers the directories of the peers that take part in the cluster. Before that a directory has promised nothing, and
+    /// may be emptied. `is_connected` is `None` for a peer that is not dialled. Returns true if [`Self::directories`] has changed.
+    pub fn remember(&mut self, view: View<'_>, is_connected: impl Fn(u64) -> Option<bool>) -> bool {
+        let members = &view.cluster.members;
+        self.presented.retain(|id, _| members.contains_key(id) || is_connected(*id).is_some());
+        let takes_part = |id: &u64, _: &mut u64| {
+            view.has_leader
+                && members.get(id).is_some_and(apply::Member::has_started)
+                && is_connected(*id) == Some(true)
+        };
+        let before = self.directories.peers.len();
+        self.directories.peers.extend(self.presented.extract_if(.., takes_part));
+        self.directories.peers.len() != before
+    }
+
+    /// True if peers have presented directories that are not remembered yet.
+    pub fn has_new_peers(&self) -> bool {
+        !self.presented.is_empty()
+    }
+
+    /// The members that were refused lately because a directory has changed.
+    pub fn disputed(&self, view: View<'_>) -> Vec<u64> {
+        let objections = self.recent_objections(view);
+        objections
+            .filter(|(_, objection)| objection.refusal == Refusal::OtherDirectory)
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    fn recent_objections(&self, view: View<'_>) -> impl Iterator<Item = (&u64, &Objection)> {
+        let now = view.now;
+        self.objections.iter().filter(move |(_, objection)| now.saturating_sub(objection.at) < RECENT)
+    }
+
+    /// The restored origins that refused members have presented.
+    fn other_origins(&self) -> BTreeSet<&str> {
+        let origins = self.objections.values().filter_map(|objection| objection.origin.as_deref());
+        origins.filter(|origin| *origin != EMPTY).collect()
+    }
+}
