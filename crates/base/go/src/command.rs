@@ -120,7 +120,7 @@ pub fn known<R>(path: &[&'static Command<R>]) -> Vec<&'static Flag> {
 /// A suggestion for an unknown flag of the last command in a path.
 pub fn nearest_flag<R>(path: &[&'static Command<R>], unknown: &str) -> Option<&'static str> {
     let distance = |flag: &Flag| strsim::levenshtein(unknown, flag.name);
-    let flags = known(path).into_iter();
+    let flags = known(path).into_iter().filter(|flag| !flag.is_hidden);
     let close = flags.filter(|flag| flag.name.starts_with(unknown) || distance(flag) <= 2);
     close.min_by_key(|flag| distance(flag)).map(|flag| flag.name)
 }

@@ -17,6 +17,8 @@ pub struct Flag {
     pub default: &'static str,
     /// Its description.
     pub help: &'static str,
+    /// True for an earlier spelling, which works but is neither listed nor suggested.
+    pub is_hidden: bool,
 }
 
 /// The flag of every command.
@@ -24,7 +26,7 @@ pub static HELP: Flag = switch("help", "").with_letter('h');
 
 /// A flag.
 pub const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default, help }
+    Flag { name, short: None, kind, default, help, is_hidden: false }
 }
 
 /// A boolean flag that is off by default.
@@ -41,6 +43,11 @@ impl Flag {
     /// The flag with a short form.
     pub const fn with_letter(self, letter: char) -> Flag {
         Flag { short: Some(letter), ..self }
+    }
+
+    /// The flag as an earlier spelling.
+    pub const fn hidden(self) -> Flag {
+        Flag { is_hidden: true, ..self }
     }
 
     /// True if it takes no argument of its own.
@@ -273,7 +280,7 @@ impl Flags {
 /// The lines of the help, sorted by name. `help` is the description of `--help`; None leaves it out.
 pub fn usages(flags: &[&Flag], help: Option<&str>) -> String {
     let mut rows: Vec<(&str, String, String)> = Vec::new();
-    for flag in flags {
+    for flag in flags.iter().filter(|flag| !flag.is_hidden) {
         let short = flag.short.map_or("    ".to_owned(), |letter| format!("-{letter}, "));
         let kind = flag.kind.name();
         let space = if kind.is_empty() { "" } else { " " };
@@ -303,11 +310,11 @@ mod tests {
     use super::*;
 
     static FLAGS: [Flag; 5] = [
-        Flag { name: "write-out", short: Some('w'), kind: Kind::Text, default: "simple", help: "" },
-        Flag { name: "prefix", short: None, kind: Kind::Bool, default: "false", help: "" },
-        Flag { name: "interactive", short: Some('i'), kind: Kind::Bool, default: "false", help: "" },
-        Flag { name: "endpoints", short: None, kind: Kind::Words, default: "x", help: "" },
-        Flag { name: "limit", short: None, kind: Kind::Int, default: "7", help: "" },
+        flag("write-out", Kind::Text, "simple", "").with_letter('w'),
+        switch("prefix", ""),
+        switch("interactive", "").with_letter('i'),
+        flag("endpoints", Kind::Words, "x", ""),
+        flag("limit", Kind::Int, "7", ""),
     ];
 
     fn parse(line: &str) -> Result<(Vec<String>, Flags), String> {

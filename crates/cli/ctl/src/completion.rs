@@ -47,7 +47,7 @@ pub fn described<R>(from: &'static go::command::Command<R>) -> clap::Command {
 }
 
 fn arg(flag: &'static Flag, is_global: bool) -> Arg {
-    let arg = Arg::new(flag.name).long(flag.name).help(flag.help).global(is_global);
+    let arg = Arg::new(flag.name).long(flag.name).help(flag.help).global(is_global).hide(flag.is_hidden);
     let arg = match flag.short {
         Some(letter) => arg.short(letter),
         None => arg,
