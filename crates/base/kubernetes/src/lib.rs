@@ -10,10 +10,12 @@
 //! | `decode` | protobuf and schema to a JSON tree; unknown fields keep their numbers |
 //! | `mask` | hides the contents of Secrets |
 //! | `yaml` | prints the tree |
+//! | `keys` | splits keys, and selects them by namespace and kind |
 //!
 //! Values come from clients, so any bytes are accepted, and the output has no control characters except line breaks.
 
 mod decode;
+mod keys;
 mod mask;
 mod schema;
 #[cfg(test)]
@@ -25,6 +27,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value};
 use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline, group_diff_ops};
+
+pub use keys::{Path, ROOT, Selection};
 
 /// The prefix of a value that the API server has encrypted. The provider's name follows.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
@@ -51,6 +55,30 @@ pub struct Rendered {
     pub yaml: String,
     /// Whether the object is a Secret, masked or not. Its raw bytes should be hidden too.
     pub has_secrets: bool,
+}
+
+/// The part of an object's metadata that decides whether Kubernetes keeps it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Metadata {
+    /// Its unique ID.
+    pub uid: String,
+    /// The IDs of its owners. It is deleted if none of them exists.
+    pub owners: Vec<String>,
+    /// Whether it has a `deletionTimestamp`.
+    pub is_terminating: bool,
+}
+
+/// The metadata of a stored value. None if it is not a Kubernetes object, or encrypted.
+pub fn metadata(value: &[u8]) -> Option<Metadata> {
+    let Stored::Object(object) = Stored::parse(value)? else { return None };
+    let metadata = object.get("metadata")?;
+    let uid = |of: &Value| of.get("uid")?.as_str().map(str::to_owned);
+    let owners = metadata.get("ownerReferences").and_then(Value::as_array);
+    Some(Metadata {
+        uid: uid(metadata).unwrap_or_default(),
+        owners: owners.into_iter().flatten().filter_map(uid).collect(),
+        is_terminating: metadata.get("deletionTimestamp").is_some_and(Value::is_string),
+    })
 }
 
 /// Renders a stored value. None if it is not a Kubernetes object, or a damaged one whose secrets are to be shown.

@@ -83,7 +83,7 @@ pub(crate) async fn overview(
 pub(crate) async fn back_up(member: &Member, _: &Call, _: BackUpRequest) -> Result<BackUpResponse, Status> {
     let full = server::back_up_now(member).await.map_err(Status::failed_precondition)?;
     let size = i64::try_from(full.size).unwrap_or(i64::MAX);
-    let backup = Backup { time: full.time, revision: full.revision, size, error: String::new() };
+    let backup = Backup { time: full.time, revision: full.revision, size, ..Backup::default() };
     Ok(BackUpResponse { header: Some(member.header(0)), name: full.name, backup: Some(backup) })
 }
 

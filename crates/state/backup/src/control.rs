@@ -15,6 +15,8 @@ pub struct Status {
     pub life: Option<Id>,
     /// The newest moment that can be restored with the member's keys.
     pub newest: Option<Moment>,
+    /// From this moment to `newest`, every state can be restored, as far as the last listing showed.
+    pub oldest: Option<Moment>,
     /// When the last full backup was made, or was due and would have been the same, in seconds since 1970; and its bytes.
     pub full: Option<(i64, u64)>,
     /// The failed attempts since the last success.

@@ -13,6 +13,7 @@ use crate::control::{Control, State, Status, conflict_text};
 use crate::drill;
 use crate::error::Error;
 use crate::manifest::{Full, Manifest};
+use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::prune::{Surplus, delete_manifests};
 use crate::retention::Retention;
@@ -114,6 +115,8 @@ struct Tenure {
     term: Option<u64>,
     session: Option<Session>,
     cache: Cache,
+    /// The ranges that could be restored at the last audit.
+    ranges: Vec<(Moment, Moment)>,
     rounds: Backoff,
     fulls: Backoff,
     /// When the next round is due, and the size of the log at the last one.
@@ -295,6 +298,9 @@ impl<S: Source> Writer<'_, S> {
             unregistered.retain(|peer| !registered.contains(peer));
         }
         self.tenure.audit_due = began + AUDITS;
+        let own = self.tenure.session.as_ref().map(|session| session.life);
+        let own = catalog.lives().into_iter().rfind(|one| Some(one.id) == own);
+        self.tenure.ranges = own.map(|own| own.ranges(&catalog.known_defects(&own))).unwrap_or_default();
         let damaged = self.control.state.lock().damaged.clone();
         if let Some(name) = damaged.filter(|name| catalog.objects.contains_key(name)) {
             self.archive.note_damage(&name).await;
@@ -505,12 +511,17 @@ impl<S: Source> Writer<'_, S> {
     }
 
     fn report(&mut self) {
-        let Tenure { session, rounds, fulls, full_at, .. } = &mut self.tenure;
+        let Tenure { session, rounds, fulls, full_at, ranges, .. } = &mut self.tenure;
         let mut state = self.control.state.lock();
         let State { status, published, .. } = &mut *state;
         status.life = session.as_ref().map(|session| session.life);
         status.gaps += session.as_mut().map_or(0, |session| std::mem::take(&mut session.gaps));
         status.newest = published.as_ref().map(|manifest| manifest.end());
+        status.oldest = published.as_ref().map(|manifest| {
+            let full = manifest.full.moment();
+            let around = ranges.iter().find(|(from, to)| (from.index..=to.index).contains(&full.index));
+            around.map_or(full, |(from, _)| *from)
+        });
         status.full = published.as_ref().map(|manifest| (*full_at, manifest.full.size));
         status.failures = rounds.failures + fulls.failures;
         status.error = rounds.error.clone().or_else(|| fulls.error.clone());

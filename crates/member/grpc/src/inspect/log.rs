@@ -3,13 +3,15 @@
 //! The store has its rows in the order of revisions, so a request reads windows of them, backwards or forwards, until it has enough
 //! entries or has read its share. An entry has counts and the first few keys, so its size does not depend on that of the revision.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use api::cairnpb::{LogEntry, LogKey, LogRequest, LogResponse};
+use api::cairnpb::{LogEntry, LogFilter, LogKey, LogRequest, LogResponse};
 use api::error::Error as Etcd;
 use api::mvccpb::KeyValue;
 use api::undo::{PlanSum, is_lock};
 use bytes::Bytes;
+use kubernetes::{Path, ROOT, Selection};
 use mvcc::{Change, KeyRange, RangeQuery, ReadError, Store, VersionsQuery};
 use server::Member;
 use service::Call;
@@ -25,6 +27,9 @@ const WINDOW: i64 = 64;
 const READ_BYTES: usize = 64 << 20;
 const MIN_COST: usize = 512;
 
+/// The prefixes and kinds of a filter. Each is compared with every key that is read.
+const MAX_CONDITIONS: usize = 256;
+
 /// The keys that an entry lists, and the bytes after which it lists no more.
 const KEYS: usize = 10;
 const KEY_BYTES: usize = 4 << 10;
@@ -38,6 +43,15 @@ pub(crate) async fn log(
     member.linearize().await.map_err(status::server)?;
     let store = member.store().clone();
     let current = store.current_revision();
+    if request
+        .filter
+        .as_ref()
+        .is_some_and(|filter| filter.excluded.len() + filter.kinds.len() > MAX_CONDITIONS)
+    {
+        return Err(Status::invalid_argument(format!(
+            "a filter has at most {MAX_CONDITIONS} prefixes and kinds"
+        )));
+    }
     if request.to_revision > current {
         return Err(status::etcd(Etcd::FutureRev));
     }
@@ -68,7 +82,9 @@ fn read(store: &Store, request: &LogRequest, current: i64) -> Result<LogResponse
     let mut oldest = request.from_revision.max(compact_revision + 1);
     let mut newest = if request.to_revision > 0 { request.to_revision } else { current };
     let limit = super::limit(request.limit);
-    let mut response = LogResponse { compact_revision, ..LogResponse::default() };
+    let filter = request.filter.as_ref().map(|filter| (filter.deletions_only, selection(filter)));
+    let mut response =
+        LogResponse { compact_revision, is_filtered: filter.is_some(), ..LogResponse::default() };
     let (mut read, mut size) = (0, 0);
     while oldest <= newest {
         if read >= READ_BYTES {
@@ -81,9 +97,18 @@ fn read(store: &Store, request: &LogRequest, current: i64) -> Result<LogResponse
         };
         let mut summaries: Vec<Summary> = Vec::new();
         read += WINDOW as usize * MIN_COST;
+        let mut passed = BTreeSet::new();
+        if let Some((deletions_only, selection)) = &filter {
+            store.visit_changes(window.clone(), &mut |change| {
+                let is_wanted = change.version == 0 || !deletions_only;
+                if is_wanted && range.contains(change.key) && selection.contains(change.key) {
+                    passed.insert(change.revision);
+                }
+            })?;
+        }
         store.visit_changes(window, &mut |change| {
             read += change.length;
-            if range.contains(change.key) {
+            if range.contains(change.key) && (filter.is_none() || passed.contains(&change.revision)) {
                 if summaries.last().is_none_or(|last| last.entry.revision != change.revision) {
                     summaries.push(Summary::new(change));
                 }
@@ -109,6 +134,15 @@ fn read(store: &Store, request: &LogRequest, current: i64) -> Result<LogResponse
     Ok(response)
 }
 
+fn selection(filter: &LogFilter) -> Selection {
+    Selection {
+        root: if filter.root.is_empty() { ROOT.into() } else { filter.root.to_vec() },
+        namespace: filter.namespace.clone(),
+        kinds: filter.kinds.clone(),
+        excluded: filter.excluded.iter().map(|prefix| prefix.to_vec()).collect(),
+    }
+}
+
 /// An entry while its changes are read. Its `prefix` is what all keys so far begin with.
 struct Summary {
     entry: LogEntry,
@@ -131,7 +165,8 @@ impl Summary {
             1 => entry.created += 1,
             _ => entry.changed += 1,
         }
-        entry.only_locks = entry.only_locks && is_lock(change.key, lease_of(store, change));
+        let is_lease = Path::parse(ROOT.as_bytes(), change.key).is_some_and(|path| path.is_lease());
+        entry.only_locks = entry.only_locks && (is_lease || is_lock(change.key, lease_of(store, change)));
         let common = entry.prefix.iter().zip(change.key).take_while(|(one, other)| one == other).count();
         entry.prefix.truncate(common);
         if entry.keys.len() < KEYS && self.key_bytes < KEY_BYTES {

@@ -69,12 +69,15 @@ fn backup(member: &Member) -> Option<Backup> {
         return Some(Backup::default());
     }
     let status = member.scheduled_backups.status();
-    let newest = status.newest.unwrap_or_default();
+    let (oldest, newest) = (status.oldest.unwrap_or_default(), status.newest.unwrap_or_default());
     Some(Backup {
         time: newest.time,
         revision: newest.revision,
         size: status.full.map_or(0, |(_, bytes)| i64::try_from(bytes).unwrap_or(i64::MAX)),
         error: status.problem().unwrap_or_default(),
+        oldest_time: oldest.time,
+        oldest_revision: oldest.revision,
+        drill_time: status.drilled.unwrap_or(0),
     })
 }
 
