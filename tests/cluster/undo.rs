@@ -285,7 +285,9 @@ async fn an_undo_asks_can_be_interrupted_and_resumed_and_is_undone_itself() -> R
 
     let declined = on_terminal(&undo, "\n")?;
     ensure!(
-        declined.code == 1 && declined.out.contains("and 1980 more") && declined.out.contains("[y/N]"),
+        declined.code == 1
+            && declined.out.matches("put back     /shop/").count() == 2_000
+            && declined.out.contains("[y/N]"),
         "{declined:?}"
     );
     ensure!(declined.out.contains("Cluster ") && declined.out.contains(&server.endpoint()), "{declined:?}");
@@ -353,7 +355,7 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     client.compact(last, None).await?;
 
     let undo = format!("cairn undo /shop/ --to {good} --endpoints {}", server.endpoint());
-    run(&undo)?.fails_with("--from-backup")?;
+    run(&undo)?.fails_with("--backup-url")?;
     let undo = format!("{undo} --from-backup {url}");
     let plan = wait_for("the increment", async || run(&undo).ok()?.ok().ok()).await?;
     ensure!(plan.contains("200 would be put back, 1 changed, 1 deleted"), "{plan}");
@@ -507,7 +509,6 @@ async fn an_undo_survives_a_restart_at_its_question_and_names_what_it_skips() ->
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &[])?;
     let client = &mut server.client().await?;
-    // The question lists only the first 20 keys.
     for number in 10..40 {
         put(client, format!("/shop/{number}"), "bad").await?;
     }
@@ -518,7 +519,8 @@ async fn an_undo_survives_a_restart_at_its_question_and_names_what_it_skips() ->
     put(client, "/shop/20", "later").await?;
     let server = server.kill()?.start()?;
     let ran = type_and_wait(undo, "y\n")?;
-    for text in ["Writing: 31 of 31 keys", "/shop/20  (written later)", "/shop/leased  (has or had"] {
+    // Only what differs from the plan is listed again.
+    for text in ["Writing: 31 of 31 keys", "/shop/20  (written later)", "1 key with a live lease"] {
         ensure!(ran.code == 1 && ran.out.contains(text) && !ran.out.contains("/shop/3"), "{text}: {ran:?}");
     }
     assert_eq!(count(&mut server.client().await?, "/shop/").await?, 2);
@@ -555,7 +557,7 @@ async fn a_backup_of_another_history_is_only_used_on_request() -> Result<()> {
     let live = twin_of(&abandoned, directories[1].path())?;
     let client = &mut live.client().await?;
     let flags = format!("--command-timeout 1m --dial-timeout 1m --endpoints {}", live.endpoint());
-    let undo = format!("cairn undo /shop/ --to 2 --from-backup {url} --yes {flags}");
+    let undo = format!("cairn undo /shop/ --to 2 --backup-url {url} --yes {flags}");
     // The cluster's own revision 2 is in the future, then readable, then compacted.
     run(&undo)?.fails_with("another history")?;
     put(client, "/shop/b", "precious").await?;
@@ -565,8 +567,85 @@ async fn a_backup_of_another_history_is_only_used_on_request() -> Result<()> {
     let refused = run(&undo)?;
     refused.fails_with("another history")?;
     assert_eq!(Vec::from_iter(shop(client, 0).await?.into_keys()), [b"/shop/b"]);
-    let advice = printed_after(&refused.err, "add --life ")?;
+    let advice = printed_after(&refused.err, "add --timeline ")?;
     run(&format!("{undo} --life {}", advice.split(' ').next().context("a life")?))?.ok()?;
     assert_eq!(Vec::from_iter(shop(client, 0).await?.into_keys()), [b"/shop/a"]);
+    Ok(())
+}
+
+/// An object as the API server stores a custom resource.
+fn object(is_terminating: bool) -> String {
+    let mark = if is_terminating { r#","deletionTimestamp":"2026-01-01T00:00:00Z""# } else { "" };
+    format!(r#"{{"apiVersion":"v1","kind":"Any","metadata":{{"name":"a"{mark}}}}}"#)
+}
+
+async fn registry(client: &mut Client) -> Result<BTreeMap<String, String>> {
+    let found = client.get("/registry/", Some(GetOptions::new().with_prefix())).await?;
+    found.kvs().iter().map(|kv| Ok((kv.key_str()?.to_owned(), kv.value_str()?.to_owned()))).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Result<()> {
+    const NAMESPACE: &str = "/registry/namespaces/shop";
+    const CLAIM: &str = "/registry/persistentvolumeclaims/shop/data";
+    const LEASE: &str = "/registry/leases/shop/leader";
+    const OTHER: &str = "/registry/secrets/other/shop";
+    let contents = ["/registry/example.com/widgets/shop/one", "/registry/services/specs/shop/web"];
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    let cairn = |line: &str| run(&format!("cairn {line} --endpoints {}", server.endpoint()));
+    let mut good = 0;
+    for key in [NAMESPACE, CLAIM, contents[0], contents[1]] {
+        good = put(client, key, &object(false)).await?;
+    }
+    let mut wanted = registry(client).await?;
+    cairn("undo --namespace shop --yes")?.fails_with("namespace shop is not deleted")?;
+    cairn("undo --namespace shpo --yes")?.fails_with("no deletion of namespace shpo")?;
+    // As the namespace controller does it, while other controllers go on.
+    put(client, NAMESPACE, &object(true)).await?;
+    for key in contents {
+        client.delete(key, None).await?;
+    }
+    let marked = put(client, CLAIM, &object(true)).await?;
+    for key in [LEASE, OTHER] {
+        put(client, key, "new").await?;
+        wanted.insert(key.to_owned(), "new".to_owned());
+    }
+    let stuck = cairn("undo --namespace shop")?.ok()?;
+    ensure!(
+        stuck.contains(&format!("revision {good}: 2 would be put back, 2 changed, 0 deleted")),
+        "{stuck}"
+    );
+    for key in [CLAIM, NAMESPACE] {
+        client.delete(key, None).await?;
+    }
+
+    let entries = |flags: &str| {
+        Ok::<_, anyhow::Error>(cairn(&format!("log {flags}"))?.ok()?.matches(" revision ").count())
+    };
+    assert_eq!(entries("--deletions")?, 4);
+    assert_eq!(entries("--namespace shop --kind Service,widgets.example.com")?, 4);
+    assert_eq!(entries("--namespace shop --exclude /registry/p --exclude /registry/n")?, 5);
+    assert_eq!(cairn(&format!("diff --kind secrets --from {good}"))?.ok()?, format!("+ {OTHER}\n"));
+    ensure!(!cairn("log --kind leases")?.ok()?.contains("undo"));
+    ensure!(cairn(&format!("undo --kind leases --to {good}"))?.ok()?.contains("1 deleted"));
+    let all = cairn(&format!("undo /registry/ --to {good}"))?.ok()?;
+    ensure!(all.contains("1 Lease or Event is left alone") && !all.contains(LEASE), "{all}");
+
+    let claim = run(&printed_after(&cairn(&format!("log {CLAIM}"))?.ok()?, "undo: ")?)?.ok()?;
+    assert_eq!(registry(client).await?[CLAIM], object(false));
+    run(&printed_after(&claim, "To undo this undo: ")?)?.ok()?;
+    let plan = run(&printed_after(&cairn(&format!("log {NAMESPACE}"))?.ok()?, "undo: ")?)?.ok()?;
+    let done = run(&printed_after(&plan, "To write it: ")?)?.ok()?;
+    assert_eq!(registry(client).await?, wanted);
+    run(&printed_after(&done, "To undo this undo: ")?)?.ok()?;
+    assert_eq!(Vec::from_iter(registry(client).await?.into_keys()), [LEASE, OTHER]);
+
+    client.compact(marked, None).await?;
+    cairn(&format!("undo {CLAIM} --to {marked} --yes"))?.fails_with("Kubernetes would delete it again")?;
+    assert_eq!(count(client, CLAIM).await?, 0);
+    cairn(&format!("undo {CLAIM} --to {marked} --yes --overwrite {CLAIM}"))?.ok()?;
+    assert_eq!(registry(client).await?[CLAIM], object(true));
     Ok(())
 }

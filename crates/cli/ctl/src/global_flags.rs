@@ -77,5 +77,5 @@ pub(crate) fn is_global(flag: &Flag) -> bool {
 
 /// True for a flag with an environment variable: those of all commands, and those of a family.
 pub(crate) fn is_inherited(flag: &Flag) -> bool {
-    is_global(flag) || flag.name == "cluster"
+    is_global(flag) || flag.name == "cluster" && flag.is_switch()
 }

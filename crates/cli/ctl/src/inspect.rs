@@ -7,6 +7,7 @@
 //! | `landmark` | recognizes the cluster's history on a new connection |
 //! | `twins` | tells apart clusters that have the same IDs |
 //! | `moment` | revisions and times in flags |
+//! | `scope` | the keys that a prefix, `--namespace`, `--kind` and `--exclude` name |
 //! | `sheet`, `shell` | prints tables, keys and sizes; prints commands for pasting |
 //! | `overview` | `status`: all members on one screen |
 //! | `replicas`, `promote` | the tree of replicas in `status`; `replica promote` |
@@ -30,6 +31,7 @@ mod moment;
 mod overview;
 mod promote;
 mod replicas;
+mod scope;
 pub(crate) mod sheet;
 mod shell;
 mod top;
@@ -39,7 +41,7 @@ mod undo;
 mod usage;
 mod versions;
 
-use go::flags::{Flag, Kind};
+use go::flags::{Flag, Flags, Kind};
 
 use crate::command::Command;
 use crate::global_flags::{GLOBAL, flag, int, short, switch, text};
@@ -49,11 +51,40 @@ use crate::kv;
 pub(crate) static ROOT: Command =
     Command { usage: "cairn", shared: &SHARED, below: COMMANDS, ..Command::NONE };
 
-static SHARED: [Flag; GLOBAL.len() + 1] =
-    prepended(text("cluster-id", "refuse to work on any cluster but the one with this ID"), &GLOBAL);
+static SHARED: [Flag; GLOBAL.len() + 2] = prepended(
+    text("cluster", "refuse to work on any cluster but the one with this ID"),
+    &prepended::<{ GLOBAL.len() + 1 }>(text("cluster-id", "").hidden(), &GLOBAL),
+);
 
-static GET_FLAGS: [Flag; kv::GET_FLAGS.len() + 2] =
-    prepended(text("at", AT), &prepended::<{ kv::GET_FLAGS.len() + 1 }>(SHOW_SECRETS, &kv::GET_FLAGS));
+static GET_FLAGS: [Flag; kv::GET_FLAGS.len() + 3] = {
+    let mut flags = [RAW; kv::GET_FLAGS.len() + 3];
+    (flags[0], flags[1]) = (text("at", AT), SHOW_SECRETS);
+    let mut at = 0;
+    while at < kv::GET_FLAGS.len() {
+        let flag = kv::GET_FLAGS[at];
+        flags[at + 3] = if matches!(flag.name.as_bytes(), b"rev") { flag.hidden() } else { flag };
+        at += 1;
+    }
+    flags
+};
+
+/// Flags with their earlier spellings, which still work.
+const RENAMED: [(&str, &str); 3] = [("cluster", "cluster-id"), ("backup-url", "url"), ("timeline", "life")];
+
+/// The spelling in which a flag was given, or else its present one.
+fn spelled(flags: &Flags, name: &'static str) -> &'static str {
+    let earlier = RENAMED.into_iter().find(|(now, earlier)| *now == name && flags.is_given(earlier));
+    earlier.filter(|_| !flags.is_given(name)).map_or(name, |(_, earlier)| earlier)
+}
+
+const NAMESPACE: Flag = text("namespace", "only this Kubernetes namespace and the objects in it");
+const KIND: Flag = flag(
+    "kind",
+    Kind::Words,
+    "",
+    "only Kubernetes objects of these kinds, such as secrets or widgets.example.com",
+);
+const EXCLUDE: Flag = text("exclude", "leave out the keys with this prefix; can be repeated");
 
 const AT: &str = "a revision, or a time such as \"10 minutes ago\", 14:05 or \"2026-12-20 14:05 UTC\"";
 
@@ -92,15 +123,16 @@ A member remembers the authors of the last 100,000 writes that it served, until
 it restarts. Compacted revisions cannot be listed."#;
 
 const LOG_EXAMPLE: &str = r#"  cairn log /shop/ --since "10 minutes ago"
-  cairn log --follow"#;
+  cairn log --namespace shop --deletions
+  cairn log --follow --exclude /registry/leases/"#;
 
 const HISTORY: &str = r#"Shows the versions of a key that have not been compacted, newest first."#;
 
 const GET: &str = r#"Gets keys like etcdctl get, optionally at an earlier revision or time.
 
 A time without a zone is in the zone of this machine. It means the last revision
-that is not later. On a terminal, control characters are escaped, and Kubernetes
-Secrets are masked."#;
+that is not later. On a terminal, control characters are escaped, Kubernetes
+objects are printed as YAML, and Secrets are masked."#;
 
 const DIFF: &str = r#"Shows the keys under a prefix that differ between two revisions or times:
 
@@ -110,24 +142,31 @@ const DIFF: &str = r#"Shows the keys under a prefix that differ between two revi
 
 const UNDO: &str = r#"Restores all keys under a prefix to their state at a revision or time.
 
+With --namespace or --kind, the prefix is Kubernetes' --etcd-prefix, /registry/
+by default. --namespace without --to undoes the deletion of that namespace.
+Deleted objects come back as they were before their deletion began.
+
 On a terminal it shows the plan and asks. Otherwise it needs --yes; without it,
 it prints the plan and the command that writes it. An interrupted undo prints
 the command that resumes it, and a finished one the command that reverses it.
 
 These keys are not written:
   - keys of locks and elections, unless --overwrite or --exact names them
+  - Kubernetes' Leases and Events, unless --kind or the prefix names them
+  - objects that were being deleted, if no earlier version is left
   - keys that have or would get a live lease, without --include-leased
   - keys whose lease is gone, without --without-lease
   - keys that were written after the plan was made, without --overwrite
   - keys that are too large for a transaction, without --overwrite
-The exit code is 1 if a key of the last four kinds was left.
+The exit code is 1 if a key of the last five kinds was left.
 
 Each key changes atomically. 128 keys or more need several transactions, so
 clients can see some of them before the rest."#;
 
-const UNDO_EXAMPLE: &str = r#"  cairn undo /registry/configmaps/ --to "10 minutes ago"
-  cairn undo /registry/configmaps/ --to 1234 --yes
-  cairn undo /registry/configmaps/ --to yesterday --from-backup s3://bucket/path"#;
+const UNDO_EXAMPLE: &str = r#"  cairn undo --namespace shop
+  cairn undo --namespace shop --kind secrets --to "2 minutes ago"
+  cairn undo /shop/ --to 1234 --yes
+  cairn undo /shop/ --to yesterday --backup-url s3://bucket/path"#;
 
 const PROMOTE: &str = r#"Turns the replica at --endpoints into a new cluster of one member, which other machines can --join.
 
@@ -251,6 +290,10 @@ static COMMANDS: &[Command] = &[
                 ),
             ),
             short('f', switch("follow", "print the oldest first, and wait for new changes")),
+            switch("deletions", "only revisions that deleted a key"),
+            NAMESPACE,
+            KIND,
+            EXCLUDE,
             switch("keys", "list the first ten keys of each entry"),
             switch("exact", "only the key with this name, not all keys with this prefix"),
         ],
@@ -279,12 +322,15 @@ static COMMANDS: &[Command] = &[
         ..Command::NONE
     },
     Command {
-        usage: "diff <prefix>",
+        usage: "diff [prefix]",
         short: "Shows which keys differ between two revisions or times",
         long: DIFF,
         flags: &[
             text("from", AT),
             text("to", "the same; the present if it is not given"),
+            NAMESPACE,
+            KIND,
+            EXCLUDE,
             switch("exact", "compare the one key of this name, and not all with this beginning"),
             switch("values", "show the values, too"),
             SHOW_SECRETS,
@@ -294,16 +340,19 @@ static COMMANDS: &[Command] = &[
         ..Command::NONE
     },
     Command {
-        usage: "undo <prefix>",
+        usage: "undo [prefix]",
         short: "Restores keys to their state at a revision or time",
         long: UNDO,
         example: UNDO_EXAMPLE,
         flags: &[
             text("to", AT),
+            NAMESPACE,
+            KIND,
+            EXCLUDE,
             switch("exact", "put back the one key of this name, and not all with this beginning"),
             switch("yes", "write without asking"),
             switch("dry-run", "only print the plan, also on a terminal"),
-            int("seen", "the revision at which the plan was made; later writes stay"),
+            text("seen", "the revision or time at which the plan was made; later writes stay"),
             text("plan", "the checksum of the plan in a printed command; refuses another history"),
             text("only", "only undo these revisions, such as 5-9,12; keys that the others changed stay"),
             text("written", "the revisions that earlier runs wrote, in a command that resumes an undo"),
@@ -316,11 +365,13 @@ static COMMANDS: &[Command] = &[
                 "include-leased",
                 "also write keys that have or would get a live lease; they may be locks",
             ),
-            switch("from-backup", "read that moment from scheduled backups; their URL can follow"),
-            text("url", "location of the backups (default $ETCD_BACKUP_URL)"),
+            text("backup-url", "read that moment from the scheduled backups at this URL"),
+            switch("from-backup", "the same, with the URL in $ETCD_BACKUP_URL"),
+            text("url", "").hidden(),
             text("key-file", "encryption key of the backups (default $ETCD_BACKUP_KEY_FILE)"),
             text("backup-cluster", "use the backups of the cluster with this ID instead of this cluster's"),
-            text("life", "ID of the life (timeline) in the backups, if several contain the time or revision"),
+            text("timeline", "ID of the timeline in the backups, if several contain the time or revision"),
+            text("life", "").hidden(),
             flag(
                 "max-txn-ops",
                 Kind::Uint32,

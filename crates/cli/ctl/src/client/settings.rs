@@ -172,7 +172,9 @@ fn variable(name: &str) -> String {
 fn environment(flags: &mut Flags) -> Result<(), Failure> {
     let known: Vec<_> =
         flags.known().iter().copied().filter(|flag| crate::global_flags::is_inherited(flag)).collect();
-    let is_bound = flags.is_given("cluster-id") && flags.is_given("endpoints");
+    let is_bound = flags.known().iter().any(|flag| flag.name == "cluster-id")
+        && (flags.is_given("cluster") || flags.is_given("cluster-id"))
+        && flags.is_given("endpoints");
     for (name, value) in std::env::vars_os() {
         let (Some(name), value) = (name.to_str(), value.to_string_lossy()) else { continue };
         if !name.starts_with("ETCDCTL_") || value.is_empty() {

@@ -31,6 +31,11 @@ impl Budgets {
         paragraph(&Sheet { rows: self.0.iter().map(row).collect(), ..Sheet::new(&heads) })
     }
 
+    /// Whether a request waits, or was refused recently.
+    pub(super) fn are_short(&self) -> bool {
+        self.0.iter().any(|(_, budget)| budget.waiting > 0 || !budget.clients.is_empty())
+    }
+
     /// One line with the sums of all members.
     pub(super) fn summary(&self) -> String {
         if self.0.is_empty() {

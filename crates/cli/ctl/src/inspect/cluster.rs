@@ -24,7 +24,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
 use super::landmark::Landmark;
-use super::{shell, twins};
+use super::{shell, spelled, twins};
 use crate::client::{Client, Error, Settings};
 use crate::command::Call;
 use crate::failure::{BAD_CONNECTION, ERROR, Failure};
@@ -37,8 +37,18 @@ const IDENTITY_GRACE: Duration = Duration::from_millis(250);
 const MEMBER_GRACE: Duration = Duration::from_secs(1);
 
 /// Flags that limit what a command does. An empty value, as from an unset shell variable, must not remove the limit.
-const GUARDS: [&str; 9] =
-    ["cluster-id", "plan", "only", "written", "url", "backup-cluster", "life", "since", "until"];
+const GUARDS: [&str; 10] = [
+    "cluster",
+    "plan",
+    "seen",
+    "only",
+    "written",
+    "backup-url",
+    "backup-cluster",
+    "timeline",
+    "since",
+    "until",
+];
 
 /// Why the data of a member cannot be called current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -283,7 +293,7 @@ impl Cluster {
             link: RefCell::new(link),
             landmarks: RefCell::default(),
             named,
-            flags: format!("--cluster-id {id:x} --endpoints {endpoints}{given}"),
+            flags: format!("--cluster {id:x} --endpoints {endpoints}{given}"),
         })
     }
 
@@ -524,16 +534,16 @@ impl Cluster {
     }
 }
 
-/// The cluster that `--cluster-id` names. Fails if a flag that limits the command is empty.
+/// The cluster that `--cluster` names. Fails if a flag that limits the command is empty.
 pub(super) fn wanted_cluster(call: &Call) -> Result<Option<u64>, Failure> {
     let is_empty = |flag: &&str| call.flags.is_given(flag) && call.flags.text(flag).is_empty();
-    if let Some(flag) = GUARDS.into_iter().find(is_empty) {
+    if let Some(flag) = GUARDS.into_iter().map(|flag| spelled(&call.flags, flag)).find(is_empty) {
         return Err(Failure::args(format!("--{flag} is empty: give it a value, or leave it out")));
     }
-    Ok(match call.flags.text("cluster-id") {
+    Ok(match call.flags.text(spelled(&call.flags, "cluster")) {
         "" => None,
         text => Some(u64::from_str_radix(text, 16).map_err(|_| {
-            Failure::args(format!("--cluster-id: {text:?} is not a hexadecimal ID; `cairn status` prints it"))
+            Failure::args(format!("--cluster: {text:?} is not a hexadecimal ID; `cairn status` prints it"))
         })?),
     })
 }

@@ -6,11 +6,12 @@ use api::key_range::prefix_end;
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use futures_util::stream;
-use go::{quote, text};
+use go::quote;
 use tokio::time::timeout;
 
 use super::cluster::{Cluster, Doubt, Link};
 use super::moment::{self, Typed};
+use super::scope::Scope;
 use super::sheet;
 use crate::client::Error;
 use crate::command::Call;
@@ -62,10 +63,10 @@ pub(super) fn key(difference: &Difference) -> Option<&Bytes> {
 }
 
 pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
-    let [prefix] = &call.args[..] else {
-        return Err(Failure::args("diff needs one prefix; \"\" means all keys"));
+    let Some(scope) = Scope::of(&call)? else {
+        return Err(Failure::args("diff needs one prefix, --namespace or --kind; \"\" means all keys"));
     };
-    let (key, range_end) = range(&text::bytes(prefix), call.flags.is_set("exact"));
+    let (key, range_end) = scope.range();
     if call.flags.text("from").is_empty() {
         return Err(Failure::args("diff needs --from with a revision or a time"));
     }
@@ -75,9 +76,12 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     let from_revision = typed("from").revision(&cluster).await?;
     let to_revision = if typed("to").text.is_empty() { 0 } else { typed("to").revision(&cluster).await? };
     let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: false };
-    visit(&cluster, request, |part| match is_json {
-        true => part.iter().try_for_each(|one| line(&output::message("cairnpb.Difference", one))),
-        false => output::text(&shown(&part, &call)),
+    visit(&cluster, request, |mut part| {
+        part.retain(|difference| scope.has(difference));
+        match is_json {
+            true => part.iter().try_for_each(|one| line(&output::message("cairnpb.Difference", one))),
+            false => output::text(&shown(&part, &call)),
+        }
     })
     .await?;
     // Two past revisions are the same on every undamaged member that has them.

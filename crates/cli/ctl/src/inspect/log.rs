@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use api::cairnpb::{Author, LogEntry, LogRequest, LogResponse};
-use go::{json_string, text};
+use api::cairnpb::{Author, LogEntry, LogFilter, LogRequest, LogResponse};
+use go::json_string;
+use kubernetes::{Path, ROOT};
 use when::Time;
 
 use super::cluster::Cluster;
-use super::differences::range;
 use super::moment::{self, Moment, Typed};
+use super::scope::Scope;
 use super::sheet;
-use super::shell::UndoLine;
+use super::shell::{self, UndoLine};
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output::{self, line};
@@ -28,12 +29,10 @@ const RECENT: usize = 10;
 const POLL: Duration = Duration::from_millis(250);
 
 pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
-    let prefix = match &call.args[..] {
-        [] => "",
-        [prefix] => prefix,
-        _ => return Err(Failure::args("log accepts one prefix, or none for all keys")),
+    let Some(scope) = Scope::of(&call)? else {
+        return Err(Failure::args("log accepts one prefix, or none for all keys"));
     };
-    let (key, range_end) = range(&text::bytes(prefix), call.flags.is_set("exact"));
+    let (key, range_end) = scope.range();
     let follows = call.flags.is_set("follow");
     if key.is_empty() {
         return Err(Failure::args("--exact needs a key"));
@@ -76,7 +75,8 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         day: String::new(),
         unreachable: BTreeSet::new(),
     };
-    let request = LogRequest { key, range_end, to_revision, ..LogRequest::default() };
+    let filter = filter(scope, call.flags.is_set("deletions"));
+    let request = LogRequest { key, range_end, to_revision, filter, ..LogRequest::default() };
     if follows {
         cluster.remember_revision(cluster.revision).await;
     }
@@ -100,6 +100,17 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     }
     result.as_ref().err().inspect(|failure| failure.print());
     follow(&mut printer, request).await.and(result)
+}
+
+/// None if every revision of the range is wanted, which members of earlier releases can list too.
+fn filter(Scope { selection, .. }: Scope, deletions_only: bool) -> Option<LogFilter> {
+    (deletions_only || !selection.is_all()).then(|| LogFilter {
+        deletions_only,
+        excluded: selection.excluded.into_iter().map(Into::into).collect(),
+        namespace: selection.namespace,
+        kinds: selection.kinds,
+        root: selection.root.into(),
+    })
 }
 
 /// What `--since` names. It stays a time if no member knows its revision, as for a time before the cluster's first start.
@@ -211,10 +222,19 @@ struct Printer<'a> {
 
 impl Printer<'_> {
     async fn ask(&mut self, request: LogRequest) -> Result<LogResponse, Failure> {
+        let has_filter = request.filter.is_some();
         let page = match self.cluster.ask(request).await {
             Ok(page) => page,
             Err(error) => return Err(moment::out_of_range(self.cluster, error).await),
         };
+        if has_filter && !page.is_filtered {
+            let lacks = "an earlier release, whose log lacks --namespace, --kind, --exclude and --deletions";
+            let endpoint = self.cluster.link().endpoint;
+            return Err(Failure::new(
+                ERROR,
+                format!("{endpoint} runs {lacks}; `diff` and `undo` can select"),
+            ));
+        }
         for name in &page.unreachable {
             if self.unreachable.insert(name.clone()) {
                 eprintln!("Member {name} cannot be asked who made the writes that it served.");
@@ -257,6 +277,13 @@ impl Printer<'_> {
 
     /// The command that undoes an entry. On a terminal it asks first.
     fn undo(&self, entry: &LogEntry) -> Option<String> {
+        // The contents of a namespace were deleted in earlier revisions. `undo` finds the first of them, and shows its plan.
+        if let Some(path) = Path::parse(ROOT.as_bytes(), &entry.prefix).filter(Path::is_namespace)
+            && (entry.deleted, keys(entry)) == (1, 1)
+        {
+            let (name, to) = (shell::word(path.name.as_bytes()), entry.revision - 1);
+            return Some(format!("cairn undo --namespace {name} --to {to} {}", self.cluster.flags));
+        }
         let line = UndoLine {
             prefix: &entry.prefix,
             is_exact: keys(entry) == 1,

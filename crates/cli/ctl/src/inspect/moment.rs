@@ -105,7 +105,7 @@ pub(super) async fn out_of_range(cluster: &Cluster, error: Error) -> Failure {
     if error.is(api::Error::Compacted)
         && let Ok(overview) = cluster.ask(OverviewRequest {}).await
     {
-        let advice = "a backup may have it: see `cairn undo --from-backup` and `cairn backup get`";
+        let advice = "a backup may have it: see `cairn undo --backup-url` and `cairn backup get`";
         let oldest = overview.compact_revision;
         return Failure::new(
             ERROR,

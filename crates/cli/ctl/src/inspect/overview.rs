@@ -1,6 +1,6 @@
 //! `status`: all members of a cluster on one screen.
 
-use api::cairnpb::OverviewResponse;
+use api::cairnpb::{Backup, OverviewResponse};
 use api::etcdserverpb::{AlarmRequest, AlarmType};
 use futures_util::future::{join, join_all};
 use go::json_string;
@@ -14,6 +14,7 @@ use super::twins;
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output::{self, Format, text};
+use crate::terminal;
 
 /// A member of the cluster.
 struct Asked {
@@ -42,15 +43,22 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
         output::line(&json(&asked))?;
     } else {
         text(&head(&asked))?;
-        table(&asked).show(&cluster.output, String::new)?;
+        match terminal::width().filter(|_| cluster.output.format == Format::Simple) {
+            Some(width) => text(&fitted_table(&asked, width))?,
+            None => table(&asked).show(&cluster.output, String::new)?,
+        }
         if let Some(replicas) = Tree::new(answers(&asked)).table() {
             text("\n")?;
             replicas.show(&cluster.output, String::new)?;
         }
         let budget = |one: &Asked| Some((one.name.clone(), one.said.as_ref().ok()?.budget.clone()?));
         let budgets = Budgets(asked.iter().filter_map(budget).collect());
-        text(&(budgets.members() + &budgets.clients()))?;
-        text(&(backups(&asked) + &problems(&asked, outage.as_deref())))?;
+        // A terminal has no room for a table of zeros.
+        let (table, line) = match budgets.are_short() || terminal::width().is_none() {
+            true => (budgets.members() + &budgets.clients(), String::new()),
+            false => (String::new(), budgets.summary()),
+        };
+        text(&(table + &backups(&asked) + &line + &problems(&asked, outage.as_deref())))?;
     }
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
 }
@@ -167,6 +175,14 @@ fn table(asked: &[Asked]) -> Sheet {
     sheet
 }
 
+/// The table for a terminal. The addresses come last, where they can be shortened.
+fn fitted_table(asked: &[Asked], width: usize) -> String {
+    let mut sheet = table(asked);
+    sheet.heads[1..].rotate_left(1);
+    sheet.rows.iter_mut().for_each(|row| row[1..].rotate_left(1));
+    sheet.fitted(width)
+}
+
 fn row(asked: &Asked, newest: u64) -> Vec<String> {
     let Ok(one) = &asked.said else {
         let mut row = vec![asked.name.clone(), asked.endpoint.clone(), "silent".to_owned()];
@@ -224,13 +240,25 @@ fn backups(asked: &[Asked]) -> String {
         }
         None => "\nBackups: none are scheduled (--backup-url)\n".to_owned(),
         Some(backup) if backup.time == 0 => "\nBackups: this leader has written none yet\n".to_owned(),
-        Some(backup) => format!(
-            "\nBackups: up to {}, revision {}; the last full one has {}\n",
-            Time::local(backup.time),
-            backup.revision,
-            sheet::size(backup.size)
-        ),
+        Some(backup) => restorable(backup),
     }
+}
+
+/// What can be restored, and whether a drill has proved it. A leader of an earlier release reports only the end of the range.
+fn restorable(backup: &Backup) -> String {
+    let (to, size) = (Time::local(backup.time), sheet::size(backup.size));
+    if backup.oldest_time == 0 {
+        return format!(
+            "\nBackups: up to {to}, revision {}; the last full one has {size}\n",
+            backup.revision
+        );
+    }
+    let drill = match backup.drill_time {
+        0 => "no drill yet".to_owned(),
+        time => format!("last good drill {} ago", up(time)),
+    };
+    let (from, first, last) = (Time::local(backup.oldest_time), backup.oldest_revision, backup.revision);
+    format!("\nBackups: from {from} to {to}\n  revisions {first} to {last}; size {size}; {drill}\n")
 }
 
 /// What needs attention, the worst first: an outage, silent members, then the members' advice, which each has sorted.
@@ -320,6 +348,45 @@ mod tests {
                 on_follower && !on_leader
             );
         }
+    }
+
+    #[test]
+    fn five_healthy_members_fit_a_terminal_of_24_lines_and_80_columns() {
+        let (time, size) = (super::super::moment::now() - 4_000, 900 << 20);
+        let backup = Backup {
+            time,
+            revision: 12_345_678,
+            size,
+            oldest_time: 1,
+            oldest_revision: 11_345_678,
+            drill_time: time,
+            ..Backup::default()
+        };
+        let member = |id: u64| Asked {
+            name: format!("cairn-{id}"),
+            endpoint: format!("https://cairn-{id}.cairn-headless.default.svc.cluster.local:2379"),
+            said: Ok(OverviewResponse {
+                header: Some(api::etcdserverpb::ResponseHeader { member_id: id, ..Default::default() }),
+                leader: 1,
+                cairn_version: "0.1.0".to_owned(),
+                etcd_version: "3.7.5".to_owned(),
+                started: time,
+                db_size: size,
+                db_size_in_use: size,
+                quota: 8 << 30,
+                disk_free: 500 << 30,
+                backup: Some(backup.clone()),
+                ..OverviewResponse::default()
+            }),
+            detour: None,
+        };
+        let asked = [1, 2, 3, 4, 5].map(member);
+        let budget = Budgets(vec![Default::default()]).summary();
+        let page =
+            head(&asked) + &fitted_table(&asked, 80) + &backups(&asked) + &budget + &problems(&asked, None);
+        // One line is left for the prompt.
+        assert!(page.lines().count() < 24 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
+        assert!(page.contains("revisions 11345678 to 12345678") && page.contains("drill 1h6m ago"), "{page}");
     }
 
     #[test]

@@ -34,7 +34,7 @@ impl Sheet {
     }
 
     /// Leaves out empty columns. What still does not fit continues in another table, with the first column again.
-    fn fitted(&self, width: usize) -> String {
+    pub(super) fn fitted(&self, width: usize) -> String {
         let is_used = |at: &usize| self.rows.is_empty() || self.rows.iter().any(|row| !row[*at].is_empty());
         let used: Vec<usize> = (0..self.heads.len()).filter(is_used).collect();
         let mut tables: Vec<Vec<usize>> = vec![Vec::new()];

@@ -7,6 +7,7 @@
 
 mod backup;
 mod deletions;
+mod objects;
 mod plan;
 mod report;
 mod reverse;
@@ -25,11 +26,12 @@ use go::text;
 
 use self::backup::Backup;
 use super::cluster::{Cluster, failure};
-use super::differences::{self, range};
+use super::differences;
 use super::landmark::{self, Landmark};
 use super::moment::Typed;
-use super::sheet;
+use super::scope::Scope;
 use super::shell::{self, UndoLine};
+use super::{sheet, spelled};
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output;
@@ -37,21 +39,19 @@ use deletions::Deletions;
 use plan::{Action, Rules, Step};
 use revisions::Revisions;
 
-/// The keys that are listed before the question on a terminal.
-const LISTED: usize = 20;
-
 /// The approximate size of a version in the database, without its key and value.
 const ROW_OVERHEAD: usize = 64;
 
 pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
-    let [prefix] = &call.args[..] else {
+    let Some(scope) = Scope::of(&call)? else {
         let has_path = call.args.len() > 1 && call.flags.is_set("from-backup");
         let hint =
             if has_path { "--from-backup takes a URL such as file:///path" } else { "\"\" means all keys" };
-        return Err(Failure::args(format!("undo needs one prefix; {hint}")));
+        return Err(Failure::args(format!("undo needs one prefix, --namespace or --kind; {hint}")));
     };
-    let prefix = text::bytes(prefix);
-    if call.flags.text("to").is_empty() {
+    let from_backup = reads_backup(&call);
+    let finds_target = !scope.selection.namespace.is_empty() && !from_backup && !call.flags.is_given("to");
+    if call.flags.text("to").is_empty() && !finds_target {
         return Err(Failure::args("undo needs --to with a revision or a time"));
     }
     if call.flags.uint("max-txn-ops") < 2 {
@@ -61,12 +61,12 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("--yes and --dry-run contradict each other"));
     }
     let for_backups =
-        ["url", "key-file", "backup-cluster", "life"].into_iter().find(|flag| call.flags.is_given(flag));
-    if let Some(flag) = for_backups.filter(|_| !call.flags.is_set("from-backup")) {
-        return Err(Failure::args(format!("--{flag} needs --from-backup")));
+        ["key-file", "backup-cluster", "timeline", "life"].into_iter().find(|flag| call.flags.is_given(flag));
+    if let Some(flag) = for_backups.filter(|_| !from_backup) {
+        return Err(Failure::args(format!("--{flag} needs --backup-url or --from-backup")));
     }
-    if call.flags.is_given("only") && call.flags.is_set("from-backup") {
-        return Err(Failure::args("--only and --from-backup contradict each other"));
+    if call.flags.is_given("only") && from_backup {
+        return Err(Failure::args("--only cannot be used with backups"));
     }
     let cluster = Cluster::connect_to_voter(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "undo")?;
@@ -80,7 +80,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         sheet::name(&Vec::from_iter(names).join(", ")),
         cluster.link().endpoint
     );
-    let undo = Undo::plan(&call, &cluster, prefix, is_json).await?;
+    let undo = Undo::plan(&call, &cluster, scope, is_json).await?;
     let has_writes = undo.steps.iter().any(|step| step.action.writes());
     let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
     if call.flags.is_set("yes") {
@@ -96,13 +96,17 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         };
         cluster.verify().await.map_err(nothing_done)?;
         undo.check_quota().await?;
-        let shown = report::known_after(&undo.steps, LISTED);
+        let shown: Vec<Action> = undo.steps.iter().map(|step| step.action).collect();
         undo.run(&shown).await
     } else {
-        undo.show(usize::MAX)?;
+        undo.show()?;
         undo.check_quota().await?;
         if has_writes { undo.say(&format!("To write it: {}\n", undo.command())) } else { Ok(()) }
     }
+}
+
+fn reads_backup(call: &Call) -> bool {
+    call.flags.is_set("from-backup") || call.flags.is_given(spelled(&call.flags, "backup-url"))
 }
 
 /// A planned undo.
@@ -110,10 +114,10 @@ struct Undo<'a> {
     call: &'a Call,
     cluster: &'a Cluster,
     is_json: bool,
-    prefix: Bytes,
+    scope: Scope,
     /// The revision whose state is wanted.
     to: i64,
-    /// That state, with `--from-backup`.
+    /// That state, with `--backup-url`.
     backup: Option<Backup>,
     /// The last revision that is undone.
     seen: i64,
@@ -127,7 +131,7 @@ struct Undo<'a> {
     rules: Rules,
     /// The keys of `--overwrite`.
     overwritten: BTreeSet<Bytes>,
-    /// Sorted by key.
+    /// Sorted by key while the plan is made, and then in the order of writing.
     steps: Vec<Step>,
 }
 
@@ -135,12 +139,12 @@ impl<'a> Undo<'a> {
     async fn plan(
         call: &'a Call,
         cluster: &'a Cluster,
-        prefix: Bytes,
+        scope: Scope,
         is_json: bool,
     ) -> Result<Self, Failure> {
         let typed = Typed { flag: "to", text: call.flags.text("to") };
-        let (to, backup) = if call.flags.is_set("from-backup") {
-            let (key, range_end) = range(&prefix, call.flags.is_set("exact"));
+        let (to, backup) = if reads_backup(call) {
+            let (key, range_end) = scope.range();
             let backup = Backup::read(
                 call,
                 cluster,
@@ -149,16 +153,25 @@ impl<'a> Undo<'a> {
             )
             .await?;
             (backup.revision, Some(backup))
+        } else if typed.text.is_empty() {
+            (objects::namespace_target(cluster, &scope, None).await?, None)
         } else {
-            (typed.revision(cluster).await?, None)
+            let to = typed.revision(cluster).await?;
+            // A printed command keeps its revisions.
+            let can_move = !scope.selection.namespace.is_empty()
+                && !call.flags.is_given("seen")
+                && to <= cluster.revision;
+            (if can_move { objects::namespace_target(cluster, &scope, Some(to)).await? } else { to }, None)
         };
         // Reading a backup can take long.
         let current = if backup.is_some() { deletions::revision(cluster).await? } else { cluster.revision };
-        let given = match call.flags.int("seen") {
-            0 => current,
-            seen if (1..=current).contains(&seen) => seen,
-            _ => return Err(Failure::args(format!("--seen: the last revision is {current}"))),
+        let given = match call.flags.text("seen") {
+            "" | "0" => current,
+            text => Typed { flag: "seen", text }.revision(cluster).await?,
         };
+        if given > current {
+            return Err(Failure::args(format!("--seen: the last revision is {current}")));
+        }
         // A backup outlives `--seen`. If the plan for the present has the same checksum, the keys that exist have not changed.
         let is_compacted = backup.is_some() && is_compacted(cluster, given).await;
         let seen = if is_compacted { current } else { given };
@@ -178,7 +191,7 @@ impl<'a> Undo<'a> {
             without_lease: call.flags.is_set("without-lease"),
             include_leased: call.flags.is_set("include-leased"),
             named: BTreeSet::new(),
-            is_exact: call.flags.is_set("exact"),
+            is_exact: scope.is_exact,
         };
         let (sum, overwritten, steps, written) = Default::default();
         let only = revisions("only", to, seen)?;
@@ -186,7 +199,7 @@ impl<'a> Undo<'a> {
             call,
             cluster,
             is_json,
-            prefix,
+            scope,
             to,
             backup,
             seen,
@@ -207,6 +220,7 @@ impl<'a> Undo<'a> {
             undo.written = revisions("written", seen, current)?;
         }
         undo.keep_only().await?;
+        objects::skip_terminating_versions(undo.history(), &mut undo.steps, &undo.rules).await?;
         undo.mark_later_writes().await?;
         undo.add_overwritten().await?;
         // An absent key may have been created and deleted again in the compacted revisions.
@@ -214,7 +228,13 @@ impl<'a> Undo<'a> {
         if is_compacted && undo.steps.iter().any(revives) {
             return Err(undo.outdated(given));
         }
+        objects::order(&mut undo.steps, &undo.scope);
         Ok(undo)
+    }
+
+    /// The cluster, if the wanted versions are from its history.
+    fn history(&self) -> Option<&'a Cluster> {
+        self.backup.is_none().then_some(self.cluster)
     }
 
     /// The refusal of a command whose `--seen` is compacted.
@@ -226,27 +246,57 @@ impl<'a> Undo<'a> {
 
     /// The request for the differences of the whole range.
     fn request(&self, from_revision: i64, to_revision: i64) -> DiffRequest {
-        let (key, range_end) = range(&self.prefix, self.call.flags.is_set("exact"));
+        let (key, range_end) = self.scope.range();
         DiffRequest { key, range_end, from_revision, to_revision, keys_only: false }
     }
 
-    async fn read_steps(&mut self) -> Result<(), Failure> {
-        if let Some(backup) = &self.backup {
-            let DiffRequest { key, range_end, .. } = self.request(0, 0);
-            let live = RangeRequest { key, range_end, revision: self.seen, ..RangeRequest::default() };
-            for difference in backup.differences(self.cluster, live).await? {
-                landmark::add_difference(&mut self.sum, &difference);
-                self.steps.extend(self.rules.step(difference));
-            }
-            return Ok(());
-        }
-        differences::visit(self.cluster, self.request(self.seen, self.to), |part| {
-            part.iter().for_each(|difference| landmark::add_difference(&mut self.sum, difference));
-            self.steps.extend(part.into_iter().filter_map(|difference| self.rules.step(difference)));
-            Ok(())
+    /// Passes the selected differences to `visit`, in parts.
+    async fn visit(
+        &self,
+        request: DiffRequest,
+        mut visit: impl FnMut(Vec<Difference>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        differences::visit(self.cluster, request, |mut part| {
+            part.retain(|difference| self.scope.has(difference));
+            visit(part)
         })
-        .await?;
-        self.cluster.remember(Landmark::Differences(self.request(self.seen, self.to), self.sum));
+        .await
+    }
+
+    async fn read_steps(&mut self) -> Result<(), Failure> {
+        let request = self.request(self.seen, self.to);
+        // The landmark covers the whole range, and the plan only the selected keys.
+        let (mut whole, mut other_kinds) = (PlanSum::default(), BTreeSet::new());
+        let mut add = |difference: Difference| {
+            landmark::add_difference(&mut whole, &difference);
+            if !self.scope.has(&difference) {
+                let path = differences::key(&difference).and_then(|key| self.scope.path(key));
+                other_kinds.extend(path.map(|path| sheet::name(path.resource)));
+                return;
+            }
+            landmark::add_difference(&mut self.sum, &difference);
+            if let Some(step) = self.rules.step(difference) {
+                let action = if self.scope.spares(&step.key) { Action::Spared } else { step.action };
+                self.steps.push(Step { action, ..step });
+            }
+        };
+        if let Some(backup) = &self.backup {
+            let DiffRequest { key, range_end, .. } = request;
+            let live = RangeRequest { key, range_end, revision: self.seen, ..RangeRequest::default() };
+            backup.differences(self.cluster, live).await?.into_iter().for_each(add);
+        } else {
+            differences::visit(self.cluster, request.clone(), |part| {
+                part.into_iter().for_each(&mut add);
+                Ok(())
+            })
+            .await?;
+            self.cluster.remember(Landmark::Differences(request, whole));
+        }
+        // A misspelled kind would look as if nothing had changed.
+        if self.steps.is_empty() && !other_kinds.is_empty() {
+            let kinds = Vec::from_iter(other_kinds).join(", ");
+            eprintln!("No selected key has changed. Outside the selection, these kinds have: {kinds}.");
+        }
         Ok(())
     }
 
@@ -334,18 +384,26 @@ impl<'a> Undo<'a> {
                 }
                 _ => vec![text::bytes(value)],
             };
-            if let Some(outside) = keys.iter().find(|key| !range.contains(key)) {
-                let (outside, prefix) = (sheet::key(outside), sheet::key(&self.prefix));
-                return Err(Failure::args(format!("--overwrite: {outside} is outside of {prefix}")));
+            if let Some(outside) =
+                keys.iter().find(|key| !range.contains(key) || !self.scope.selection.contains(key))
+            {
+                let scope = [vec![sheet::key(&self.scope.prefix)], self.scope.flags()].concat().join(" ");
+                return Err(Failure::args(format!(
+                    "--overwrite: {} is outside of {scope}",
+                    sheet::key(outside)
+                )));
             }
             self.overwritten.extend(keys);
         }
         self.rules.named.extend(self.overwritten.iter().cloned());
         self.steps.retain(|step| !self.overwritten.contains(&step.key));
+        let mut named = Vec::new();
         for key in &self.overwritten {
             let (before, after) = (self.read(key, 0).await?, self.wanted(key).await?);
-            self.steps.extend(self.rules.step(Difference { before, after }));
+            named.extend(self.rules.step(Difference { before, after }));
         }
+        objects::skip_terminating_versions(self.history(), &mut named, &self.rules).await?;
+        self.steps.append(&mut named);
         self.steps.sort_by(|one, other| one.key.cmp(&other.key));
         Ok(())
     }
@@ -377,22 +435,30 @@ impl<'a> Undo<'a> {
         output::text(text)
     }
 
-    /// Prints at most `most` of these steps.
-    fn list<'s>(&self, steps: impl Iterator<Item = &'s Step>, most: usize) -> Result<(), Failure> {
+    /// Prints these steps. For people, Leases and Events are only counted.
+    fn list<'s>(&self, steps: impl Iterator<Item = &'s Step>) -> Result<(), Failure> {
         let common = format!("\"cluster_id\":{},\"to\":{},\"seen\":{}", self.cluster.id, self.to, self.seen);
-        let mut listed = steps.filter(|step| step.action != Action::AlreadyDone);
-        for step in listed.by_ref().take(most) {
-            output::text(&if self.is_json { report::json(step, &common) } else { report::plain(step) })?;
+        for step in steps {
+            match step.action {
+                Action::AlreadyDone => {}
+                _ if self.is_json => output::text(&report::json(step, &common))?,
+                Action::Spared => {}
+                _ => output::text(&report::plain(step))?,
+            }
         }
-        match listed.count() {
-            more if more > 0 => self.say(&format!("and {more} more; --dry-run lists all\n")),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
-    /// Prints the plan.
-    fn show(&self, most: usize) -> Result<(), Failure> {
-        self.list(self.steps.iter(), most)?;
+    /// Prints the plan. What it overwrites and deletes comes last, so that it is on the screen with the question.
+    fn show(&self) -> Result<(), Failure> {
+        let mut steps = Vec::from_iter(&self.steps);
+        // JSON keeps the order of writing.
+        if !self.is_json {
+            steps.sort_by_key(|step| {
+                (step.action.writes(), matches!(step.action, Action::Change | Action::Delete))
+            });
+        }
+        self.list(steps.into_iter())?;
         self.say(&report::summary(&self.steps, self.to, false))?;
         report::shortfall(&self.steps, self.seen)
             .map_or(Ok(()), |keys| self.say(&format!("Not undone: {keys}.\n")))
@@ -400,7 +466,7 @@ impl<'a> Undo<'a> {
 
     /// Shows the plan, and fails unless the operator accepts it.
     fn confirm(&self) -> Result<(), Failure> {
-        self.show(LISTED)?;
+        self.show()?;
         output::text(&format!("Write this to cluster {:x}? [y/N] ", self.cluster.id))?;
         let mut answer = String::new();
         io::stdin().read_line(&mut answer)?;
@@ -432,12 +498,13 @@ impl<'a> Undo<'a> {
         flags.extend(
             given.is_given("max-txn-ops").then(|| format!("--max-txn-ops {}", given.uint("max-txn-ops"))),
         );
-        let (prefix, is_exact) = (&self.prefix, given.is_set("exact"));
+        flags.splice(..0, self.scope.flags());
+        let (prefix, is_exact) = (&self.scope.prefix, self.scope.is_exact);
         UndoLine { prefix, is_exact, to, seen, plan: sum.value(), flags, is_confirmed }.text(self.cluster)
     }
 
     /// Writes the plan, and reports what was done. A key is not listed if `shown` has its action.
-    async fn run(mut self, shown: &[Option<Action>]) -> Result<(), Failure> {
+    async fn run(mut self, shown: &[Action]) -> Result<(), Failure> {
         let batch = usize::try_from(self.call.flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX);
         let (deletions, resume, before) = (self.deletions(), self.command(), self.written.clone());
         let Undo { steps, rules, written, .. } = &mut self;
@@ -448,8 +515,8 @@ impl<'a> Undo<'a> {
             format!("There is no command to undo this undo: {}.\n", failure.message.unwrap_or_default())
         });
         let done = &self.steps[..progress.steps];
-        let news = done.iter().enumerate().filter(|(at, step)| shown.get(*at) != Some(&Some(step.action)));
-        self.list(news.map(|(_, step)| step), usize::MAX)?;
+        let news = done.iter().enumerate().filter(|(at, step)| shown.get(*at) != Some(&step.action));
+        self.list(news.map(|(_, step)| step))?;
         if progress.stop.is_none() || has_written {
             self.say(&report::summary(done, self.to, true))?;
         }

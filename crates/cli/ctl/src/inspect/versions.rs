@@ -175,10 +175,10 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
     // A pipe gets the bytes as they are.
     if io::stdout().is_terminal() && cluster.output.format == Format::Simple && !call.flags.is_set("hex") {
         for pair in &mut response.kvs {
-            let secret = kubernetes::render(&pair.value, kubernetes::Show::default())
-                .filter(|object| object.has_secrets && !call.flags.is_set("show-secrets"));
-            let value = secret
-                .map_or_else(|| sheet::printable(&pair.value), |masked| masked.yaml.trim_end().to_owned());
+            let value = match call.flags.is_set("raw") {
+                true => sheet::printable(&pair.value),
+                false => sheet::readable(&pair.value, call.flags.is_set("show-secrets")),
+            };
             (pair.key, pair.value) = (sheet::printable(&pair.key).into(), value.into());
         }
     }

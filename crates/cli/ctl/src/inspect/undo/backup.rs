@@ -1,4 +1,4 @@
-//! `undo --from-backup`: reads the wanted state from scheduled backups instead of the cluster's history.
+//! `undo --backup-url`: reads the wanted state from scheduled backups instead of the cluster's history.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -18,7 +18,7 @@ use crate::failure::{ERROR, Failure};
 use crate::inspect::cluster::{Cluster, failure};
 use crate::inspect::landmark::{self, Landmark};
 use crate::inspect::moment::{self, Moment, Typed};
-use crate::inspect::shell;
+use crate::inspect::{shell, spelled};
 
 /// A range of keys as a backup has it.
 pub(super) struct Backup {
@@ -29,7 +29,7 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    /// Reads the range of `keys` at the moment that `to` names. A state that the cluster never had needs `--life`.
+    /// Reads the range of `keys` at the moment that `to` names. A state that the cluster never had needs `--timeline`.
     pub(super) async fn read(
         call: &Call,
         cluster: &Cluster,
@@ -37,15 +37,15 @@ impl Backup {
         keys: RangeRequest,
     ) -> Result<Backup, Failure> {
         let range = KeyRange::from_request(&keys.key, &keys.range_end);
-        let setting = |flag: &str, variable: &str| match call.flags.text(flag) {
+        let setting = |flag: &'static str, variable: &str| match call.flags.text(spelled(&call.flags, flag)) {
             "" => std::env::var(variable).unwrap_or_default(),
             given => given.to_owned(),
         };
         let (url, key_file) =
-            (setting("url", "ETCD_BACKUP_URL"), setting("key-file", "ETCD_BACKUP_KEY_FILE"));
+            (setting("backup-url", "ETCD_BACKUP_URL"), setting("key-file", "ETCD_BACKUP_KEY_FILE"));
         if url.is_empty() {
             return Err(Failure::args(
-                "--from-backup needs the backups' location in --url or ETCD_BACKUP_URL",
+                "--from-backup needs the backups' location in --backup-url or ETCD_BACKUP_URL",
             ));
         }
         // The backups of another cluster are only used if it is named.
@@ -55,7 +55,7 @@ impl Backup {
             named => u64::from_str_radix(named, 16)
                 .map_err(|_| Failure::args(format!("--backup-cluster: {named:?} is not a cluster ID")))?,
         };
-        let life = Some(call.flags.text("life")).filter(|life| !life.is_empty());
+        let life = Some(call.flags.text(spelled(&call.flags, "timeline"))).filter(|life| !life.is_empty());
         let life: Option<Id> = life.map(str::parse).transpose().map_err(Failure::args)?;
         let moment = to.parse(cluster).await?;
         let until = match moment {
@@ -75,22 +75,26 @@ impl Backup {
                 return Err(Failure::new(ERROR, message));
             }
         }
-        let given =
-            [("url", url.as_str()), ("key-file", &key_file), ("backup-cluster", named), ("life", &life)];
+        let given = [
+            ("backup-url", url.as_str()),
+            ("key-file", &key_file),
+            ("backup-cluster", named),
+            ("timeline", &life),
+        ];
         let given = given.into_iter().filter(|(_, value)| !value.is_empty());
         let given = given.map(|(flag, value)| format!("--{flag} {}", shell::word(&text::bytes(value))));
         let backup = Backup {
             revision,
             pairs: pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect(),
-            flags: std::iter::once("--from-backup".to_owned()).chain(given).collect(),
+            flags: given.collect(),
         };
         if id == cluster.id && backup.is_of_other_history(cluster, keys).await? {
             let what = format!(
                 "revision {revision} in the backups is of another history than this cluster's, as after a restore"
             );
-            if !call.flags.is_given("life") {
+            if !call.flags.is_given(spelled(&call.flags, "timeline")) {
                 let advice = format!(
-                    "Leave out --from-backup for the cluster's own history, or add --life {life} for that of the backups"
+                    "Leave out the backups for the cluster's own history, or add --timeline {life} for that of the backups"
                 );
                 return Err(Failure::new(ERROR, format!("nothing was done: {what}. {advice}")));
             }

@@ -17,6 +17,10 @@ pub(super) enum Action {
     Delete,
     /// It belongs to a lock or an election. Deleting it would let in a second holder, and putting it back would block the lock.
     Lock,
+    /// It is a Lease or an Event of Kubernetes. Their writers keep them current, and an old Lease can give an election two leaders.
+    Spared,
+    /// It is a Kubernetes object that was already being deleted, and no earlier version is left.
+    Terminating,
     /// It has a live lease, or would get one. Some clients build locks and elections from such keys, under any name.
     Leased,
     /// Its lease is gone, so it would never expire.
@@ -45,9 +49,19 @@ pub(super) struct Step {
     pub(super) seen: i64,
     /// Whether it had a lease that is gone, and is written without one.
     pub(super) loses_lease: bool,
+    /// Whether it was deleted after the wanted version, even if it has been created again.
+    pub(super) revives: bool,
+    /// The revision of the value in `wanted`, if that is from before the object's deletion began.
+    pub(super) earlier: Option<i64>,
+    /// Lower stages are written first, and no request has steps of two stages.
+    pub(super) stage: usize,
 }
 
 impl Step {
+    pub(super) fn new(key: Bytes, action: Action, wanted: Option<KeyValue>, seen: i64) -> Step {
+        Step { key, action, wanted, seen, loses_lease: false, revives: false, earlier: None, stage: 0 }
+    }
+
     /// Whether `found` is what this step writes.
     pub(super) fn is_reached_by(&self, found: Option<&KeyValue>) -> bool {
         match (found, &self.wanted) {
@@ -98,8 +112,10 @@ impl Rules {
             (Some(_), Some(_)) => Action::Change,
             (Some(_), None) => Action::Delete,
         };
-        let (seen, loses_lease) = (now.map_or(0, |now| now.mod_revision), is_gone && self.without_lease);
-        Some(Step { key, action, wanted, seen, loses_lease })
+        let [created, was_created] =
+            [&now, &wanted].map(|pair| pair.as_ref().map(|pair| pair.create_revision));
+        let step = Step::new(key, action, wanted, now.map_or(0, |now| now.mod_revision));
+        Some(Step { loses_lease: is_gone && self.without_lease, revives: created != was_created, ..step })
     }
 
     /// Applies the rules again after a lease has expired.

@@ -12,8 +12,10 @@ fn verb(action: Action) -> &'static str {
         Action::PutBack => "put back",
         Action::Change => "change",
         Action::Delete => "delete",
-        Action::Expired | Action::TooLarge => "leave out",
-        Action::Lock | Action::Leased | Action::WrittenLater | Action::AlreadyDone => "leave as is",
+        Action::Expired | Action::Terminating | Action::TooLarge => "leave out",
+        Action::Lock | Action::Spared | Action::Leased | Action::WrittenLater | Action::AlreadyDone => {
+            "leave as is"
+        }
     }
 }
 
@@ -21,7 +23,12 @@ fn verb(action: Action) -> &'static str {
 fn reason(step: &Step) -> Option<String> {
     Some(match step.action {
         Action::PutBack | Action::Change if step.loses_lease => "will never expire; may be a lock".to_owned(),
-        Action::PutBack | Action::Change | Action::Delete | Action::AlreadyDone => return None,
+        Action::PutBack | Action::Change => {
+            format!("as at revision {}, before its deletion began", step.earlier?)
+        }
+        Action::Delete | Action::AlreadyDone => return None,
+        Action::Spared => "Lease or Event".to_owned(),
+        Action::Terminating => "was already being deleted".to_owned(),
         Action::Lock => "lock or election".to_owned(),
         Action::Leased => "has or had a live lease; may be a lock".to_owned(),
         Action::Expired => {
@@ -47,17 +54,6 @@ pub(super) fn json(step: &Step, common: &str) -> String {
     let key = key.trim_start_matches('{').trim_end_matches('}');
     let why = reason(step).map(|why| format!(",\"reason\":{}", json_string(&why))).unwrap_or_default();
     format!("{{\"action\":{},{key}{why},{common}}}\n", json_string(verb(step.action)))
-}
-
-/// The action of each step that needs no line after the first `listed` were shown. A key that is not written is always named, because
-/// the advice needs its name.
-pub(super) fn known_after(steps: &[Step], listed: usize) -> Vec<Option<Action>> {
-    let mut lines = 0;
-    let known = |step: &Step| {
-        lines += usize::from(step.action != Action::AlreadyDone);
-        Some(step.action).filter(|action| lines <= listed || action.writes())
-    };
-    steps.iter().map(known).collect()
 }
 
 fn count(steps: &[Step], action: Action) -> usize {
@@ -87,6 +83,10 @@ pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
         let locks = sheet::count(locks, "key of a lock or election is", "keys of locks and elections are");
         text += &format!("{locks} left alone; --overwrite KEY includes one.\n");
     }
+    if let spared @ 1.. = count(steps, Action::Spared) {
+        let spared = sheet::count(spared, "Lease or Event is", "Leases and Events are");
+        text += &format!("{spared} left alone; --kind selects them.\n");
+    }
     text
 }
 
@@ -103,6 +103,11 @@ pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
             Action::Leased,
             ["key with a live lease is", "keys with live leases are"],
             "left as is, because clients use such keys as locks (--include-leased undoes all, --overwrite KEY one)",
+        ),
+        (
+            Action::Terminating,
+            ["object is", "objects are"],
+            "left out because Kubernetes would delete it again (choose an earlier --to; --overwrite KEY writes it with its deletionTimestamp)",
         ),
         (Action::WrittenLater, ["key was", "keys were"], &later),
         (

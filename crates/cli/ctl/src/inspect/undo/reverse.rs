@@ -9,7 +9,7 @@ use api::undo::PlanSum;
 use bytes::Bytes;
 
 use super::Undo;
-use super::plan::{self, Action};
+use super::plan::Action;
 use crate::failure::Failure;
 use crate::inspect::{differences, landmark, sheet};
 
@@ -19,7 +19,7 @@ impl Undo<'_> {
         let request =
             DiffRequest { keys_only: true, ..self.request(revisions.start() - 1, *revisions.end()) };
         let mut keys = Vec::new();
-        differences::visit(self.cluster, request, |part| {
+        self.visit(request, |part| {
             keys.extend(part.iter().filter_map(differences::key).cloned());
             Ok(())
         })
@@ -39,16 +39,16 @@ impl Undo<'_> {
                 keys => foreign.extend(keys),
             }
         }
-        let is_done = |at: usize| self.steps[at].action == Action::AlreadyDone;
-        let mut left = (0..self.steps.len()).filter(|at| is_done(*at)).count();
+        let done = self.steps.iter().filter(|step| step.action == Action::AlreadyDone);
+        let mut left: BTreeSet<&Bytes> = done.map(|step| &step.key).collect();
         let (mut sum, mut has_leases) = (PlanSum::default(), false);
-        differences::visit(self.cluster, self.request(seen, to), |part| {
+        self.visit(self.request(seen, to), |part| {
             for difference in &part {
                 landmark::add_difference(&mut sum, difference);
-                if differences::key(difference).is_some_and(|key| !foreign.contains(key)) {
+                if let Some(key) = differences::key(difference).filter(|key| !foreign.contains(*key)) {
                     has_leases |=
                         difference.before.iter().chain(&difference.after).any(|pair| pair.lease != 0);
-                    left -= usize::from(plan::position(&self.steps, difference).is_some_and(is_done));
+                    left.remove(key);
                 }
             }
             Ok(())
@@ -57,14 +57,14 @@ impl Undo<'_> {
         let only = self.written.flag("only").filter(|_| !foreign.is_empty());
         let flags = only.into_iter().chain(has_leases.then(|| "--include-leased".to_owned())).collect();
         let line = self.line(to, seen, sum, flags, !io::stdout().is_terminal());
-        let wider = if left > 0 { self.reverse_all(left, seen).await? } else { String::new() };
+        let wider = if left.is_empty() { String::new() } else { self.reverse_all(left.len(), seen).await? };
         Ok(format!("{wider}To undo this undo: {line}\n"))
     }
 
     /// The lines for keys that were already undone. They may be those of a run that was killed, so the operator must decide.
     async fn reverse_all(&self, keys: usize, seen: i64) -> Result<String, Failure> {
         let mut sum = PlanSum::default();
-        differences::visit(self.cluster, self.request(seen, self.seen), |part| {
+        self.visit(self.request(seen, self.seen), |part| {
             part.iter().for_each(|difference| landmark::add_difference(&mut sum, difference));
             Ok(())
         })

@@ -141,7 +141,7 @@ impl Writer<'_> {
     /// Deletes the keys that were put back at `revision`, unless they were written since.
     async fn delete_again(&mut self, keys: Vec<Bytes>, revision: i64) -> Result<(), Failure> {
         for key in keys {
-            let step = Step { key, action: Action::Delete, wanted: None, seen: revision, loses_lease: false };
+            let step = Step::new(key, Action::Delete, None, revision);
             let response = self.deletions.cluster.ask(request(&step)).await.map_err(failure)?;
             if let Some(header) = response.header.filter(|_| response.succeeded) {
                 self.written.add(header.revision..=header.revision);
@@ -157,7 +157,7 @@ fn batch_length(steps: &[Step], batch: usize) -> usize {
     let fitting = steps.iter().take(batch).take_while(|step| {
         // The key is in the comparison, the write and the read.
         bytes += 3 * step.key.len() + step.wanted.as_ref().map_or(0, |wanted| wanted.value.len()) + 64;
-        bytes <= BATCH_BYTES
+        bytes <= BATCH_BYTES && step.stage == steps[0].stage
     });
     fitting.count().max(1)
 }

@@ -1,0 +1,186 @@
+//! What `undo` knows about Kubernetes.
+//!
+//! A deletion takes several revisions. The first sets `deletionTimestamp`, and a version that has it is deleted again as soon as it
+//! is back. Controllers also act on each key at once, so the order of the writes matters.
+
+use std::collections::BTreeMap;
+
+use api::cairnpb::{HistoryRequest, Version};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use kubernetes::Metadata;
+
+use super::plan::{Action, Rules, Step};
+use crate::failure::{ERROR, Failure};
+use crate::inspect::cluster::{Cluster, failure};
+use crate::inspect::scope::Scope;
+use crate::inspect::sheet;
+
+/// The versions in one response.
+const PAGE: u32 = 16;
+
+/// The keys whose history is requested at once.
+const CONCURRENT: usize = 16;
+
+/// The longest chain of owners that is followed. Owners can form a circle.
+const MAX_DEPTH: usize = 16;
+
+pub(super) fn is_terminating(value: &[u8]) -> bool {
+    kubernetes::metadata(value).is_some_and(|metadata| metadata.is_terminating)
+}
+
+/// What a key's history says about a deletion.
+enum Deletion {
+    /// The key was neither deleted nor being deleted.
+    None,
+    /// The deletion began at this revision, and replaced this version.
+    Began(i64, Version),
+    /// The version before the deletion is compacted.
+    Compacted,
+}
+
+/// Finds the beginning of the deletion that was under way or complete at revision `at`.
+async fn deletion(cluster: &Cluster, key: &Bytes, at: i64) -> Result<Deletion, Failure> {
+    let (mut before, mut began) = (at + 1, None);
+    loop {
+        let request = HistoryRequest { key: key.clone(), with_values: true, limit: PAGE, before };
+        let page = cluster.ask(request).await.map_err(failure)?;
+        for version in page.versions {
+            if !version.deleted && !is_terminating(&version.value) {
+                return Ok(began.map_or(Deletion::None, |revision| Deletion::Began(revision, version)));
+            }
+            (before, began) = (version.revision, Some(version.revision));
+        }
+        if !page.more {
+            return Ok(began.map_or(Deletion::None, |_| Deletion::Compacted));
+        }
+    }
+}
+
+/// The revision to go back to for `--namespace`: `to`, or the one before the deletion if the namespace was being deleted then.
+/// Without `to`, the namespace must be deleted or terminating now, so that repeating the command changes nothing.
+pub(super) async fn namespace_target(
+    cluster: &Cluster,
+    scope: &Scope,
+    to: Option<i64>,
+) -> Result<i64, Failure> {
+    let namespace = &scope.selection.namespace;
+    let key = Bytes::from([&scope.selection.root[..], b"namespaces/", namespace.as_bytes()].concat());
+    let (name, at) = (sheet::name(namespace), to.unwrap_or(cluster.revision));
+    let newest = HistoryRequest { key: key.clone(), with_values: false, limit: 1, before: at + 1 };
+    let exists = cluster.ask(newest).await.map_err(failure)?.versions.first().is_some_and(|one| !one.deleted);
+    let why = match (deletion(cluster, &key, at).await?, to) {
+        (Deletion::Began(revision, _), _) if exists || to.is_none() => {
+            eprintln!("The deletion of namespace {name} began at revision {revision}.");
+            return Ok(revision - 1);
+        }
+        (_, Some(to)) => return Ok(to),
+        (Deletion::None, None) if exists => {
+            format!(
+                "namespace {name} is not deleted. To undo changes in it, add --to with a revision or a time"
+            )
+        }
+        (_, None) => format!(
+            "the history has no deletion of namespace {name} from its beginning. If it is compacted, add --backup-url, and --to with a time before the deletion"
+        ),
+    };
+    Err(Failure::new(ERROR, format!("nothing was done: {why}")))
+}
+
+/// Makes the steps that would bring back a terminating object write the version from before its deletion began. Without that
+/// version they write nothing, unless `--overwrite` names the key. A backup has no earlier versions.
+pub(super) async fn skip_terminating_versions(
+    history: Option<&Cluster>,
+    steps: &mut [Step],
+    rules: &Rules,
+) -> Result<(), Failure> {
+    let lookups =
+        steps.iter_mut().filter(|step| step.action.writes() && step.revives).map(|step| async move {
+            let Some(wanted) = step.wanted.as_mut().filter(|wanted| is_terminating(&wanted.value)) else {
+                return Ok(());
+            };
+            let found = match history {
+                Some(cluster) => deletion(cluster, &step.key, wanted.mod_revision).await?,
+                None => Deletion::Compacted,
+            };
+            match found {
+                Deletion::Began(_, version) => {
+                    (wanted.value, step.earlier) = (version.value, Some(version.revision));
+                }
+                _ if rules.named.contains(&step.key) => {}
+                _ => step.action = Action::Terminating,
+            }
+            Ok(())
+        });
+    stream::iter(lookups).buffer_unordered(CONCURRENT).try_collect().await
+}
+
+/// Sorts the steps into the stages in which they are written. Other keys than Kubernetes' are all in one stage.
+///
+/// 1. A Namespace that still exists, because its controller deletes the contents as long as it is terminating.
+/// 2. Owners before their dependents, which the garbage collector would delete.
+/// 3. A Namespace that is put back. Until then, controllers cannot create replacements for what is still missing in it.
+pub(super) fn order(steps: &mut [Step], scope: &Scope) {
+    let metadata = |step: &Step| {
+        let wanted = step.wanted.as_ref().filter(|_| step.action.writes() && scope.path(&step.key).is_some());
+        wanted.and_then(|wanted| kubernetes::metadata(&wanted.value))
+    };
+    let objects: Vec<Option<Metadata>> = steps.iter().map(metadata).collect();
+    let by_uid: BTreeMap<&str, &Metadata> =
+        objects.iter().flatten().map(|one| (one.uid.as_str(), one)).collect();
+    for (step, object) in steps.iter_mut().zip(&objects) {
+        let mut generation = Vec::from_iter(object);
+        step.stage = 1;
+        while step.stage < MAX_DEPTH {
+            let owners = generation.iter().flat_map(|one| &one.owners);
+            let owners: BTreeMap<_, _> =
+                owners.filter_map(|uid| by_uid.get_key_value(uid.as_str())).collect();
+            if owners.is_empty() {
+                break;
+            }
+            generation = owners.into_values().copied().collect();
+            step.stage += 1;
+        }
+        if scope.path(&step.key).is_some_and(|path| path.is_namespace()) {
+            step.stage = if step.action == Action::Change { 0 } else { MAX_DEPTH + 1 };
+        }
+    }
+    steps.sort_by_key(|step| step.stage);
+}
+
+#[cfg(test)]
+mod tests {
+    use api::cairnpb::Difference;
+    use api::mvccpb::KeyValue;
+    use kubernetes::Selection;
+
+    use super::*;
+
+    #[test]
+    fn owners_are_written_before_their_dependents_and_a_missing_namespace_last() {
+        let step = |(name, owner): (&str, &str)| {
+            let metadata = format!(r#"{{"uid":"{name}","ownerReferences":[{{"uid":"{owner}"}}]}}"#);
+            let value = format!(r#"{{"apiVersion":"v1","kind":"A","metadata":{metadata}}}"#);
+            let pair = KeyValue {
+                key: format!("/registry/{name}").into(),
+                value: value.into(),
+                ..KeyValue::default()
+            };
+            let before = name.ends_with("stuck").then(|| KeyValue { value: Bytes::new(), ..pair.clone() });
+            Rules::default().step(Difference { before, after: Some(pair) })
+        };
+        let objects = [
+            ("namespaces/stuck", ""),
+            ("statefulsets/a/db", "unchanged"),
+            ("replicasets/a/web", "statefulsets/a/db"),
+            ("pods/a/web", "replicasets/a/web"),
+            ("pods/a/circle", "pods/a/circle"),
+            ("namespaces/a", ""),
+        ];
+        let mut steps: Vec<Step> = objects.into_iter().rev().filter_map(step).collect();
+        let selection = Selection { root: kubernetes::ROOT.into(), ..Selection::default() };
+        order(&mut steps, &Scope { prefix: Bytes::new(), is_exact: false, selection });
+        let written: Vec<&[u8]> = steps.iter().map(|step| &step.key[kubernetes::ROOT.len()..]).collect();
+        assert_eq!(written, objects.map(|(name, _)| name.as_bytes()));
+    }
+}
