@@ -162,7 +162,7 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await sees(page, 'No backups are written');
     assert.match(
       (await page.locator('footer code').textContent()) ?? '',
-      /^cairn status --endpoints \S+ --cluster-id \w+$/,
+      /^cairn status --endpoints \S+ --cluster \w+$/,
     );
     for (const role of /** @type {const} */ (['banner', 'navigation', 'main', 'contentinfo'])) {
       assert.equal(await page.getByRole(role).count(), 1, role);
@@ -215,10 +215,7 @@ test('an operator looks at a cluster through a follower', async (t) => {
     const entry = page.getByRole('listitem').filter({ hasText: 'A client from 127.0.0.1 deleted 2 keys under /old/' });
     await entry.getByText('Details and undo').click();
     const command = (await entry.locator('code').textContent()) ?? '';
-    assert.match(
-      command,
-      /^cairn undo --to \d+ --seen \d+ --plan [0-9a-f]{8} \/old\/ --endpoints \S+ --cluster-id \w+$/,
-    );
+    assert.match(command, /^cairn undo --to \d+ --seen \d+ --plan [0-9a-f]{8} \/old\/ --endpoints \S+ --cluster \w+$/);
     await leading.put('/old/c', 'x');
     await page.getByRole('link', { name: '/old/c' }).waitFor();
     assert.deepEqual(await page.locator('details[open] code').allTextContents(), [command], 'the open entry stays');
@@ -306,6 +303,7 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await page.getByRole('link', { name: '/session' }).waitFor();
     await page.goto(`${console}#leases`);
     await sees(page, '2 leases');
+    await page.getByRole('row', { name: lease }).getByRole('link', { name: '/session' }).waitFor();
     await leading.call('lease/revoke', { ID });
     await lock;
   });
@@ -399,6 +397,7 @@ test('the memory budget names a client that was refused', async (t) => {
   const [member] = await cluster(t, 1, ['--memory-limit=128MiB', '--unsafe-no-fsync']);
   const page = await visit(t);
   await page.goto(`${member.url}/console/#cluster`);
+  await page.getByText('Memory budget', { exact: true }).click();
   await page.getByRole('table', { name: 'Memory budget' }).getByText('64 MiB').waitFor();
   await sees(page, 'No request waits');
   // Puts of 1 MB that never arrive: the first ones hold the budget, the next ones fill the queue, and the rest are refused.
@@ -472,6 +471,38 @@ test('printed commands work when they are pasted', async (t) => {
     const printed = paste(await page.locator('footer code').getByText(`cairn ${command}`).textContent());
     assert.ok(printed.includes(output), `${place}: ${printed}`);
   }
+});
+
+test('the first screen has the restorable range, and the log finds a deletion among heartbeats', async (t) => {
+  const backups = await mkdtemp(join(tmpdir(), 'cairn-console-'));
+  const [member] = await cluster(t, 1, [`--backup-url=file://${backups}`, '--enable-console-writes']);
+  t.after(() => rm(backups, { recursive: true, force: true }));
+  await member.put('/registry/namespaces/shop', '{"a":1,"b":2}');
+  const page = await visit(t);
+  await page.goto(`${member.url}/console/#cluster`);
+  await sees(page, /Restorable from .* up to/);
+  await sees(page, /Revisions \d+ to \d+\. .*restore drill/);
+  const charts = await page.getByRole('region', { name: 'The last hour' }).boundingBox();
+  assert.ok(charts && charts.y + charts.height < WIDE.height, 'the charts are on the first screen');
+
+  await page.goto(`${member.url}/console/#key:/registry/namespaces/shop`);
+  await page.getByRole('button', { name: 'Edit' }).click();
+  await page.getByRole('dialog').getByLabel('Value').fill('{"a":1,"b":3}');
+  await page.getByRole('button', { name: 'Review' }).click();
+  assert.deepEqual(await page.getByRole('dialog').getByRole('insertion').allTextContents(), ['+   "b": 3\n']);
+
+  await member.call('kv/deleterange', { key: base64('/registry/namespaces/shop') });
+  for (let beat = 0; beat < 55; beat++) await member.put('/registry/leases/kube-node-lease/a', 'x');
+  await page.goto(`${member.url}/console/#log`);
+  const entries = page.getByRole('list', { name: 'Changes' }).locator('> li');
+  await page.getByRole('link', { name: 'Hide Leases and Events' }).click();
+  await sees(page, 'created /registry/namespaces/shop');
+  assert.equal(await entries.count(), 2);
+  await page.getByRole('link', { name: 'Only deletions' }).click();
+  await entries.nth(1).waitFor({ state: 'detached' });
+  assert.match((await entries.locator('code').textContent()) ?? '', /^cairn undo --namespace shop --to 2 /);
+  await page.locator('footer code').getByText('--exclude /registry/events/ --deletions').waitFor();
+  await pictures(page, 'deletions');
 });
 
 test('damaged data is marked, and a truncated Secret is masked', async (t) => {

@@ -2,6 +2,9 @@
 //
 //   CAIRN_CHROMIUM=$(command -v chromium) node --test tests/console/pictures.js
 
+import { mkdtemp, rm } from 'node:fs/promises';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
 import { test } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 import { chromium } from 'playwright-core';
@@ -12,7 +15,10 @@ import { pod } from './objects.js';
 const LOAD_SECONDS = 70;
 
 test('screenshots for the manual', async (t) => {
-  const members = await cluster(t, 3, ['--enable-console-writes', '--election-timeout=3000']);
+  const backups = await mkdtemp(join(tmpdir(), 'cairn-console-'));
+  const flags = [`--backup-url=file://${backups}`, '--backup-drill-schedule=30s', '--election-timeout=3000'];
+  const members = await cluster(t, 3, ['--enable-console-writes', ...flags]);
+  t.after(() => rm(backups, { recursive: true, force: true }));
   const [member] = members;
   const { ID } = await member.call('lease/grant', { TTL: 3600 });
   for (let step = 0, end = Date.now() + LOAD_SECONDS * 1000; Date.now() < end; step++) {

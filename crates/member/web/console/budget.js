@@ -32,9 +32,9 @@ export function budgets(reports) {
       count(refused),
     ]);
   return h(
-    'section',
-    {},
-    h('h2', {}, 'Memory budget'),
+    'details',
+    { class: 'budget', open: clients.length > 0 },
+    h('summary', {}, 'Memory budget'),
     table(
       'Memory budget',
       [

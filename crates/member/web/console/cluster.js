@@ -4,7 +4,7 @@ import { call, Refusal, session } from './api.js';
 import { budgets } from './budget.js';
 import { curve } from './chart.js';
 import { ago, bar, empty, h, table } from './dom.js';
-import { address, brief, count, counted, duration, id, often, size } from './text.js';
+import { address, brief, count, counted, dateTime, duration, id, often, size } from './text.js';
 
 /** @typedef {import('./messages').Overview} Overview */
 /** @typedef {import('./messages').MemberReport} MemberReport */
@@ -44,18 +44,33 @@ function whole(reports, self, points) {
   const leader = members.find((member) => member.id === own.leader);
   if (own.is_replica) return ofReplica(own, members, points);
   const down = members.filter((member) => !member.is_reachable).length;
+  const isWell = !down && leader && !own.alarms?.length;
+  const problems = warnings(members);
   return [
     h('h1', {}, 'Cluster'),
-    h('p', { class: down || !leader ? 'lead bad' : 'lead good' }, summary(members.length, down, leader)),
-    warnings(members),
+    h(
+      'div',
+      { class: 'answers' },
+      h(
+        'section',
+        {},
+        h('h2', {}, 'Health'),
+        h('p', { class: isWell ? 'lead good' : 'lead bad' }, summary(members.length, down, leader)),
+        h(
+          'p',
+          { class: 'faint' },
+          problems ? `${counted(problems.children.length, 'warning')}, listed below.` : 'No warnings.',
+        ),
+      ),
+      h('section', {}, h('h2', {}, 'Backups'), ...backups(leader)),
+    ),
+    problems,
     memberTable(members, self, leader),
-    ...replicaTree(members),
     facts(own, members),
-    budgets(members),
-    h('h2', {}, 'Backups'),
-    backups(leader),
     h('h2', {}, `The last hour on ${own.name}`),
     h('section', { class: 'curves', 'aria-label': 'The last hour on this member' }, ...curves(points)),
+    ...replicaTree(members),
+    budgets(members),
   ];
 }
 
@@ -73,9 +88,9 @@ function ofReplica(own, reports, points) {
     warnings(reports),
     ...replicaTree(reports),
     facts(own, reports),
-    budgets(reports),
     h('h2', {}, `The last hour on ${own.name}`),
     h('section', { class: 'curves', 'aria-label': 'The last hour on this replica' }, ...curves(points)),
+    budgets(reports),
   ];
 }
 
@@ -202,7 +217,7 @@ function memberTable(members, self, leader) {
       ['Entries behind', 'number'],
       ['In use', 'number wide'],
       ['Disk free', 'number wide'],
-      ['Connections', 'number wide'],
+      ['Clients', 'number wide'],
       ['Uptime', 'number wide'],
       ['Client URLs', 'wide'],
     ],
@@ -243,7 +258,7 @@ function facts(own, members) {
     ],
     ['Keys', h('a', { href: address('keys') }, count(own.keys)), `revision ${count(own.header.revision)}`],
     ['Leases', h('a', { href: address('leases') }, count(own.leases)), ''],
-    ['Connections', count(sum('connections')), partial],
+    ['Clients', count(sum('connections')), partial],
     ['Watchers', count(sum('watchers')), partial],
     ['Cairn version', distinct('cairn_version'), `etcd API ${distinct('etcd_version')}`],
   ];
@@ -277,28 +292,29 @@ function curves(points) {
  * @param {MemberReport | undefined} leader
  */
 function backups(leader) {
-  if (!leader)
-    return h('p', { class: 'bad' }, 'Unknown: only the leader writes backups, and this member has no leader.');
-  if (!leader.overview)
-    return h('p', { class: 'bad' }, `Unknown: there is no report from the leader, ${nameOf(leader)}.`);
+  const bad = (/** @type {import('./messages').Child[]} */ ...words) => h('p', { class: 'lead bad' }, ...words);
+  if (!leader) return [bad('Unknown: only the leader writes backups, and this member has no leader.')];
+  if (!leader.overview) return [bad(`Unknown: there is no report from the leader, ${nameOf(leader)}.`)];
   const { backup } = leader.overview;
   if (!backup) {
-    const flag = h('code', {}, '--backup-url');
-    return h('p', {}, `No backups are written: the leader, ${nameOf(leader)}, runs without `, flag, '.');
+    const why = [`The leader, ${nameOf(leader)}, runs without `, h('code', {}, '--backup-url'), '.'];
+    return [bad('No backups are written.'), h('p', { class: 'faint' }, ...why)];
   }
-  const last = backup.time
+  const problem = backup.error && bad(backup.error);
+  if (!backup.time) return [bad('This leader has written no backup yet.'), problem];
+  // A leader of an earlier release reports neither the oldest moment nor its drills.
+  const details = backup.oldest_time
     ? [
-        'The last backup was written ',
-        ago(backup.time),
-        `: revision ${count(backup.revision)}. Full backup: ${size(backup.size)}.`,
+        `Revisions ${count(backup.oldest_revision)} to ${count(backup.revision)}. `,
+        ...(backup.drill_time ? ['Last good restore drill: ', ago(backup.drill_time), '.'] : ['No restore drill yet.']),
       ]
-    : ['No backup has been written yet.'];
-  return h(
-    'div',
-    {},
-    backup.error && h('p', { class: 'bad' }, `The last attempt failed: ${backup.error}`),
-    h('p', {}, ...last),
-  );
+    : [`Revision ${count(backup.revision)}.`];
+  const from = backup.oldest_time ? `from ${dateTime(backup.oldest_time)} ` : '';
+  return [
+    problem,
+    h('p', { class: problem ? 'lead' : 'lead good' }, `Restorable ${from}up to `, ago(backup.time), '.'),
+    h('p', { class: 'faint' }, ...details, ` Full backup: ${size(backup.size)}.`),
+  ];
 }
 
 /**

@@ -13,7 +13,7 @@ export function commandLine({ words, operands = [] }) {
   const endpoints = session.proxied ? session.client_urls.join() : location.origin;
   const flags = [
     ...['--endpoints', endpoints],
-    ...(words[0] === 'cairn' && session.clusterId ? ['--cluster-id', id(session.clusterId)] : []),
+    ...(words[0] === 'cairn' && session.clusterId ? ['--cluster', id(session.clusterId)] : []),
     ...(session.user ? ['--user', session.user] : []),
   ];
   // An operand that looks like a flag must follow the mark that ends the flags.

@@ -4,6 +4,7 @@
 import { call, Refusal, session } from './api.js';
 import { diffView } from './diff.js';
 import { h, refresh } from './dom.js';
+import { FORMATS } from './formats.js';
 import { count, decode, encode, id, name } from './text.js';
 
 /** @typedef {import('./messages').Version} Version */
@@ -28,10 +29,12 @@ export function edit(key, current, draft) {
   editor.value = draft ?? before;
   const review = () => {
     const after = editor.value;
+    // JSON is often stored on one line, in which a change cannot be found.
+    const [old, fresh] = [before, after].map((text) => FORMATS.json.write(encode(text)));
     confirm(key, current, {
       verb: 'Save',
       operation: { request_put: { key: btoa(key), value: btoa(encode(after)), ignore_lease: true } },
-      texts: [before, after],
+      texts: old && fresh && old !== fresh ? [old, fresh] : [before, after],
       isSame: before === after,
       note: isJson(before) && !isJson(after) ? 'The current value is JSON, but the new one is not valid JSON.' : '',
       back: () => edit(key, current, after),

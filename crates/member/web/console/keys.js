@@ -162,16 +162,12 @@ function usageTable(at, parts, total) {
       label,
     );
     const old = Number(part.old_bytes) ? size(part.old_bytes) : '';
+    // Of current and old versions together, as in `cairn du`.
+    const share = stored(part) / (stored(total) || 1);
+    const shown = h('span', { class: 'share' }, bar(share), percent(share));
     // Deleted keys stay in the index, and can be restored, until they are compacted.
-    if (!Number(part.keys)) return [h('span', { class: 'deleted' }, link, ' deleted'), '', '', '', old];
-    const share = Number(part.bytes) / Number(total.bytes);
-    return [
-      link,
-      part.is_key ? '' : count(part.keys),
-      size(part.bytes),
-      h('span', { class: 'share' }, bar(share), percent(share)),
-      old,
-    ];
+    if (!Number(part.keys)) return [h('span', { class: 'deleted' }, link, ' deleted'), '', '', old, shown];
+    return [link, part.is_key ? '' : count(part.keys), size(part.bytes), old, shown];
   });
   return table(
     'Keys',
@@ -179,12 +175,15 @@ function usageTable(at, parts, total) {
       ['Name', 'name'],
       ['Keys', 'number'],
       ['Size', 'number'],
-      ['Share', 'wide'],
       ['Old versions', 'number wide'],
+      ['Share', 'wide'],
     ],
     rows,
   );
 }
+
+/** @param {Usage} usage */
+const stored = ({ bytes = '0', old_bytes = '0' }) => Number(bytes) + Number(old_bytes);
 
 /** @param {number} share */
 const percent = (share) => (share < 0.001 ? '< 0.1 %' : `${(share * 100).toFixed(share < 0.1 ? 1 : 0)} %`);

@@ -1,6 +1,6 @@
 // Leases, and the keys that are attached to them.
 
-import { call } from './api.js';
+import { call, Refusal } from './api.js';
 import { bar, empty, h, table } from './dom.js';
 import { address, count, counted, duration, id, name } from './text.js';
 
@@ -9,6 +9,46 @@ const ROWS = 25;
 
 /** The most keys of a lease that are listed. */
 const KEYS = 1000;
+
+/** The keys of a lease that the list of leases shows. */
+const FIRST_KEYS = 3;
+
+/** A member returns all keys of a lease or none. Those of a lease with more than `MANY` are read once a minute. */
+const [MANY, MINUTE] = [100, 60_000];
+
+/** @typedef {{ first: string[], total: number, read: number }} Keys */
+
+/** The keys of the leases that were listed last, by their IDs. @type {Map<string, Keys | undefined>} */
+let known = new Map();
+
+/**
+ * A lease with its first keys. They are missing if the user may not read all of them.
+ * @param {string} ID
+ * @param {AbortSignal} signal
+ * @returns {Promise<import('./messages').Lease & { attached?: Keys }>}
+ */
+async function read(ID, signal) {
+  /** @type {(keys: boolean) => Promise<import('./messages').Lease>} */
+  const ask = (keys) => call('lease/timetolive', { ID, keys }, signal);
+  const last = known.get(ID);
+  if (last && last.total > MANY && Date.now() < last.read + MINUTE) return { ...(await ask(false)), attached: last };
+  try {
+    const { keys = [], ...lease } = await ask(true);
+    const first = keys.map((key) => atob(key)).sort();
+    return { ...lease, attached: { first: first.slice(0, FIRST_KEYS), total: keys.length, read: Date.now() } };
+  } catch (error) {
+    if (!(error instanceof Refusal && error.isForbidden)) throw error;
+    return ask(false);
+  }
+}
+
+/** @param {Keys | undefined} keys */
+function keyCell(keys) {
+  if (!keys?.total) return h('span', { class: 'faint' }, keys ? 'none' : 'not permitted');
+  const links = keys.first.map((key) => h('div', {}, h('a', { class: 'key', href: address('key', key) }, name(key))));
+  const more = keys.total - links.length;
+  return h('div', {}, ...links, more > 0 && h('div', { class: 'faint' }, `and ${count(more)} more`));
+}
 
 /** @type {import('./messages').Screen} */
 export const leases = {
@@ -28,12 +68,11 @@ export const leases = {
         ),
       ];
     const from = Math.min(Number(set.get('from')) || 0, all.length - 1);
-    /** @type {import('./messages').Lease[]} */
-    const shown = await Promise.all(
-      all.slice(from, from + ROWS).map(({ ID }) => call('lease/timetolive', { ID }, signal)),
-    );
-    const rows = shown.map(({ ID, TTL = '0', grantedTTL = '0' }) => [
+    const shown = await Promise.all(all.slice(from, from + ROWS).map(({ ID }) => read(ID, signal)));
+    known = new Map(shown.map(({ ID, attached }) => [ID, attached]));
+    const rows = shown.map(({ ID, TTL = '0', grantedTTL = '0', attached }) => [
       h('a', { class: 'key', href: address('lease', id(ID)) }, id(ID)),
+      keyCell(attached),
       Number(TTL) < 0 ? 'expired' : duration(Number(TTL)),
       duration(Number(grantedTTL)),
       bar(Number(TTL) / Number(grantedTTL)),
@@ -46,8 +85,9 @@ export const leases = {
         'Leases',
         [
           ['Lease', 'word'],
+          ['Keys', 'name'],
           ['Expires in', 'number'],
-          ['TTL', 'number'],
+          ['TTL', 'number wide'],
           ['Remaining', 'wide'],
         ],
         rows,

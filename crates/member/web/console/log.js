@@ -1,6 +1,6 @@
 // The changes below a prefix, newest first: what each revision did, who wrote it, and the command that undoes it.
 
-import { call } from './api.js';
+import { call, Refusal } from './api.js';
 import { commandLine } from './command.js';
 import { empty, h, searchForm } from './dom.js';
 import { address, count, counted, dateTime, id, name, prefixEnd, visible } from './text.js';
@@ -15,27 +15,81 @@ const LOST_LEASE =
 /** The most requests for one page: a response can be empty although older entries exist. */
 const REQUESTS = 10;
 
+/** What Kubernetes writes all the time. */
+const HEARTBEATS = '/registry/leases/ /registry/masterleases/ /registry/events/';
+
+/**
+ * The conditions in the address. `exclude` has prefixes between spaces.
+ * @param {URLSearchParams} set
+ */
+const conditions = (set) => ({
+  namespace: set.get('namespace') ?? '',
+  exclude: set.get('exclude') ?? '',
+  only: set.get('only') === 'deletions' ? 'deletions' : '',
+});
+
+/** @param {string} prefixes */
+const split = (prefixes) => prefixes.split(' ').filter(Boolean);
+
 /** @type {import('./messages').Screen} */
 export const log = {
   title: ({ at }) => `Log ${name(at)}`.trim(),
   every: () => 3,
-  command: ({ at }) => ({ words: ['cairn', 'log'], operands: at ? [at] : [] }),
+  command: ({ at, set }) => {
+    const { namespace, exclude, only } = conditions(set);
+    const flags = [
+      ...(namespace ? ['--namespace', namespace] : []),
+      ...split(exclude).flatMap((prefix) => ['--exclude', prefix]),
+      ...(only ? ['--deletions'] : []),
+    ];
+    return { words: ['cairn', 'log', ...flags], operands: at ? [at] : [] };
+  },
   show: async ({ at, set }, signal) => {
     const newest = Number(set.get('to')) || 0;
-    const { entries, next, compacted, unreachable } = await read(at, newest, signal);
-    const form = searchForm([['Prefix', at]], ([prefix]) => address('log', prefix));
+    const chosen = conditions(set);
+    const { namespace, exclude, only } = chosen;
+    const filter = Object.values(chosen).some(Boolean)
+      ? {
+          namespace,
+          excluded: split(exclude).map((prefix) => btoa(prefix)),
+          deletions_only: Boolean(only),
+          root: rootOf(at),
+        }
+      : undefined;
+    const { entries, next, compacted, unreachable } = await read(at, filter, newest, signal);
+    const form = searchForm(
+      [
+        ['Kubernetes namespace', namespace],
+        ['Exclude prefixes', exclude],
+        ['Prefix', at],
+      ],
+      ([namespace, exclude, prefix]) => address('log', prefix, { namespace, exclude, only }),
+    );
+    const choice = (/** @type {string} */ title, /** @type {object} */ change, isCurrent = false) =>
+      h('a', { href: address('log', at, { ...chosen, ...change }), 'aria-current': isCurrent && 'true' }, title);
+    const hasHeartbeats = entries.some(({ prefix = '' }) =>
+      split(HEARTBEATS).some((start) => atob(prefix).startsWith(start)),
+    );
+    const choices = h(
+      'div',
+      { class: 'choice' },
+      choice('All changes', { only: '' }, !only),
+      choice('Only deletions', { only: 'deletions' }, Boolean(only)),
+      hasHeartbeats && choice('Hide Leases and Events', { exclude: `${exclude} ${HEARTBEATS}`.trim() }),
+    );
     const nothing = next
       ? empty('No changes in the revisions searched so far', 'Continue with "Older".')
-      : empty('No changes', `No key ${at && 'with this prefix '}was written in the history that this member keeps.`);
+      : empty('No changes', `The history that this member keeps has no ${at || filter ? 'matching ' : ''}change.`);
     return [
       h('h1', {}, 'Log'),
       form,
+      choices,
       entries.length ? h('ol', { class: 'log', 'aria-label': 'Changes' }, ...entries.map(entry)) : nothing,
       h(
         'p',
         { class: 'pages' },
-        newest > 0 && h('a', { href: address('log', at) }, 'Newest'),
-        next > 0 && h('a', { href: address('log', at, { to: String(next) }) }, 'Older'),
+        newest > 0 && h('a', { href: address('log', at, chosen) }, 'Newest'),
+        next > 0 && h('a', { href: address('log', at, { ...chosen, to: String(next) }) }, 'Older'),
       ),
       !next && compacted > 0 && h('p', { class: 'faint' }, `Revisions up to ${count(compacted)} are compacted.`),
       unreachable.size > 0 &&
@@ -45,17 +99,26 @@ export const log = {
 };
 
 /**
+ * Kubernetes' --etcd-prefix, as `cairn log` takes it from its prefix. Empty for the default.
  * @param {string} prefix
+ */
+const rootOf = (prefix) => ('/registry/'.startsWith(prefix.slice(0, 10)) ? '' : btoa(prefix.replace(/\/?$/, '/')));
+
+/**
+ * @param {string} prefix
+ * @param {object | undefined} filter
  * @param {number} newest 0 for the current revision.
  * @param {AbortSignal} signal
  */
-async function read(prefix, newest, signal) {
+async function read(prefix, filter, newest, signal) {
   const range = prefix ? { key: btoa(prefix), range_end: btoa(prefixEnd(prefix)) } : {};
   const page = { entries: /** @type {LogEntry[]} */ ([]), next: newest, compacted: 0, unreachable: new Set() };
   for (let sent = 0; sent < REQUESTS && page.entries.length < ENTRIES && (!sent || page.next); sent++) {
-    const request = { ...range, to_revision: page.next, limit: ENTRIES - page.entries.length };
+    const request = { ...range, filter, to_revision: page.next, limit: ENTRIES - page.entries.length };
     /** @type {import('./messages').Log} */
     const response = await call('inspect/log', request, signal);
+    // Behind a load balancer, another member may respond.
+    if (filter && !response.is_filtered) throw new Refusal({ message: 'this member is too old to filter the log' });
     page.entries.push(...(response.entries ?? []));
     page.next = Number(response.next_revision ?? 0);
     page.compacted = Number(response.compact_revision ?? 0);
@@ -118,15 +181,18 @@ function author({ author, lease, lease_expired }) {
  * @param {string} prefix
  * @param {number} total
  */
-function undo({ revision, plan = 0, only_locks, lease }, prefix, total) {
+function undo({ revision, plan = 0, only_locks, lease, deleted }, prefix, total) {
   if (only_locks) return [h('p', { class: 'faint' }, 'These keys belong to locks or elections, which undo skips.')];
-  const words = [
-    ...['cairn', 'undo', ...(total === 1 ? ['--exact'] : [])],
-    ...['--to', String(Number(revision) - 1), '--seen', revision, '--plan', plan.toString(16).padStart(8, '0')],
-  ];
+  const to = ['--to', String(Number(revision) - 1)];
+  // The contents of a namespace were deleted in earlier revisions, of which `undo` finds the first.
+  const namespace = total === 1 && deleted && /^\/registry\/namespaces\/([^/]+)$/.exec(prefix)?.[1];
+  const bound = ['--seen', revision, '--plan', plan.toString(16).padStart(8, '0')];
+  const command = namespace
+    ? { words: ['cairn', 'undo', '--namespace', namespace, ...to] }
+    : { words: ['cairn', 'undo', ...(total === 1 ? ['--exact'] : []), ...to, ...bound], operands: [prefix] };
   return [
     lease && h('p', {}, LOST_LEASE),
     h('p', { class: 'faint' }, 'This command shows the plan and asks before it writes:'),
-    h('div', { class: 'command' }, ...commandLine({ words, operands: [prefix] })),
+    h('div', { class: 'command' }, ...commandLine(command)),
   ];
 }

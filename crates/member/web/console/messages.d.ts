@@ -39,13 +39,23 @@ export interface Overview {
   watchers?: string;
   connections?: string;
   alarms?: { memberID?: string; alarm?: string }[];
-  backup?: { time?: string; revision?: string; size?: string; error?: string };
+  backup?: Backup;
   peers?: { id: string; is_connected?: boolean; matched_index?: string }[];
   advice?: string[];
   clock?: string;
   budget?: MemoryBudget;
   is_replica?: boolean;
   replicas?: Replica[];
+}
+
+export interface Backup {
+  time?: string;
+  revision?: string;
+  size?: string;
+  error?: string;
+  oldest_time?: string;
+  oldest_revision?: string;
+  drill_time?: string;
 }
 
 export interface Replica {
@@ -114,6 +124,7 @@ export interface Log {
   next_revision?: string;
   compact_revision?: string;
   unreachable?: string[];
+  is_filtered?: boolean;
 }
 
 export interface Point {
