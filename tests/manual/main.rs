@@ -75,6 +75,8 @@ const PAGES: &[(&[&str], bool)] = &[
     (&["docs/http.md"], true),
     (&["docs/replicas.md"], false),
     (&["docs/inside.md"], true),
+    (&["docs/inspect.md"], true),
+    (&["docs/undo.md"], true),
     (&["docs/moving.md"], false),
     (&["docs/operations.md"], false),
     (&["docs/recipes.md"], false),
