@@ -6,7 +6,8 @@
 replicaCount: 3
 
 # The number of read replicas. They serve all clients behind the Service NAME-replicas, and have no vote. They get the
-# members' settings, and keep no volume: a new pod fetches the data again.
+# members' settings, except for the liveness probe and the rules that spread pods, and keep no volume: a new pod fetches the
+# data again.
 readReplicas: 0
 
 image:
@@ -43,7 +44,7 @@ auth:
     # TLS for clients, with the certificate in existingSecret.
     secureTransport: false
     existingSecret: ""
-    # Require client certificates.
+    # Require client certificates of the CA in that Secret.
     enableAuthentication: false
     certFilename: tls.crt
     certKeyFilename: tls.key
@@ -137,6 +138,7 @@ pdb:
   minAvailable: ""
   maxUnavailable: ""
 
+# The Services for clients: that of the members, and that of the read replicas.
 service:
   type: ClusterIP
   annotations: {}

@@ -129,10 +129,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- $last := sub (len .commands) 1 -}}
 {{- $certificates := include "cairn.certificates" (dict "root" $root "kind" "client") -}}
 restartPolicy: OnFailure
-{{- with $root.Values.image.pullSecrets }}
-imagePullSecrets: {{ toYaml . | nindent 2 }}
-{{- end }}
-securityContext: {{ toYaml $root.Values.podSecurityContext | nindent 2 }}
+{{- include "cairn.podSettings" $root | trim | nindent 0 }}
 {{- range $at, $command := .commands }}
 {{- if and (eq $at 0) (gt $last 0) }}
 initContainers:

@@ -1,4 +1,71 @@
-{{/* What the pods of members and of read replicas have in common. */}}
+{{/* What members and read replicas have in common. */}}
+
+{{/* A Service for clients. `name` is its name, and `selector` the template that selects its pods. */}}
+{{- define "cairn.service" -}}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .name }}
+  labels: {{ include "cairn.labels" .root | nindent 4 }}
+  {{- with .root.Values.service.annotations }}
+  annotations: {{- include "cairn.texts" . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ .root.Values.service.type }}
+  selector: {{ include .selector .root | nindent 4 }}
+  ports:
+    - {name: client, port: {{ .root.Values.service.ports.client }}, targetPort: client}
+{{- end -}}
+
+{{/* The peer URLs of all members. */}}
+{{- define "cairn.peerUrls" -}}
+{{- range $at := until (int .Values.replicaCount) -}}
+{{ if $at }},{{ end }}{{ include "cairn.scheme" (dict "root" $ "kind" "peer") }}://{{ include "cairn.fullname" $ }}-{{ $at }}.{{ include "cairn.domain" $ }}:{{ $.Values.service.ports.peer }}
+{{- end -}}
+{{- end -}}
+
+{{/* The metadata of a pod. `selector` is the template with the labels that select it. */}}
+{{- define "cairn.podMetadata" -}}
+labels:
+  {{- include .selector .root | nindent 2 }}
+  {{- include "cairn.versionLabels" .root | nindent 2 }}
+  {{- with .root.Values.podLabels }}{{ include "cairn.texts" . | nindent 2 }}{{ end }}
+{{- with .root.Values.podAnnotations }}
+annotations: {{- include "cairn.texts" . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{- define "cairn.container" -}}
+name: cairn
+image: {{ include "cairn.image" . }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext: {{ toYaml .Values.containerSecurityContext | nindent 2 }}
+command: [cairn]
+readinessProbe:
+  httpGet: {path: /readyz, port: metrics}
+  {{- toYaml .Values.readinessProbe | nindent 2 }}
+{{- with .Values.resources }}
+resources: {{ toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{- define "cairn.mounts" -}}
+- {name: data, mountPath: /var/lib/cairn}
+{{- range $kind := list "client" "peer" }}
+{{- if include "cairn.certificates" (dict "root" $ "kind" $kind) }}
+- {name: {{ $kind }}-certs, mountPath: /certs/{{ $kind }}, readOnly: true}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{- define "cairn.certificateVolumes" -}}
+{{- range $kind := list "client" "peer" }}
+{{- with include "cairn.certificates" (dict "root" $ "kind" $kind) }}
+- name: {{ $kind }}-certs
+  secret: {secretName: {{ include "cairn.text" . }}}
+{{- end }}
+{{- end }}
+{{- end -}}
 
 {{- define "cairn.podSettings" -}}
 {{- with .Values.image.pullSecrets }}
@@ -27,9 +94,14 @@ tolerations: {{ toYaml . | nindent 2 }}
 {{- with .Values.auth.client }}
 - --cert-file=/certs/client/{{ .certFilename }}
 - --key-file=/certs/client/{{ .certKeyFilename }}
+{{- /* A CA alone makes a member require client certificates, as in etcd. */}}
+{{- if .enableAuthentication }}
 - --trusted-ca-file=/certs/client/{{ .caFilename }}
-- --client-cert-auth={{ .enableAuthentication }}
+- --client-cert-auth=true
 {{- end }}
+{{- end }}
+{{- else if .Values.auth.client.enableAuthentication }}
+{{- fail "auth.client.enableAuthentication needs TLS: set auth.client.existingSecret or auth.certManager.issuerName" }}
 {{- end }}
 {{- if $peer }}
 {{- with .Values.auth.peer }}

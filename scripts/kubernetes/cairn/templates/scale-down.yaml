@@ -1,28 +1,36 @@
 {{- include "cairn.defaults" . }}
-{{- /* Members that an upgrade takes away leave the cluster first, or it would go on counting them. */}}
+{{- /*
+Members whose pods are taken away leave the cluster first, or it would go on counting them.
+
+An upgrade can look up the present number of pods. A rollback runs the hook that was rendered with its target, when that number
+was not known yet, so this hook removes every surplus member that exists, up to the ninth.
+*/}}
+{{- $count := int .Values.replicaCount }}
 {{- $before := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "cairn.fullname" .) }}
-{{- $replicas := int (dig "spec" "replicas" .Values.replicaCount ($before | default dict)) }}
-{{- if gt $replicas (int .Values.replicaCount) }}
-{{- $login := list }}
-{{- if include "cairn.passwordSecret" . }}
-{{- $login = list "--user=root:$(ROOT_PASSWORD)" }}
-{{- end }}
+{{- $login := ternary (list "--user=root:$(ROOT_PASSWORD)") (list) (not (empty (include "cairn.passwordSecret" .))) }}
+{{- range $job := list
+  (dict "name" "scale-down" "hook" "pre-upgrade" "from" (dig "spec" "replicas" $count ($before | default dict)))
+  (dict "name" "roll-back" "hook" "pre-rollback" "from" 9)
+}}
+{{- if gt (int $job.from) $count }}
 {{- $commands := list }}
-{{- range $step := until (int (sub $replicas .Values.replicaCount)) }}
-{{- $member := printf "%s-%d" (include "cairn.fullname" $) (sub (sub $replicas $step) 1) }}
+{{- range untilStep $count (int $job.from) 1 | reverse }}
+{{- $member := printf "%s-%d" (include "cairn.fullname" $) . }}
 {{- $commands = append $commands (concat (list "member" "remove" $member "--if-exists") $login) }}
 {{- end }}
+---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "cairn.fullname" . }}-scale-down
-  labels: {{ include "cairn.labels" . | nindent 4 }}
+  name: {{ include "cairn.fullname" $ }}-{{ $job.name }}
+  labels: {{ include "cairn.labels" $ | nindent 4 }}
   annotations:
-    helm.sh/hook: pre-upgrade
+    helm.sh/hook: {{ $job.hook }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 20
   template:
     spec:
-      {{- include "cairn.commands" (dict "root" . "commands" $commands) | nindent 6 }}
+      {{- include "cairn.commands" (dict "root" $ "commands" $commands) | nindent 6 }}
+{{- end }}
 {{- end }}

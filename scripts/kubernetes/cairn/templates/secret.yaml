@@ -10,5 +10,5 @@ metadata:
 # Rendering without access to the cluster generates a new secret each time. Applying it fails instead of splitting the members.
 immutable: true
 data:
-  {{ .Values.auth.members.existingSecretKey }}: {{ dig "data" .Values.auth.members.existingSecretKey (randAlphaNum 48 | b64enc) $before }}
+  {{ .Values.auth.members.existingSecretKey }}: {{ dig "data" (toString .Values.auth.members.existingSecretKey) (randAlphaNum 48 | b64enc) $before }}
 {{- end }}

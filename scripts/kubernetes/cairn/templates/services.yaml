@@ -1,18 +1,6 @@
 {{- include "cairn.defaults" . }}
 {{- $ports := .Values.service.ports }}
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ include "cairn.fullname" . }}
-  labels: {{ include "cairn.labels" . | nindent 4 }}
-  {{- with .Values.service.annotations }}
-  annotations: {{- include "cairn.texts" . | nindent 4 }}
-  {{- end }}
-spec:
-  type: {{ .Values.service.type }}
-  selector: {{ include "cairn.selector" . | nindent 4 }}
-  ports:
-    - {name: client, port: {{ $ports.client }}, targetPort: client}
+{{ include "cairn.service" (dict "root" . "name" (include "cairn.fullname" .) "selector" "cairn.selector") }}
 ---
 # The names of the members, which have to find each other before they are ready.
 apiVersion: v1

@@ -17,10 +17,6 @@
 {{- else if and (not $backup.url) (not $backup.existingClaim) (or $backup.schedule $backup.retention $backup.compression $backup.drillSchedule $backup.credentialsSecret $backup.caSecret $backup.keySecret) }}
 {{- fail "the backup values have no effect without backup.url or backup.existingClaim" }}
 {{- end }}
-{{- $machines := list }}
-{{- range until (int .Values.replicaCount) }}
-{{- $machines = append $machines (printf "%s://%s-%d.%s:%v" $peers $name . $domain $ports.peer) }}
-{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -37,13 +33,7 @@ spec:
   persistentVolumeClaimRetentionPolicy: {{ toYaml .Values.persistentVolumeClaimRetentionPolicy | nindent 4 }}
   {{- end }}
   template:
-    metadata:
-      labels:
-        {{- include "cairn.labels" . | nindent 8 }}
-        {{- with .Values.podLabels }}{{ include "cairn.texts" . | nindent 8 }}{{ end }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{- include "cairn.texts" . | nindent 8 }}
-      {{- end }}
+    metadata: {{- include "cairn.podMetadata" (dict "root" . "selector" "cairn.selector") | nindent 6 }}
     spec:
       {{- include "cairn.podSettings" . | trim | nindent 6 }}
       {{- with .Values.topologySpreadConstraints }}
@@ -63,16 +53,12 @@ spec:
                   matchLabels: {{ include "cairn.selector" . | nindent 20 }}
         {{- end }}
       containers:
-        - name: cairn
-          image: {{ include "cairn.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          securityContext: {{ toYaml .Values.containerSecurityContext | nindent 12 }}
-          command: [cairn]
+        - {{ include "cairn.container" . | indent 10 | trim }}
           # The same for every member.
           args:
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/cairn/data
-            - --join={{ join "," $machines }}
+            - --join={{ include "cairn.peerUrls" . }}
             - --cluster-size={{ .Values.replicaCount }}
             - --listen-peer-urls={{ $peers }}://0.0.0.0:{{ $ports.peer }}
             - --initial-advertise-peer-urls={{ $peers }}://$(POD_NAME).{{ $domain }}:{{ $ports.peer }}
@@ -112,20 +98,8 @@ spec:
             tcpSocket: {port: peer}
             {{- toYaml (omit .Values.livenessProbe "enabled") | nindent 12 }}
           {{- end }}
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
-            {{- toYaml .Values.readinessProbe | nindent 12 }}
-          {{- with .Values.resources }}
-          resources: {{ toYaml . | nindent 12 }}
-          {{- end }}
           volumeMounts:
-            - {name: data, mountPath: /var/lib/cairn}
-            {{- if $client }}
-            - {name: client-certs, mountPath: /certs/client, readOnly: true}
-            {{- end }}
-            {{- if $peer }}
-            - {name: peer-certs, mountPath: /certs/peer, readOnly: true}
-            {{- end }}
+            {{- include "cairn.mounts" . | nindent 12 }}
             {{- if $backup.existingClaim }}
             - {name: backups, mountPath: /backups}
             {{- end }}
@@ -153,14 +127,7 @@ spec:
         - name: data
           emptyDir: {}
         {{- end }}
-        {{- if $client }}
-        - name: client-certs
-          secret: {secretName: {{ include "cairn.text" $client }}}
-        {{- end }}
-        {{- if $peer }}
-        - name: peer-certs
-          secret: {secretName: {{ include "cairn.text" $peer }}}
-        {{- end }}
+        {{- with include "cairn.certificateVolumes" . | trim }}{{ . | nindent 8 }}{{ end }}
       {{- end }}
   {{- if .Values.persistence.enabled }}
   volumeClaimTemplates:
