@@ -189,7 +189,16 @@ pub(crate) fn is_secret(name: &str, value: &str) -> bool {
     name == "discovery-password"
         || (name == "discovery-user" && value.contains(':'))
         || (name == "discovery-endpoints" && value.contains('@'))
+        || (name == "backup-url"
+            && (value.contains('@') || value.contains("%40") || has_secret_option(value)))
         || is_pem(value)
+}
+
+/// True if a backup URL has credentials among its options. It is refused, but only after the command line was logged.
+fn has_secret_option(url: &str) -> bool {
+    let options = url.split_once('?').map_or("", |(_, options)| options).to_ascii_lowercase();
+    let mut names = options.split('&').filter_map(|option| Some(option.split_once('=')?.0));
+    names.any(|name| ["key", "secret", "token", "password", "sig"].iter().any(|word| name.contains(word)))
 }
 
 /// True if a text contains a certificate or a key in PEM.

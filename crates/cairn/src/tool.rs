@@ -6,6 +6,7 @@ mod backup;
 mod cert;
 mod commands;
 mod completion;
+mod confirm;
 mod dev;
 mod failure;
 mod files;
@@ -27,6 +28,7 @@ use crate::flags::help::ETCD_VERSION;
 use crate::flags::nearest::nearest;
 use crate::{flags, output};
 use commands::{CAIRN, Call, Command, ETCDUTL, Run};
+pub(crate) use completion::subcommands;
 use failure::Failure;
 
 /// Runs the subcommand in the arguments, which begin with the program's name. None if there is no subcommand.
@@ -36,7 +38,10 @@ pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
 
 /// The position of the first word that is not a flag or its value. None if there is none, or if a flag of the server comes first.
 pub(crate) fn command_position(args: &[OsString]) -> Option<usize> {
-    let mut at = 1;
+    next_word(args, 1)
+}
+
+fn next_word(args: &[OsString], mut at: usize) -> Option<usize> {
     loop {
         let word = args.get(at)?.to_string_lossy();
         let Some(flag) = word.strip_prefix('-') else { return Some(at) };
@@ -55,13 +60,20 @@ pub(crate) fn command_position(args: &[OsString]) -> Option<usize> {
 /// Moves a client's command, such as `status` or `ctl`, in front of the flags that precede it. None if there is nothing to move.
 pub(crate) fn client_command_first(args: &[OsString]) -> Option<Vec<OsString>> {
     let program = std::path::Path::new(args.first()?).file_name()?;
-    let at = command_position(args).filter(|at| *at > 1 && program != "etcdctl" && program != "etcdutl")?;
-    let length = match &args[at..] {
-        [first, second, ..] if (first == "migrate" || first == "check") && second == "cluster" => 2,
-        [first, ..] if ctl::inspect_commands().chain(["ctl"]).any(|name| first == name) => 1,
-        _ => return None,
+    let first = command_position(args).filter(|_| program != "etcdctl" && program != "etcdutl")?;
+    let is_client = |second: &usize| {
+        [("backup", "now"), ("check", "cluster"), ("migrate", "cluster"), ("migrate", "finish")]
+            .iter()
+            .any(|(family, name)| args[first] == *family && args[*second] == *name)
     };
-    Some([&args[..1], &args[at..at + length], &args[1..at], &args[at + length..]].concat())
+    let words = match next_word(args, first + 1).filter(is_client) {
+        Some(second) => vec![0, first, second],
+        None if ctl::inspect_commands().chain(["ctl"]).any(|name| args[first] == name) => vec![0, first],
+        None => return None,
+    };
+    let rest = (0..args.len()).filter(|at| !words.contains(at));
+    let arranged: Vec<OsString> = words.iter().copied().chain(rest).map(|at| args[at].clone()).collect();
+    (arranged != args).then_some(arranged)
 }
 
 /// The command that was probably meant by an unknown one: one of `cairn ctl`, or one with a similar name.
@@ -239,11 +251,21 @@ mod tests {
             ("cairn -wjson --yes --to=5 undo /a --exact", "cairn undo -wjson --yes --to=5 /a --exact"),
             ("cairn --user status -w json ctl get k", "cairn ctl --user status -w json get k"),
             ("cairn --endpoint x check cluster", "cairn check cluster --endpoint x"),
+            ("cairn --endpoints x backup now", "cairn backup now --endpoints x"),
+            (
+                "cairn -wjson backup --endpoints x now --debug",
+                "cairn backup now -wjson --endpoints x --debug",
+            ),
+            ("cairn --endpoints x migrate finish", "cairn migrate finish --endpoints x"),
+            ("cairn migrate --cacert c cluster", "cairn migrate cluster --cacert c"),
+            ("cairn --endpoints x replica promote", "cairn replica --endpoints x promote"),
         ] {
             assert_eq!(arranged(line).as_deref(), Some(expected));
         }
         for line in [
             "cairn status",
+            "cairn backup now",
+            "cairn backup get now",
             "cairn --name status",
             "cairn -name log",
             "cairn -w json hashkv f",

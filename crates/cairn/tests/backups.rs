@@ -44,12 +44,12 @@ impl Backups {
 }
 
 #[test]
-fn an_empty_time_or_life_does_not_select_the_newest_state() {
+fn an_empty_time_or_timeline_does_not_select_the_newest_state() {
     let backups = Backups::new();
     for command in
         [&["restore", "--dry-run"][..], &["backup", "get", "greeting"], &["backup", "save", "file"]]
     {
-        for flag in ["--time", "--life"] {
+        for flag in ["--at", "--time", "--timeline", "--life"] {
             let error = backups.refusal(&[command, &[flag, ""]].concat());
             assert!(error.contains(&format!("{flag} is empty")), "{error}");
         }
@@ -57,8 +57,66 @@ fn an_empty_time_or_life_does_not_select_the_newest_state() {
 }
 
 #[test]
+fn released_spellings_work_and_are_not_shown() {
+    let backups = Backups::new();
+    let url = format!("file://{}/backups", backups.0.path().display());
+    let get = |flags: &[&str]| backups.printed(&[&["backup", "get", "--raw", "greeting"], flags].concat());
+    let expected = get(&["--at=3", "--timeline=72769b07b64b61e4", "--backup-url", &url]);
+    assert_eq!(get(&["--revision=3", "--life=72769b07b64b61e4", "--url", &url]), expected);
+    assert_eq!(get(&["--at=3", &url]), expected);
+    assert_eq!(
+        backups.printed(&["backup", "list", &url]),
+        backups.printed(&["--backup-url", &url, "backup", "list"])
+    );
+    assert!(backups.refusal(&["backup", "list", "file:///nosuch"]).contains("/nosuch"));
+    assert!(backups.refusal(&["backup", "get", "k", "--at=3", "--time=10m"]).contains("cannot be combined"));
+    let help = String::from_utf8(backups.printed(&["restore", "--help"])).unwrap();
+    assert!(
+        ["--url ", "--life ", "--time ", "--revision "].iter().all(|flag| !help.contains(flag)),
+        "{help}"
+    );
+}
+
+#[test]
+fn prune_needs_a_retention_and_shows_what_it_deletes() {
+    let backups = Backups::new();
+    let fulls = backups.fulls();
+    assert!(backups.refusal(&["backup", "prune"]).contains("--keep"));
+    let oldest = fulls[0].file_name().unwrap().to_str().unwrap();
+    backups.printed(&["backup", "delete", oldest, "--dry-run"]);
+    backups.printed(&["backup", "prune", "--keep=1", "--dry-run"]);
+    assert_eq!(backups.fulls(), fulls);
+    let shown = String::from_utf8(backups.run(&["backup", "prune", "--keep=1"]).stderr).unwrap();
+    assert!(shown.contains(oldest) && shown.contains("nothing can be restored before revision 3"), "{shown}");
+    assert_eq!(backups.fulls(), fulls[1..]);
+}
+
+#[test]
+fn a_backup_url_is_logged_without_secrets_and_refused_with_a_comment() {
+    for query in ["proxy_url=http://ann:hidden@127.0.0.1:1", "secret_access_key=hidden"] {
+        let url = format!("s3://b?{query}  # nightly");
+        for is_flag in [true, false] {
+            let (dir, mut command) =
+                (tempfile::tempdir().unwrap(), Command::new(env!("CARGO_BIN_EXE_cairn")));
+            let urls = ["listen-client", "advertise-client", "listen-peer"];
+            command
+                .env_clear()
+                .current_dir(dir.path())
+                .args(urls.map(|flag| format!("--{flag}-urls=http://127.0.0.1:0")));
+            match is_flag {
+                true => command.arg(format!("--backup-url={url}")),
+                false => command.env("ETCD_BACKUP_URL", &url),
+            };
+            let output = command.output().unwrap();
+            let log = String::from_utf8(output.stderr).unwrap();
+            assert!(log.contains("ends with a comment") && !log.contains("hidden"), "{log}");
+        }
+    }
+}
+
+#[test]
 fn get_prints_the_exact_bytes_of_a_value() {
-    let (backups, get) = (Backups::new(), ["backup", "get", "greeting", "--revision=3"]);
+    let (backups, get) = (Backups::new(), ["backup", "get", "greeting", "--at=3"]);
     assert_eq!(backups.printed(&[&get[..], &["--raw"]].concat()), b"\xff\x00binary");
     let json: Value =
         serde_json::from_slice(&backups.printed(&[&get[..], &["-w", "json"]].concat())).unwrap();

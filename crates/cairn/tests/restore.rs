@@ -214,7 +214,7 @@ fn a_stored_origin_is_read_and_equals_that_of_a_new_restore() {
         &restored.with_member(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/restored")),
     )
     .unwrap();
-    let parent = Some(Parent { life: "72769b07b64b61e4".parse().unwrap(), index: 1_000, revision: 5 });
+    let parent = Some(Parent { timeline: "72769b07b64b61e4".parse().unwrap(), index: 1_000, revision: 5 });
     assert_eq!((stored.parent, stored.revision, stored.unconfirmed.len()), (parent, 1_005, 1));
     let backup = Backup::new();
     run(&Restore { bump: Some(1_000), parent, ..backup.to("a") }).unwrap();

@@ -29,6 +29,13 @@ pub(super) fn new(given: &Given) -> Result<Option<Backups>, String> {
             None => Ok(None),
         };
     }
+    // The commands accept such a URL, to read what an earlier release has written there.
+    if url.contains(" #") || url.contains("\t#") {
+        return Err(
+            "--backup-url ends with a comment; in an environment file, put that on a line of its own"
+                .to_owned(),
+        );
+    }
     let (increments, increment_bytes) = INCREMENTS;
     Ok(Some(Backups {
         to: Objects::open(&url, &tls::Client::default()).map_err(words)?,

@@ -30,38 +30,12 @@ const USAGE: &str = "Usage:
     Run an etcdctl command, such as cairn ctl put key value. cairn ctl --help
     lists the commands.
 
-  cairn status | top | du | find | check cluster
-    Show a cluster's health, its busiest and its biggest keys, or test it.
+  cairn util command
+    Run an etcdutl command, with exactly etcdutl's output and exit codes.
 
-  cairn log | history | get | diff | undo
-    Show who changed what, and undo changes.
+  cairn command
+    Run one of these commands. Add --help for its flags.
 
-  cairn snapshot restore | snapshot status | defrag | hashkv | version
-    Work on snapshots and stopped members, like etcdutl. cairn util command has
-    exactly etcdutl's output and exit codes.
-
-  cairn restore | backup list | backup get | backup verify | backup save
-    Restore to a point in time from scheduled backups, or inspect them.
-
-  cairn dev [--members 3]
-    Start a throwaway cluster for tests. cairn dev --help lists the faults that
-    a test can inject.
-
-  cairn cert server | cert peer | cert client
-    Generate a CA and certificates for testing TLS.
-
-  cairn gateway start | grpc-proxy start
-    Start a TCP gateway or a gRPC proxy for a cluster.
-
-  cairn migrate export | migrate clean | migrate finish
-    Convert a member back to etcd; delete the files kept by a migration; raise
-    the cluster version after a migration from etcd.
-
-  cairn completion bash | zsh | fish
-  cairn man
-    Print a shell completion script, or the man page.
-
-Run a command with --help for its flags.
 ";
 
 /// The maximum width of `--help`.
@@ -70,6 +44,11 @@ const WIDTH: usize = 80;
 /// The output of `--help`.
 pub(crate) fn full() -> String {
     let mut text = USAGE.to_owned();
+    for (mut name, about) in crate::tool::subcommands() {
+        for line in wrap(&about, WIDTH - 23) {
+            let _ = writeln!(text, "    {:<18} {line}", std::mem::take(&mut name));
+        }
+    }
     text += "\nEach flag has an environment variable, such as ETCD_DATA_DIR for --data-dir.\n\
              Flags marked with * are accepted but have no effect. Flags marked with - have\n\
              been removed, as in etcd.\n";
@@ -173,6 +152,14 @@ mod tests {
             assert_eq!(found.ends_with('-'), flag.is_gone(), "{found}");
         }
         assert_eq!(help.lines().find(|line| line.chars().count() > 80), None);
+    }
+
+    #[test]
+    fn help_lists_the_subcommands_of_every_table() {
+        let help = full();
+        for name in ["backup now", "migrate cluster", "replica promote", "undo", "gateway start", "dev"] {
+            assert!(help.contains(&format!("\n    {name}  ")), "{name}");
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ mod list;
 mod relatives;
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 
 use api::human_size;
@@ -23,47 +23,55 @@ use self::get::get;
 use self::list::list;
 use self::relatives::Relatives;
 use super::commands::{Call, Command, NEW_MEMBER};
+use super::confirm::{DRY_RUN, YES, confirm};
 use super::failure::Failure;
 use super::progress::Line;
-use super::{restore, single_file};
+use super::restore;
 use crate::offline::{self, Staging};
 
 /// Where the backups are.
-pub(super) static STORE: [Flag; 4] = [URL, KEY_FILE, CLUSTER, LIFE];
+pub(super) static STORE: [Flag; 6] = [URL, KEY_FILE, CLUSTER, TIMELINE, RELEASED_URL, RELEASED_TIMELINE];
 
-const URL: Flag = text("url", "URL of the backups (default: $ETCD_BACKUP_URL)");
+const URL: Flag =
+    text("backup-url", "URL of the backups, unless it is an argument (default: $ETCD_BACKUP_URL)");
 const KEY_FILE: Flag =
     text("key-file", "files with the encryption keys, separated by commas (default: $ETCD_BACKUP_KEY_FILE)");
 const CLUSTER: Flag = text("cluster", "cluster ID, if the URL has backups of several clusters");
-const LIFE: Flag = text(
-    "life",
-    "ID of the life (timeline) to use if several contain the time or revision; see `cairn backup list`",
+const TIMELINE: Flag =
+    text("timeline", "timeline ID, if several contain the moment; see `cairn backup list`");
+const AT: Flag = text(
+    "at",
+    "a revision, or a time such as 10m, 14:05 or 2026-12-20T14:05:00Z (default: the newest state)",
 );
-const TIME: Flag = text("time", "point in time, such as 14:05 (local time) or 2026-12-20T14:05:00Z");
-const REVISION: Flag = flag("revision", Kind::Int, "0", "revision to use instead of a time");
+
+const RELEASED_URL: Flag = text("url", "same as --backup-url").hidden();
+const RELEASED_TIMELINE: Flag = text("life", "same as --timeline").hidden();
+const TIME: Flag = text("time", "same as --at with a time").hidden();
+const REVISION: Flag = flag("revision", Kind::Int, "0", "same as --at with a revision").hidden();
 
 /// The subcommands of `backup`.
 pub(super) static COMMANDS: [Command; 8] = [
-    Command::leaf("now", "Makes the leader write a full backup; see `cairn backup now --help`", now),
-    Command::leaf("list", "Lists full backups and the time ranges that can be restored", list),
+    Command::leaf("now", "Makes the leader write a full backup", now),
+    Command::leaf("list [<url>]", "Lists full backups and the time ranges that can be restored", list),
     Command {
-        usage: "verify",
+        usage: "verify [<url>]",
         short: "Restores backups to a temporary directory and compares their hashes",
         flags: &[switch("all", "verify all full backups, not only the newest two")],
         run: Some(verify),
         ..Command::NONE
     },
     Command {
-        usage: "save <file>",
+        usage: "save <file> [<url>]",
         short: "Saves the state at a point in time as an etcd snapshot file",
-        flags: &[TIME, REVISION],
+        flags: &[AT, TIME, REVISION],
         run: Some(save),
         ..Command::NONE
     },
     Command {
-        usage: "get <key>",
+        usage: "get <key> [<url>]",
         short: "Prints a key at a point in time, without restoring",
         flags: &[
+            AT,
             TIME,
             REVISION,
             switch("prefix", "get all keys with this prefix"),
@@ -77,36 +85,35 @@ pub(super) static COMMANDS: [Command; 8] = [
         ..Command::NONE
     },
     Command {
-        usage: "prune",
-        short: "Deletes old backups",
+        usage: "prune [<url>]",
+        short: "Deletes the backups that a retention does not keep",
         flags: &[
-            flag(
+            text(
                 "keep",
-                Kind::Text,
-                "5",
-                "number of backups to keep, or a policy such as all=2d,daily=7,weekly=4",
+                "number of backups to keep, or a policy such as all=2d,daily=7 (default: $ETCD_BACKUP_RETENTION)",
             ),
-            switch("dry-run", "only print what would be deleted"),
+            DRY_RUN,
+            YES,
         ],
         run: Some(prune),
         ..Command::NONE
     },
     Command {
-        usage: "delete <name>",
+        usage: "delete <name> [<url>]",
         short: "Deletes a full backup with its increments",
-        flags: &[switch("force", "delete it even if damage makes other moments depend on it")],
+        flags: &[switch("force", "delete it even if damage makes other moments depend on it"), DRY_RUN, YES],
         run: Some(delete),
         ..Command::NONE
     },
     Command::leaf(
-        "retire <life>",
-        "Marks the life of a stopped cluster as ended, so that restores prefer the other one",
+        "retire <timeline> [<url>]",
+        "Marks the timeline of a stopped cluster as ended, so that restores prefer the other one",
         retire,
     ),
 ];
 
 /// The flags of `restore`.
-pub(super) static RESTORE: [Flag; 15] = [
+pub(super) static RESTORE: [Flag; 18] = [
     NEW_MEMBER[0],
     NEW_MEMBER[1],
     NEW_MEMBER[2],
@@ -116,7 +123,10 @@ pub(super) static RESTORE: [Flag; 15] = [
     URL,
     KEY_FILE,
     CLUSTER,
-    LIFE,
+    TIMELINE,
+    RELEASED_URL,
+    RELEASED_TIMELINE,
+    AT,
     TIME,
     REVISION,
     flag("index", Kind::Uint, "0", "log index of the state, as the first restore of a cluster prints it"),
@@ -132,22 +142,18 @@ pub(super) static RESTORE: [Flag; 15] = [
 /// `restore`.
 pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let mut options = restore::new_member(call)?;
-    let (mut wanted, revision) = (wanted(call)?, call.flags.int("revision"));
+    let mut wanted = wanted(call)?;
+    let revision = if let Until::Revision(revision) = wanted.until { revision } else { 0 };
     match (call.flags.uint("index"), wanted.until) {
         (0, _) => {}
         (index, Until::Revision(_)) => wanted.until = Until::Entry(index),
-        _ => return Err(Failure::args("--index needs the --revision that was printed with it")),
+        _ => return Err(Failure::args("--index needs the revision in --at that was printed with it")),
     }
     let is_dry_run = call.flags.is_set("dry-run");
     if !is_dry_run && !offline::is_free(&options.data_dir) {
         return Err(offline::Error::DataDir(options.data_dir).into());
     }
-    let url = match (&call.args[..], call.flags.text("url")) {
-        ([], url) => url,
-        ([url], "") => url,
-        _ => return Err(Failure::args("restore accepts one URL")),
-    };
-    let store = Store::open(call, url)?;
+    let store = Store::of(call)?;
     if is_dry_run {
         return block_on(async || {
             let archive = store.settled(call, wanted).await?;
@@ -171,10 +177,10 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     }
     let bump = bump(call, &found);
     options.bump = Some(bump).filter(|bump| *bump > 0);
-    options.parent = Some(Parent { life: found.life, index, revision: reached });
+    options.parent = Some(Parent { timeline: found.timeline, index, revision: reached });
     options.after_term = Some(found.highest_term);
     restore::make(&options)?;
-    let state = format!("--life {} --revision {reached} --index {index} --bump-revision {bump}", found.life);
+    let state = format!("--timeline {} --at {reached} --index {index} --bump-revision {bump}", found.timeline);
     eprint!("{}", restore::next_steps(call, &options, &state));
     Ok(format!("{} has {}\n", options.data_dir.display(), described(found.moment)))
 }
@@ -193,7 +199,7 @@ fn bump(call: &Call, found: &RestorePoint) -> u64 {
 }
 
 fn save(call: &Call) -> Result<String, Failure> {
-    let to = single_file(call)?;
+    let to = PathBuf::from(argument(call)?);
     if to.exists() {
         return Err(Failure::from(format!("{} exists", to.display())));
     }
@@ -222,7 +228,7 @@ async fn save_to(
 }
 
 fn verify(call: &Call) -> Result<String, Failure> {
-    let (scope, store) = ((life(call)?, call.flags.is_set("all")), Store::of(call)?);
+    let (scope, store) = ((timeline(call)?, call.flags.is_set("all")), Store::of(call)?);
     let scratch = scratch_in(&std::env::temp_dir())?;
     let verified = block_on(async || {
         let (archive, mut line) = (store.one(call).await?, Line::new());
@@ -240,59 +246,75 @@ fn verify(call: &Call) -> Result<String, Failure> {
 }
 
 fn prune(call: &Call) -> Result<String, Failure> {
-    let retention: Retention = call.flags.text("keep").parse()?;
-    let (life, store) = (life(call)?, Store::of(call)?);
+    // The members' default is no substitute: they may be configured to keep more.
+    let keep = or_variable(selector(call, "keep")?, "ETCD_BACKUP_RETENTION");
+    if keep.is_empty() {
+        let why = "nothing was deleted: pass --keep, or set ETCD_BACKUP_RETENTION to the members' --backup-retention";
+        return Err(Failure::args(why));
+    }
+    let retention: Retention = keep.parse()?;
+    let (timeline, store) = (timeline(call)?, Store::of(call)?);
     block_on(async || {
         let archive = store.one(call).await?;
-        let surplus = Surplus::of(&archive, life, retention).await?;
+        let surplus = Surplus::of(&archive, timeline, retention).await?;
         for damage in &surplus.damage {
             eprintln!("{damage}; it does not count as a kept backup");
         }
-        if call.flags.is_set("dry-run") {
-            return Ok(each("would remove", &surplus.fulls));
-        }
-        Ok(removed(surplus.delete(&archive).await?))
+        remove(call, &archive, surplus).await
     })
 }
 
 fn delete(call: &Call) -> Result<String, Failure> {
-    let [name] = &call.args[..] else {
-        return Err(Failure::args("backup delete requires exactly one argument"));
-    };
-    let store = Store::of(call)?;
+    let (name, store) = (argument(call)?, Store::of(call)?);
     block_on(async || {
         let archive = store.one(call).await?;
         let surplus = Surplus::named(&archive, name).await?;
-        let lost: Vec<String> = surplus.lost.iter().map(|gap| between(*gap)).collect();
-        let (lost, damage) = (lost.join(", and "), surplus.damage.join("; "));
+        let (lost, damage) = (lost(&surplus), surplus.damage.join("; "));
         if !lost.is_empty() && !damage.is_empty() && !call.flags.is_set("force") {
             return Err(Failure::from(format!(
                 "nothing was deleted: {damage}, and without {name} nothing could be restored {lost}. `cairn backup prune` deletes it \
                  once no kept moment needs it; --force deletes it now"
             )));
         }
-        let removed = removed(surplus.delete(&archive).await?);
-        if !lost.is_empty() {
-            eprintln!("without this backup, nothing can be restored {lost}");
-        }
-        Ok(removed)
+        remove(call, &archive, surplus).await
     })
 }
 
+/// Shows which backups and moments go, and then deletes them.
+async fn remove(call: &Call, archive: &Archive, surplus: Surplus) -> Result<String, Failure> {
+    let lost = lost(&surplus);
+    if !lost.is_empty() {
+        eprintln!("after this deletion, nothing can be restored {lost}");
+    }
+    if call.flags.is_set("dry-run") {
+        return Ok(each("would remove", &surplus.fulls));
+    }
+    confirm(call, &surplus.fulls)?;
+    let Removed { names, refused } = surplus.delete(archive).await?;
+    let Some(error) = refused else { return Ok(each("removed", &names)) };
+    if !names.is_empty() {
+        crate::output::print(&each("removed", &names));
+    }
+    Err(Failure::from(format!("the bucket keeps objects that are no longer needed: {error}")))
+}
+
+/// The moments that a deletion takes away; empty if there are none.
+fn lost(surplus: &Surplus) -> String {
+    surplus.lost.iter().map(|gap| between(*gap)).collect::<Vec<_>>().join(", and ")
+}
+
 fn retire(call: &Call) -> Result<String, Failure> {
-    let [life] = &call.args[..] else {
-        return Err(Failure::args("backup retire requires exactly one argument"));
+    let (timeline, store): (Id, _) = (argument(call)?.parse().map_err(Failure::args)?, Store::of(call)?);
+    let explain = |seconds: i64| {
+        eprintln!("waiting {seconds} s to see whether the cluster of this timeline is running")
     };
-    let (life, store): (Id, _) = (life.parse().map_err(Failure::args)?, Store::of(call)?);
-    let explain =
-        |seconds: i64| eprintln!("waiting {seconds} s to see whether the cluster of this life is running");
-    block_on(async || Ok(backup::retire(&store.one(call).await?, life, explain).await?))?;
-    Ok(format!("retired life {life}; its backups can still be restored with --life {life}\n"))
+    block_on(async || Ok(backup::retire(&store.one(call).await?, timeline, explain).await?))?;
+    Ok(format!("retired timeline {timeline}; its backups can still be restored with --timeline {timeline}\n"))
 }
 
 /// `cairn backup now` is a client of the cluster, and is run before these commands are looked up.
 fn now(_: &Call) -> Result<String, Failure> {
-    Err(Failure::args("flags go after `cairn backup now`; see `cairn backup now --help`"))
+    Err(Failure::args("see `cairn backup now --help`"))
 }
 
 fn objects(route: &Route) -> String {
@@ -315,15 +337,8 @@ fn between(gap: (Option<Moment>, Option<Moment>)) -> String {
         (Some(end), Some(begin)) => format!("between {end} and {begin}"),
         (Some(end), None) => format!("after {end}"),
         (None, Some(begin)) => format!("before {begin}"),
-        (None, None) => "of this life".to_owned(),
+        (None, None) => "of this timeline".to_owned(),
     }
-}
-
-/// Lists what was deleted. A bucket may lock its objects for a time, which is no failure.
-fn removed(Removed { names, refused }: Removed) -> String {
-    let Some(error) = refused else { return each("removed", &names) };
-    eprintln!("the bucket keeps objects that are no longer needed: {error}");
-    names.iter().map(|name| format!("removed {name}\n")).collect()
 }
 
 fn each(what: &str, names: &[String]) -> String {
@@ -341,21 +356,15 @@ struct Store {
 
 impl Store {
     fn of(call: &Call) -> Result<Store, Failure> {
-        Store::open(call, call.flags.text("url"))
-    }
-
-    /// An empty `url` means the one in the environment.
-    fn open(call: &Call, url: &str) -> Result<Store, Failure> {
-        let given = |value: &str, variable: &str| match value {
-            "" => std::env::var(variable).unwrap_or_default(),
-            value => value.to_owned(),
+        let url = match (arguments(call)?.1, call.flags.text(spelling(call, &["backup-url", "url"])?)) {
+            (Some(url), "") | (None, url) => or_variable(url, "ETCD_BACKUP_URL"),
+            _ => return Err(Failure::args(format!("{} accepts one URL", call.name()))),
         };
-        let url = given(url, "ETCD_BACKUP_URL");
         if url.is_empty() {
             let why = "pass the URL of the backups, such as file:///srv/backups or s3://bucket/path, or set ETCD_BACKUP_URL";
             return Err(Failure::args(why));
         }
-        let keys = Keys::read(&given(call.flags.text("key-file"), "ETCD_BACKUP_KEY_FILE"))?;
+        let keys = Keys::read(&or_variable(call.flags.text("key-file"), "ETCD_BACKUP_KEY_FILE"))?;
         Ok(Store { root: Objects::open(&url, &tls::Client::default())?, keys })
     }
 
@@ -371,7 +380,7 @@ impl Store {
         Ok(all)
     }
 
-    /// The one cluster, once it is clear which of its lives has the wanted state.
+    /// The one cluster, once it is clear which of its timelines has the wanted state.
     async fn settled(&self, call: &Call, wanted: Wanted) -> Result<Archive, Failure> {
         let archive = self.one(call).await?;
         let explain = |seconds| {
@@ -388,29 +397,35 @@ impl Store {
         for damage in &found.avoided {
             eprintln!("{damage}; other objects lead to the same state");
         }
-        if !found.is_latest_life {
-            let kind = if found.is_retired_life { "retired" } else { "earlier" };
-            eprintln!("this state is of the {kind} life {} of cluster {:x}", found.life, archive.cluster);
-        }
-        for (life, end) in found.retired_rivals.iter().filter(|_| wanted.life.is_none()) {
+        if !found.is_latest_timeline {
+            let kind = if found.is_retired_timeline { "retired" } else { "earlier" };
             eprintln!(
-                "another cluster with this ID was retired with {}; --life {life} selects that one instead",
+                "this state is of the {kind} timeline {} of cluster {:x}",
+                found.timeline, archive.cluster
+            );
+        }
+        for (timeline, end) in found.retired_rivals.iter().filter(|_| wanted.timeline.is_none()) {
+            eprintln!(
+                "another cluster with this ID was retired with {}; --timeline {timeline} selects that one instead",
                 described(*end)
             );
         }
         let relatives = Relatives::load(&self.root, &self.keys).await;
         // Machines that were started without their data have backed up an empty cluster.
-        match relatives.alternative(archive.cluster, found.life).filter(|_| wanted == Until::Newest.into()) {
+        match relatives
+            .alternative(archive.cluster, found.timeline)
+            .filter(|_| wanted == Until::Newest.into())
+        {
             Some(other) if other.cluster == archive.cluster => eprintln!(
-                "this cluster began a new life after {}; --life {} selects that state instead",
+                "this cluster began a new timeline after {}; --timeline {} selects that state instead",
                 described(other.end),
-                other.life
+                other.timeline
             ),
             Some(other) => eprintln!(
-                "a restore has changed this cluster's ID, and the other ID has {}; --cluster {:x} --life {} selects that state instead",
+                "a restore has changed this cluster's ID, and the other ID has {}; --cluster {:x} --timeline {} selects that state instead",
                 described(other.end),
                 other.cluster,
-                other.life
+                other.timeline
             ),
             None => {}
         }
@@ -427,18 +442,18 @@ impl Store {
 
     /// The one cluster that the command is about.
     async fn one(&self, call: &Call) -> Result<Archive, Failure> {
-        let (life, mut matching, mut choices) = (life(call)?, Vec::new(), String::new());
+        let (timeline, mut matching, mut choices) = (timeline(call)?, Vec::new(), String::new());
         let mut all = self.all(call).await?;
         if all.len() <= 1 {
             return all.pop().ok_or_else(|| Failure::from("there are no backups".to_owned()));
         }
         for archive in all {
             let catalog = Catalog::load(&archive).await?;
-            if catalog.lives().is_empty() {
+            if catalog.timelines().is_empty() {
                 choices += &format!("\n({:x} has not finished its first full backup)", archive.cluster);
             }
-            for one in catalog.lives() {
-                if Some(one.id) == life {
+            for one in catalog.timelines() {
+                if Some(one.id) == timeline {
                     matching.push(archive.clone());
                 }
                 for (from, to) in one.ranges(&catalog.known_defects(&one)) {
@@ -452,6 +467,42 @@ impl Store {
     }
 }
 
+/// A command's own argument, if its usage has one, and the URL, which may stand before or after it.
+fn arguments(call: &Call) -> Result<(&str, Option<&str>), Failure> {
+    let is_url = |word: &str| word.contains("://");
+    match (call.command().usage.contains(" <"), &call.args[..]) {
+        (false, []) => Ok(("", None)),
+        (false, [url]) => Ok(("", Some(url))),
+        (false, _) => Err(Failure::args(format!("{} accepts one URL", call.name()))),
+        (true, [own]) => Ok((own, None)),
+        (true, [own, url] | [url, own]) if is_url(url) && !is_url(own) => Ok((own, Some(url))),
+        (true, _) => Err(Failure::args(format!("{} requires exactly one argument", call.name()))),
+    }
+}
+
+fn argument(call: &Call) -> Result<&str, Failure> {
+    Ok(arguments(call)?.0)
+}
+
+fn or_variable(value: &str, variable: &str) -> String {
+    match value {
+        "" => std::env::var(variable).unwrap_or_default(),
+        value => value.to_owned(),
+    }
+}
+
+/// Which of the spellings of one flag was given; the first if none was.
+fn spelling(call: &Call, names: &[&'static str]) -> Result<&'static str, Failure> {
+    // `--revision 0` is that flag's default.
+    let is_given =
+        |name: &&str| call.flags.is_given(name) && (*name != "revision" || call.flags.int(name) != 0);
+    match names.iter().copied().filter(is_given).collect::<Vec<_>>()[..] {
+        [] => Ok(names[0]),
+        [name] => Ok(name),
+        [one, other, ..] => Err(Failure::args(format!("--{one} and --{other} cannot be combined"))),
+    }
+}
+
 /// The value of a flag that selects a state. An empty one usually comes from an unset variable, and must not select the newest.
 fn selector<'a>(call: &'a Call, name: &str) -> Result<&'a str, Failure> {
     match call.flags.text(name) {
@@ -460,22 +511,25 @@ fn selector<'a>(call: &'a Call, name: &str) -> Result<&'a str, Failure> {
     }
 }
 
-fn life(call: &Call) -> Result<Option<Id>, Failure> {
-    let life = Some(selector(call, "life")?).filter(|life| !life.is_empty());
-    life.map(str::parse).transpose().map_err(Failure::args)
+fn timeline(call: &Call) -> Result<Option<Id>, Failure> {
+    let timeline =
+        Some(selector(call, spelling(call, &["timeline", "life"])?)?).filter(|timeline| !timeline.is_empty());
+    timeline.map(str::parse).transpose().map_err(Failure::args)
 }
 
 /// The state that the flags name.
 fn wanted(call: &Call) -> Result<Wanted, Failure> {
-    let until = match (call.flags.int("revision"), selector(call, "time")?) {
-        (0, "") => Until::Newest,
-        (0, time) => Until::Time(
-            when::parse(time, unix_time()).map_err(|error| Failure::args(error.to_string()))?.seconds,
+    let name = spelling(call, &["at", "time", "revision"])?;
+    let at = selector(call, name)?;
+    let until = match (name, at.parse()) {
+        _ if at.is_empty() => Until::Newest,
+        ("revision", _) => Until::Revision(call.flags.int(name)),
+        ("at", Ok(revision)) => Until::Revision(revision),
+        _ => Until::Time(
+            when::parse(at, unix_time()).map_err(|error| Failure::args(error.to_string()))?.seconds,
         ),
-        (revision, "") => Until::Revision(revision),
-        _ => return Err(Failure::args("--time and --revision cannot be combined")),
     };
-    Ok(Wanted { life: life(call)?, until })
+    Ok(Wanted { timeline: timeline(call)?, until })
 }
 
 fn scratch_in(dir: &Path) -> Result<TempDir, Failure> {

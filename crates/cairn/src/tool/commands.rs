@@ -2,6 +2,7 @@
 
 use go::flags::{Flag, Flags, Kind, flag, switch, text};
 
+use super::confirm::{DRY_RUN, YES};
 use super::{Failure, backup, cert, completion, dev, files, man_page, migration, restore, version};
 
 /// A subcommand, or a family of them.
@@ -155,7 +156,7 @@ static MIGRATE: [Command; 4] = [
     Command {
         usage: "clean",
         short: "Deletes the previous server's files that a migration has kept",
-        flags: &[DATA_DIR, WAL_DIR],
+        flags: &[DATA_DIR, WAL_DIR, DRY_RUN, YES],
         run: Some(migration::clean),
         ..Command::NONE
     },

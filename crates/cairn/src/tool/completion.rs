@@ -59,6 +59,22 @@ fn command() -> Command {
         .subcommands(proxies::command_lines())
 }
 
+/// Every subcommand with its description, for `--help`. `ctl` has a list of its own.
+pub(crate) fn subcommands() -> Vec<(String, String)> {
+    fn add(name: String, command: &Command, all: &mut Vec<(String, String)>) {
+        if !command.has_subcommands() || name == "dev" {
+            all.push((name.clone(), command.get_about().map(ToString::to_string).unwrap_or_default()));
+        }
+        command.get_subcommands().for_each(|below| add(format!("{name} {}", below.get_name()), below, all));
+    }
+    let mut all = Vec::new();
+    for command in command().get_subcommands().filter(|command| command.get_name() != "ctl") {
+        add(command.get_name().to_owned(), command, &mut all);
+    }
+    all.sort();
+    all
+}
+
 fn arg(flag: &'static Flag) -> Arg {
     let arg = Arg::new(flag.name).long(flag.name).help(flag.help).action(ArgAction::Set);
     match flag.kind {

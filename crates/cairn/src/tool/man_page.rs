@@ -131,7 +131,10 @@ fn command(page: &mut String, above: &str, command: &Command) {
     let _ = writeln!(page, ".SS \"{}\"", roff(&words));
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let _ = writeln!(page, "{}.", roff(&about));
-    command.get_arguments().filter(|arg| !arg.is_positional()).for_each(|arg| argument(page, arg));
+    command
+        .get_arguments()
+        .filter(|arg| !arg.is_positional() && !arg.is_hide_set())
+        .for_each(|arg| argument(page, arg));
 }
 
 fn argument(page: &mut String, arg: &Arg) {

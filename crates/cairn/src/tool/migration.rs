@@ -8,6 +8,7 @@ use datadir::DataDir;
 use migrate::Exported;
 
 use super::commands::Call;
+use super::confirm::confirm;
 use super::failure::Failure;
 use super::progress::show_progress;
 use super::required;
@@ -105,7 +106,13 @@ fn summary(exported: &Exported, at: &Path) -> String {
 /// `migrate clean`.
 pub(super) fn clean(call: &Call) -> Result<String, Failure> {
     let dirs = member_dirs(call)?;
-    let removed = dirs.recover().and_then(|()| dirs.remove_converted()).map_err(migrate::Error::from)?;
+    let kept = dirs.recover().and_then(|()| dirs.converted()).map_err(migrate::Error::from)?;
+    let kept: Vec<String> = kept.iter().map(|path| path.display().to_string()).collect();
+    if call.flags.is_set("dry-run") {
+        return Ok(kept.iter().map(|path| format!("Would remove {path}\n")).collect());
+    }
+    confirm(call, &kept)?;
+    let removed = dirs.remove_converted().map_err(migrate::Error::from)?;
     if removed.is_empty() {
         return Ok("There is nothing to remove.\n".to_owned());
     }

@@ -212,17 +212,22 @@ impl DataDir {
         Ok(has_wal || self.exists(&member)? || self.exists(&Steps::new(self, why.clone()).aside)?)
     }
 
-    /// Removes the old files that conversions have kept. Returns their paths.
-    pub fn remove_converted(&self) -> Result<Vec<PathBuf>, Error> {
+    /// The directories in which conversions have kept the old files.
+    pub fn converted(&self) -> Result<Vec<PathBuf>, Error> {
         let kept = [Replacement::ToCairn.kept(), Replacement::ToEtcd.kept()];
-        let mut removed = Vec::new();
+        let mut found = Vec::new();
         for dir in [&self.member, &self.wal] {
-            for name in self.list(dir)?.iter().filter(|name| kept.iter().any(|kept| name.starts_with(kept))) {
-                self.remove_all(&dir.join(name))?;
-                removed.push(dir.join(name));
-            }
+            let names = self.list(dir)?.into_iter().filter(|name| kept.iter().any(|kept| name.starts_with(kept)));
+            found.extend(names.map(|name| dir.join(name)));
         }
-        Ok(removed)
+        Ok(found)
+    }
+
+    /// Removes the [converted](DataDir::converted) directories. Returns their paths.
+    pub fn remove_converted(&self) -> Result<Vec<PathBuf>, Error> {
+        let converted = self.converted()?;
+        converted.iter().try_for_each(|dir| self.remove_all(dir))?;
+        Ok(converted)
     }
 
     /// True if Cairn leaves this name beside `member`, and a start would not take it for a member.

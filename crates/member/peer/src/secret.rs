@@ -46,7 +46,7 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// Reads secrets that are separated by commas, blanks or line ends, so that the end of a file's last line does not count.
+    /// Reads secrets that are separated by commas or line ends, so that the end of a file's last line does not count.
     ///
     /// # Errors
     /// Why the text is no secret. The message does not contain it.
@@ -56,15 +56,15 @@ impl Secret {
         // Some programs hand on the quotes of an environment file.
         let unquoted = ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
         let mut secret = Secret::default();
-        for word in
-            unquoted.unwrap_or(text).split([',', ' ', '\t', '\r', '\n']).filter(|word| !word.is_empty())
-        {
+        for word in unquoted.unwrap_or(text).split([',', '\r', '\n']).flat_map(secrets_in) {
             if word == UNSIGNED {
                 secret.takes_unsigned = true;
-            } else if !word.bytes().all(|byte| byte.is_ascii_graphic()) {
+            } else if !word.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
                 return Err(format!("it has bytes that are no letters, digits or signs; {ADVICE}"));
             } else if word.len() < SHORTEST {
-                return Err(format!("it has less than {SHORTEST} characters; {ADVICE}"));
+                let is_list = text.contains([',', ' ', '\t', '\n']);
+                let what = if is_list { "it is read as a list of secrets, and one" } else { "it" };
+                return Err(format!("{what} has less than {SHORTEST} characters; {ADVICE}"));
             } else {
                 secret.keys.push(hmac::Key::new(hmac::HMAC_SHA256, word.as_bytes()));
             }
@@ -98,6 +98,13 @@ impl Secret {
     pub fn is_demanded(&self) -> bool {
         self.is_set() && !self.takes_unsigned && self.is_demanded.load(Ordering::Acquire)
     }
+}
+
+/// Blanks separate secrets too, unless no word is long enough to be one: those form a passphrase.
+fn secrets_in(text: &str) -> Vec<&str> {
+    let words: Vec<&str> = text.split_ascii_whitespace().collect();
+    let is_list = words.is_empty() || words.iter().any(|word| word.len() >= SHORTEST || *word == UNSIGNED);
+    if is_list { words } else { vec![text.trim()] }
 }
 
 /// Without the secret.
@@ -144,6 +151,14 @@ mod tests {
         assert_eq!(shown("0123456789abcdef,fedcba9876543210"), "Secret(2)");
         assert_eq!(shown("0123456789abcdef\r\nfedcba9876543210\r\n"), "Secret(2)");
         assert_eq!(shown("0123456789abcdef,unsigned"), "Secret(1 and unsigned)");
+    }
+
+    #[test]
+    fn a_passphrase_is_one_secret_and_blanks_still_separate_long_ones() {
+        assert_eq!(shown("seven stones on a hill,unsigned\n"), "Secret(1 and unsigned)");
+        assert_ne!(signature("seven stones on a hill"), signature("seven stones on a hull"));
+        assert_eq!(shown("0123456789abcdef fedcba9876543210 unsigned"), "Secret(2 and unsigned)");
+        assert!(Secret::parse("0123456789abcdef short").unwrap_err().contains("a list of secrets"));
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! What the folder of a cluster contains: its manifests, the lives that they form, and which of these is the latest.
+//! What the folder of a cluster contains: its manifests, the timelines that they form, and which of these is the latest.
 //!
 //! Order never comes from a clock or a counter. Each manifest names the manifests that precede it (`after`). A writer lists
 //! another writer's manifest there for one of two reasons:
 //!
 //! - its own log contains the manifest's last entry, so both are part of one log; or
-//! - the manifest existed when the writer's life began, so the new life replaces the old one.
+//! - the manifest existed when the writer's timeline began, so the new timeline replaces the old one.
 //!
 //! A manifest that no other one follows is a *head*. Two heads mean that two clusters have written at the same time, and nothing
 //! in the folder can tell which of them matters. Then the operator decides.
@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::life::Life;
 use crate::manifest::{FULLS, Id, LOGS, Listed, MANIFESTS, Manifest, Name, PUBLISHED, position_of_increment};
 use crate::objects::Object;
 use crate::planted::{Fault, is_planted};
+use crate::timeline::Timeline;
 
 /// How often a reader lists again because manifests were replaced while it read them.
 const LISTINGS: usize = 10;
@@ -25,7 +25,7 @@ const LISTINGS: usize = 10;
 /// How many manifests of a group are tried if the newest ones are damaged.
 const FALLBACKS: usize = 3;
 
-/// The suffix of a marker in `published` by which an operator has retired the life that ends with that manifest.
+/// The suffix of a marker in `published` by which an operator has retired the timeline that ends with that manifest.
 pub(crate) const RETIRED: &str = ".retired";
 
 /// The suffix of a tombstone in `published`: the manifest was deleted on purpose while its marker had not arrived.
@@ -39,10 +39,10 @@ pub(crate) fn damage_note(object: &str) -> String {
     format!("{}{DAMAGED}", object.rsplit('/').next().unwrap_or(object))
 }
 
-/// The suffix of a note in `published` that a life has begun. Its first full backup may take long, or never be finished.
+/// The suffix of a note in `published` that a timeline has begun. Its first full backup may take long, or never be finished.
 const BEGUN: &str = ".begun";
 
-/// The file name of that note: the revision of the new life, and the last manifest of a life that it replaces, if there is one.
+/// The file name of that note: the revision of the new timeline, and the last manifest of a timeline that it replaces, if there is one.
 pub(crate) fn beginning_note(revision: i64, after: &str) -> String {
     format!("{revision}-{after}{BEGUN}")
 }
@@ -68,7 +68,7 @@ impl Entry {
         }
         if self.name.is_legacy {
             // A leader of the first release in a cluster that is being upgraded.
-            return self.name.life == other.life && self.name.last > other.last;
+            return self.name.timeline == other.timeline && self.name.last > other.last;
         }
         self.manifest.after.get(&other.writer).is_some_and(|upto| *upto >= other.sequence)
     }
@@ -141,11 +141,11 @@ impl Catalog {
         let mut names: Vec<Name> = files.into_iter().filter_map(|file| Name::parse(file)).collect();
         // A leader of the first release keeps the history of the manifest that it continues.
         let named = names.iter().filter(|name| !name.is_legacy);
-        let lives: BTreeSet<(u32, Id)> = named.map(|name| (name.history, name.life)).collect();
+        let timelines: BTreeSet<(u32, Id)> = named.map(|name| (name.history, name.timeline)).collect();
         for name in names.iter_mut().filter(|name| name.is_legacy) {
-            let mut lives = lives.iter().filter(|(history, _)| *history == name.history);
-            if let (Some((_, life)), None) = (lives.next(), lives.next()) {
-                name.life = *life;
+            let mut timelines = timelines.iter().filter(|(history, _)| *history == name.history);
+            if let (Some((_, timeline)), None) = (timelines.next(), timelines.next()) {
+                name.timeline = *timeline;
             }
         }
         names.sort_by_key(|name| (name.writer, name.rank()));
@@ -193,7 +193,9 @@ impl Catalog {
         // A later writer's copy replaces a broken manifest.
         let is_copy = |entry: &Entry, name: &Name| {
             let own = &entry.name;
-            (own.life, own.full) == (name.life, name.full) && own.last >= name.last && entry.follows(name)
+            (own.timeline, own.full) == (name.timeline, name.full)
+                && own.last >= name.last
+                && entry.follows(name)
         };
         self.broken.retain(|(name, _)| !self.entries.iter().any(|entry| is_copy(entry, name)));
         let is_pruned = |name: &Name| {
@@ -211,29 +213,36 @@ impl Catalog {
         Ok(gone)
     }
 
-    /// The lives, the oldest first. A life that has forked, because a member's disk was cloned, appears once for each branch.
-    pub fn lives(&self) -> Vec<Life> {
-        let is_last_of_life = |last: &&Entry| {
-            !self.entries.iter().any(|other| other.name.life == last.name.life && other.follows(&last.name))
+    /// The timelines, the oldest first. A timeline that has forked, because a member's disk was cloned, appears once for each branch.
+    pub fn timelines(&self) -> Vec<Timeline> {
+        let is_last_of_timeline = |last: &&Entry| {
+            !self
+                .entries
+                .iter()
+                .any(|other| other.name.timeline == last.name.timeline && other.follows(&last.name))
         };
-        let ends: Vec<&Entry> = self.entries.iter().filter(is_last_of_life).collect();
-        let life = |&end: &&Entry| {
-            let is_forked = ends.iter().filter(|other| other.name.life == end.name.life).count() > 1;
-            let id = if is_forked { end.name.writer } else { end.name.life };
+        let ends: Vec<&Entry> = self.entries.iter().filter(is_last_of_timeline).collect();
+        let timeline = |&end: &&Entry| {
+            let is_forked = ends.iter().filter(|other| other.name.timeline == end.name.timeline).count() > 1;
+            let id = if is_forked { end.name.writer } else { end.name.timeline };
             let is_own = |entry: &&Entry| {
-                entry.name == end.name || entry.name.life == end.name.life && end.follows(&entry.name)
+                entry.name == end.name || entry.name.timeline == end.name.timeline && end.follows(&entry.name)
             };
             let entries = self.entries.iter().filter(is_own).cloned().collect();
-            let life = Life::new(id, end.clone(), entries, !self.is_replaced(end));
+            let timeline = Timeline::new(id, end.clone(), entries, !self.is_replaced(end));
             let is_rival = |other: &&Entry| self.are_concurrent(end, other) && !self.is_retired(&other.name);
-            Life { is_retired: self.is_retired(&end.name), has_rival: ends.iter().any(is_rival), ..life }
+            Timeline {
+                is_retired: self.is_retired(&end.name),
+                has_rival: ends.iter().any(is_rival),
+                ..timeline
+            }
         };
-        let mut lives: Vec<Life> = ends.iter().map(life).collect();
-        lives.sort_by_key(|life| (life.end.name.history, life.id));
-        lives
+        let mut timelines: Vec<Timeline> = ends.iter().map(timeline).collect();
+        timelines.sort_by_key(|timeline| (timeline.end.name.history, timeline.id));
+        timelines
     }
 
-    /// Whether the lives that end with these manifests were written at the same time.
+    /// Whether the timelines that end with these manifests were written at the same time.
     pub(crate) fn are_concurrent(&self, one: &Entry, other: &Entry) -> bool {
         let is_ordered = one.name.is_legacy
             || other.name.is_legacy
@@ -242,12 +251,12 @@ impl Catalog {
         other.name != one.name && !is_ordered
     }
 
-    /// Whether a later life has replaced the one that ends with this manifest, or an operator has retired it.
+    /// Whether a later timeline has replaced the one that ends with this manifest, or an operator has retired it.
     fn is_replaced(&self, end: &Entry) -> bool {
         self.is_retired(&end.name) || self.entries.iter().any(|other| self.replaces(other, end))
     }
 
-    /// Whether the manifest `other` comes after the life that ends with `end`.
+    /// Whether the manifest `other` comes after the timeline that ends with `end`.
     fn replaces(&self, other: &Entry, end: &Entry) -> bool {
         // The first release numbered its histories, and does not say which manifests precede them. Two of them could be
         // written at the same time.
@@ -256,15 +265,15 @@ impl Catalog {
             own.map(|entry| entry.manifest.full.time).min()
         };
         other.follows(&end.name)
-            || (end.name.is_legacy || other.name.life.is_legacy())
+            || (end.name.is_legacy || other.name.timeline.is_legacy())
                 && other.name.history > end.name.history
                 && begin(other.name.history) >= Some(end.manifest.end().time)
     }
 
-    /// The revision at which a later life has begun that has no backup yet, if `life` was not written since.
-    pub fn successor(&self, life: &Life) -> Option<i64> {
+    /// The revision at which a later timeline has begun that has no backup yet, if `timeline` was not written since.
+    pub fn successor(&self, timeline: &Timeline) -> Option<i64> {
         let notes = self.markers.keys().filter_map(|file| parse_beginning(file));
-        notes.filter(|(_, after)| *after == life.end.name.file).map(|(revision, _)| revision).max()
+        notes.filter(|(_, after)| *after == timeline.end.name.file).map(|(revision, _)| revision).max()
     }
 
     fn is_retired(&self, name: &Name) -> bool {
@@ -278,22 +287,22 @@ impl Catalog {
         self.broken.iter().filter(move |(name, _)| is_head(name))
     }
 
-    /// An increment that continues a life although no manifest lists it, and its last entry. Its manifest is lost, or is about to
+    /// An increment that continues a timeline although no manifest lists it, and its last entry. Its manifest is lost, or is about to
     /// be written.
-    pub(crate) fn unlisted(&self, life: &Life) -> Option<(&str, u64)> {
+    pub(crate) fn unlisted(&self, timeline: &Timeline) -> Option<(&str, u64)> {
         // This check would hide the faults that skip a manifest.
         if is_planted(Fault::SkipsReplacedManifest) || is_planted(Fault::SkipsDamagedManifest) {
             return None;
         }
-        let (end, (term, _)) = (life.last().index, life.newest().end_entry());
+        let (end, (term, _)) = (timeline.last().index, timeline.newest().end_entry());
         let is_listed = |name: &str| {
             self.entries.iter().flat_map(|entry| &entry.manifest.log).any(|part| part.name == name)
         };
-        // Lives use the same indexes. A broken manifest lists increments within its range that were written before it.
-        let is_of_other_life = |last: u64, written: i64| {
+        // Timelines use the same indexes. A broken manifest lists increments within its range that were written before it.
+        let is_of_other_timeline = |last: u64, written: i64| {
             self.broken.iter().any(|(name, _)| {
                 let published = self.markers.get(&name.file).or(self.written.get(&name.file));
-                name.life != life.end.name.life
+                name.timeline != timeline.end.name.timeline
                     && (name.full + 1..=name.last).contains(&last)
                     && published.is_some_and(|published| written <= *published)
             })
@@ -301,7 +310,7 @@ impl Catalog {
         self.objects.iter().find_map(|(name, object)| {
             let (first, last, its_term) = position_of_increment(name)?;
             let continues = first == end + 1 && its_term >= term;
-            (continues && !is_listed(name) && !is_of_other_life(last, object.written))
+            (continues && !is_listed(name) && !is_of_other_timeline(last, object.written))
                 .then_some((name.as_str(), last))
         })
     }
@@ -317,16 +326,16 @@ impl Catalog {
         }
     }
 
-    /// The objects of a life that are missing or have the wrong size, with the cause.
-    pub fn defects(&self, life: &Life) -> BTreeMap<String, String> {
-        let objects = life.manifests().flat_map(Manifest::objects);
+    /// The objects of a timeline that are missing or have the wrong size, with the cause.
+    pub fn defects(&self, timeline: &Timeline) -> BTreeMap<String, String> {
+        let objects = timeline.manifests().flat_map(Manifest::objects);
         objects.filter_map(|object| Some((object.0.to_owned(), self.defect(object)?))).collect()
     }
 
     /// As [`Catalog::defects`], with the objects in which a drill, a verification or pruning has found damage since they were
     /// written. A restore does not rely on that, and reads the objects itself.
-    pub fn known_defects(&self, life: &Life) -> BTreeMap<String, String> {
-        let objects = life.manifests().flat_map(Manifest::objects);
+    pub fn known_defects(&self, timeline: &Timeline) -> BTreeMap<String, String> {
+        let objects = timeline.manifests().flat_map(Manifest::objects);
         objects.filter_map(|object| Some((object.0.to_owned(), self.known_defect(object)?))).collect()
     }
 
@@ -343,12 +352,12 @@ impl Catalog {
         self.broken.iter().map(|(_, why)| why.as_str())
     }
 
-    /// When the newest manifest of a life was written, by the bucket's clock.
-    pub fn written_at(&self, life: &Life) -> i64 {
-        self.written.get(&life.end.name.file).copied().unwrap_or(0)
+    /// When the newest manifest of a timeline was written, by the bucket's clock.
+    pub fn written_at(&self, timeline: &Timeline) -> i64 {
+        self.written.get(&timeline.end.name.file).copied().unwrap_or(0)
     }
 
-    /// The highest revision in any life, including lives that have no backup.
+    /// The highest revision in any timeline, including timelines that have no backup.
     pub fn highest_revision(&self) -> i64 {
         let begun = self.markers.keys().filter_map(|file| Some(parse_beginning(file)?.0));
         self.entries.iter().map(|entry| entry.manifest.end().revision).chain(begun).max().unwrap_or(0)
@@ -359,8 +368,13 @@ impl Catalog {
         self.entries.iter().map(|entry| entry.manifest.end_entry().0).max().unwrap_or(0)
     }
 
-    /// When a latest life was last written, by the bucket's clock. Older manifests may have later times, if that clock was wrong.
+    /// When a latest timeline was last written, by the bucket's clock. Older manifests may have later times, if that clock was wrong.
     pub(crate) fn bucket_time(&self) -> i64 {
-        self.lives().iter().filter(|life| life.is_latest).map(|life| self.written_at(life)).max().unwrap_or(0)
+        self.timelines()
+            .iter()
+            .filter(|timeline| timeline.is_latest)
+            .map(|timeline| self.written_at(timeline))
+            .max()
+            .unwrap_or(0)
     }
 }

@@ -143,7 +143,7 @@ fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option
 
 /// What the clocks of one log have shown.
 #[derive(Debug)]
-pub(crate) struct Timeline {
+pub(crate) struct ClockHistory {
     observed: Vec<Period>,
     inferred: Vec<Period>,
     /// The first and the last second of each unreliable range.
@@ -151,9 +151,9 @@ pub(crate) struct Timeline {
     now: i64,
 }
 
-impl Timeline {
+impl ClockHistory {
     /// `now` is the time by the reader's clock.
-    pub(crate) fn new(mut periods: Vec<Period>, now: i64) -> Timeline {
+    pub(crate) fn new(mut periods: Vec<Period>, now: i64) -> ClockHistory {
         periods.sort_unstable();
         periods.dedup();
         let (inferred, observed): (Vec<_>, Vec<_>) = periods.into_iter().partition(|one| one.is_inferred);
@@ -163,7 +163,7 @@ impl Timeline {
             .filter(|(earlier, later)| runs[*later].from < runs[*earlier].until)
             .filter_map(|(earlier, later)| contradiction(&runs, earlier, later, now))
             .collect();
-        Timeline { observed, inferred, unreliable, now }
+        ClockHistory { observed, inferred, unreliable, now }
     }
 
     /// The unreliable range that contains `time`.

@@ -11,8 +11,8 @@ use crate::moment::Moment;
 /// The state of the backups, as far as this member has checked it. Empty unless it leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// The life that it writes.
-    pub life: Option<Id>,
+    /// The timeline that it writes.
+    pub timeline: Option<Id>,
     /// The newest moment that can be restored with the member's keys.
     pub newest: Option<Moment>,
     /// From this moment to `newest`, every state can be restored, as far as the last listing showed.
@@ -25,7 +25,7 @@ pub struct Status {
     pub error: Option<String>,
     /// How often moments were lost because the log was gone before it was backed up.
     pub gaps: u64,
-    /// The lives of other clusters that write to the same folder.
+    /// The timelines of other clusters that write to the same folder.
     pub conflicts: Vec<Id>,
     /// The connected members that have not registered in this folder.
     pub unregistered: Vec<u64>,
@@ -35,23 +35,28 @@ pub struct Status {
     pub drill_failures: u64,
     /// The cause of the last one.
     pub drill_error: Option<String>,
+    /// Why the retention has not deleted what it does not keep.
+    pub retention_error: Option<String>,
 }
 
 impl Status {
-    /// Everything that keeps a plain restore from working, or puts it in doubt.
+    /// Everything that keeps a plain restore from working, puts it in doubt, or lets the bucket grow.
     pub fn problem(&self) -> Option<String> {
         let conflicts = self.conflicts.iter().map(|other| conflict_text(*other));
         let drill = self.drill_error.iter().map(|error| format!("the restore drill failed: {error}"));
-        let problems: Vec<String> = self.error.iter().cloned().chain(conflicts).chain(drill).collect();
+        let retention =
+            self.retention_error.iter().map(|error| format!("old backups are not deleted: {error}"));
+        let problems: Vec<String> =
+            self.error.iter().cloned().chain(conflicts).chain(drill).chain(retention).collect();
         (!problems.is_empty()).then(|| problems.join("; "))
     }
 }
 
 pub(crate) fn conflict_text(other: Id) -> String {
     format!(
-        "another cluster with the same id has written backups to this folder as life {other}, so a restore needs --life. Stop the \
+        "another cluster with the same id has written backups to this folder as timeline {other}, so a restore needs --timeline. Stop the \
          copy or give it another --backup-url. Only if the other cluster is the copy, run `cairn backup retire {other}`. If this \
-         cluster is the copy, that life is the original: retire the life that the original reports instead"
+         cluster is the copy, that timeline is the original: retire the timeline that the original reports instead"
     )
 }
 
@@ -64,6 +69,8 @@ pub(crate) struct State {
     pub(crate) published: Option<Arc<Manifest>>,
     /// An object in which a drill has found damage.
     pub(crate) damaged: Option<String>,
+    /// Why the writer has ended, if not by request.
+    fault: Option<String>,
     /// Callers that wait for an increment.
     pub(crate) flushes: Vec<Reply<()>>,
     /// Callers that wait for a full backup.
@@ -104,7 +111,8 @@ impl Control {
         let (reply, result) = oneshot::channel();
         queue(&mut self.state.lock()).push(reply);
         self.wake.notify_one();
-        let stopped = || Err("the member is stopping".to_owned());
+        let stopped =
+            || Err(self.state.lock().fault.clone().unwrap_or_else(|| "the member is stopping".to_owned()));
         tokio::select! {
             biased;
             result = result => result.unwrap_or_else(|_| stopped()),
@@ -120,6 +128,7 @@ impl Control {
     /// Reports that the writer has ended by a fault, so that the status no longer shows its last success.
     pub fn fail(&self, why: &str) {
         self.state.lock().status = Status { failures: 1, error: Some(why.to_owned()), ..Status::default() };
+        self.state.lock().fault = Some(why.to_owned());
         self.finish();
     }
 
@@ -127,5 +136,18 @@ impl Control {
     pub async fn finishing(&self) {
         // The sender lives as long as `self`.
         let _ = self.is_finishing.subscribe().wait_for(|is_finishing| *is_finishing).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_writer_that_has_ended_gives_its_cause_to_every_caller() {
+        let control = Control::default();
+        control.fail("a panic");
+        assert_eq!(control.back_up().await, Err("a panic".to_owned()));
+        assert_eq!((control.status().problem().as_deref(), control.status().failures), (Some("a panic"), 1));
     }
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use crate::archive::Archive;
 use crate::control::Control;
-use crate::life::Route;
 use crate::schedule::Schedule;
 use crate::source::Source;
+use crate::timeline::Route;
 use crate::writer::TICK;
 
-/// The longest wait for the first drill of a life, and for another one after a failure.
+/// The longest wait for the first drill of a timeline, and for another one after a failure.
 const SOON: Duration = Duration::from_secs(600);
 
 pub(crate) async fn run(

@@ -25,7 +25,7 @@ pub enum Error {
     },
     /// An object is encrypted, and none of the given keys decrypts it.
     Key(String),
-    /// Several lives of the cluster match the request. The message lists them.
+    /// Several timelines of the cluster match the request. The message lists them.
     Ambiguous(String),
     /// There is no backup of the wanted moment.
     NotCovered(String),

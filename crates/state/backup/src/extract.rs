@@ -24,11 +24,11 @@ use raft::{Entry, EntryKind};
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::life::Route;
 use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::replay::Replay;
 use crate::search::{RestorePoint, Search, Wanted};
+use crate::timeline::Route;
 
 /// The bucket of the database that has the rows of keys.
 const KEYS: &[u8] = b"key";

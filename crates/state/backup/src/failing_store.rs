@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -22,6 +23,8 @@ type Trouble = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 pub struct FailingStore {
     inner: InMemory,
     is_lost: Trouble,
+    /// Whether this client may not delete.
+    pub refuses_deletes: AtomicBool,
 }
 
 impl FailingStore {
@@ -30,7 +33,12 @@ impl FailingStore {
     where
         Waits: Future<Output = bool> + Send + 'static,
     {
-        FailingStore { inner: InMemory::new(), is_lost: Box::new(move || Box::pin(is_lost())) }
+        let refuses_deletes = AtomicBool::new(false);
+        FailingStore {
+            inner: InMemory::new(),
+            is_lost: Box::new(move || Box::pin(is_lost())),
+            refuses_deletes,
+        }
     }
 
     /// Another client of the same objects, with its own troubles.
@@ -94,6 +102,10 @@ impl ObjectStore for FailingStore {
     }
 
     fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        if self.refuses_deletes.load(Ordering::Relaxed) {
+            let refusal = || Error::Generic { store: "failing", source: "deleting is not allowed".into() };
+            return paths.map(move |_| Err(refusal())).boxed();
+        }
         let (request, deleted) = (self.pass(), self.inner.delete_stream(paths));
         request.map_ok(|()| deleted).try_flatten_stream().boxed()
     }

@@ -2,23 +2,22 @@
 //! here, with the TLS client that the rest of Cairn uses.
 
 use std::error::Error as StdError;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::stream;
-use http::header::{IF_NONE_MATCH, PROXY_AUTHORIZATION};
-use http::{Method, StatusCode, Uri};
+use http::header::{IF_NONE_MATCH, PROXY_AUTHORIZATION, USER_AGENT};
+use http::{HeaderValue, Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::{Frame, Incoming};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector as TcpConnector};
 use hyper_util::client::legacy::{Client, Error as ClientFailure};
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use object_store::ClientOptions;
 use object_store::client::{
@@ -27,17 +26,27 @@ use object_store::client::{
 };
 use tls::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use tower_service::Service;
+
+use crate::proxy::{Proxies, Proxy, host};
 
 /// The timeout for a connection, including its TLS handshake.
 const CONNECT: Duration = Duration::from_secs(10);
 
-/// How long a server may send nothing.
+/// How long a request may make no progress. There is no limit for its whole duration.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// The slowest upload that does not time out, in bytes per second.
+/// The same while a store joins the parts of an upload, which may take minutes.
+const COMPLETION: Duration = Duration::from_secs(600);
+
+/// The bytes of a request that sockets may buffer, whose progress cannot be seen, and their lowest rate per second.
+const BUFFERED: usize = 4 << 20;
 const SLOWEST: usize = 100_000;
+
+/// The bytes by which the progress of an upload is measured.
+const PIECE: usize = 64 << 10;
 
 const NO_AWS: &str =
     "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give this machine a role";
@@ -57,19 +66,26 @@ const METADATA: [(&str, &str); 4] = [
 #[derive(Clone, Debug)]
 pub(crate) struct Connector {
     pub(crate) tls: tls::Client,
-    pub(crate) proxies: Arc<Matcher>,
+    pub(crate) proxies: Arc<Proxies>,
+    pub(crate) connect_timeout: Duration,
+    /// How long a request may make no progress.
+    pub(crate) silence: Duration,
+    pub(crate) user_agent: Option<HeaderValue>,
+    /// Whether the bucket's endpoint may begin with `http://`.
+    pub(crate) allows_http: bool,
 }
 
 impl Connector {
-    /// The proxy for a URL. This machine and its metadata service cannot be reached through a proxy.
-    pub(crate) fn proxy(&self, to: &Uri) -> Option<Intercept> {
-        let is_local = match host(to).parse() {
-            Ok(IpAddr::V4(address)) => address.is_loopback() || address.is_link_local(),
-            // EC2 has its metadata service in fd00:ec2::/32.
-            Ok(IpAddr::V6(address)) => address.is_loopback() || address.segments()[..2] == [0xfd00, 0xec2],
-            Err(_) => matches!(host(to), "localhost" | "metadata.google.internal"),
-        };
-        self.proxies.intercept(to).filter(|_| !is_local)
+    pub(crate) fn new(tls: tls::Client) -> Connector {
+        let proxies = Arc::default();
+        Connector {
+            tls,
+            proxies,
+            connect_timeout: CONNECT,
+            silence: SILENCE,
+            user_agent: None,
+            allows_http: true,
+        }
     }
 
     async fn dial(&self, to: Uri) -> io::Result<Dialled> {
@@ -77,12 +93,12 @@ impl Connector {
         let mut tcp = TcpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        let proxy = self.proxy(&to);
+        let proxy = self.proxies.of(&to).map_err(io::Error::other)?;
         let socket = match &proxy {
             None => tcp.call(to.clone()).await.map_err(|error| io::Error::other(causes(&error)))?,
             Some(proxy) => {
                 let connected = through(proxy, tcp, is_secure.then(|| to.clone())).await;
-                connected.map_err(|why| io::Error::other(format!("proxy {}: {why}", proxy.uri())))?
+                connected.map_err(|why| io::Error::other(format!("proxy {}: {why}", proxy.uri)))?
             }
         };
         let socket = socket.into_inner().into();
@@ -96,39 +112,29 @@ impl Connector {
     }
 }
 
-/// Adds to a failed handshake how to trust a server. The library's option for that has no effect on our connections.
+/// Adds to a failed handshake how to trust a server.
 fn with_advice(error: io::Error) -> io::Error {
     if !error.to_string().contains("certificate") {
         return error;
     }
-    let advice =
-        "name the server's CA with ca_bundle=FILE in the URL; allow_invalid_certificates is not supported";
+    let advice = "name the server's CA with ca_bundle=FILE in the URL";
     io::Error::new(error.kind(), format!("{error}; {advice}"))
 }
 
 /// Connects to a proxy, and through it with CONNECT if there is a `tunnel`.
 async fn through(
-    proxy: &Intercept,
+    proxy: &Proxy,
     mut tcp: TcpConnector,
     tunnel: Option<Uri>,
 ) -> Result<TokioIo<tokio::net::TcpStream>, String> {
-    if proxy.uri().scheme_str() != Some("http") {
-        return Err(
-            "only http:// proxies are supported; NO_PROXY lists the hosts to reach directly".to_owned()
-        );
-    }
     let Some(to) = tunnel else {
-        return tcp.call(proxy.uri().clone()).await.map_err(|error| causes(&error));
+        return tcp.call(proxy.uri.clone()).await.map_err(|error| causes(&error));
     };
-    let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
-    if let Some(credentials) = proxy.basic_auth() {
+    let mut tunnel = Tunnel::new(proxy.uri.clone(), tcp);
+    if let Some(credentials) = &proxy.credentials {
         tunnel = tunnel.with_auth(credentials.clone());
     }
     tunnel.call(to).await.map_err(|error| causes(&error))
-}
-
-fn host(uri: &Uri) -> &str {
-    uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']')
 }
 
 impl HttpConnector for Connector {
@@ -153,7 +159,7 @@ impl Service<Uri> for Connector {
     fn call(&mut self, to: Uri) -> Self::Future {
         let connector = self.clone();
         Box::pin(async move {
-            let dialled = timeout(CONNECT, connector.dial(to)).await;
+            let dialled = timeout(connector.connect_timeout, connector.dial(to)).await;
             dialled.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(TokioIo::new)
         })
     }
@@ -161,25 +167,33 @@ impl Service<Uri> for Connector {
 
 #[derive(Debug)]
 struct Requests {
-    client: Client<Connector, HttpRequestBody>,
+    client: Client<Connector, Upload>,
     connector: Connector,
 }
 
 #[async_trait]
 impl HttpService for Requests {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let sending = Duration::from_secs((request.body().content_length() / SLOWEST) as u64);
+        let silence =
+            self.connector.silence.max(if is_completion(&request) { COMPLETION } else { Duration::ZERO });
+        let length = request.body().content_length();
+        let sending = Duration::from_secs((length.min(BUFFERED) / SLOWEST) as u64);
         let metadata = METADATA.iter().find(|(path, _)| request.uri().path().starts_with(path));
         let rejections = rejections(&request);
+        let proxy = self.connector.proxies.of(request.uri());
+        let proxy = proxy.map_err(|why| HttpError::new(HttpErrorKind::Unknown, io::Error::other(why)))?;
         // With TLS the proxy gets its credentials with CONNECT, and the server must not see them.
         if request.uri().scheme_str() == Some("http")
-            && let Some(proxy) = self.connector.proxy(request.uri())
-            && let Some(credentials) = proxy.basic_auth()
+            && let Some(credentials) = proxy.and_then(|proxy| proxy.credentials)
         {
-            request.headers_mut().insert(PROXY_AUTHORIZATION, credentials.clone());
+            request.headers_mut().insert(PROXY_AUTHORIZATION, credentials);
         }
-        let response = timeout(SILENCE + sending, self.client.request(request)).await;
-        let response = response.map_err(|_| silent()).and_then(|response| response.map_err(failure));
+        request.headers_mut().extend(self.connector.user_agent.clone().map(|agent| (USER_AGENT, agent)));
+        let progress = Arc::new(Notify::new());
+        let request =
+            request.map(|body| Upload { body, rest: Bytes::new(), length, progress: Arc::clone(&progress) });
+        let response = while_progressing(self.client.request(request), &progress, silence + sending).await;
+        let response = response.ok_or_else(silent).and_then(|response| response.map_err(failure));
         if let Some((_, advice)) = metadata
             && response.as_ref().map_or(true, |response| response.status() == StatusCode::NOT_FOUND)
         {
@@ -191,15 +205,76 @@ impl HttpService for Requests {
         if rejections.contains(&response.status().as_u16()) {
             return Err(HttpError::new(HttpErrorKind::Unknown, Unsupported(response.status())));
         }
-        Ok(response.map(|body| HttpResponseBody::new(StreamBody::new(stream::try_unfold(body, next_frame)))))
+        let frames = |body| stream::try_unfold(body, move |body| next_frame(body, silence));
+        Ok(response.map(|body| HttpResponseBody::new(StreamBody::new(frames(body)))))
     }
 }
 
-/// The statuses with which S3-compatible servers reject the optional feature that a request uses, if it uses one.
+/// True for the request that joins the parts of an upload.
+fn is_completion(request: &HttpRequest) -> bool {
+    let query = request.uri().query().unwrap_or_default();
+    request.method() == Method::POST && query.contains("uploadId=") || query.contains("comp=blocklist")
+}
+
+/// The body of a request, which reports each piece that the connection accepts.
+struct Upload {
+    body: HttpRequestBody,
+    /// What is left of the last frame, and of the whole body.
+    rest: Bytes,
+    length: usize,
+    progress: Arc<Notify>,
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = HttpError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, HttpError>>> {
+        while self.rest.is_empty() {
+            let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)?) else {
+                return Poll::Ready(None);
+            };
+            self.rest = frame.into_data().unwrap_or_default();
+        }
+        let length = self.rest.len().min(PIECE);
+        self.length = self.length.saturating_sub(length);
+        self.progress.notify_one();
+        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.length == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.length as u64)
+    }
+}
+
+/// Runs `work` until it has reported no progress for `limit`.
+async fn while_progressing<T>(
+    work: impl Future<Output = T>,
+    progress: &Notify,
+    limit: Duration,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        done = work => Some(done),
+        () = async { while timeout(limit, progress.notified()).await.is_ok() {} } => None,
+    }
+}
+
+/// The statuses with which servers reject the optional feature that a request uses, if it uses one.
 fn rejections(request: &HttpRequest) -> &'static [u16] {
     match *request.method() {
         Method::PUT if request.headers().contains_key(IF_NONE_MATCH) => &[400, 405, 501],
         Method::POST if request.uri().query() == Some("delete") => &[400, 404, 405, 501],
+        Method::POST if request.uri().query().is_some_and(|query| query.contains("comp=batch")) => {
+            &[400, 403, 404, 405, 501]
+        }
         _ => &[],
     }
 }
@@ -224,8 +299,11 @@ pub(crate) fn is_unsupported(error: &object_store::Error) -> bool {
 }
 
 /// The next frame of a response, and the rest.
-async fn next_frame(mut body: Incoming) -> Result<Option<(Frame<bytes::Bytes>, Incoming)>, HttpError> {
-    match timeout(SILENCE, body.frame()).await {
+async fn next_frame(
+    mut body: Incoming,
+    silence: Duration,
+) -> Result<Option<(Frame<Bytes>, Incoming)>, HttpError> {
+    match timeout(silence, body.frame()).await {
         Err(_) => Err(silent()),
         Ok(None) => Ok(None),
         Ok(Some(Ok(frame))) => Ok(Some((frame, body))),
@@ -295,5 +373,30 @@ impl AsyncWrite for Dialled {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_times_out_only_without_progress() {
+        for (pause, expected) in [(SILENCE / 2, Some(20 * PIECE)), (SILENCE * 2, None)] {
+            let (length, progress) = (20 * PIECE, Arc::new(Notify::new()));
+            let body = vec![0; length].into();
+            let mut upload = Upload { body, rest: Bytes::new(), length, progress: Arc::clone(&progress) };
+            let sending = async {
+                let mut sent = 0;
+                while let Some(frame) = upload.frame().await {
+                    sent += frame.unwrap().into_data().unwrap().len();
+                    tokio::time::sleep(pause).await;
+                }
+                sent
+            };
+            assert_eq!(while_progressing(sending, &progress, SILENCE).await, expected);
+        }
     }
 }

@@ -12,13 +12,13 @@
 //! moment. A **manifest** lists a full backup and the increments after it.
 //!
 //! ```text
-//!   full ──increment──increment──increment──▶                    manifest 1 ┐ one life
+//!   full ──increment──increment──increment──▶                    manifest 1 ┐ one timeline
 //!                        full ──increment──increment──▶          manifest 2 ┘
-//!                                        └─ restore ─▶ full ──increment──▶    the next life
+//!                                        └─ restore ─▶ full ──increment──▶    the next timeline
 //! ```
 //!
 //! A cluster that is founded again, restored or forced often keeps its id, but has other entries at the same indexes. Each such
-//! **life** has a random identity, and entries of two lives are never combined.
+//! **timeline** has a random identity, and entries of two timelines are never combined.
 //!
 //! # Properties
 //!
@@ -31,16 +31,16 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `writer`, `session`, `drill` | when a leader writes, which life it writes, and how it proves its backups |
+//! | `writer`, `session`, `drill` | when a leader writes, which timeline it writes, and how it proves its backups |
 //! | `source`, `control` | what the writer needs from its member, and what it offers |
-//! | `catalog`, `life` | what a folder contains, and in which order |
+//! | `catalog`, `timeline` | what a folder contains, and in which order |
 //! | `search`, `times` | from a request to a route of objects |
 //! | `replay`, `extract`, `verify` | from a route to a snapshot, to keys, or to a verdict |
 //! | `prune`, `retention`, `schedule` | what is deleted, and when backups are due |
 //! | `moment`, `clock` | the map from time to revision, and where a wrong clock has made it unreliable |
 //! | `origin` | what a restored member knows about its state |
 //! | `archive`, `manifest`, `increment`, `codec`, `seal` | the objects and their formats |
-//! | `objects`, `folder`, `http` | folders and buckets |
+//! | `objects`, `folder`, `http`, `proxy` | folders and buckets |
 
 mod archive;
 mod catalog;
@@ -55,12 +55,12 @@ mod failing_store;
 mod folder;
 mod http;
 mod increment;
-mod life;
 mod manifest;
 mod moment;
 mod objects;
 mod origin;
 mod planted;
+mod proxy;
 mod prune;
 mod replay;
 mod retention;
@@ -69,6 +69,7 @@ mod seal;
 mod search;
 mod session;
 mod source;
+mod timeline;
 mod times;
 mod verify;
 mod writer;
@@ -80,7 +81,6 @@ pub use error::Error;
 pub use extract::get;
 #[cfg(any(test, feature = "simulated"))]
 pub use failing_store::FailingStore;
-pub use life::{Life, Route, Target};
 pub use manifest::{Full, Id, Manifest, Parent, Part, Stored};
 pub use moment::{KEPT, Moment, Moments, Note, time_text, unix_time};
 pub use objects::{Objects, Pieces};
@@ -92,6 +92,7 @@ pub use schedule::{Schedule, seconds};
 pub use seal::Keys;
 pub use search::{RestorePoint, Until, Wanted, find, settle};
 pub use source::{Beginning, Source};
+pub use timeline::{Route, Target, Timeline};
 pub use verify::{Verified, verify};
 pub use writer::{Plan, run};
 

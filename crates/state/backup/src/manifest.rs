@@ -3,16 +3,16 @@
 //! ```text
 //! CLUSTER/full/INDEX-TERM-TIME-UNIQUE.db
 //! CLUSTER/log/FIRST-LAST-TERM-UNIQUE.log
-//! CLUSTER/manifest/HISTORY-FULL-LAST-TERM-LIFE-WRITER-SEQUENCE-DIGEST.json
+//! CLUSTER/manifest/HISTORY-FULL-LAST-TERM-TIMELINE-WRITER-SEQUENCE-DIGEST.json
 //! CLUSTER/published/(the same name)
 //! ```
 //!
 //! The empty marker in `published` is written after the manifest and deleted before it. Without it, the loss of the newest
 //! manifest would look like an older state. If a manifest is deleted before its marker has arrived, a tombstone with the suffix
 //! `.deleted` cancels the marker. A note `published/OBJECT.damaged` records that a full backup or an increment was found damaged,
-//! and `published/REVISION-MANIFEST.begun` that a new life has begun after that manifest.
+//! and `published/REVISION-MANIFEST.begun` that a new timeline has begun after that manifest.
 //!
-//! The first release wrote no life, writer and sequence number. It numbered *histories* instead, and it still reads manifests
+//! The first release wrote no timeline, writer and sequence number. It numbered *histories* instead, and it still reads manifests
 //! with these additions, so that a cluster can be upgraded member by member. Only compression needs format 2.
 
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ pub(crate) const FULLS: &str = "full";
 pub(crate) const LOGS: &str = "log";
 pub(crate) const MEMBERS: &str = "member";
 
-/// The random identity of a life or of a writer.
+/// The random identity of a timeline or of a writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Id(u64);
@@ -60,7 +60,7 @@ impl FromStr for Id {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Id, String> {
-        u64::from_str_radix(text, 16).map(Id).map_err(|_| format!("{text:?} is not the id of a life"))
+        u64::from_str_radix(text, 16).map(Id).map_err(|_| format!("{text:?} is not the id of a timeline"))
     }
 }
 
@@ -78,11 +78,12 @@ impl From<Id> for String {
     }
 }
 
-/// The point at which a life has branched from another one.
+/// The point at which a timeline has branched from another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parent {
-    /// The other life.
-    pub life: Id,
+    /// The other timeline.
+    #[serde(rename = "life")]
+    pub timeline: Id,
     /// Its last entry that both have.
     pub index: u64,
     /// The revision after that entry.
@@ -185,7 +186,7 @@ pub struct Manifest {
     pub(crate) format: u32,
     /// The cluster's id, in hexadecimal digits.
     pub cluster: String,
-    /// Orders lives for the first release.
+    /// Orders timelines for the first release.
     #[serde(default)]
     pub history: u32,
     /// The id of the member that wrote it.
@@ -202,13 +203,13 @@ pub struct Manifest {
     /// When the last state was current. The next increment takes these over.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) spans: Vec<Span>,
-    /// Where its life has branched from another one.
+    /// Where its timeline has branched from another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<Parent>,
     /// The manifests that precede this one: those of each of these writers, up to that sequence number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) after: BTreeMap<Id, u64>,
-    /// When a restore drill last succeeded in this life.
+    /// When a restore drill last succeeded in this timeline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drilled: Option<i64>,
     /// True if its writer has stopped after it.
@@ -264,14 +265,19 @@ impl Manifest {
     }
 
     /// Returns its file name and its bytes.
-    pub(crate) fn encode(&mut self, life: Id, writer: Id, sequence: u64) -> Result<(String, Vec<u8>), Error> {
+    pub(crate) fn encode(
+        &mut self,
+        timeline: Id,
+        writer: Id,
+        sequence: u64,
+    ) -> Result<(String, Vec<u8>), Error> {
         let is_compressed = self.objects().any(|(_, stored)| stored.is_some_and(|stored| stored.zstd));
         self.format = if is_compressed { 2 } else { 1 };
         let bytes = serde_json::to_vec(self).map_err(Error::local)?;
         let (history, full, last, (term, _)) =
             (self.history, self.full.index, self.end().index, self.end_entry());
         let position = format!("{history:04}-{full:020}-{last:020}-{term:010}");
-        Ok((format!("{position}-{life}-{writer}-{sequence:010}-{}.json", &digest(&bytes)[..16]), bytes))
+        Ok((format!("{position}-{timeline}-{writer}-{sequence:010}-{}.json", &digest(&bytes)[..16]), bytes))
     }
 
     pub(crate) fn decode(name: &str, bytes: &[u8]) -> Result<Manifest, Error> {
@@ -304,12 +310,12 @@ pub(crate) struct Name {
     pub(crate) full: u64,
     /// The last index.
     pub(crate) last: u64,
-    pub(crate) life: Id,
+    pub(crate) timeline: Id,
     /// One leader in one term.
     pub(crate) writer: Id,
     /// Orders the manifests of one writer.
     pub(crate) sequence: u64,
-    /// True for the first release. Its history serves as life and writer, and its last index as sequence number.
+    /// True for the first release. Its history serves as timeline and writer, and its last index as sequence number.
     pub(crate) is_legacy: bool,
 }
 
@@ -318,13 +324,15 @@ impl Name {
         let parts: Vec<&str> = file.strip_suffix(".json")?.split('-').collect();
         let [history, full, last, _term, identity @ .., _digest] = &parts[..] else { return None };
         let (history, full, last) = (history.parse::<u32>().ok()?, full.parse().ok()?, last.parse().ok()?);
-        let (life, writer, sequence) = match identity {
+        let (timeline, writer, sequence) = match identity {
             [] => (Id(history.into()), Id(history.into()), last),
-            [life, writer, sequence] => (life.parse().ok()?, writer.parse().ok()?, sequence.parse().ok()?),
+            [timeline, writer, sequence] => {
+                (timeline.parse().ok()?, writer.parse().ok()?, sequence.parse().ok()?)
+            }
             _ => return None,
         };
         let (file, is_legacy) = (file.to_owned(), identity.is_empty());
-        Some(Name { file, history, full, last, life, writer, sequence, is_legacy })
+        Some(Name { file, history, full, last, timeline, writer, sequence, is_legacy })
     }
 
     pub(crate) fn path(&self) -> String {

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{Timeline, periods};
+use crate::clock::{ClockHistory, periods};
 
 /// The state of a cluster at a second.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -144,7 +144,7 @@ struct Noted {
     /// The last time at which the member was known to be up to date; none if it cannot lag.
     confirmed_at: Option<i64>,
     /// Derived from the notes, as of this `current_at`.
-    timeline: Option<(i64, Timeline)>,
+    history: Option<(i64, ClockHistory)>,
 }
 
 impl Moments {
@@ -249,15 +249,15 @@ impl Moments {
     /// It is not known. The error has the nearest known times before and after it.
     pub fn at(&self, time: i64) -> Result<Moment, (Option<i64>, Option<i64>)> {
         let noted = self.0.lock();
-        let timeline = noted.timeline();
-        if let Some((from, until)) = timeline.unreliable(time) {
+        let history = noted.history();
+        if let Some((from, until)) = history.unreliable(time) {
             return Err((
                 noted.spans(0).any(|(_, span)| span.from < from).then_some(from - 1),
                 Some(until + 1),
             ));
         }
         let matching = noted.spans(0).filter(|(_, span)| span.contains(time));
-        let usable = matching.filter(|(_, span)| !span.is_inferred || timeline.admits(*span));
+        let usable = matching.filter(|(_, span)| !span.is_inferred || history.admits(*span));
         if let Some((note, _)) = usable.min_by_key(|(_, span)| span.is_inferred) {
             return Ok(note.moment);
         }
@@ -281,11 +281,10 @@ impl Moments {
         let may_be_merged = noted.kept.len() - at > KEPT / 2;
         let limit = if may_be_merged { 2 * MINUTE } else { RESOLUTION };
         // A caller asks for many revisions at once.
-        let (now, cached) = (noted.current_at, noted.timeline.take());
-        let timeline =
-            cached.filter(|(at, _)| *at == now).map_or_else(|| noted.timeline(), |(_, known)| known);
-        let is_known = note.uncertainty() <= limit && timeline.unreliable(note.moment.time).is_none();
-        noted.timeline = Some((now, timeline));
+        let (now, cached) = (noted.current_at, noted.history.take());
+        let history = cached.filter(|(at, _)| *at == now).map_or_else(|| noted.history(), |(_, known)| known);
+        let is_known = note.uncertainty() <= limit && history.unreliable(note.moment.time).is_none();
+        noted.history = Some((now, history));
         is_known.then_some(note.moment.time)
     }
 }
@@ -306,11 +305,11 @@ impl Noted {
         })
     }
 
-    fn timeline(&self) -> Timeline {
+    fn history(&self) -> ClockHistory {
         // A note of the running second has no span yet, but may show that the clock went back.
         let open = self.kept.back().filter(|last| last.moment.time >= self.current_at);
         let spans = self.spans(0).map(|(_, span)| span).chain(open.map(|last| last.span(self.current_at)));
-        Timeline::new(periods(spans), self.clock.unwrap_or(self.current_at))
+        ClockHistory::new(periods(spans), self.clock.unwrap_or(self.current_at))
     }
 
     /// Checks a reading of the clock. Returns false if nothing may be noted with it.

@@ -5,6 +5,7 @@
 //! rejects them.
 
 mod aws_profile;
+mod blobs;
 mod bucket;
 #[cfg(test)]
 mod tests;
@@ -19,13 +20,13 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::local::LocalFileSystem;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
-use object_store::{Error as StoreError, ObjectStore, ObjectStoreExt as _, PutMode};
+use object_store::{Error as StoreError, GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMode};
 use tokio::sync::mpsc;
 
 use crate::error::Error;
 use crate::folder;
 use crate::http::is_unsupported;
-use bucket::{Bucket, Environment, Service};
+use bucket::{Bucket, Environment, Service, SingleDeletes};
 
 /// The maximum number of parts of one upload: S3's limit, less a margin.
 const MOST_PARTS: u64 = 9_000;
@@ -42,6 +43,9 @@ const BEGINS: &str =
 /// How often a write is attempted when the bucket reports a conflict with an object that does not exist.
 const CONFLICTS: usize = 3;
 
+/// How often a part of an upload is sent. The library does not retry a request that has failed after a long time.
+const PART_ATTEMPTS: usize = 3;
+
 /// A folder of objects.
 #[derive(Clone)]
 pub struct Objects {
@@ -49,7 +53,7 @@ pub struct Objects {
     /// Multipart uploads, if the store has them.
     parts: Option<Arc<dyn MultipartStore>>,
     /// The same bucket without bulk deletes, if `store` uses them.
-    single_deletes: Option<Arc<dyn ObjectStore>>,
+    single_deletes: Option<Arc<SingleDeletes>>,
     rejected: Arc<Rejected>,
     /// The folder in a file system.
     dir: Option<PathBuf>,
@@ -83,7 +87,8 @@ impl Objects {
     }
 
     fn open_in(url: &str, tls: &tls::Client, environment: &Environment) -> Result<Objects, Error> {
-        let wrong = |why: &str| Error::Settings(format!("{}: {why}", without_query(url)));
+        let url = url.trim_end_matches(['\r', '\n']);
+        let wrong = |why: &str| Error::Settings(format!("{}: {why}", without_secrets(url)));
         let (scheme, rest) = url.split_once("://").ok_or_else(|| wrong(BEGINS))?;
         let service = match scheme {
             "file" if rest.starts_with('/') => {
@@ -107,6 +112,9 @@ impl Objects {
         };
         let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (name, path) = place.split_once('/').unwrap_or((place, ""));
+        if name.contains(':') && place.contains('@') {
+            return Err(wrong("credentials do not belong in a URL; set them in the environment"));
+        }
         if name.is_empty() {
             return Err(wrong(&format!("there is no bucket, as in {scheme}://bucket/path")));
         }
@@ -216,7 +224,15 @@ impl Objects {
             self.put(&note, id.clone().into_bytes()).await?;
             let mut done = Vec::new();
             while let Some(bytes) = content.next_part(part).await? {
-                done.push(store.put_part(&path, &id, done.len(), bytes.into()).await.map_err(words())?);
+                let mut attempts = 0;
+                let sent = loop {
+                    attempts += 1;
+                    match store.put_part(&path, &id, done.len(), bytes.clone().into()).await {
+                        Err(StoreError::Generic { .. }) if attempts < PART_ATTEMPTS => {}
+                        sent => break sent,
+                    }
+                };
+                done.push(sent.map_err(words())?);
             }
             store.complete_multipart(&path, &id, done).await.map(drop).map_err(words())
         };
@@ -250,24 +266,40 @@ impl Objects {
 
     /// Reads an object.
     pub(crate) async fn get(&self, name: &str) -> Result<Bytes, Error> {
-        let path = self.path(name);
-        let words = || Error::store("read", name);
-        self.store.get(&path).await.map_err(words())?.bytes().await.map_err(words())
+        let mut whole = BytesMut::new();
+        self.read(name, async |piece| {
+            whole.extend_from_slice(&piece);
+            Ok(())
+        })
+        .await?;
+        Ok(whole.freeze())
     }
 
-    /// Reads an object piece by piece.
+    /// Reads an object piece by piece. A broken download is resumed for as long as each request makes progress. Objects do not
+    /// change, and their readers check them.
     pub(crate) async fn read(
         &self,
         name: &str,
         mut take: impl AsyncFnMut(Bytes) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let path = self.path(name);
+        let (path, mut received) = (self.path(name), 0);
         let words = || Error::store("read", name);
-        let mut pieces = self.store.get(&path).await.map_err(words())?.into_stream();
-        while let Some(piece) = pieces.next().await {
-            take(piece.map_err(words())?).await?;
+        loop {
+            let (from, range) = (received, (received > 0).then_some(GetRange::Offset(received)));
+            let found = self.store.get_opts(&path, GetOptions { range, ..GetOptions::default() }).await;
+            let mut pieces = found.map_err(words())?.into_stream();
+            loop {
+                match pieces.next().await {
+                    None => return Ok(()),
+                    Some(Ok(piece)) => {
+                        received += piece.len() as u64;
+                        take(piece).await?;
+                    }
+                    Some(Err(_)) if received > from => break,
+                    Some(Err(error)) => return Err(words()(error)),
+                }
+            }
         }
-        Ok(())
     }
 
     /// The objects in a folder and below it, in the order of their names.
@@ -317,15 +349,17 @@ impl Objects {
     /// Removes objects, in bulk if the bucket supports that. Returns the names of the removed ones, and the first error.
     pub(crate) async fn delete_all(&self, names: &[String]) -> (Vec<String>, Option<Error>) {
         let paths: Vec<Path> = names.iter().map(|name| self.path(name)).collect();
-        let store = match &self.single_deletes {
-            Some(single) if self.rejected.bulk_deletes.load(Ordering::Relaxed) => single,
-            _ => &self.store,
+        let single = self.single_deletes.as_deref();
+        let (mut removed, mut refused) = match single {
+            Some(single) if self.rejected.bulk_deletes.load(Ordering::Relaxed) => {
+                delete_singly(single, paths.clone()).await
+            }
+            _ => delete_paths(&*self.store, paths.clone()).await,
         };
-        let (mut removed, mut refused) = delete_paths(&**store, paths.clone()).await;
-        if let Some(single) = &self.single_deletes
+        if let Some(single) = single
             && refused.as_ref().is_some_and(is_unsupported)
         {
-            (removed, refused) = delete_paths(&**single, paths).await;
+            (removed, refused) = delete_singly(single, paths).await;
             self.rejected.bulk_deletes.store(refused.is_none(), Ordering::Relaxed);
         }
         let removed = names.iter().filter(|name| removed.contains(&self.path(name))).cloned().collect();
@@ -346,6 +380,25 @@ async fn delete_paths(store: &dyn ObjectStore, paths: Vec<Path>) -> (BTreeSet<Pa
             Ok(path) => drop(removed.insert(path)),
             Err(StoreError::NotFound { .. }) => {}
             Err(error) => drop(refused.get_or_insert(error)),
+        }
+    }
+    (removed, refused)
+}
+
+/// As [`delete_paths`], with one request for each.
+async fn delete_singly(single: &SingleDeletes, paths: Vec<Path>) -> (BTreeSet<Path>, Option<StoreError>) {
+    let blobs = match single {
+        SingleDeletes::Store(store) => return delete_paths(&**store, paths).await,
+        SingleDeletes::Blobs(blobs) => blobs,
+    };
+    let (mut removed, mut refused) = (BTreeSet::new(), None);
+    for some in paths.chunks(10) {
+        let results = futures_util::future::join_all(some.iter().map(|path| blobs.delete(path))).await;
+        for (path, result) in some.iter().zip(results) {
+            match result {
+                Ok(()) => drop(removed.insert(path.clone())),
+                Err(error) => drop(refused.get_or_insert(error)),
+            }
         }
     }
     (removed, refused)
@@ -420,7 +473,8 @@ impl Content<'_> {
     }
 }
 
-/// A URL without what follows `?`.
-fn without_query(url: &str) -> &str {
-    url.split('?').next().unwrap_or(url)
+/// A URL without its options, and without what precedes an `@`.
+fn without_secrets(url: &str) -> &str {
+    let place = url.split('?').next().unwrap_or(url);
+    place.rsplit('@').next().unwrap_or(place)
 }

@@ -12,7 +12,7 @@ use crate::planted::{Fault, is_planted};
 /// Where a restored cluster comes from. Members that join it copy this; members of other clusters have the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// The life and the entry, if the state came from scheduled backups.
+    /// The timeline and the entry, if the state came from scheduled backups.
     pub parent: Option<Parent>,
     /// The [`state_digest`] of the restored state. Members with different digests refuse each other.
     pub state: Option<String>,

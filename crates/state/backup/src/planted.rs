@@ -11,7 +11,7 @@ pub(crate) enum Fault {
     IgnoresRestoredState,
     /// After a key change, increments continue the old full backup and are reported as restorable.
     KeepsChainAfterKeyChange,
-    /// Of two lives that are both written, the one that began last wins the restore.
+    /// Of two timelines that are both written, the one that began last wins the restore.
     LastLifeWins,
     /// The manifest with the highest sequence number wins the restore, even if its writer has lost its leadership.
     HighestCounterWins,

@@ -1,9 +1,9 @@
 //! Deletes backups. These rules keep it from deleting what a kept moment needs, whatever runs at the same time:
 //!
-//! - The newest backup of a life is never pruned, so neither is what a writer adds to.
+//! - The newest backup of a timeline is never pruned, so neither is what a writer adds to.
 //! - A backup is deleted only after the next full backup that is kept was read. If that is damaged, its moments need the older one.
 //! - Age is the time for which the cluster has run since, so a clock that jumps ahead expires nothing.
-//! - A life that another cluster may still write is left alone.
+//! - A timeline that another cluster may still write is left alone.
 //! - Manifests are deleted first. Then the folder is read again, and only objects that no manifest lists are deleted.
 //! - An object that no deleted manifest listed may be waiting for its manifest. It is deleted only after a day.
 
@@ -12,15 +12,15 @@ use std::collections::BTreeSet;
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog, DAMAGED, DELETED, Entry, RETIRED, damage_note, parse_beginning};
 use crate::error::Error;
-use crate::life::{Defects, Life};
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED};
 use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::retention::Retention;
 use crate::search::{HEARTBEAT, Until, Wanted, choose};
+use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 
-/// How long objects without a manifest, tombstones, and lives that were replaced are left alone.
+/// How long objects without a manifest, tombstones, and timelines that were replaced are left alone.
 const GRACE: i64 = 86_400;
 
 /// The result of a deletion.
@@ -28,7 +28,7 @@ const GRACE: i64 = 86_400;
 pub struct Removed {
     /// The deleted objects.
     pub names: Vec<String>,
-    /// Why the bucket has kept others. That is no failure, since a bucket may lock objects for a time.
+    /// Why the bucket has kept others.
     pub refused: Option<Error>,
 }
 
@@ -42,39 +42,41 @@ pub struct Surplus {
     groups: BTreeSet<(Id, u64)>,
     /// The damaged or missing full backups that were met, with the cause.
     pub damage: Vec<String>,
-    /// For [`Surplus::named`]: the states between which nothing can be restored afterwards, although it can now. None stands for
-    /// the beginning or the end of the life.
+    /// The states between which nothing can be restored afterwards, although it can now. None stands for
+    /// the beginning or the end of the timeline.
     pub lost: Vec<(Option<Moment>, Option<Moment>)>,
 }
 
 impl Surplus {
-    /// Applies a retention to a life, by default the latest one, and to the lives that were replaced more than a day ago.
+    /// Applies a retention to a timeline, by default the latest one, and to the timelines that were replaced more than a day ago.
     ///
     /// # Errors
-    /// The bucket failed, or it is not clear which life is meant.
-    pub async fn of(archive: &Archive, life: Option<Id>, retention: Retention) -> Result<Surplus, Error> {
+    /// The bucket failed, or it is not clear which timeline is meant.
+    pub async fn of(archive: &Archive, timeline: Option<Id>, retention: Retention) -> Result<Surplus, Error> {
         let catalog = Catalog::load(archive).await?;
-        let lives = catalog.lives();
-        let own = choose(&catalog, &lives, Wanted { life, until: Until::Newest })?;
-        let (mut fulls, mut groups) = (Vec::new(), BTreeSet::new());
+        let timelines = catalog.timelines();
+        let own = choose(&catalog, &timelines, Wanted { timeline, until: Until::Newest })?;
+        let (mut fulls, mut groups, mut lost) = (Vec::new(), BTreeSet::new(), Vec::new());
         let (now, mut checks) = (catalog.bucket_time(), Checks::default());
-        let is_ended = |life: &&Life| {
-            let written = catalog.written.get(&life.end.name.file);
-            !life.is_latest && written.is_some_and(|written| now - written > GRACE)
+        let is_ended = |timeline: &&Timeline| {
+            let written = catalog.written.get(&timeline.end.name.file);
+            !timeline.is_latest && written.is_some_and(|written| now - written > GRACE)
         };
-        let earlier = lives.iter().filter(|life| own.is_latest && life.id != own.id).filter(is_ended);
-        for life in earlier.chain([own]) {
-            let later = Some(own).filter(|own| own.id != life.id);
-            // Branches of a life share their older backups.
-            let others =
-                lives.iter().filter(|other| other.id != life.id && (other.is_latest || other.id == own.id));
+        let earlier =
+            timelines.iter().filter(|timeline| own.is_latest && timeline.id != own.id).filter(is_ended);
+        for timeline in earlier.chain([own]) {
+            let later = Some(own).filter(|own| own.id != timeline.id);
+            // Branches of a timeline share their older backups.
+            let others = timelines
+                .iter()
+                .filter(|other| other.id != timeline.id && (other.is_latest || other.id == own.id));
             let shared: BTreeSet<&str> =
-                others.flat_map(Life::manifests).map(|one| one.full.name.as_str()).collect();
-            checks.defects.extend([life, own].iter().flat_map(|life| catalog.defects(life)));
+                others.flat_map(Timeline::manifests).map(|one| one.full.name.as_str()).collect();
+            checks.defects.extend([timeline, own].iter().flat_map(|timeline| catalog.defects(timeline)));
             let is_surplus = loop {
-                let surplus = surplus_of(life, later, retention, &checks.defects);
+                let surplus = surplus_of(timeline, later, retention, &checks.defects);
                 let mut is_intact = true;
-                for full in successors(life, &surplus, &checks.defects) {
+                for full in successors(timeline, &surplus, &checks.defects) {
                     is_intact &= checks.is_intact(archive, full).await?;
                 }
                 if is_intact {
@@ -82,21 +84,26 @@ impl Surplus {
                 }
             };
             let surplus =
-                life.entries.iter().filter(|entry| !shared.contains(entry.manifest.full.name.as_str()));
+                timeline.entries.iter().filter(|entry| !shared.contains(entry.manifest.full.name.as_str()));
             for entry in surplus.filter(|entry| is_surplus.contains(&entry.manifest.full.name)) {
                 fulls.push(entry.manifest.full.name.clone());
                 groups.insert(entry.name.group());
             }
+            lost.extend(lost_without(timeline, &groups, &checks.defects));
             // A broken manifest stays as evidence until it is older than all that is kept.
-            let oldest =
-                life.manifests().find(|one| !is_surplus.contains(&one.full.name)).map(|one| one.full.index);
+            let oldest = timeline
+                .manifests()
+                .find(|one| !is_surplus.contains(&one.full.name))
+                .map(|one| one.full.index);
             let is_old = |name: &&Name| {
-                name.life == life.end.name.life && life.end.follows(name) && Some(name.full) < oldest
+                name.timeline == timeline.end.name.timeline
+                    && timeline.end.follows(name)
+                    && Some(name.full) < oldest
             };
             groups.extend(catalog.broken.iter().map(|(name, _)| name).filter(is_old).map(Name::group));
         }
         fulls.dedup();
-        Ok(Surplus { catalog, fulls, groups, damage: checks.damage, lost: Vec::new() })
+        Ok(Surplus { catalog, fulls, groups, damage: checks.damage, lost })
     }
 
     /// Selects one full backup by its name, with or without the folder. It reads that backup and the next one: if either is
@@ -119,16 +126,15 @@ impl Surplus {
             return Err(Error::Settings(format!("there is no full backup {name:?}")));
         }
         let (mut checks, mut lost) = (Checks::default(), Vec::new());
-        for life in catalog.lives() {
-            let Some(named) = life.entries.iter().find(is_meant) else { continue };
-            let fulls = life.manifests().map(|manifest| &manifest.full);
+        for timeline in catalog.timelines() {
+            let Some(named) = timeline.entries.iter().find(is_meant) else { continue };
+            let fulls = timeline.manifests().map(|manifest| &manifest.full);
             for full in fulls.skip_while(|full| full.name != named.manifest.full.name).take(2) {
                 checks.is_intact(archive, full).await?;
             }
-            let defects: Defects = catalog.defects(&life).into_iter().chain(checks.defects.clone()).collect();
-            let mut rest = life.clone();
-            rest.entries.retain(|entry| !groups.contains(&entry.name.group()));
-            lost.extend(lost_between(&life.ranges(&defects), &rest.ranges(&defects)));
+            let defects: Defects =
+                catalog.defects(&timeline).into_iter().chain(checks.defects.clone()).collect();
+            lost.extend(lost_without(&timeline, &groups, &defects));
         }
         Ok(Surplus { catalog, fulls: vec![name.to_owned()], groups, damage: checks.damage, lost })
     }
@@ -206,9 +212,9 @@ impl Checks {
 }
 
 /// For each surplus backup, the next full backup that is kept and not known to be unusable.
-fn successors<'a>(life: &'a Life, surplus: &BTreeSet<String>, defects: &Defects) -> Vec<&'a Full> {
+fn successors<'a>(timeline: &'a Timeline, surplus: &BTreeSet<String>, defects: &Defects) -> Vec<&'a Full> {
     let (mut found, mut follows_surplus) = (Vec::new(), false);
-    for Manifest { full, .. } in life.manifests() {
+    for Manifest { full, .. } in timeline.manifests() {
         if surplus.contains(&full.name) {
             follows_surplus = true;
         } else if !defects.contains_key(&full.name) && std::mem::take(&mut follows_surplus) {
@@ -218,11 +224,15 @@ fn successors<'a>(life: &'a Life, surplus: &BTreeSet<String>, defects: &Defects)
     found
 }
 
-/// The gaps between the ranges `after` that have states of the ranges `before`.
-fn lost_between(
-    before: &[(Moment, Moment)],
-    after: &[(Moment, Moment)],
+/// The gaps that a timeline has without these groups of manifests, and in which it now has states.
+fn lost_without(
+    timeline: &Timeline,
+    groups: &BTreeSet<(Id, u64)>,
+    defects: &Defects,
 ) -> Vec<(Option<Moment>, Option<Moment>)> {
+    let mut rest = timeline.clone();
+    rest.entries.retain(|entry| !groups.contains(&entry.name.group()));
+    let (before, after) = (timeline.ranges(defects), rest.ranges(defects));
     let ends = [None].into_iter().chain(after.iter().map(|(_, to)| Some(*to)));
     let begins = after.iter().map(|(from, _)| Some(*from)).chain([None]);
     let has_states = |(end, begin): &(Option<Moment>, Option<Moment>)| {
@@ -234,11 +244,11 @@ fn lost_between(
     ends.zip(begins).filter(has_states).collect()
 }
 
-/// The backups of a life whose full backup is usable, each with its age. Only these count for a retention. The moments of an
+/// The backups of a timeline whose full backup is usable, each with its age. Only these count for a retention. The moments of an
 /// unusable one belong to the backup before it.
-fn usable<'a>(life: &'a Life, defects: &Defects) -> Vec<(&'a Manifest, i64)> {
-    let (uptime, mut found) = (Uptime::of(life), Vec::new());
-    for manifest in life.manifests() {
+fn usable<'a>(timeline: &'a Timeline, defects: &Defects) -> Vec<(&'a Manifest, i64)> {
+    let (uptime, mut found) = (Uptime::of(timeline), Vec::new());
+    for manifest in timeline.manifests() {
         let age = uptime.after(manifest.end().index);
         if !defects.contains_key(&manifest.full.name) {
             found.push((manifest, age));
@@ -249,15 +259,15 @@ fn usable<'a>(life: &'a Life, defects: &Defects) -> Vec<(&'a Manifest, i64)> {
     found
 }
 
-/// The full backups of a life that are not kept, given the life that has replaced it.
+/// The full backups of a timeline that are not kept, given the timeline that has replaced it.
 fn surplus_of(
-    life: &Life,
-    later: Option<&Life>,
+    timeline: &Timeline,
+    later: Option<&Timeline>,
     retention: Retention,
     defects: &Defects,
 ) -> BTreeSet<String> {
     let since = later.map_or(0, |later| Uptime::of(later).after(0));
-    let (own, ages): (Vec<_>, Vec<_>) = usable(life, defects).into_iter().unzip();
+    let (own, ages): (Vec<_>, Vec<_>) = usable(timeline, defects).into_iter().unzip();
     let earlier = own.iter().zip(ages).map(|(one, age)| (one.full.time, age + since));
     let later =
         later.into_iter().flat_map(|later| usable(later, defects)).map(|(one, age)| (one.full.time, age));
@@ -266,11 +276,13 @@ fn surplus_of(
     let mut surplus: BTreeSet<String> = surplus.map(|at| own[at].full.name.clone()).collect();
     let oldest = own.iter().find(|one| !surplus.contains(&one.full.name)).map(|one| one.full.index);
     surplus.extend(
-        life.manifests().filter(|one| Some(one.full.index) < oldest).map(|one| one.full.name.clone()),
+        timeline.manifests().filter(|one| Some(one.full.index) < oldest).map(|one| one.full.name.clone()),
     );
     // These lead to the newest state.
-    let last = life.last().index;
-    for one in life.manifests().rfind(|one| one.end().index == last).into_iter().chain([life.newest()]) {
+    let last = timeline.last().index;
+    for one in
+        timeline.manifests().rfind(|one| one.end().index == last).into_iter().chain([timeline.newest()])
+    {
         surplus.remove(&one.full.name);
     }
     surplus
@@ -322,47 +334,47 @@ pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wante
     Removed { names, refused: refused.or(unwritten) }
 }
 
-/// Marks a life as ended, so that it no longer competes with the latest one. Nothing is deleted, and the mark has no effect once
-/// the life is written again.
+/// Marks a timeline as ended, so that it no longer competes with the latest one. Nothing is deleted, and the mark has no effect once
+/// the timeline is written again.
 ///
 /// Unless its leader has recorded that it stopped, this first waits for the time in which a running one writes again. `on_wait` is
 /// then called with these seconds.
 ///
 /// # Errors
-/// There is no such life, it is the only latest one, its cluster is running, or the bucket failed.
+/// There is no such timeline, it is the only latest one, its cluster is running, or the bucket failed.
 pub async fn retire(archive: &Archive, id: Id, on_wait: impl FnOnce(i64)) -> Result<(), Error> {
     let catalog = Catalog::load(archive).await?;
-    let lives = catalog.lives();
-    let life = choose(&catalog, &lives, Wanted { life: Some(id), until: Until::Newest })?;
-    if !lives.iter().any(|other| other.is_latest && other.id != life.id) {
+    let timelines = catalog.timelines();
+    let timeline = choose(&catalog, &timelines, Wanted { timeline: Some(id), until: Until::Newest })?;
+    if !timelines.iter().any(|other| other.is_latest && other.id != timeline.id) {
         return Err(Error::Settings(format!(
-            "{id} is the only latest life, so a restore already selects it"
+            "{id} is the only latest timeline, so a restore already selects it"
         )));
     }
-    if !life.newest().closed {
+    if !timeline.newest().closed {
         on_wait(HEARTBEAT);
-        if is_written_again(archive, &life.end.name).await? {
+        if is_written_again(archive, &timeline.end.name).await? {
             return Err(Error::Settings(format!(
-                "nothing was retired: the cluster of life {id} is running, and has just written a backup. If it is the copy, stop it \
-                 first. If it is the original, retire the life that its /readyz?verbose reports"
+                "nothing was retired: the cluster of timeline {id} is running, and has just written a backup. If it is the copy, stop it \
+                 first. If it is the original, retire the timeline that its /readyz?verbose reports"
             )));
         }
     }
     let broken =
-        catalog.broken_heads().map(|(name, _)| name).filter(|name| name.writer == life.end.name.writer);
-    for name in broken.chain([&life.end.name]) {
+        catalog.broken_heads().map(|(name, _)| name).filter(|name| name.writer == timeline.end.name.writer);
+    for name in broken.chain([&timeline.end.name]) {
         archive.objects.put(&format!("{PUBLISHED}/{}{RETIRED}", name.file), Vec::new()).await?;
     }
     Ok(())
 }
 
-/// Whether a manifest continues the life after `end` within the time that a running leader needs for that.
+/// Whether a manifest continues the timeline after `end` within the time that a running leader needs for that.
 async fn is_written_again(archive: &Archive, end: &Name) -> Result<bool, Error> {
     let mut cache = Cache::new();
     for _ in 0..HEARTBEAT {
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         let catalog = Catalog::of_manifests(archive, &mut cache).await?;
-        if catalog.entries.iter().any(|entry| entry.name.life == end.life && entry.follows(end)) {
+        if catalog.entries.iter().any(|entry| entry.name.timeline == end.timeline && entry.follows(end)) {
             return Ok(true);
         }
     }

@@ -14,10 +14,10 @@ use raft::{ConfState, Entry, Index, SnapshotMeta, Term};
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::life::{Route, Target};
 use crate::manifest::{Full, Part};
 use crate::moment::Moment;
 use crate::search::{RestorePoint, Search, Wanted};
+use crate::timeline::{Route, Target};
 
 /// How much is applied before it is written to the scratch store.
 const UNWRITTEN: usize = 64 << 20;

@@ -1,4 +1,4 @@
-//! Selects the life and the route for a request, or explains why there is none.
+//! Selects the timeline and the route for a request, or explains why there is none.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use tokio::time::sleep;
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
 use crate::error::Error;
-use crate::life::{Defects, Life, Route, Target};
 use crate::manifest::Id;
 use crate::moment::{Moment, time_text, unix_time};
 use crate::planted::{Fault, is_planted};
+use crate::timeline::{Defects, Route, Target, Timeline};
 use crate::times;
 
 /// How many damaged or missing objects a search works around.
@@ -38,34 +38,34 @@ pub enum Until {
 /// A request for a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// The life; needed only if several have the moment.
-    pub life: Option<Id>,
+    /// The timeline; needed only if several have the moment.
+    pub timeline: Option<Id>,
     /// The moment.
     pub until: Until,
 }
 
 impl From<Until> for Wanted {
     fn from(until: Until) -> Wanted {
-        Wanted { life: None, until }
+        Wanted { timeline: None, until }
     }
 }
 
 /// The state that a request selects.
 #[derive(Clone, Debug)]
 pub struct RestorePoint {
-    /// Its life.
-    pub life: Id,
+    /// Its timeline.
+    pub timeline: Id,
     /// False if the cluster was restored or founded again since.
-    pub is_latest_life: bool,
-    /// True if an operator has retired that life.
-    pub is_retired_life: bool,
-    /// The retired lives that were written at the same time as this one, with their last states.
+    pub is_latest_timeline: bool,
+    /// True if an operator has retired that timeline.
+    pub is_retired_timeline: bool,
+    /// The retired timelines that were written at the same time as this one, with their last states.
     pub retired_rivals: Vec<(Id, Moment)>,
     /// The state. For a revision, the index is exact only after a replay.
     pub moment: Moment,
     /// The objects that lead to it.
     pub route: Route,
-    /// The highest revision in any life of the cluster.
+    /// The highest revision in any timeline of the cluster.
     pub highest_revision: i64,
     /// The highest Raft term in its backups.
     pub highest_term: u64,
@@ -87,18 +87,19 @@ pub async fn find(archive: &Archive, wanted: Wanted) -> Result<RestorePoint, Err
 /// # Errors
 /// The bucket failed.
 pub async fn settle(archive: &Archive, wanted: Wanted, on_wait: impl FnOnce(i64)) -> Result<(), Error> {
-    if wanted.life.is_some() {
+    if wanted.timeline.is_some() {
         return Ok(());
     }
     let (mut on_wait, mut cache, mut deadline) = (Some(on_wait), Cache::new(), HEARTBEAT);
     for waited in 0.. {
         let catalog = Catalog::of_manifests(archive, &mut cache).await?;
         let now = unix_time().max(catalog.bucket_time());
-        let lives = catalog.lives();
-        let doubtful = choose(&catalog, &lives, wanted)
+        let timelines = catalog.timelines();
+        let doubtful = choose(&catalog, &timelines, wanted)
             .ok()
-            .filter(|life| life.is_latest && !is_of_earlier_term(life, wanted.until));
-        let left = doubtful.and_then(|life| life.newest().displaced_at).map_or(0, |at| at + HEARTBEAT - now);
+            .filter(|timeline| timeline.is_latest && !is_of_earlier_term(timeline, wanted.until));
+        let left =
+            doubtful.and_then(|timeline| timeline.newest().displaced_at).map_or(0, |at| at + HEARTBEAT - now);
         deadline = deadline.min(waited + left);
         if waited >= deadline {
             break;
@@ -112,10 +113,10 @@ pub async fn settle(archive: &Archive, wanted: Wanted, on_wait: impl FnOnce(i64)
 }
 
 /// Whether a moment is from before the term of the newest writer. A copy shares such moments with its original.
-fn is_of_earlier_term(life: &Life, until: Until) -> bool {
-    let (newest, _) = life.newest().end_entry();
-    let fulls = life.manifests().map(|manifest| (manifest.full.term, manifest.full.moment()));
-    let parts = life.manifests().flat_map(|manifest| &manifest.log).map(|part| (part.term, part.end()));
+fn is_of_earlier_term(timeline: &Timeline, until: Until) -> bool {
+    let (newest, _) = timeline.newest().end_entry();
+    let fulls = timeline.manifests().map(|manifest| (manifest.full.term, manifest.full.moment()));
+    let parts = timeline.manifests().flat_map(|manifest| &manifest.log).map(|part| (part.term, part.end()));
     fulls.chain(parts).filter(|(term, _)| *term < newest).any(|(_, end)| match until {
         Until::Newest => false,
         Until::Revision(revision) => revision <= end.revision,
@@ -154,14 +155,14 @@ impl<'a> Search<'a> {
         let (mut awaited, mut listings) = (None, 0);
         loop {
             let catalog = Catalog::load(self.archive).await?;
-            let lives = catalog.lives();
-            let life = choose(&catalog, &lives, self.wanted)?;
-            let missing = catalog.defects(life);
+            let timelines = catalog.timelines();
+            let timeline = choose(&catalog, &timelines, self.wanted)?;
+            let missing = catalog.defects(timeline);
             let defects: Defects = missing.clone().into_iter().chain(self.rejected.clone()).collect();
-            match self.within(&catalog, &lives, life, &defects).await {
+            match self.within(&catalog, &timelines, timeline, &defects).await {
                 Ok(found) => {
                     // An increment that was uploaded after the first listing is newer than the request.
-                    let unlisted = catalog.unlisted(life).filter(|_| self.wanted.until == Until::Newest);
+                    let unlisted = catalog.unlisted(timeline).filter(|_| self.wanted.until == Until::Newest);
                     let Some((name, _)) =
                         unlisted.filter(|(_, last)| found.moment.index < *awaited.get_or_insert(*last))
                     else {
@@ -175,8 +176,8 @@ impl<'a> Search<'a> {
                         );
                         return Err(not_covered(
                             &catalog,
-                            &lives,
-                            (life, &defects),
+                            &timelines,
+                            (timeline, &defects),
                             Until::Newest,
                             Some(why),
                         ));
@@ -198,32 +199,37 @@ impl<'a> Search<'a> {
     async fn within(
         &self,
         catalog: &Catalog,
-        lives: &[Life],
-        life: &Life,
+        timelines: &[Timeline],
+        timeline: &Timeline,
         defects: &Defects,
     ) -> Result<RestorePoint, Error> {
         let until = self.wanted.until;
-        let refuse = |why: Option<String>| not_covered(catalog, lives, (life, defects), until, why);
+        let refuse = |why: Option<String>| not_covered(catalog, timelines, (timeline, defects), until, why);
         let known = match until {
-            Until::Newest if is_planted(Fault::HighestCounterWins) => {
-                life.entries.iter().max_by_key(|entry| entry.name.sequence).map(|entry| entry.manifest.end())
-            }
+            Until::Newest if is_planted(Fault::HighestCounterWins) => timeline
+                .entries
+                .iter()
+                .max_by_key(|entry| entry.name.sequence)
+                .map(|entry| entry.manifest.end()),
             Until::Newest => {
-                let is_relevant = |of: Id| self.wanted.life.is_none() || of == life.end.name.life;
-                if catalog.broken_heads().any(|(name, _)| is_relevant(name.life)) {
+                let is_relevant = |of: Id| self.wanted.timeline.is_none() || of == timeline.end.name.timeline;
+                if catalog.broken_heads().any(|(name, _)| is_relevant(name.timeline)) {
                     return Err(refuse(None));
                 }
-                if let Some(revision) = catalog.successor(life).filter(|_| self.wanted.life.is_none()) {
+                if let Some(revision) = catalog.successor(timeline).filter(|_| self.wanted.timeline.is_none())
+                {
                     return Err(refuse(Some(format!(
-                        "a later life began at revision {revision}, and has not finished its first full backup; --life {} selects \
+                        "a later timeline began at revision {revision}, and has not finished its first full backup; --timeline {} selects \
                          the newest state before it",
-                        life.id
+                        timeline.id
                     ))));
                 }
-                Some(life.last())
+                Some(timeline.last())
             }
             Until::Time(time) => Some(
-                times::state_at(self.archive, life, time, defects).await?.map_err(|why| refuse(Some(why)))?,
+                times::state_at(self.archive, timeline, time, defects)
+                    .await?
+                    .map_err(|why| refuse(Some(why)))?,
             ),
             Until::Revision(_) | Until::Entry(_) => None,
         };
@@ -232,18 +238,19 @@ impl<'a> Search<'a> {
             Until::Entry(index) => Target::Entry(index),
             Until::Newest | Until::Time(_) => Target::Entry(known.map_or(0, |state| state.index)),
         };
-        let route = life.route(target, defects).ok_or_else(|| refuse(None))?;
+        let route = timeline.route(target, defects).ok_or_else(|| refuse(None))?;
         let moment = match known {
             Some(moment) => moment,
             None => self.first_state_with(&route).await?,
         };
-        let rivals =
-            lives.iter().filter(|other| other.is_retired && catalog.are_concurrent(&life.end, &other.end));
+        let rivals = timelines
+            .iter()
+            .filter(|other| other.is_retired && catalog.are_concurrent(&timeline.end, &other.end));
         Ok(RestorePoint {
             retired_rivals: rivals.map(|other| (other.id, other.last())).collect(),
-            life: life.id,
-            is_latest_life: life.is_latest,
-            is_retired_life: life.is_retired,
+            timeline: timeline.id,
+            is_latest_timeline: timeline.is_latest,
+            is_retired_timeline: timeline.is_retired,
             moment,
             route,
             highest_revision: catalog.highest_revision(),
@@ -264,69 +271,78 @@ impl<'a> Search<'a> {
     }
 }
 
-/// The one life that a request means.
-pub(crate) fn choose<'a>(catalog: &Catalog, lives: &'a [Life], wanted: Wanted) -> Result<&'a Life, Error> {
-    if lives.is_empty() {
+/// The one timeline that a request means.
+pub(crate) fn choose<'a>(
+    catalog: &Catalog,
+    timelines: &'a [Timeline],
+    wanted: Wanted,
+) -> Result<&'a Timeline, Error> {
+    if timelines.is_empty() {
         let broken: Vec<&str> = catalog.broken_manifests().collect();
         let why = if broken.is_empty() { "there are no backups yet".to_owned() } else { broken.join("; ") };
         return Err(Error::NotCovered(why));
     }
-    let has_moment = |life: &&Life| {
-        let (first, last) = life.extent();
+    let has_moment = |timeline: &&Timeline| {
+        let (first, last) = timeline.extent();
         match wanted.until {
             Until::Newest | Until::Entry(_) => false,
             Until::Revision(revision) => (first.revision..=last.revision).contains(&revision),
             Until::Time(time) => (first.time..=last.time).contains(&time),
         }
     };
-    let latest: Vec<&Life> = lives.iter().filter(|life| life.is_latest).collect();
-    // A retired life is only selected by its id, and so is an earlier one that may have been a copy.
-    let mut with_moment: Vec<&Life> =
-        lives.iter().filter(|life| !life.is_retired).filter(has_moment).collect();
-    if with_moment.iter().any(|life| life.has_rival) {
-        with_moment =
-            lives.iter().filter(|life| !life.is_retired && (life.has_rival || has_moment(life))).collect();
-    }
-    let mut candidates = match wanted.life {
-        Some(id) => lives
+    let latest: Vec<&Timeline> = timelines.iter().filter(|timeline| timeline.is_latest).collect();
+    // A retired timeline is only selected by its id, and so is an earlier one that may have been a copy.
+    let mut with_moment: Vec<&Timeline> =
+        timelines.iter().filter(|timeline| !timeline.is_retired).filter(has_moment).collect();
+    if with_moment.iter().any(|timeline| timeline.has_rival) {
+        with_moment = timelines
             .iter()
-            .filter(|life| [life.id, life.end.name.life, life.end.name.writer].contains(&id))
+            .filter(|timeline| !timeline.is_retired && (timeline.has_rival || has_moment(timeline)))
+            .collect();
+    }
+    let mut candidates = match wanted.timeline {
+        Some(id) => timelines
+            .iter()
+            .filter(|timeline| {
+                [timeline.id, timeline.end.name.timeline, timeline.end.name.writer].contains(&id)
+            })
             .collect(),
         None if latest.len() > 1 || with_moment.is_empty() => latest,
         None => with_moment,
     };
-    if wanted.life.is_some() && candidates.iter().any(|life| !life.is_retired) {
-        // A retired branch has the id of its life too.
-        candidates.retain(|life| !life.is_retired);
+    if wanted.timeline.is_some() && candidates.iter().any(|timeline| !timeline.is_retired) {
+        // A retired branch has the id of its timeline too.
+        candidates.retain(|timeline| !timeline.is_retired);
     }
     if is_planted(Fault::LastLifeWins) {
         candidates.drain(..candidates.len().saturating_sub(1));
     }
-    let (why, listed) = match (&candidates[..], wanted.life) {
+    let (why, listed) = match (&candidates[..], wanted.timeline) {
         ([one], _) => return Ok(one),
-        ([], Some(id)) => (format!("there is no life {id}"), lives.iter().collect()),
-        ([], None) => ("all lives are retired".to_owned(), lives.iter().collect()),
-        (all, _) if all.iter().all(|life| life.is_latest || life.has_rival) => {
+        ([], Some(id)) => (format!("there is no timeline {id}"), timelines.iter().collect()),
+        ([], None) => ("all timelines are retired".to_owned(), timelines.iter().collect()),
+        (all, _) if all.iter().all(|timeline| timeline.is_latest || timeline.has_rival) => {
             ("several clusters with this id have written backups at the same time".to_owned(), candidates)
         }
-        _ => ("several lives of the cluster have this moment".to_owned(), candidates),
+        _ => ("several timelines of the cluster have this moment".to_owned(), candidates),
     };
-    let line = |life: &&Life| {
-        let parent = life
+    let line = |timeline: &&Timeline| {
+        let parent = timeline
             .newest()
             .parent
-            .map(|parent| format!(", restored from revision {} of {}", parent.revision, parent.life));
-        let (member, ranges) = (&life.newest().member, life.describe(&catalog.defects(life)));
-        let (parent, retired) = (parent.unwrap_or_default(), if life.is_retired { "retired, " } else { "" });
-        format!("\n  --life {} ({retired}written by member {member}{parent}): {ranges}", life.id)
+            .map(|parent| format!(", restored from revision {} of {}", parent.revision, parent.timeline));
+        let (member, ranges) = (&timeline.newest().member, timeline.describe(&catalog.defects(timeline)));
+        let (parent, retired) =
+            (parent.unwrap_or_default(), if timeline.is_retired { "retired, " } else { "" });
+        format!("\n  --timeline {} ({retired}written by member {member}{parent}): {ranges}", timeline.id)
     };
     Err(Error::Ambiguous(format!("{why}; choose one:{}", listed.iter().map(line).collect::<String>())))
 }
 
 fn not_covered(
     catalog: &Catalog,
-    lives: &[Life],
-    (life, defects): (&Life, &Defects),
+    timelines: &[Timeline],
+    (timeline, defects): (&Timeline, &Defects),
     until: Until,
     why: Option<String>,
 ) -> Error {
@@ -339,16 +355,14 @@ fn not_covered(
     let damage = catalog.broken_manifests().chain(defects.values().rev().map(String::as_str)).take(5);
     let causes: Vec<&str> = why.as_deref().into_iter().chain(damage).collect();
     let causes = if causes.is_empty() { "there is no backup of it".to_owned() } else { causes.join("; ") };
-    let line = |other: &Life| {
-        let ranges = if other.id == life.id {
+    let line = |other: &Timeline| {
+        let ranges = if other.id == timeline.id {
             other.describe(defects)
         } else {
             other.describe(&catalog.defects(other))
         };
-        format!("\n  life {}{}: {ranges}", other.id, if other.is_retired { " (retired)" } else { "" })
+        format!("\n  timeline {}{}: {ranges}", other.id, if other.is_retired { " (retired)" } else { "" })
     };
-    let ranges: String = lives.iter().map(line).collect();
-    Error::NotCovered(format!(
-        "cannot restore {wanted}: {causes}. These can be restored with --revision or --time:{ranges}"
-    ))
+    let ranges: String = timelines.iter().map(line).collect();
+    Error::NotCovered(format!("cannot restore {wanted}: {causes}. These can be restored with --at:{ranges}"))
 }

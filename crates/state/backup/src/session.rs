@@ -1,6 +1,6 @@
-//! One leader in one term: which life it writes, and its manifest.
+//! One leader in one term: which timeline it writes, and its manifest.
 //!
-//! A leader continues a life only if its own log has that life's last entry. Otherwise it begins a new life, which costs a full
+//! A leader continues a timeline only if its own log has that timeline's last entry. Otherwise it begins a new timeline, which costs a full
 //! backup and never mixes two logs. Every method can be interrupted at any point and called again.
 
 use std::collections::BTreeMap;
@@ -10,14 +10,14 @@ use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, beginning_note};
 use crate::error::Error;
 use crate::increment::Increment;
-use crate::life::{Defects, Life};
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, Parent};
 use crate::moment::Moment;
 use crate::source::{Source, continues, fingerprint, read_log};
+use crate::timeline::{Defects, Timeline};
 
 /// What one leader writes in one term.
 pub(crate) struct Session {
-    pub(crate) life: Id,
+    pub(crate) timeline: Id,
     pub(crate) writer: Id,
     history: u32,
     parent: Option<Parent>,
@@ -37,45 +37,49 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Decides which life this leader writes. The leadership was confirmed after `catalog` was read, so a manifest that is ahead
-    /// of this member's log belongs to another life.
+    /// Decides which timeline this leader writes. The leadership was confirmed after `catalog` was read, so a manifest that is ahead
+    /// of this member's log belongs to another timeline.
     pub(crate) async fn begin(
         source: &impl Source,
         archive: &Archive,
         catalog: &Catalog,
         is_forced: bool,
     ) -> Result<Session, Error> {
-        let lives = catalog.lives();
-        let (mut own, mut may_be_own): (Option<&Life>, Option<&Life>) = (None, None);
-        for life in &lives {
-            match continues(source, life.newest()).await? {
-                Some(true) if own.is_none_or(|own| own.end.name.last <= life.end.name.last) => {
-                    own = Some(life)
+        let timelines = catalog.timelines();
+        let (mut own, mut may_be_own): (Option<&Timeline>, Option<&Timeline>) = (None, None);
+        for timeline in &timelines {
+            match continues(source, timeline.newest()).await? {
+                Some(true) if own.is_none_or(|own| own.end.name.last <= timeline.end.name.last) => {
+                    own = Some(timeline)
                 }
-                None if life.is_latest => may_be_own = Some(life),
+                None if timeline.is_latest => may_be_own = Some(timeline),
                 _ => {}
             }
         }
-        // A log that only passes through the end of a replaced life does not revive it, if it may belong to the latest one.
+        // A log that only passes through the end of a replaced timeline does not revive it, if it may belong to the latest one.
         let own = own.filter(|own| own.is_latest || may_be_own.is_none());
-        let branch = |life: &Life| {
-            let Moment { index, revision, .. } = life.newest().end();
-            Parent { life: life.end.name.life, index, revision }
+        let branch = |timeline: &Timeline| {
+            let Moment { index, revision, .. } = timeline.newest().end();
+            Parent { timeline: timeline.end.name.timeline, index, revision }
         };
-        // Another member of the same life has lost its leadership. Any other writer may be the original of this copy.
-        let may_still_run = |life: &&Life| {
-            let is_continued = !is_forced && own.is_some_and(|own| own.id == life.id);
-            let is_succeeded = is_continued && life.newest().member != format!("{:x}", source.id());
-            life.is_latest && !life.newest().closed && !life.end.name.is_legacy && !is_succeeded
+        // Another member of the same timeline has lost its leadership. Any other writer may be the original of this copy.
+        let may_still_run = |timeline: &&Timeline| {
+            let is_continued = !is_forced && own.is_some_and(|own| own.id == timeline.id);
+            let is_succeeded = is_continued && timeline.newest().member != format!("{:x}", source.id());
+            timeline.is_latest && !timeline.newest().closed && !timeline.end.name.is_legacy && !is_succeeded
         };
         let mut session = Session {
-            life: Id::of(source.random()),
+            timeline: Id::of(source.random()),
             writer: Id::of(source.random()),
             history: catalog.names.iter().map(|name| name.history.saturating_add(1)).max().unwrap_or(0),
             parent: own.map(branch).or(source.beginning().parent),
             after: BTreeMap::new(),
             sequence: 0,
-            displaced_at: lives.iter().filter(may_still_run).map(|life| catalog.written_at(life)).max(),
+            displaced_at: timelines
+                .iter()
+                .filter(may_still_run)
+                .map(|timeline| catalog.written_at(timeline))
+                .max(),
             manifest: None,
             uploaded: None,
             published: None,
@@ -84,23 +88,27 @@ impl Session {
         };
         if let Some(own) = own.filter(|_| !is_forced) {
             let Entry { name, manifest } = &own.end;
-            (session.life, session.history, session.parent) = (name.life, name.history, manifest.parent);
+            (session.timeline, session.history, session.parent) =
+                (name.timeline, name.history, manifest.parent);
             session.manifest = Some(Manifest::clone(manifest));
             session.follow(catalog, own);
             return Ok(session);
         }
         catalog.names.iter().for_each(|name| session.follow_name(name));
-        if let Some(life) = may_be_own.filter(|_| own.is_none()) {
-            session.lose(life.last().revision, source.moments().newest(0).revision);
+        if let Some(timeline) = may_be_own.filter(|_| own.is_none()) {
+            session.lose(timeline.last().revision, source.moments().newest(0).revision);
         }
-        // Until the first full backup is complete, only these notes show that the earlier lives lack the newest state.
-        let latest = lives.iter().filter(|life| life.is_latest).map(|life| life.end.name.file.as_str());
-        for after in latest.chain(lives.is_empty().then_some("")) {
+        // Until the first full backup is complete, only these notes show that the earlier timelines lack the newest state.
+        let latest = timelines
+            .iter()
+            .filter(|timeline| timeline.is_latest)
+            .map(|timeline| timeline.end.name.file.as_str());
+        for after in latest.chain(timelines.is_empty().then_some("")) {
             let note = beginning_note(source.moments().newest(0).revision, after);
             archive.objects.put(&format!("{PUBLISHED}/{note}"), Vec::new()).await?;
         }
-        let replaced = lives.last().map(|life| life.id.to_string());
-        tracing::info!(life = %session.life, replaced, "backups begin a new life of the cluster");
+        let replaced = timelines.last().map(|timeline| timeline.id.to_string());
+        tracing::info!(life = %session.timeline, replaced, "backups begin a new timeline of the cluster");
         Ok(session)
     }
 
@@ -109,40 +117,42 @@ impl Session {
         *upto = name.sequence.max(*upto);
     }
 
-    /// Records that the manifests of `life`, and all that they follow, precede this writer's.
-    fn follow(&mut self, catalog: &Catalog, life: &Life) {
-        for name in catalog.names.iter().filter(|name| **name == life.end.name || life.end.follows(name)) {
+    /// Records that the manifests of `timeline`, and all that they follow, precede this writer's.
+    fn follow(&mut self, catalog: &Catalog, timeline: &Timeline) {
+        for name in
+            catalog.names.iter().filter(|name| **name == timeline.end.name || timeline.end.follows(name))
+        {
             self.follow_name(name);
         }
     }
 
-    /// Takes note of other writers. Returns the lives that compete with this one.
+    /// Takes note of other writers. Returns the timelines that compete with this one.
     pub(crate) async fn meet_others(
         &mut self,
         source: &impl Source,
         catalog: &Catalog,
     ) -> Result<Vec<Id>, Error> {
         let mut conflicts = Vec::new();
-        for life in catalog.lives().iter().filter(|life| life.is_latest) {
-            let name = &life.end.name;
+        for timeline in catalog.timelines().iter().filter(|timeline| timeline.is_latest) {
+            let name = &timeline.end.name;
             if name.writer == self.writer
                 || self.after.get(&name.writer).is_some_and(|upto| *upto >= name.sequence)
             {
                 continue;
             }
             // The last manifest of an earlier leader may arrive late.
-            match continues(source, life.newest()).await? {
-                Some(true) => self.follow(catalog, life),
-                _ if name.life == self.life => conflicts.push(name.writer),
-                _ => conflicts.push(life.id),
+            match continues(source, timeline.newest()).await? {
+                Some(true) => self.follow(catalog, timeline),
+                _ if name.timeline == self.timeline => conflicts.push(name.writer),
+                _ => conflicts.push(timeline.id),
             }
         }
-        // This writer's manifests replace the lost ones of its life, unless they belong to a branch with another log.
+        // This writer's manifests replace the lost ones of its timeline, unless they belong to a branch with another log.
         for (name, _) in &catalog.broken {
             let upto = self.after.get(&name.writer).copied();
             let mut readable = catalog.entries.iter().filter(|entry| entry.name.writer == name.writer);
             let is_own_log = readable.all(|entry| Some(entry.name.sequence) <= upto);
-            if name.life == self.life && name.writer != self.writer && is_own_log {
+            if name.timeline == self.timeline && name.writer != self.writer && is_own_log {
                 self.follow_name(name);
             }
         }
@@ -158,16 +168,17 @@ impl Session {
         catalog: &Catalog,
         (index, term): (u64, u64),
     ) -> Result<bool, Error> {
-        let is_successor = |life: &&Life| {
-            life.end.name.life == self.life
-                && life.newest().after.contains_key(&self.writer)
-                && life.newest().member != format!("{:x}", source.id())
+        let is_successor = |timeline: &&Timeline| {
+            timeline.end.name.timeline == self.timeline
+                && timeline.newest().after.contains_key(&self.writer)
+                && timeline.newest().member != format!("{:x}", source.id())
         };
-        for life in catalog.lives().iter().filter(is_successor) {
-            if life.manifests().any(|manifest| manifest.full.index >= index && manifest.full.term == term) {
+        for timeline in catalog.timelines().iter().filter(is_successor) {
+            if timeline.manifests().any(|manifest| manifest.full.index >= index && manifest.full.term == term)
+            {
                 return Ok(true);
             }
-            let parts = life.parts(&Defects::new());
+            let parts = timeline.parts(&Defects::new());
             let Some(part) = parts.iter().find(|part| (part.first..=part.last).contains(&index)) else {
                 continue;
             };
@@ -242,7 +253,7 @@ impl Session {
         (manifest.closed, manifest.displaced_at) = (self.is_closed, self.displaced_at);
         // Raised first, since a write that reports a failure may have happened.
         self.sequence += 1;
-        let (file, bytes) = manifest.encode(self.life, self.writer, self.sequence)?;
+        let (file, bytes) = manifest.encode(self.timeline, self.writer, self.sequence)?;
         archive.write_manifest(&file, bytes).await?;
         self.published = Some(file);
         Ok(Some(Arc::new(manifest.clone())))
@@ -256,7 +267,7 @@ impl Session {
         let is_replaced = |name: &&Name| {
             let full = catalog.entries.iter().find(|entry| entry.name.group() == name.group());
             own.iter().any(|later| {
-                (later.name.life, later.name.full) == (name.life, name.full)
+                (later.name.timeline, later.name.full) == (name.timeline, name.full)
                     && later.name.last >= name.last
                     && later.follows(name)
                     && full.is_none_or(|entry| entry.manifest.full.name == later.manifest.full.name)

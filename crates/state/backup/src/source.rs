@@ -6,9 +6,9 @@ use raft::{Entry, EntryKind, Index, Term};
 
 use crate::archive::{Archive, Taken};
 use crate::error::Error;
-use crate::life::Route;
 use crate::manifest::{Manifest, Parent, digest};
 use crate::moment::Moments;
+use crate::timeline::Route;
 
 /// One member of the cluster.
 pub trait Source: Send + Sync {
@@ -94,7 +94,7 @@ pub(crate) async fn read_log(
 
 /// Identifies the log up to an applied entry; none if the log no longer has what that needs.
 ///
-/// Index and term identify an entry only within one life: every new cluster has an empty entry 2 of term 2. Requests carry a
+/// Index and term identify an entry only within one timeline: every new cluster has an empty entry 2 of term 2. Requests carry a
 /// random id, though. So this hashes the entries from the last request on, and equal fingerprints mean a common past.
 pub(crate) async fn fingerprint(source: &impl Source, index: u64) -> Result<Option<String>, Error> {
     let mut bytes = Vec::new();

@@ -5,8 +5,8 @@ mod accidents;
 mod cluster;
 mod deletion;
 mod first_release;
-mod lives_format;
 mod model;
+mod timelines_format;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -4,30 +4,31 @@
 //! but cannot shift other times. `clock` decides which times a wrong clock has made unreliable.
 
 use crate::archive::Archive;
-use crate::clock::{Period, Timeline};
+use crate::clock::{ClockHistory, Period};
 use crate::error::Error;
 use crate::increment::Increment;
-use crate::life::{Defects, Life, Target};
 use crate::manifest::{Manifest, Part};
 use crate::moment::{Moment, RESOLUTION, Span, time_text, unix_time};
 use crate::planted::{Fault, is_planted};
+use crate::timeline::{Defects, Target, Timeline};
 
 /// The state that was current at `time`. The inner error says why that is not known.
 pub(crate) async fn state_at(
     archive: &Archive,
-    life: &Life,
+    timeline: &Timeline,
     time: i64,
     defects: &Defects,
 ) -> Result<Result<Moment, String>, Error> {
-    let timeline = Timeline::new(periods(life), unix_time());
-    if let Some((from, until)) = timeline.unreliable(time) {
+    let history = ClockHistory::new(periods(timeline), unix_time());
+    if let Some((from, until)) = history.unreliable(time) {
         let (from, until) = (time_text(from), time_text(until));
         return Ok(Err(format!(
             "its revision is not known, because a clock went back: the times from {from} to {until} are unreliable"
         )));
     }
-    let parts = life.parts(defects);
-    let mut spans: Vec<Span> = life.entries.iter().flat_map(|entry| &entry.manifest.spans).copied().collect();
+    let parts = timeline.parts(defects);
+    let mut spans: Vec<Span> =
+        timeline.entries.iter().flat_map(|entry| &entry.manifest.spans).copied().collect();
     let is_near = |(from, until): (i64, i64)| from - RESOLUTION <= time && time <= until + RESOLUTION;
     for part in &parts {
         match part.stored {
@@ -37,14 +38,14 @@ pub(crate) async fn state_at(
             Some(_) => {}
             None => {
                 if let Some(before) =
-                    state_before(life, &parts, part).filter(|at| is_near((at.time, part.time)))
+                    state_before(timeline, &parts, part).filter(|at| is_near((at.time, part.time)))
                 {
                     spans.extend(legacy_spans(before, &archive.read_increment(part).await?, part));
                 }
             }
         }
     }
-    let found = choose(&spans, &parts, &timeline, time);
+    let found = choose(&spans, &parts, &history, time);
     if is_planted(Fault::TrustsWrongClock)
         && let (Ok(Some(state)), Some(last)) = (&found, parts.iter().rfind(|part| part.time < time))
         && last.last > state.index
@@ -52,37 +53,37 @@ pub(crate) async fn state_at(
         return Ok(Ok(last.end()));
     }
     // The time of a full backup selects it, even if the state at the beginning of that second is gone.
-    let mut listed = life.manifests().map(|manifest| manifest.full.moment());
-    let is_kept = |state: &Moment| life.route(Target::Entry(state.index), defects).is_some();
+    let mut listed = timeline.manifests().map(|manifest| manifest.full.moment());
+    let is_kept = |state: &Moment| timeline.route(Target::Entry(state.index), defects).is_some();
     Ok(match found {
         Ok(Some(state)) if is_kept(&state) => Ok(state),
         Ok(found) => {
-            listed.rfind(|state| state.time == time).or(found).ok_or_else(|| unknown(life, &spans, time))
+            listed.rfind(|state| state.time == time).or(found).ok_or_else(|| unknown(timeline, &spans, time))
         }
         Err(why) => Err(why),
     }
     .or_else(|why| {
-        let earlier = || life.manifests().map(Manifest::end).rfind(|end| end.time <= time);
+        let earlier = || timeline.manifests().map(Manifest::end).rfind(|end| end.time <= time);
         is_planted(Fault::FallsBackInGap).then(earlier).flatten().ok_or(why)
     }))
 }
 
-/// The periods in the manifests of a life.
-fn periods(life: &Life) -> Vec<Period> {
-    let manifests = || life.entries.iter().map(|entry| &entry.manifest);
+/// The periods in the manifests of a timeline.
+fn periods(timeline: &Timeline) -> Vec<Period> {
+    let manifests = || timeline.entries.iter().map(|entry| &entry.manifest);
     let of_parts = manifests().flat_map(|manifest| &manifest.log).flat_map(|part| &part.periods).copied();
     of_parts.chain(manifests().flat_map(|manifest| &manifest.spans).map(|span| Period::from(*span))).collect()
 }
 
-impl Life {
-    /// The first and the last second of each period within a [range](Life::ranges) in which a time selects no state, although
+impl Timeline {
+    /// The first and the last second of each period within a [range](Timeline::ranges) in which a time selects no state, although
     /// revisions do.
     pub fn unknown_times(&self, (from, to): (Moment, Moment)) -> Vec<(i64, i64)> {
         // Earlier releases did not summarize their increments.
         let parts = self.manifests().flat_map(|manifest| &manifest.log);
         let summarized = parts.filter(|part| part.stored.is_none()).map(|part| part.time).max();
         let begin = summarized.map_or(from.time, |time| time.max(from.time));
-        Timeline::new(periods(self), unix_time()).unknown(begin, to.time)
+        ClockHistory::new(periods(self), unix_time()).unknown(begin, to.time)
     }
 }
 
@@ -93,9 +94,9 @@ impl Uptime {
     /// Increments that are at most so many seconds apart show that the cluster ran in between, even if no member noted that.
     const STEP: i64 = 60;
 
-    pub(crate) fn of(life: &Life) -> Uptime {
-        let mut known: Vec<_> = periods(life).into_iter().filter_map(Period::observed).collect();
-        for manifest in life.manifests() {
+    pub(crate) fn of(timeline: &Timeline) -> Uptime {
+        let mut known: Vec<_> = periods(timeline).into_iter().filter_map(Period::observed).collect();
+        for manifest in timeline.manifests() {
             let mut before = manifest.full.moment();
             for part in &manifest.log {
                 // The first release stored no periods.
@@ -121,7 +122,12 @@ impl Uptime {
 }
 
 /// The span that has `time`.
-fn choose(spans: &[Span], parts: &[&Part], timeline: &Timeline, time: i64) -> Result<Option<Moment>, String> {
+fn choose(
+    spans: &[Span],
+    parts: &[&Part],
+    history: &ClockHistory,
+    time: i64,
+) -> Result<Option<Moment>, String> {
     let observed = || spans.iter().filter(|span| !span.is_inferred);
     let matching = || observed().filter(|span| span.contains(time));
     if let Some(first) = matching().min_by_key(|span| span.index) {
@@ -144,13 +150,12 @@ fn choose(spans: &[Span], parts: &[&Part], timeline: &Timeline, time: i64) -> Re
             next.from > time && next.from - before.until <= RESOLUTION && next.index >= before.index
         })
     };
-    let is_usable =
-        |span: &&Span| span.contains(time) && timeline.admits(**span) && is_plausible(span, parts);
+    let is_usable = |span: &&Span| span.contains(time) && history.admits(**span) && is_plausible(span, parts);
     let inferred = || spans.iter().find(is_usable);
     Ok(before.filter(is_seam).or_else(inferred).map(Span::moment))
 }
 
-/// As [`Timeline::admits`], for increments of earlier releases, which have no periods.
+/// As [`ClockHistory::admits`], for increments of earlier releases, which have no periods.
 fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
     parts.iter().filter(|part| part.periods.is_empty()).all(|part| {
         let is_earlier = part.revision < span.revision;
@@ -159,13 +164,13 @@ fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
     })
 }
 
-fn unknown(life: &Life, spans: &[Span], time: i64) -> String {
-    let (first, last) = life.extent();
+fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
+    let (first, last) = timeline.extent();
     if time < first.time {
         return "it is before the first backup".to_owned();
     }
     if time > last.time {
-        return format!("the backups end at {}; omit --time for the newest state", time_text(last.time));
+        return format!("the backups end at {}; omit --at for the newest state", time_text(last.time));
     }
     let before = spans.iter().filter(|span| span.until < time).max_by_key(|span| span.until);
     let after = spans.iter().filter(|span| span.from > time).min_by_key(|span| span.from);
@@ -180,9 +185,9 @@ fn unknown(life: &Life, spans: &[Span], time: i64) -> String {
 }
 
 /// The state at which an increment of the first release begins.
-fn state_before(life: &Life, parts: &[&Part], part: &Part) -> Option<Moment> {
+fn state_before(timeline: &Timeline, parts: &[&Part], part: &Part) -> Option<Moment> {
     let ends = parts.iter().map(|part| part.end());
-    let mut states = ends.chain(life.manifests().map(|manifest| manifest.full.moment()));
+    let mut states = ends.chain(timeline.manifests().map(|manifest| manifest.full.moment()));
     states.find(|state| (part.first - 1..part.last).contains(&state.index))
 }
 

@@ -7,12 +7,12 @@ use mvcc::HashKv;
 use crate::archive::Archive;
 use crate::catalog::{Catalog, damage_note};
 use crate::error::Error;
-use crate::life::Target;
 use crate::manifest::{Id, Manifest, PUBLISHED};
 use crate::moment::time_text;
 use crate::planted::{Fault, is_planted};
 use crate::replay::{Progress, Replay, cannot_write};
 use crate::search::{Until, Wanted, choose, find};
+use crate::timeline::Target;
 
 /// The result of [`verify`].
 #[derive(Debug, Default)]
@@ -24,35 +24,35 @@ pub struct Verified {
 }
 
 /// Restores full backups with all their increments, and compares each full backup with the state that the previous one and the
-/// log between them lead to. Checks the newest two backups of the latest lives, or `all` backups of all lives.
+/// log between them lead to. Checks the newest two backups of the latest timelines, or `all` backups of all timelines.
 ///
 /// # Errors
 /// The bucket or the disk failed, or a key is missing. Damage is no error, but a part of the result.
 pub async fn verify(
     archive: &Archive,
-    (life, all): (Option<Id>, bool),
+    (timeline, all): (Option<Id>, bool),
     scratch: &Path,
     progress: Progress<'_>,
 ) -> Result<Verified, Error> {
     let all = all && !is_planted(Fault::VerifiesOnlyNewest);
     let catalog = Catalog::load(archive).await?;
-    let mut lives = catalog.lives();
-    if life.is_some() || lives.iter().all(|life| !life.is_latest) {
-        lives = vec![choose(&catalog, &lives, Wanted { life, until: Until::Newest })?.clone()];
+    let mut timelines = catalog.timelines();
+    if timeline.is_some() || timelines.iter().all(|timeline| !timeline.is_latest) {
+        timelines = vec![choose(&catalog, &timelines, Wanted { timeline, until: Until::Newest })?.clone()];
     } else {
-        lives.retain(|life| all || life.is_latest);
+        timelines.retain(|timeline| all || timeline.is_latest);
     }
     let mut verified = Verified::default();
     verified.problems.extend(catalog.broken_manifests().map(str::to_owned));
-    for life in &lives {
-        if catalog.unlisted(life).is_some() {
-            match find(archive, Wanted { life: Some(life.id), until: Until::Newest }).await {
+    for timeline in &timelines {
+        if catalog.unlisted(timeline).is_some() {
+            match find(archive, Wanted { timeline: Some(timeline.id), until: Until::Newest }).await {
                 Ok(_) => {}
                 Err(Error::NotCovered(why)) => verified.problems.push(why),
                 Err(error) => return Err(error),
             }
         }
-        let manifests: Vec<&Manifest> = life.manifests().collect();
+        let manifests: Vec<&Manifest> = timeline.manifests().collect();
         let from = if all { 0 } else { manifests.len().saturating_sub(2) };
         let mut expected = None;
         for (at, manifest) in manifests.iter().enumerate().skip(from) {

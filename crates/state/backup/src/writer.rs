@@ -2,7 +2,7 @@
 //!
 //! The leader works in *rounds*. A round lists the folder, confirms the leadership, uploads the new entries, and publishes a
 //! manifest. It does that even if nothing has changed: the manifest then proves that the last state is still current, and that
-//! the life is still alive. Full backups are uploaded between and beside rounds, so a slow or failing one delays no increment.
+//! the timeline is still alive. Full backups are uploaded between and beside rounds, so a slow or failing one delays no increment.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -48,6 +48,9 @@ const REGISTRATIONS: Duration = Duration::from_secs(600);
 
 /// The longest backoff after failures.
 const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
+
+/// When pruning is repeated after a failure. It reads a full backup, and a bucket may lock its objects for weeks.
+const PRUNE_RETRY: Duration = Duration::from_secs(3_600);
 
 /// How long after losing its leadership a stopping member still writes the last increment of its term.
 const LATE_INCREMENT: Duration = Duration::from_secs(30);
@@ -124,8 +127,8 @@ struct Tenure {
     audit_due: Duration,
     /// When the last full backup was made, or was due while nothing had changed.
     full_at: i64,
-    /// Whether a new full backup has not been followed by pruning yet.
-    is_prune_due: bool,
+    /// When pruning is due: after a new full backup, and some time after it has failed.
+    prune_due: Option<Duration>,
     /// Whether the bucket has refused a deletion since the last full backup.
     keeps_objects: bool,
 }
@@ -135,7 +138,7 @@ struct Writer<'a, S> {
     archive: &'a Archive,
     plan: &'a Plan,
     control: &'a Control,
-    /// Whether the first session of this process has to begin a new life.
+    /// Whether the first session of this process has to begin a new timeline.
     is_forced: bool,
     tenure: Tenure,
     /// The last tenure that has published a manifest, and when it ended.
@@ -374,7 +377,7 @@ impl<S: Source> Writer<'_, S> {
         self.tenure.fulls.record(&uploaded, self.source.elapsed());
         let result = match uploaded {
             Ok(full) => {
-                (self.tenure.full_at, self.tenure.is_prune_due) = (full.time, true);
+                (self.tenure.full_at, self.tenure.prune_due) = (full.time, Some(Duration::ZERO));
                 if let Some(session) = &mut self.tenure.session {
                     session.uploaded = Some(full.clone());
                 }
@@ -436,7 +439,9 @@ impl<S: Source> Writer<'_, S> {
         let Some(session) = self.tenure.session.as_ref().filter(|session| session.uploaded.is_none()) else {
             return;
         };
-        if self.tenure.rounds.failures > 0 || !std::mem::take(&mut self.tenure.is_prune_due) {
+        if self.tenure.rounds.failures > 0
+            || self.tenure.prune_due.is_none_or(|due| self.source.elapsed() < due)
+        {
             return;
         }
         let surplus = Surplus::of(self.archive, Some(session.writer), self.plan.retention);
@@ -451,6 +456,8 @@ impl<S: Source> Writer<'_, S> {
         };
         let refused = pruned.map_or_else(Some, |removed| removed.refused);
         self.tenure.keeps_objects = refused.is_some();
+        self.tenure.prune_due = refused.as_ref().map(|_| self.source.elapsed() + PRUNE_RETRY);
+        self.control.state.lock().status.retention_error = refused.as_ref().map(Error::to_string);
         if let Some(error) = refused {
             tracing::warn!(%error, "cannot delete backups that are no longer needed");
         }
@@ -514,7 +521,7 @@ impl<S: Source> Writer<'_, S> {
         let Tenure { session, rounds, fulls, full_at, ranges, .. } = &mut self.tenure;
         let mut state = self.control.state.lock();
         let State { status, published, .. } = &mut *state;
-        status.life = session.as_ref().map(|session| session.life);
+        status.timeline = session.as_ref().map(|session| session.timeline);
         status.gaps += session.as_mut().map_or(0, |session| std::mem::take(&mut session.gaps));
         status.newest = published.as_ref().map(|manifest| manifest.end());
         status.oldest = published.as_ref().map(|manifest| {

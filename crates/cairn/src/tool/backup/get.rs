@@ -9,19 +9,19 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::{Store, block_on, described, wanted};
+use super::{Store, argument, block_on, described, wanted};
 use crate::tool::commands::Call;
 use crate::tool::failure::Failure;
 use crate::tool::print::Format;
 
 pub(super) fn get(call: &Call) -> Result<String, Failure> {
-    let [key] = &call.args[..] else { return Err(Failure::args("backup get requires exactly one argument")) };
+    let key = argument(call)?;
     let is_set = |flag| call.flags.is_set(flag);
     let is_json = Format::parse(call.flags.text("write-out"))? == Format::Json;
     if is_set("raw") && (is_json || ["prefix", "keys-only", "yaml"].into_iter().any(is_set)) {
         return Err(Failure::args("--raw cannot be combined with --prefix, --keys-only, --yaml or -w json"));
     }
-    let bytes = Bytes::from(key.clone());
+    let bytes = Bytes::from(key.to_owned());
     let range = if is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
     let (wanted, store) = (wanted(call)?, Store::of(call)?);
     let (cluster, state, pairs) = block_on(async || {

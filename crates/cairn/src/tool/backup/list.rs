@@ -1,7 +1,7 @@
 //! `cairn backup list`. It shows only what has all its objects, and names what is missing.
 
 use api::human_size;
-use backup::{Catalog, Full, Life, Manifest, Moment, time_text};
+use backup::{Catalog, Full, Manifest, Moment, Timeline, time_text};
 use ctl::table;
 use serde_json::{Value, json};
 
@@ -36,12 +36,12 @@ pub(super) fn list(call: &Call) -> Result<String, Failure> {
 /// What can be restored of one cluster.
 struct Listing {
     cluster: String,
-    lives: Vec<Restorable>,
+    timelines: Vec<Restorable>,
     problems: Vec<String>,
 }
 
 struct Restorable {
-    life: Life,
+    timeline: Timeline,
     /// Its manifests, each up to its first missing object.
     backups: Vec<Manifest>,
     ranges: Vec<(Moment, Moment)>,
@@ -50,30 +50,30 @@ struct Restorable {
 impl Listing {
     fn of(cluster: u64, catalog: &Catalog) -> Listing {
         let mut problems: Vec<String> = catalog.broken_manifests().map(str::to_owned).collect();
-        let mut lives = Vec::new();
-        for life in catalog.lives() {
-            let defects = catalog.known_defects(&life);
-            let intact = life.manifests().filter(|manifest| !defects.contains_key(&manifest.full.name));
+        let mut timelines = Vec::new();
+        for timeline in catalog.timelines() {
+            let defects = catalog.known_defects(&timeline);
+            let intact = timeline.manifests().filter(|manifest| !defects.contains_key(&manifest.full.name));
             let mut backups: Vec<Manifest> = intact.cloned().collect();
             for Manifest { log, .. } in &mut backups {
                 log.truncate(log.iter().take_while(|part| !defects.contains_key(&part.name)).count());
             }
-            if let Some(revision) = catalog.successor(&life).filter(|_| life.is_latest) {
-                problems.push(format!("a later life began at revision {revision}, and has no backup yet"));
+            if let Some(revision) = catalog.successor(&timeline).filter(|_| timeline.is_latest) {
+                problems
+                    .push(format!("a later timeline began at revision {revision}, and has no backup yet"));
             }
-            lives.push(Restorable { ranges: life.ranges(&defects), backups, life });
+            timelines.push(Restorable { ranges: timeline.ranges(&defects), backups, timeline });
             problems.extend(defects.into_values());
         }
-        if lives.iter().filter(|one| one.life.is_latest).count() > 1 {
-            let why =
-                "several clusters with this ID have written here at the same time, so a restore needs --life";
+        if timelines.iter().filter(|one| one.timeline.is_latest).count() > 1 {
+            let why = "several clusters with this ID have written here at the same time, so a restore needs --timeline";
             problems.push(why.to_owned());
         }
-        Listing { cluster: format!("{cluster:x}"), lives, problems }
+        Listing { cluster: format!("{cluster:x}"), timelines, problems }
     }
 
     fn rows(&self) -> impl Iterator<Item = Vec<String>> {
-        self.lives.iter().flat_map(|one| &one.backups).map(|manifest| {
+        self.timelines.iter().flat_map(|one| &one.backups).map(|manifest| {
             let Full { name, size, revision, time, .. } = &manifest.full;
             let name = name.rsplit('/').next().unwrap_or(name).to_owned();
             let increments = manifest.log.len().to_string();
@@ -90,17 +90,18 @@ impl Listing {
 
     fn summary(&self) -> String {
         let (cluster, mut text) = (&self.cluster, String::new());
-        for Restorable { life, ranges, .. } in &self.lives {
-            if self.lives.len() > 1 {
-                let parent = life.newest().parent;
-                let parent = parent
-                    .map(|parent| format!(", from revision {} of life {}", parent.revision, parent.life));
-                let which = match (life.is_latest, life.is_retired) {
+        for Restorable { timeline, ranges, .. } in &self.timelines {
+            if self.timelines.len() > 1 {
+                let parent = timeline.newest().parent;
+                let parent = parent.map(|parent| {
+                    format!(", from revision {} of timeline {}", parent.revision, parent.timeline)
+                });
+                let which = match (timeline.is_latest, timeline.is_retired) {
                     (true, _) => "latest",
                     (_, true) => "retired",
                     _ => "earlier",
                 };
-                text += &format!("life {} ({which}{})\n", life.id, parent.unwrap_or_default());
+                text += &format!("timeline {} ({which}{})\n", timeline.id, parent.unwrap_or_default());
             }
             for (from, to) in ranges {
                 let (begin, end, first, last) =
@@ -108,10 +109,10 @@ impl Listing {
                 text += &format!(
                     "cluster {cluster}: every moment from {begin} to {end}, revisions {first} to {last}\n"
                 );
-                for (from, until) in life.unknown_times((*from, *to)) {
+                for (from, until) in timeline.unknown_times((*from, *to)) {
                     let (from, until) = (time_text(from), time_text(until));
                     text += &format!(
-                        "  only by --revision from {from} to {until}: a member was down, or a clock was wrong\n"
+                        "  only by revision from {from} to {until}: a member was down, or a clock was wrong\n"
                     );
                 }
             }
@@ -122,14 +123,14 @@ impl Listing {
 
     fn json(&self) -> Value {
         let moment = |at: &Moment| json!({ "time": at.time, "revision": at.revision });
-        let life = |Restorable { life, backups, ranges }: &Restorable| {
-            let range = |&(from, to): &(Moment, Moment)| json!({ "from": moment(&from), "to": moment(&to), "unknownTimes": life.unknown_times((from, to)) });
+        let timeline = |Restorable { timeline, backups, ranges }: &Restorable| {
+            let range = |&(from, to): &(Moment, Moment)| json!({ "from": moment(&from), "to": moment(&to), "unknownTimes": timeline.unknown_times((from, to)) });
             let ranges: Vec<Value> = ranges.iter().map(range).collect();
             let names: Vec<&String> = backups.iter().map(|manifest| &manifest.full.name).collect();
-            json!({ "id": life.id, "latest": life.is_latest, "retired": life.is_retired, "parent": life.newest().parent, "ranges": ranges, "backups": names })
+            json!({ "id": timeline.id, "latest": timeline.is_latest, "retired": timeline.is_retired, "parent": timeline.newest().parent, "ranges": ranges, "backups": names })
         };
-        let backups: Vec<&Manifest> = self.lives.iter().flat_map(|one| &one.backups).collect();
-        let lives: Vec<Value> = self.lives.iter().map(life).collect();
-        json!({ "cluster": self.cluster, "backups": backups, "lives": lives, "problems": self.problems })
+        let backups: Vec<&Manifest> = self.timelines.iter().flat_map(|one| &one.backups).collect();
+        let timelines: Vec<Value> = self.timelines.iter().map(timeline).collect();
+        json!({ "cluster": self.cluster, "backups": backups, "lives": timelines, "problems": self.problems })
     }
 }

@@ -1,28 +1,28 @@
-//! The lives of all clusters at one URL. A restore with other members changes the cluster ID, so one cluster may have several.
+//! The timelines of all clusters at one URL. A restore with other members changes the cluster ID, so one cluster may have several.
 
 use std::collections::BTreeSet;
 
 use backup::{Archive, Catalog, Id, Keys, Moment, Objects};
 
-/// One life.
+/// One timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Relative {
     pub(super) cluster: u64,
-    pub(super) life: Id,
+    pub(super) timeline: Id,
     /// Its last state.
     pub(super) end: Moment,
-    /// The life that it was restored from.
+    /// The timeline that it was restored from.
     parent: Option<Id>,
     /// When it was last written, by the bucket's clock.
     written: i64,
-    /// True if it was retired, or written at the same time as another life.
+    /// True if it was retired, or written at the same time as another timeline.
     may_be_copy: bool,
 }
 
-/// All lives, the oldest of each cluster first.
+/// All timelines, the oldest of each cluster first.
 pub(super) struct Relatives {
-    lives: Vec<Relative>,
-    /// Includes lives that have no backup yet.
+    timelines: Vec<Relative>,
+    /// Includes timelines that have no backup yet.
     pub(super) highest_revision: i64,
     pub(super) highest_term: u64,
 }
@@ -37,24 +37,24 @@ impl Relatives {
             let catalog = Catalog::load(&archive).await.inspect_err(report).unwrap_or_default();
             highest_revision = catalog.highest_revision().max(highest_revision);
             highest_term = catalog.highest_term().max(highest_term);
-            all.extend(catalog.lives().iter().map(|life| Relative {
+            all.extend(catalog.timelines().iter().map(|timeline| Relative {
                 cluster: archive.cluster,
-                life: life.id,
-                end: life.last(),
-                parent: life.newest().parent.map(|parent| parent.life),
-                written: catalog.written_at(life),
-                may_be_copy: life.is_retired || life.has_rival,
+                timeline: timeline.id,
+                end: timeline.last(),
+                parent: timeline.newest().parent.map(|parent| parent.timeline),
+                written: catalog.written_at(timeline),
+                may_be_copy: timeline.is_retired || timeline.has_rival,
             }));
         }
-        Relatives { lives: all, highest_revision, highest_term }
+        Relatives { timelines: all, highest_revision, highest_term }
     }
 
-    /// The newest state with data, apart from the life `found`, among the clusters that restores connect with `cluster`.
+    /// The newest state with data, apart from the timeline `found`, among the clusters that restores connect with `cluster`.
     pub(super) fn alternative(&self, cluster: u64, found: Id) -> Option<Relative> {
         let mut family = BTreeSet::from([cluster]);
-        let is_parent = |parent: &Relative, child: &Relative| child.parent == Some(parent.life);
-        while let Some(next) = self.lives.iter().find(|one| {
-            let mut known = self.lives.iter().filter(|known| family.contains(&known.cluster));
+        let is_parent = |parent: &Relative, child: &Relative| child.parent == Some(parent.timeline);
+        while let Some(next) = self.timelines.iter().find(|one| {
+            let mut known = self.timelines.iter().filter(|known| family.contains(&known.cluster));
             !family.contains(&one.cluster)
                 && known.any(|known| is_parent(known, one) || is_parent(one, known))
         }) {
@@ -62,11 +62,11 @@ impl Relatives {
         }
         let is_candidate = |one: &&Relative| {
             family.contains(&one.cluster)
-                && (one.cluster, one.life) != (cluster, found)
+                && (one.cluster, one.timeline) != (cluster, found)
                 && one.end.revision > 1
                 && !one.may_be_copy
         };
-        self.lives.iter().filter(is_candidate).max_by_key(|one| (one.written, one.end.revision)).copied()
+        self.timelines.iter().filter(is_candidate).max_by_key(|one| (one.written, one.end.revision)).copied()
     }
 }
 
@@ -77,25 +77,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_alternative_is_the_newest_life_with_data_under_any_id_of_the_cluster() {
+    fn the_alternative_is_the_newest_timeline_with_data_under_any_id_of_the_cluster() {
         let id = |number: u64| number.to_string().parse::<Id>().unwrap();
-        let life = |cluster, number: u64, parent: Option<u64>, revision| Relative {
+        let timeline = |cluster, number: u64, parent: Option<u64>, revision| Relative {
             cluster,
-            life: id(number),
+            timeline: id(number),
             end: Moment { time: 0, index: 9, revision },
             parent: parent.map(id),
             written: number.cast_signed(),
             may_be_copy: number == 6,
         };
         // Restored under another ID, twice started empty, a cluster that has nothing to do with it, and a retired copy.
-        let lives = [life(1, 1, None, 5), life(2, 2, Some(1), 90), life(1, 3, None, 1), life(1, 4, None, 1)];
+        let timelines = [
+            timeline(1, 1, None, 5),
+            timeline(2, 2, Some(1), 90),
+            timeline(1, 3, None, 1),
+            timeline(1, 4, None, 1),
+        ];
         let all = Relatives {
             highest_revision: 700,
             highest_term: 2,
-            lives: [&lives[..], &[life(3, 5, None, 700), life(1, 6, None, 80)]].concat(),
+            timelines: [&timelines[..], &[timeline(3, 5, None, 700), timeline(1, 6, None, 80)]].concat(),
         };
-        assert_eq!(all.alternative(1, id(4)), Some(lives[1]));
-        assert_eq!(all.alternative(2, id(2)), Some(lives[0]));
+        assert_eq!(all.alternative(1, id(4)), Some(timelines[1]));
+        assert_eq!(all.alternative(2, id(2)), Some(timelines[0]));
         assert_eq!(all.alternative(3, id(5)), None);
     }
 }

@@ -87,7 +87,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         ));
     }
     if let Some(backup) = overview.backup.as_ref().filter(|backup| !backup.error.is_empty()) {
-        advice.push(format!("The last backup failed: {}", backup.error));
+        advice.push(format!("The backups have a problem: {}", backup.error));
     }
     advice
 }

@@ -311,6 +311,11 @@ fn backups(member: &Member, to: &Readings) {
         gaps as f64,
     );
     to.gauge(
+        "cairn_backup_retention_failing",
+        "Whether the last attempt to delete old backups has failed.",
+        f64::from(u8::from(status.retention_error.is_some())),
+    );
+    to.gauge(
         "cairn_backup_conflicts",
         "Other clusters with this id that have written to the same backup folder.",
         status.conflicts.len() as f64,

@@ -17,6 +17,10 @@ use super::bucket::Environment;
 /// Sources of credentials that need more than the two files.
 const UNSUPPORTED: [&str; 4] = ["role_arn", "credential_process", "sso_session", "sso_start_url"];
 
+/// The endpoint for S3 in the `services` section that a profile names. It takes precedence over the profile's own.
+const S3_ENDPOINT: &str = "services.s3.endpoint_url";
+
+/// Nested keys are joined to their parent with a dot.
 type Settings = BTreeMap<String, String>;
 
 /// Who chose the profile.
@@ -105,7 +109,7 @@ impl Profile {
             builder = builder.with_config(Key::DefaultRegion, region);
         }
         // A default profile that is not otherwise used must not redirect backups to another server.
-        if let Some(endpoint) = self.get("endpoint_url")
+        if let Some(endpoint) = self.get(S3_ENDPOINT).or(self.get("endpoint_url"))
             && (has_credentials || self.chosen != Chosen::Default)
             && builder.get_config_value(&Key::Endpoint).is_none()
         {
@@ -133,7 +137,16 @@ impl Files {
             searched.push(path.display().to_string());
             match fs::read_to_string(path) {
                 Ok(text) => {
-                    if let Some(settings) = section(&text, headers) {
+                    if let Some(mut settings) = section(&text, headers) {
+                        if let Some(name) = settings.get("services") {
+                            let services = section(&text, &[&format!("services {name}")]);
+                            let mut services = services.ok_or_else(|| {
+                                format!("{} has no section [services {name}]", path.display())
+                            })?;
+                            settings.extend(
+                                services.remove("s3.endpoint_url").map(|url| (S3_ENDPOINT.to_owned(), url)),
+                            );
+                        }
                         found.get_or_insert_default().extend(settings);
                     }
                 }
@@ -177,21 +190,18 @@ impl CredentialProvider for Files {
 /// The settings in the sections of an INI file that have one of these headers; none without such a section.
 fn section(text: &str, headers: &[&str]) -> Option<Settings> {
     let (mut found, mut is_inside) = (None::<Settings>, false);
-    // The indentation of a key without a value, such as `s3 =`. Lines that are indented further belong to it.
-    let mut parent = None;
+    // A key without a value, such as `s3 =`, and its indentation. Lines that are indented further belong to it.
+    let mut parent: Option<(&str, usize)> = None;
     for line in text.trim_start_matches('\u{feff}').lines() {
         let indentation = line.len() - line.trim_start().len();
         let line = [" #", " ;", "\t#", "\t;"]
             .iter()
             .fold(line, |line, mark| line.split(mark).next().unwrap_or(line));
         let line = line.trim();
-        if line.is_empty()
-            || line.starts_with(['#', ';'])
-            || parent.is_some_and(|parent| indentation > parent)
-        {
+        if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }
-        parent = None;
+        parent = parent.filter(|(_, above)| indentation > *above);
         if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             is_inside = headers.contains(&header.split_whitespace().collect::<Vec<_>>().join(" ").as_str());
             if is_inside {
@@ -199,9 +209,10 @@ fn section(text: &str, headers: &[&str]) -> Option<Settings> {
             }
         } else if let Some((key, value)) = line.split_once('=') {
             match (value.trim(), &mut found) {
-                ("", _) => parent = Some(indentation),
+                ("", _) => parent = parent.or(Some((key.trim(), indentation))),
                 (value, Some(settings)) if is_inside => {
-                    settings.insert(key.trim().to_ascii_lowercase(), value.to_owned());
+                    let above = parent.map(|(above, _)| format!("{above}.")).unwrap_or_default();
+                    settings.insert((above + key.trim()).to_ascii_lowercase(), value.to_owned());
                 }
                 _ => {}
             }

@@ -7,17 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Uri;
-use hyper_util::client::proxy::matcher::Matcher;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key};
 use object_store::azure::{AzureConfigKey as AzureKey, MicrosoftAzureBuilder};
+use object_store::client::HttpConnector as _;
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey as GoogleKey};
 use object_store::multipart::MultipartStore;
-use object_store::{ObjectStore, RetryConfig};
+use object_store::{ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 
 use super::aws_profile::Profile;
+use super::blobs::Blobs;
 use crate::http::Connector;
+use crate::proxy::{Proxies, Proxy};
 
-/// How long a request is retried before it fails.
+/// How long the library retries a request. Transfers, which may last longer, are resumed by `Objects`.
 const RETRY: Duration = Duration::from_secs(30);
 
 const BUCKET_IN_QUERY: &str = "the bucket goes before the path, as in s3://bucket/path";
@@ -38,13 +40,14 @@ pub(super) enum Service {
     Azure,
 }
 
-/// Environment variables. An empty one counts as unset.
+/// Environment variables, without the blanks and line breaks that a Secret may have around them. An empty one counts as unset.
 #[derive(Default)]
 pub(super) struct Environment(BTreeMap<String, String>);
 
 impl FromIterator<(String, String)> for Environment {
     fn from_iter<All: IntoIterator<Item = (String, String)>>(variables: All) -> Environment {
-        Environment(variables.into_iter().filter(|(_, value)| !value.is_empty()).collect())
+        let trimmed = variables.into_iter().map(|(name, value)| (name, value.trim().to_owned()));
+        Environment(trimmed.filter(|(_, value)| !value.is_empty()).collect())
     }
 }
 
@@ -60,10 +63,19 @@ impl Environment {
     }
 
     /// The variables with this prefix that the library knows.
-    fn settings<Key: FromStr>(&self, prefix: &str) -> Vec<(Key, &str)> {
+    fn settings<Key: FromStr>(&self, prefix: &str) -> Result<Vec<(Key, &str)>, String> {
         let ours = self.0.iter().filter(|(name, _)| name.starts_with(prefix));
-        ours.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.as_str())))
-            .collect()
+        let known =
+            ours.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, name, value)));
+        known.map(|(key, name, value)| Ok((key, one_line(name, value)?))).collect()
+    }
+}
+
+/// The library panics if it cannot put a value into a header. Only Google's key, which is JSON, has several lines.
+fn one_line<'a>(name: &str, value: &'a str) -> Result<&'a str, String> {
+    match value.contains(char::is_control) && name != "GOOGLE_SERVICE_ACCOUNT_KEY" {
+        true => Err(format!("{name} contains a line break or another control character")),
+        false => Ok(value),
     }
 }
 
@@ -71,9 +83,11 @@ impl Environment {
 struct Options(BTreeMap<String, String>);
 
 impl Options {
-    fn parse(query: &str) -> Options {
+    fn parse(query: &str) -> Result<Options, String> {
         let pairs = form_urlencoded::parse(query.as_bytes());
-        Options(pairs.map(|(name, value)| (name.to_ascii_lowercase(), value.into_owned())).collect())
+        let checked =
+            pairs.map(|(name, value)| Ok((name.to_ascii_lowercase(), one_line(&name, &value)?.to_owned())));
+        checked.collect::<Result<_, _>>().map(Options)
     }
 
     /// Removes an option that Cairn implements itself.
@@ -104,8 +118,14 @@ impl Options {
 pub(super) struct Bucket {
     pub(super) store: Arc<dyn ObjectStore>,
     pub(super) parts: Arc<dyn MultipartStore>,
-    /// A client that deletes one object per request, for servers without bulk deletes.
-    pub(super) single_deletes: Option<Arc<dyn ObjectStore>>,
+    /// For servers that reject bulk deletes.
+    pub(super) single_deletes: Option<Arc<SingleDeletes>>,
+}
+
+/// A client that deletes one object per request.
+pub(super) enum SingleDeletes {
+    Store(Arc<dyn ObjectStore>),
+    Blobs(Blobs),
 }
 
 impl Bucket {
@@ -118,9 +138,8 @@ impl Bucket {
         environment: &Environment,
         tls: &tls::Client,
     ) -> Result<Bucket, String> {
-        let mut options = Options::parse(query);
-        let mut connector =
-            Connector { tls: tls.clone(), proxies: Arc::new(proxies(&mut options, environment)) };
+        let mut options = Options::parse(query)?;
+        let mut connector = connector(service, &mut options, environment, tls)?;
         let mut ca_bundle = options.take("ca_bundle");
         let mut profile = None;
         if service == Service::S3 {
@@ -145,20 +164,61 @@ impl Bucket {
     }
 }
 
-fn proxies(options: &mut Options, environment: &Environment) -> Matcher {
-    let variable = |name: &str| {
-        environment
-            .get(name)
-            .or_else(|| environment.get(&name.to_ascii_lowercase()))
-            .unwrap_or_default()
-            .to_owned()
+/// Applies the options for connections, which the library would accept and ignore. Each takes effect here or is refused.
+fn connector(
+    service: Service,
+    options: &mut Options,
+    environment: &Environment,
+    tls: &tls::Client,
+) -> Result<Connector, String> {
+    let variable = |name: &str| environment.get(name).or_else(|| environment.get(&name.to_ascii_lowercase()));
+    let proxy = |name| variable(name).map(|url| Proxy::parse(name, url));
+    let excludes = variable("NO_PROXY").unwrap_or_default().to_owned();
+    let mut proxies = Proxies { http: proxy("HTTP_PROXY"), https: proxy("HTTPS_PROXY"), excludes };
+    let prefix = match service {
+        Service::S3 => "aws_",
+        Service::Google => "google_",
+        Service::Azure => "azure_",
     };
-    let given = options.take("proxy_url");
-    Matcher::builder()
-        .http(given.clone().unwrap_or_else(|| variable("HTTP_PROXY")))
-        .https(given.unwrap_or_else(|| variable("HTTPS_PROXY")))
-        .no(options.take("proxy_excludes").unwrap_or_else(|| variable("NO_PROXY")))
-        .build()
+    let key_of = |name: &str| name.strip_prefix(prefix).unwrap_or(name).parse::<ClientConfigKey>().ok();
+    let variables = environment.0.iter().filter(|(name, _)| name.starts_with(&prefix.to_ascii_uppercase()));
+    let mut connector = Connector::new(tls.clone());
+    for (name, value) in variables.chain(&options.0).filter(|(_, value)| !value.is_empty()) {
+        let Some(key) = key_of(&name.to_ascii_lowercase()) else { continue };
+        let duration = || {
+            let nanos = go::duration::parse(value).ok().and_then(|nanos| u64::try_from(nanos).ok());
+            let nanos = nanos.filter(|nanos| *nanos > 0);
+            nanos
+                .map(Duration::from_nanos)
+                .ok_or_else(|| format!("{name} is not a duration, such as 90s or 5m"))
+        };
+        let is_on = ["1", "true", "on", "yes", "y"].contains(&value.to_ascii_lowercase().as_str());
+        match key {
+            ClientConfigKey::Timeout | ClientConfigKey::ReadTimeout => connector.silence = duration()?,
+            ClientConfigKey::ConnectTimeout => connector.connect_timeout = duration()?,
+            ClientConfigKey::AllowHttp => connector.allows_http = is_on,
+            ClientConfigKey::UserAgent => connector.user_agent = one_line(name, value)?.parse().ok(),
+            ClientConfigKey::ProxyExcludes => proxies.excludes.clone_from(value),
+            ClientConfigKey::ProxyUrl => {
+                proxies.http = Some(Ok(Proxy::parse(name, value)?));
+                proxies.https.clone_from(&proxies.http);
+            }
+            // The library applies this one.
+            ClientConfigKey::DefaultContentType => {}
+            // These ask for what Cairn does anyway.
+            ClientConfigKey::Http1Only if is_on => {}
+            ClientConfigKey::AllowInvalidCertificates | ClientConfigKey::Http2Only if !is_on => {}
+            ClientConfigKey::AllowInvalidCertificates => {
+                return Err(format!(
+                    "{name} is not supported; name the server's CA with ca_bundle=FILE in the URL"
+                ));
+            }
+            _ => return Err(format!("{name} is not supported")),
+        }
+    }
+    // The library would parse them again, by other rules.
+    options.0.retain(|name, _| key_of(name).is_none_or(|key| key == ClientConfigKey::DefaultContentType));
+    Ok(Connector { proxies: Arc::new(proxies), ..connector })
 }
 
 fn s3(
@@ -169,7 +229,7 @@ fn s3(
     connector: Connector,
 ) -> Result<Bucket, String> {
     let mut builder = AmazonS3Builder::new();
-    for (key, value) in environment.settings("AWS_") {
+    for (key, value) in environment.settings("AWS_")? {
         builder = builder.with_config(key, value);
     }
     if let Some(profile) = profile {
@@ -190,7 +250,7 @@ fn s3(
         };
     }
     let setting = |key| builder.get_config_value(&key);
-    check_endpoint(setting(S3Key::S3Endpoint).or(setting(S3Key::Endpoint)))?;
+    check_endpoint(setting(S3Key::S3Endpoint).or(setting(S3Key::Endpoint)), &connector)?;
     check_names(&setting(S3Key::Region).unwrap_or_default(), name)?;
     let builder = builder
         .with_bucket_name(name)
@@ -200,7 +260,7 @@ fn s3(
     let store = builder.clone().build().map_err(|error| error.to_string())?;
     let single = builder.with_credentials(Arc::clone(store.credentials())).with_disable_bulk_delete(true);
     let single = single.build().map_err(|error| error.to_string())?;
-    Ok(Bucket { single_deletes: Some(Arc::new(single)), ..Bucket::of(store) })
+    Ok(Bucket { single_deletes: Some(Arc::new(SingleDeletes::Store(Arc::new(single)))), ..Bucket::of(store) })
 }
 
 fn google(
@@ -210,7 +270,7 @@ fn google(
     connector: Connector,
 ) -> Result<Bucket, String> {
     let mut builder = GoogleCloudStorageBuilder::new();
-    for (key, value) in environment.settings("GOOGLE_") {
+    for (key, value) in environment.settings("GOOGLE_")? {
         builder = builder.with_config(key, value);
     }
     if let Some(endpoint) = options.take("endpoint") {
@@ -227,7 +287,7 @@ fn google(
         }
         builder = builder.with_config(key, value);
     }
-    check_endpoint(builder.get_config_value(&GoogleKey::BaseUrl))?;
+    check_endpoint(builder.get_config_value(&GoogleKey::BaseUrl), &connector)?;
     check_names("", name)?;
     let builder = builder.with_bucket_name(name).with_http_connector(connector).with_retry(retry());
     builder.build().map(Bucket::of).map_err(|error| error.to_string())
@@ -248,13 +308,13 @@ fn azure(
     }
     for (in_connection, variable, key) in AZURE_NAMES {
         if let Some(value) = environment.get(variable).or_else(|| field(in_connection)) {
-            builder = builder.with_config(key, value);
+            builder = builder.with_config(key, one_line(variable, value)?);
         }
     }
     if let Some(endpoint) = environment.get("IDENTITY_ENDPOINT") {
         builder = builder.with_msi_endpoint(endpoint);
     }
-    for (key, value) in environment.settings("AZURE_") {
+    for (key, value) in environment.settings("AZURE_")? {
         builder = builder.with_config(key, value);
     }
     let given = options.settings(|key| match key {
@@ -276,14 +336,25 @@ fn azure(
         return Err("there is no storage account: add ?account_name=NAME, or set AZURE_STORAGE_ACCOUNT_NAME"
             .to_owned());
     };
-    check_endpoint(builder.get_config_value(&AzureKey::Endpoint))?;
+    let endpoint = builder.get_config_value(&AzureKey::Endpoint);
+    check_endpoint(endpoint.clone(), &connector)?;
+    // The library derives other hosts for these two.
+    let is_set = |key| builder.get_config_value(&key).is_some_and(|value| value != "false");
+    let has_other_host =
+        is_set(AzureKey::UseEmulator) || endpoint.is_none() && is_set(AzureKey::UseFabricEndpoint);
+    let endpoint = endpoint.unwrap_or_else(|| format!("https://{account}.blob.core.windows.net"));
+    let client = connector.connect(&ClientOptions::new()).map_err(|error| error.to_string())?;
     check_names(&account, name)?;
     let builder = builder
         .with_container_name(name)
         .with_http_connector(connector)
         .with_retry(retry())
         .with_allow_http(true);
-    builder.build().map(Bucket::of).map_err(|error| error.to_string())
+    let store = builder.build().map_err(|error| error.to_string())?;
+    let url = format!("{}/{name}", endpoint.trim_end_matches('/'));
+    let blobs = Blobs { client, credentials: Arc::clone(store.credentials()), account, url };
+    let single_deletes = (!has_other_host).then(|| Arc::new(SingleDeletes::Blobs(blobs)));
+    Ok(Bucket { single_deletes, ..Bucket::of(store) })
 }
 
 fn retry() -> RetryConfig {
@@ -291,9 +362,12 @@ fn retry() -> RetryConfig {
 }
 
 /// The library panics at the first request if the endpoint is not a URL.
-fn check_endpoint(endpoint: Option<String>) -> Result<(), &'static str> {
+fn check_endpoint(endpoint: Option<String>, connector: &Connector) -> Result<(), &'static str> {
     match endpoint.map(|endpoint| endpoint.parse::<Uri>()) {
         None => Ok(()),
+        Some(Ok(uri)) if uri.scheme_str() == Some("http") && !connector.allows_http => {
+            Err("the endpoint begins with http://, but allow_http is false")
+        }
         Some(Ok(uri)) if matches!(uri.scheme_str(), Some("http" | "https")) => Ok(()),
         Some(_) => Err("an endpoint begins with https:// or http://, as in endpoint=https://s3.example.com"),
     }

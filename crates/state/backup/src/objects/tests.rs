@@ -7,12 +7,10 @@ use std::convert::Infallible;
 use http::{HeaderMap, Method, Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
-use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::http::Connector;
 
 const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "environment"), ("AWS_SECRET_ACCESS_KEY", "secret")];
 
@@ -249,8 +247,9 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
     };
     write_keys("first");
     let config = format!(
-        "[profile team]\nregion = north\ns3 =\n  region = nested\nendpoint_url = {}\n[team]\nregion = wrong\n\
-         [profile sso]\nsso_session = x\n",
+        "[profile team]\nregion = north\ns3 =\n  region = nested\nendpoint_url = {0}\n[team]\nregion = wrong\n\
+         [profile sso]\nsso_session = x\n[profile lost]\nservices = none\n\
+         [default]\nservices = ours\nendpoint_url = no url\n[services ours]\ns3 =\n  endpoint_url = {0}\n",
         server.endpoint
     );
     std::fs::write(folder.join("config"), config).unwrap();
@@ -260,6 +259,7 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
     let (endpoint, team) = (format!("endpoint={}", server.endpoint), ("AWS_PROFILE", "team"));
     for (query, variables, key, region) in [
         (endpoint.as_str(), &[][..], "usual", "us-east-1"),
+        ("", &[], "usual", "us-east-1"),
         (&endpoint, &KEYS, "environment", "us-east-1"),
         (&endpoint, &[KEYS[0], KEYS[1], ("AWS_PROFILE", "missing")], "environment", "us-east-1"),
         ("", &[team], "first", "north"),
@@ -283,6 +283,7 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
 
     for (name, expected) in [
         ("missing", "no AWS profile \"missing\" in"),
+        ("lost", "[services none]"),
         ("sso", "uses sso_session"),
         ("half", "aws_secret_access_key"),
     ] {
@@ -291,27 +292,74 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
     }
 }
 
-#[test]
-fn local_and_excluded_hosts_bypass_the_proxy() {
-    let proxies =
-        Matcher::builder().all("http://proxy.example:3128").no(".internal.example, 10.0.0.0/8").build();
-    let connector = Connector { tls: tls::Client::default(), proxies: Arc::new(proxies) };
-    for (host, is_proxied) in [
-        ("s3.example", true),
-        ("192.0.2.1", true),
-        ("s3.internal.example", false),
-        ("10.1.2.3:9000", false),
-        ("localhost:9000", false),
-        ("127.0.0.1", false),
-        ("[::1]", false),
-        ("169.254.0.1", false),
-    ] {
-        assert_eq!(
-            connector.proxy(&format!("http://{host}/").parse().unwrap()).is_some(),
-            is_proxied,
-            "{host}"
-        );
+#[tokio::test]
+async fn a_line_break_after_a_value_is_ignored_and_one_inside_is_named() {
+    let server = Server::plain().await;
+    let url = format!("s3://b?user_agent=ours&http1_only=true&endpoint={}\n", server.endpoint);
+    let with = |key| open(&url, &[("AWS_ACCESS_KEY_ID", key), KEYS[1], ("AWS_ALLOW_HTTP", "true")]);
+    with("writer\r\n").unwrap().put("a", Vec::new()).await.unwrap();
+    assert!(server.last().header("authorization").contains("=writer/"));
+    assert_eq!(server.last().header("user-agent"), "ours");
+    assert!(with("wri\nter").unwrap_err().to_string().contains("AWS_ACCESS_KEY_ID contains a line break"));
+}
+
+#[tokio::test]
+async fn the_timeout_in_the_url_applies() {
+    // It accepts connections, and never responds.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let objects =
+        open(&format!("s3://b?timeout=10ms&endpoint=http://{}", silent.local_addr().unwrap()), &KEYS);
+    let error = objects.unwrap().put("a", Vec::new()).await.unwrap_err().to_string();
+    assert!(error.contains("does not answer") && !error.contains("in 30"), "{error}");
+}
+
+/// Each response breaks off after `step` bytes, more often than the library retries.
+#[tokio::test]
+async fn a_download_is_resumed_while_it_makes_progress() {
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    const OBJECT: &str = "abcdefghijklmnopqrstuvwxyz";
+    for (step, expected) in [(3, Some(OBJECT)), (0, None)] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let objects =
+            open(&format!("s3://b?endpoint=http://{}", listener.local_addr().unwrap()), &KEYS).unwrap();
+        tokio::spawn(async move {
+            while let Ok((mut socket, _)) = listener.accept().await {
+                let (mut lines, mut from) = (BufReader::new(&mut socket).lines(), 0);
+                while let Some(line) = lines.next_line().await.unwrap().filter(|line| !line.is_empty()) {
+                    if let Some(range) = line.strip_prefix("range: bytes=") {
+                        from = range.split('-').next().unwrap().parse().unwrap();
+                    }
+                }
+                let (rest, status) = (&OBJECT[from..], if from == 0 { 200 } else { 206 });
+                let response = format!(
+                    "HTTP/1.1 {status} OK\r\ncontent-length: {}\r\ncontent-range: bytes {from}-25/26\r\n\r\n{}",
+                    rest.len(),
+                    &rest[..step.min(rest.len())]
+                );
+                socket.write_all(response.as_bytes()).await.unwrap();
+            }
+        });
+        assert_eq!(objects.get("a").await.ok(), expected.map(Bytes::from));
     }
+}
+
+#[tokio::test]
+async fn azure_deletes_single_blobs_if_it_may_not_send_batches() {
+    let server = Server::start(|seen, _| {
+        (seen.uri.contains("comp=batch") || seen.method == Method::DELETE && seen.uri.ends_with("locked"))
+            .then_some(403)
+    })
+    .await;
+    let url = format!("az://b/a folder?account_name=one&endpoint={}", server.endpoint);
+    let objects = open(&url, &[("AZURE_STORAGE_ACCOUNT_KEY", "a2V5\n")]).unwrap();
+    let names = ["locked".to_owned(), "old".to_owned()];
+    for name in &names {
+        objects.put(name, "x".into()).await.unwrap();
+    }
+    let (removed, refused) = objects.delete_all(&names).await;
+    assert!(removed == ["old"] && refused.unwrap().to_string().contains("403"));
+    assert_eq!(server.state.lock().objects.keys().collect::<Vec<_>>(), ["/b/a%20folder/locked"]);
+    assert!(server.last().header("authorization").starts_with("SharedKey one:"));
 }
 
 #[tokio::test]
@@ -349,6 +397,13 @@ fn invalid_urls_are_refused_before_any_connection() {
         ("s3://b?secret_access_key=x", "AWS_SECRET_ACCESS_KEY"),
         ("s3://b?profile=p", "no AWS profile"),
         ("s3://b?ca_bundle=/no/such/file", "/no/such/file"),
+        ("s3://b?timeout=soon", "timeout is not a duration"),
+        ("s3://b?aws_http2_only=true", "aws_http2_only is not supported"),
+        ("s3://b?allow_invalid_certificates=true", "ca_bundle"),
+        ("s3://b?allow_http=false&endpoint=http://127.0.0.1:1", "allow_http is false"),
+        ("s3://b?proxy_url=socks5://ann:hidden@127.0.0.1:1", "proxy_url"),
+        ("s3://ann:hidden@b/path", "credentials"),
+        ("s3://b?storage_class=a%0Ab", "line break"),
         ("gs://", "no bucket"),
         ("gs://b?region=x", "unknown option"),
         ("gs://b?endpoint=x", "begins with https://"),
@@ -360,7 +415,7 @@ fn invalid_urls_are_refused_before_any_connection() {
         ("az://c?account_name=a&sas_token=x", "AZURE_STORAGE_SAS_TOKEN"),
     ] {
         let error = open(url, &[]).unwrap_err().to_string();
-        assert!(error.contains(expected), "{url}: {error}");
+        assert!(error.contains(expected) && !error.contains("hidden"), "{url}: {error}");
     }
     let error = open("s3://b", &[("AWS_ENDPOINT_URL_S3", "no url")]).unwrap_err().to_string();
     assert!(error.contains("begins with https://"), "{error}");

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::cluster::{Cluster, EPOCH, Process, State, open_snapshot, scratch};
 use super::{Bucket, CLUSTER, Damage, keys, plan, simulate};
 use crate::{
-    Archive, Catalog, Error, Keys, Life, Manifest, Objects, Plan, RestorePoint, Schedule, Surplus, Until,
+    Archive, Catalog, Error, Keys, Manifest, Objects, Plan, RestorePoint, Schedule, Surplus, Timeline, Until,
     Wanted,
 };
 
@@ -32,8 +32,8 @@ impl Scene {
         Scene { bucket, archive, cluster, process }
     }
 
-    async fn lives(&self) -> Vec<Life> {
-        Catalog::load(&self.archive).await.unwrap().lives()
+    async fn timelines(&self) -> Vec<Timeline> {
+        Catalog::load(&self.archive).await.unwrap().timelines()
     }
 
     async fn refusal(&self, until: Until) -> String {
@@ -67,8 +67,8 @@ fn every_entry_revision_and_second_is_restored_across_leader_changes() {
             cluster.write_for(50).await;
         }
         wait(45).await;
-        let [life] = &scene.lives().await[..] else { panic!("one life") };
-        let [(from, to)] = life.ranges(&Default::default())[..] else { panic!("no gap") };
+        let [timeline] = &scene.timelines().await[..] else { panic!("one timeline") };
+        let [(from, to)] = timeline.ranges(&Default::default())[..] else { panic!("no gap") };
         assert_eq!(to.index, cluster.index());
         for index in from.index..=to.index {
             let truth = cluster.state(index).unwrap();
@@ -105,7 +105,7 @@ fn every_entry_revision_and_second_is_restored_across_leader_changes() {
 fn each_damaged_or_missing_object_is_named_or_avoided() {
     simulate(async || {
         let Scene { bucket, archive, cluster, .. } = Scene::after(160, &plan()).await;
-        let end = Catalog::load(&archive).await.unwrap().lives().remove(0).end;
+        let end = Catalog::load(&archive).await.unwrap().timelines().remove(0).end;
         let needed = [end.name.path(), end.manifest.log.last().unwrap().name.clone()];
         for name in needed.iter().chain([&end.manifest.full.name]) {
             for damage in Damage::ALL {
@@ -135,9 +135,9 @@ fn each_damaged_or_missing_object_is_named_or_avoided() {
 fn a_time_in_a_gap_is_refused() {
     simulate(async || {
         let scene = Scene::after(400, &plan()).await;
-        let second = scene.lives().await[0].manifests().nth(1).unwrap().full.clone();
+        let second = scene.timelines().await[0].manifests().nth(1).unwrap().full.clone();
         Surplus::named(&scene.archive, &second.name).await.unwrap().delete(&scene.archive).await.unwrap();
-        assert_eq!(scene.lives().await[0].ranges(&Default::default()).len(), 2);
+        assert_eq!(scene.timelines().await[0].ranges(&Default::default()).len(), 2);
         assert!(scene.refusal(Until::Time(second.time + 60)).await.contains("not known"));
         let revision = scene.cluster.revision_at(second.time + 60);
         assert!(scene.refusal(Until::Revision(revision)).await.contains("no backup of it"));
@@ -188,7 +188,7 @@ fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
         simulate(async || {
             let scene = Scene::after(300, &plan()).await;
             let before: Vec<_> =
-                scene.lives().await[0].manifests().map(|one| one.full.name.clone()).collect();
+                scene.timelines().await[0].manifests().map(|one| one.full.name.clone()).collect();
             let copy =
                 if is_clone { scene.cluster.cloned(5, 1) } else { Cluster::new(5, 1, scene.bucket.began) };
             let greedy = Plan { retention: "1".parse().unwrap(), ..plan() };
@@ -201,15 +201,15 @@ fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
             wait(45).await;
             let status = scene.process.control.status();
             assert!(status.problem().unwrap().contains("cairn backup retire"), "{status:?}");
-            assert_eq!(scene.refusal(Until::Newest).await.matches("--life").count(), 2);
+            assert_eq!(scene.refusal(Until::Newest).await.matches("--timeline").count(), 2);
             let fulls = scene.bucket.names("full").await;
             assert!(before.iter().all(|name| fulls.contains(name)));
 
             crate::retire(&scene.archive, status.conflicts[0], |_| {}).await.unwrap();
             scene.assert_newest_is_restored().await;
             let rivals = crate::find(&scene.archive, Until::Newest.into()).await.unwrap().retired_rivals;
-            assert_eq!(rivals.iter().map(|(life, _)| *life).collect::<Vec<_>>(), status.conflicts);
-            let of_copy = Wanted { life: Some(status.conflicts[0]), until: Until::Newest };
+            assert_eq!(rivals.iter().map(|(timeline, _)| *timeline).collect::<Vec<_>>(), status.conflicts);
+            let of_copy = Wanted { timeline: Some(status.conflicts[0]), until: Until::Newest };
             let (found, state) = restore(&scene.archive, of_copy).await.unwrap();
             assert_eq!(Some(state), copy.state(found.moment.index));
             wait(30).await;
@@ -219,7 +219,7 @@ fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
 }
 
 #[test]
-fn a_new_life_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
+fn a_new_timeline_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
     simulate(async || {
         let Scene { bucket, archive, cluster: old, .. } = Scene::after(300, &plan()).await;
         let time = old.time() - 100;
@@ -230,9 +230,9 @@ fn a_new_life_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
         process.control.flush().await.unwrap();
         assert_eq!(restore(&archive, Until::Newest.into()).await.unwrap().1, new.last());
         let (found, state) = restore(&archive, Until::Time(time).into()).await.unwrap();
-        assert_eq!((Some(state), found.is_latest_life), (old.state(found.moment.index), false));
+        assert_eq!((Some(state), found.is_latest_timeline), (old.state(found.moment.index), false));
         let twice = restore(&archive, Until::Revision(20).into()).await;
-        assert!(matches!(twice, Err(Error::Ambiguous(_))), "both lives have it");
+        assert!(matches!(twice, Err(Error::Ambiguous(_))), "both timelines have it");
 
         // In a folder, files can be given an age.
         let dir = scratch();
@@ -250,13 +250,13 @@ fn a_new_life_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
         let counts = async || {
             let surplus = Surplus::of(&folder, None, "1".parse().unwrap()).await.unwrap();
             surplus.delete(&folder).await.unwrap();
-            let lives = Catalog::load(&folder).await.unwrap().lives();
-            lives.iter().map(|life| life.manifests().count()).collect::<Vec<_>>()
+            let timelines = Catalog::load(&folder).await.unwrap().timelines();
+            timelines.iter().map(|timeline| timeline.manifests().count()).collect::<Vec<_>>()
         };
-        assert_eq!(counts().await, [3, 1], "the earlier life was written less than a day ago");
+        assert_eq!(counts().await, [3, 1], "the earlier timeline was written less than a day ago");
         let path = |name: &str| dir.path().join(format!("{CLUSTER:016x}/{name}"));
         for name in
-            names.iter().filter(|name| name.contains(&found.life.to_string()) || name.contains("orphan"))
+            names.iter().filter(|name| name.contains(&found.timeline.to_string()) || name.contains("orphan"))
         {
             std::fs::File::open(path(name))
                 .unwrap()
@@ -266,13 +266,13 @@ fn a_new_life_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
         assert_eq!(counts().await, [1, 1]);
         assert!(!path("log/orphan").exists() && path("log/pending").exists());
         assert!(!path("published/orphan.deleted").exists() && path("published/pending.deleted").exists());
-        let of_old = Wanted { life: Some(found.life), until: Until::Newest };
+        let of_old = Wanted { timeline: Some(found.timeline), until: Until::Newest };
         assert_eq!(restore(&folder, of_old).await.unwrap().1, old.last());
     });
 }
 
 #[test]
-fn a_forced_new_cluster_begins_a_life_that_names_its_parent() {
+fn a_forced_new_cluster_begins_a_timeline_that_names_its_parent() {
     simulate(async || {
         let Scene { archive, cluster, .. } = Scene::after(60, &plan()).await;
         let (branch, mut member) = (cluster.index(), cluster.member(1));
@@ -282,9 +282,14 @@ fn a_forced_new_cluster_begins_a_life_that_names_its_parent() {
         cluster.write_for(60).await;
         cluster.elect(1);
         cluster.write_for(60).await;
-        let [old, new] = &Catalog::load(&archive).await.unwrap().lives()[..] else { panic!("two lives") };
+        let [old, new] = &Catalog::load(&archive).await.unwrap().timelines()[..] else {
+            panic!("two timelines")
+        };
         let parent = new.newest().parent.unwrap();
-        assert_eq!((parent.life, parent.index, old.is_latest, new.is_latest), (old.id, branch, false, true));
+        assert_eq!(
+            (parent.timeline, parent.index, old.is_latest, new.is_latest),
+            (old.id, branch, false, true)
+        );
     });
 }
 
@@ -394,19 +399,22 @@ fn a_stopping_leader_does_not_take_a_copy_for_its_successor() {
         scene.cluster.write();
         scene.process.control.finish();
         wait(10).await;
-        let lives = scene.lives().await;
-        assert!(lives.len() == 2 && lives.iter().any(|life| life.last().index == scene.cluster.index()));
+        let timelines = scene.timelines().await;
+        assert!(
+            timelines.len() == 2
+                && timelines.iter().any(|timeline| timeline.last().index == scene.cluster.index())
+        );
     });
 }
 
 #[test]
-fn a_damaged_manifest_of_an_earlier_life_does_not_affect_the_latest_one() {
+fn a_damaged_manifest_of_an_earlier_timeline_does_not_affect_the_latest_one() {
     simulate(async || {
         let Scene { bucket, archive, process, .. } = Scene::after(30, &plan()).await;
         drop(process);
-        let first = Catalog::load(&archive).await.unwrap().lives()[0].newest().log.last().unwrap().first;
+        let first = Catalog::load(&archive).await.unwrap().timelines()[0].newest().log.last().unwrap().first;
         let earlier = bucket.names("manifest").await;
-        // An increment of the earlier life begins where the new life ends.
+        // An increment of the earlier timeline begins where the new timeline ends.
         let new = Cluster::new(9, 1, bucket.began);
         (new.index() + 1..first).for_each(|_| new.write());
         new.start(0, &archive, &plan()).control.back_up().await.unwrap();
@@ -447,7 +455,7 @@ fn a_stopping_leader_writes_a_last_increment() {
 }
 
 #[test]
-fn a_log_that_is_gone_counts_as_a_gap_in_the_same_life() {
+fn a_log_that_is_gone_counts_as_a_gap_in_the_same_timeline() {
     simulate(async || {
         let scene = Scene::after(30, &plan()).await;
         let lost = scene.cluster.index() + 2;
@@ -456,7 +464,7 @@ fn a_log_that_is_gone_counts_as_a_gap_in_the_same_life() {
         scene.cluster.write_for(60).await;
         wait(45).await;
         let status = scene.process.control.status();
-        assert_eq!((status.gaps, status.failures, scene.lives().await.len()), (1, 0, 1));
+        assert_eq!((status.gaps, status.failures, scene.timelines().await.len()), (1, 0, 1));
         assert!(scene.refusal(Until::Entry(lost)).await.contains("no backup of it"));
         scene.assert_newest_is_restored().await;
     });
@@ -495,9 +503,9 @@ fn after_a_clock_was_ahead_each_time_is_exact_or_listed_as_unknown() {
                 cluster.write_for(seconds).await;
             }
             scene.process.control.flush().await.unwrap();
-            let life = scene.lives().await.remove(0);
-            let [range] = life.ranges(&Default::default())[..] else { panic!("no gap") };
-            let unknown = life.unknown_times(range);
+            let timeline = scene.timelines().await.remove(0);
+            let [range] = timeline.ranges(&Default::default())[..] else { panic!("no gap") };
+            let unknown = timeline.unknown_times(range);
             assert!(unknown.last().is_some_and(|(_, until)| *until < range.1.time - 30), "{unknown:?}");
             for time in (range.0.time + 2..=range.1.time).step_by(2) {
                 let is_listed = unknown.iter().any(|(from, until)| (*from..=*until).contains(&time));
@@ -521,7 +529,7 @@ fn a_manifest_that_is_lost_with_its_marker_is_noticed_by_its_increment() {
         cluster.write();
         process.control.flush().await.unwrap();
         drop(process);
-        let end = Catalog::load(&archive).await.unwrap().lives().remove(0).end;
+        let end = Catalog::load(&archive).await.unwrap().timelines().remove(0).end;
         for folder in ["manifest", "published"] {
             bucket.damage(&format!("{folder}/{}", end.name.file), Damage::Delete).await;
         }
@@ -571,36 +579,39 @@ fn a_fresh_copy_does_not_win_before_the_original_writes_again() {
 }
 
 #[test]
-fn a_moment_that_only_a_copy_has_needs_its_life() {
+fn a_moment_that_only_a_copy_has_needs_its_timeline() {
     for is_retired in [true, false] {
         simulate(async || {
             let Scene { bucket, archive, cluster, process } = Scene::after(30, &plan()).await;
             let copy = Cluster::new(5, 1, bucket.began);
             let staging = copy.start(0, &archive, &plan());
             tokio::join!(copy.write_for(45), cluster.write_for(45));
-            let life = process.control.status().conflicts[0];
+            let timeline = process.control.status().conflicts[0];
             drop(process);
             copy.write_for(200).await;
             staging.control.flush().await.unwrap();
             drop(staging);
             let moments = [Until::Time(copy.time() - 20), Until::Revision(copy.last().revision)];
             if is_retired {
-                crate::retire(&archive, life, |_| {}).await.unwrap();
+                crate::retire(&archive, timeline, |_| {}).await.unwrap();
             } else {
                 let restored = Cluster::new(6, 2, bucket.began);
                 restored.start(0, &archive, &plan()).control.back_up().await.unwrap();
             }
             for until in moments {
                 let why = crate::find(&archive, until.into()).await.unwrap_err().to_string();
-                assert!(why.contains(&life.to_string()) && why.contains("retired") == is_retired, "{why}");
-                crate::find(&archive, Wanted { life: Some(life), until }).await.unwrap();
+                assert!(
+                    why.contains(&timeline.to_string()) && why.contains("retired") == is_retired,
+                    "{why}"
+                );
+                crate::find(&archive, Wanted { timeline: Some(timeline), until }).await.unwrap();
             }
         });
     }
 }
 
 #[test]
-fn a_life_without_a_full_backup_is_neither_skipped_nor_are_its_revisions_repeated() {
+fn a_timeline_without_a_full_backup_is_neither_skipped_nor_are_its_revisions_repeated() {
     simulate(async || {
         let Scene { bucket, archive, cluster: old, process } = Scene::after(30, &plan()).await;
         drop(process);
@@ -612,11 +623,14 @@ fn a_life_without_a_full_backup_is_neither_skipped_nor_are_its_revisions_repeate
         let process = new.start(0, &archive, &plan());
         wait(5).await;
         drop(process);
-        let life = Catalog::load(&archive).await.unwrap().lives()[0].id;
+        let timeline = Catalog::load(&archive).await.unwrap().timelines()[0].id;
         let why = crate::find(&archive, Until::Newest.into()).await.unwrap_err().to_string();
-        assert!(why.contains("a later life began") && why.contains(&format!("--life {life}")), "{why}");
+        assert!(
+            why.contains("a later timeline began") && why.contains(&format!("--timeline {timeline}")),
+            "{why}"
+        );
         let (found, state) =
-            restore(&archive, Wanted { life: Some(life), until: Until::Newest }).await.unwrap();
+            restore(&archive, Wanted { timeline: Some(timeline), until: Until::Newest }).await.unwrap();
         assert_eq!((state, found.highest_revision), (old.last(), new.last().revision));
         // The other cluster was only a copy.
         old.start(0, &archive, &plan()).control.flush().await.unwrap();
@@ -629,7 +643,7 @@ fn a_marker_that_arrives_after_its_manifest_was_deleted_reports_no_loss() {
     simulate(async || {
         let Scene { bucket, archive, cluster, process } = Scene::after(300, &plan()).await;
         drop(process);
-        let pruned = Catalog::load(&archive).await.unwrap().lives().remove(0).entries.remove(1);
+        let pruned = Catalog::load(&archive).await.unwrap().timelines().remove(0).entries.remove(1);
         let marker = format!("published/{}", pruned.name.file);
         bucket.damage(&marker, Damage::Delete).await;
         Surplus::named(&archive, &pruned.manifest.full.name).await.unwrap().delete(&archive).await.unwrap();
@@ -653,11 +667,11 @@ async fn write_as_first_release(bucket: &Bucket, manifest: &Manifest, history: u
 }
 
 #[test]
-fn the_first_release_may_prune_and_may_begin_the_next_life() {
+fn the_first_release_may_prune_and_may_begin_the_next_timeline() {
     simulate(async || {
         let Scene { bucket, archive, cluster, process } = Scene::after(200, &plan()).await;
         drop(process);
-        let mut newest = Catalog::load(&archive).await.unwrap().lives()[0].newest().clone();
+        let mut newest = Catalog::load(&archive).await.unwrap().timelines()[0].newest().clone();
         // It deletes manifests, but knows no markers.
         for name in bucket.names("manifest").await {
             bucket.damage(&name, Damage::Delete).await;
@@ -677,7 +691,7 @@ fn the_first_release_may_prune_and_may_begin_the_next_life() {
         // A downgrade by a restore.
         newest.full.time = cluster.time() + 1;
         write_as_first_release(&bucket, &newest, 1).await;
-        let lives = Catalog::load(&archive).await.unwrap().lives();
-        assert_eq!(lives.iter().map(|life| life.is_latest).collect::<Vec<_>>(), [false, true]);
+        let timelines = Catalog::load(&archive).await.unwrap().timelines();
+        assert_eq!(timelines.iter().map(|timeline| timeline.is_latest).collect::<Vec<_>>(), [false, true]);
     });
 }

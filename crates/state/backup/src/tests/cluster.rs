@@ -97,7 +97,7 @@ pub(super) fn scratch() -> tempfile::TempDir {
 }
 
 pub(super) struct Cluster {
-    /// The lowest byte of the random numbers of its members, so that a test can tell whose life an id is.
+    /// The lowest byte of the random numbers of its members, so that a test can tell whose timeline an id is.
     pub(super) number: u8,
     inner: Mutex<Inner>,
     began: Instant,

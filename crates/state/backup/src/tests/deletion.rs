@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use api::key_range::KeyRange;
 
@@ -26,7 +28,7 @@ async fn history(key: Option<u8>) -> (Bucket, Arc<Cluster>, Vec<Manifest>) {
     }
     cluster.write_for(30).await;
     process.control.flush().await.unwrap();
-    let manifests = Catalog::load(&archive).await.unwrap().lives()[0].manifests().cloned().collect();
+    let manifests = Catalog::load(&archive).await.unwrap().timelines()[0].manifests().cloned().collect();
     (bucket, cluster, manifests)
 }
 
@@ -38,6 +40,26 @@ async fn restorable(archive: &Archive, manifests: &[Manifest]) -> BTreeSet<usize
         found.extend(crate::get(archive, until.into(), &KeyRange::all()).await.is_ok().then_some(at));
     }
     found
+}
+
+#[test]
+fn a_retention_that_cannot_delete_is_a_problem_until_it_can() {
+    simulate(async || {
+        let bucket = Bucket::new();
+        let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+        let plan = Plan { schedule: Schedule::Every(86_400), retention: "1".parse().unwrap(), ..plan() };
+        bucket.store.refuses_deletes.store(true, Ordering::Relaxed);
+        let process = cluster.start(0, &archive, &plan);
+        back_up(&cluster, &process).await;
+        cluster.write_for(5).await;
+        let status = process.control.status();
+        assert!(status.problem().unwrap().contains("old backups are not deleted") && status.newest.is_some());
+        assert_eq!(bucket.names("full").await.len(), 2);
+
+        bucket.store.refuses_deletes.store(false, Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_secs(3_700)).await;
+        assert_eq!((process.control.status().problem(), bucket.names("full").await.len()), (None, 1));
+    });
 }
 
 #[test]
@@ -139,7 +161,7 @@ fn damage_that_was_found_is_listed_until_the_object_is_repaired() {
         let listed_after_verify = async || {
             crate::verify(&archive, (None, false), scratch().path(), &mut |_, _, _| {}).await.unwrap();
             let catalog = Catalog::load(&archive).await.unwrap();
-            catalog.known_defects(&catalog.lives()[0]).into_keys().collect::<Vec<_>>()
+            catalog.known_defects(&catalog.timelines()[0]).into_keys().collect::<Vec<_>>()
         };
         let name = &manifests[3].log.last().unwrap().name;
         let whole = bucket.damage(name, Damage::Flip).await;

@@ -48,7 +48,7 @@ struct World {
     /// The newest key; keys are numbered from 1, and 0 is none.
     key: Cell<u8>,
     other: RefCell<Option<(Arc<Cluster>, Option<Process>)>>,
-    /// Production's last entry when the other cluster had decided on its life.
+    /// Production's last entry when the other cluster had decided on its timeline.
     rivalled_at: Cell<Option<u64>>,
     /// The highest entry that production has reported as restorable.
     reported: Cell<u64>,
@@ -165,7 +165,7 @@ impl World {
             self.production.write_for(5).await;
             if let Some((other, Some(process))) = &*self.other.borrow() {
                 other.write();
-                if process.control.status().life.is_some() && self.rivalled_at.get().is_none() {
+                if process.control.status().timeline.is_some() && self.rivalled_at.get().is_none() {
                     self.rivalled_at.set(Some(self.production.index()));
                 }
             }
@@ -271,7 +271,7 @@ impl World {
         };
         let mut clusters: Vec<Arc<Cluster>> =
             [Arc::clone(&self.production)].into_iter().chain(self.other_cluster()).collect();
-        clusters.sort_by_key(|cluster| cluster.number != owner(found.life));
+        clusters.sort_by_key(|cluster| cluster.number != owner(found.timeline));
         clusters
             .into_iter()
             .find(had_it)
@@ -284,16 +284,18 @@ impl World {
         for second in 0.. {
             sleep(Duration::from_secs(1)).await;
             let status = self.processes.borrow()[self.production.leader()].control.status();
-            let Some((life, newest)) = status.life.zip(status.newest) else { continue };
+            let Some((timeline, newest)) = status.timeline.zip(status.newest) else { continue };
             self.reported.set(newest.index.max(self.reported.get()));
             if self.damaged.is_some() {
                 continue;
             }
-            if checked.replace((life, self.key.get())) != Some((life, self.key.get())) || second % 40 == 0 {
+            if checked.replace((timeline, self.key.get())) != Some((timeline, self.key.get()))
+                || second % 40 == 0
+            {
                 // The newest state is refused while the manifest of a later increment cannot be written.
-                let wanted = Wanted { life: Some(life), until: Until::Entry(newest.index) };
+                let wanted = Wanted { timeline: Some(timeline), until: Until::Entry(newest.index) };
                 match crate::get(&self.bucket.archive(self.own_key()), wanted, &KeyRange::all()).await {
-                    // A clone has the id of the life too.
+                    // A clone has the id of the timeline too.
                     Err(Error::Ambiguous(_)) => {}
                     Err(Error::Key(_)) if self.other.borrow().is_some() => {}
                     found => drop(found.map_err(|error| format!("{newest:?} is reported, but {error}"))?),
@@ -310,13 +312,13 @@ impl World {
         let (archive, range) = (self.oracle(), KeyRange::all());
         let catalog = Catalog::load(&archive).await.unwrap();
         ensure!(catalog.broken.is_empty(), "without damage: {:?}", catalog.broken);
-        for life in catalog.lives() {
-            let defects = catalog.defects(&life);
+        for timeline in catalog.timelines() {
+            let defects = catalog.defects(&timeline);
             ensure!(defects.is_empty(), "a kept backup has lost objects: {defects:?}");
-            let ranges = life.ranges(&defects);
-            let (from, to) = self.dice.pick(&ranges).ok_or("a life has no restorable moment")?;
+            let ranges = timeline.ranges(&defects);
+            let (from, to) = self.dice.pick(&ranges).ok_or("a timeline has no restorable moment")?;
             let until = Until::Entry(from.index + self.dice.below(to.index - from.index + 1));
-            let found = crate::get(&archive, Wanted { life: Some(life.id), until }, &range).await;
+            let found = crate::get(&archive, Wanted { timeline: Some(timeline.id), until }, &range).await;
             let (found, pairs) = found.map_err(|error| format!("{until:?} is listed, but {error}"))?;
             self.whose(&found, |truth| has_pairs(truth, &range, &pairs))?;
         }
@@ -326,8 +328,9 @@ impl World {
     /// `verify --all` names damage in whatever is listed.
     async fn check_verification(&self) -> Checked {
         let archive = self.oracle();
-        let entries = Catalog::load(&archive).await.unwrap().lives();
-        let listed = entries.iter().flat_map(|life| life.manifests()).flat_map(|manifest| manifest.objects());
+        let entries = Catalog::load(&archive).await.unwrap().timelines();
+        let listed =
+            entries.iter().flat_map(|timeline| timeline.manifests()).flat_map(|manifest| manifest.objects());
         let listed: Vec<&str> = listed.map(|(name, _)| name).collect();
         let is_damaged = self
             .damaged
@@ -353,8 +356,8 @@ impl World {
         self.production.write();
         sleep(Duration::from_secs(700)).await;
         let control = Arc::clone(&self.processes.borrow()[self.production.leader()].control);
-        for life in control.status().conflicts {
-            crate::retire(&self.oracle(), life, |_| {}).await.map_err(|error| error.to_string())?;
+        for timeline in control.status().conflicts {
+            crate::retire(&self.oracle(), timeline, |_| {}).await.map_err(|error| error.to_string())?;
         }
         sleep(Duration::from_secs(30)).await;
         let status = control.status();

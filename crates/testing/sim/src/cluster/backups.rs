@@ -180,13 +180,16 @@ impl Backups {
         Ok(())
     }
 
-    /// The ranges of entries that can be restored, with their lives. A leader whose log is too short begins a new life.
+    /// The ranges of entries that can be restored, with their timelines. A leader whose log is too short begins a new timeline.
     fn ranges(&self) -> Result<Vec<(Id, u64, u64)>, Violation> {
         let catalog = at_once(Catalog::load(&self.archive))?.map_err(unrestorable)?;
         let mut ranges = Vec::new();
-        for life in catalog.lives() {
+        for timeline in catalog.timelines() {
             ranges.extend(
-                life.ranges(&catalog.defects(&life)).iter().map(|(from, to)| (life.id, from.index, to.index)),
+                timeline
+                    .ranges(&catalog.defects(&timeline))
+                    .iter()
+                    .map(|(from, to)| (timeline.id, from.index, to.index)),
             );
         }
         Ok(ranges)
@@ -201,8 +204,8 @@ impl Backups {
     fn restore(&self, world: &mut World, random: &mut Random) -> Checked {
         let (ranges, newest) = (self.ranges()?, world.env.checks.last());
         let wanted = |index: u64| {
-            let (life, ..) = ranges.iter().find(|(_, first, last)| (*first..=*last).contains(&index))?;
-            Some(Wanted { life: Some(*life), until: Until::Entry(index) })
+            let (timeline, ..) = ranges.iter().find(|(_, first, last)| (*first..=*last).contains(&index))?;
+            Some(Wanted { timeline: Some(*timeline), until: Until::Entry(index) })
         };
         for wanted in (0..4).map(|_| 1 + random.below(newest)).chain([newest]).filter_map(wanted) {
             let work = scratch()?;

@@ -64,8 +64,8 @@ impl Backup {
         };
         eprintln!("Reading the backups of cluster {id:x} at {url}");
         let source = Source { url: url.clone(), key_file: key_file.clone(), cluster: id };
-        let (found, pairs) = source.read_on_thread(Wanted { life, until }, range).await?;
-        let (revision, life) = (found.moment.revision, found.life.to_string());
+        let (found, pairs) = source.read_on_thread(Wanted { timeline: life, until }, range).await?;
+        let (revision, life) = (found.moment.revision, found.timeline.to_string());
         match moment {
             Moment::Time(time) => to.echo(time, &format!("revision {revision}")),
             Moment::Revision(wanted) if wanted == revision => {}
@@ -197,8 +197,8 @@ impl Source {
         })?;
         let (found, pairs) = ::backup::get(&archive, wanted, range).await?;
         found.avoided.iter().for_each(|damage| eprintln!("{damage}; other objects lead to the same state"));
-        if !found.is_latest_life {
-            eprintln!("This state is of the earlier life {} of the cluster.", found.life);
+        if !found.is_latest_timeline {
+            eprintln!("This state is of the earlier life {} of the cluster.", found.timeline);
         }
         let full = &found.route.full;
         if archive.has_keys() && full.stored.as_ref().is_some_and(|stored| stored.key.is_none()) {

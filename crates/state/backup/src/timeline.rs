@@ -1,4 +1,4 @@
-//! One life of a cluster: manifests whose entries all belong to one log, and the routes through them.
+//! One timeline of a cluster: manifests whose entries all belong to one log, and the routes through them.
 //!
 //! Increments of different leaders may overlap. They have the same entries at the same indexes, so any sequence without a gap
 //! leads to the same state.
@@ -14,14 +14,14 @@ pub(crate) type Defects = BTreeMap<String, String>;
 
 /// The backups of a cluster from its founding, a restore or a forced new cluster on.
 #[derive(Clone, Debug)]
-pub struct Life {
+pub struct Timeline {
     /// The id by which an operator selects it.
     pub id: Id,
-    /// True if no later life has replaced it.
+    /// True if no later timeline has replaced it.
     pub is_latest: bool,
     /// True if an operator has retired it.
     pub is_retired: bool,
-    /// True if another life was written at the same time, and is not retired. Either may be the copy.
+    /// True if another timeline was written at the same time, and is not retired. Either may be the copy.
     pub has_rival: bool,
     /// The newest manifest.
     pub(crate) end: Entry,
@@ -29,7 +29,7 @@ pub struct Life {
     pub(crate) entries: Vec<Entry>,
 }
 
-/// A state within a life.
+/// A state within a timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// The state after this entry.
@@ -75,13 +75,13 @@ impl Route {
     }
 }
 
-impl Life {
-    pub(crate) fn new(id: Id, end: Entry, mut entries: Vec<Entry>, is_latest: bool) -> Life {
+impl Timeline {
+    pub(crate) fn new(id: Id, end: Entry, mut entries: Vec<Entry>, is_latest: bool) -> Timeline {
         entries.sort_by_key(|entry| {
             let Manifest { full, .. } = &*entry.manifest;
             (full.index, full.name.clone(), entry.name.last, entry.name == end.name)
         });
-        Life { id, is_latest, is_retired: false, has_rival: false, end, entries }
+        Timeline { id, is_latest, is_retired: false, has_rival: false, end, entries }
     }
 
     /// The newest manifest.

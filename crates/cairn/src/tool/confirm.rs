@@ -1,0 +1,32 @@
+//! What every command does before it deletes: it shows what goes, and asks if an operator can answer.
+
+use std::io::{self, IsTerminal as _};
+
+use go::flags::{Flag, switch};
+
+use super::commands::Call;
+use super::failure::Failure;
+
+pub(super) const DRY_RUN: Flag = switch("dry-run", "only print what would be deleted");
+pub(super) const YES: Flag = switch("yes", "do not ask on a terminal");
+
+/// Prints the names to standard error. A script is not asked, since its arguments have named what it deletes.
+///
+/// # Errors
+/// The operator has not agreed.
+pub(super) fn confirm(call: &Call, names: &[String]) -> Result<(), Failure> {
+    names.iter().for_each(|name| eprintln!("to delete: {name}"));
+    if names.is_empty()
+        || call.flags.is_set("yes")
+        || !io::stdin().is_terminal()
+        || !io::stderr().is_terminal()
+    {
+        return Ok(());
+    }
+    eprint!("Delete? [y/N] ");
+    let mut answer = String::new();
+    match io::stdin().read_line(&mut answer).map(|_| answer.trim().to_lowercase()).as_deref() {
+        Ok("y" | "yes") => Ok(()),
+        _ => Err(Failure::from("nothing was deleted".to_owned())),
+    }
+}
