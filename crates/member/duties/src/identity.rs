@@ -203,13 +203,14 @@ impl Identity {
     pub fn remember(&mut self, view: View<'_>, is_connected: impl Fn(u64) -> Option<bool>) -> bool {
         let members = &view.cluster.members;
         self.presented.retain(|id, _| members.contains_key(id) || is_connected(*id).is_some());
-        let takes_part = |id: &u64, _: &mut u64| {
+        let takes_part = |(id, _): &(&u64, &u64)| {
             view.has_leader
                 && members.get(id).is_some_and(apply::Member::has_started)
-                && is_connected(*id) == Some(true)
+                && is_connected(**id) == Some(true)
         };
         let before = self.directories.peers.len();
-        self.directories.peers.extend(self.presented.extract_if(.., takes_part));
+        self.directories.peers.extend(self.presented.iter().filter(takes_part));
+        self.presented.retain(|id, _| !self.directories.peers.contains_key(id));
         self.directories.peers.len() != before
     }
 

@@ -72,7 +72,7 @@ fn a_recorded_loss_keeps_a_member_from_voting_until_the_others_have_a_quorum() {
     assert_eq!(server::voting_obstacle(members[1].member()), None);
     members.push(restart(&setups[2]));
     wait_until("it has recovered", || {
-        !is_refused() && server::voting_obstacle(members[0].member()).is_none()
+        !record.exists() && server::voting_obstacle(members[0].member()).is_none()
     });
     ready(&members);
     stop_all(members);
@@ -135,7 +135,7 @@ fn a_refused_clone_stays_out_until_the_member_is_moved_to_it() {
             .run(move |member| async move { duties::membership::update(&*member, id, &urls).await.is_ok() })
             || !is_refused()
     });
-    wait_until("the clone is the member", || !record.exists() && clone.put("k", "v").is_ok());
+    wait_until("the clone is the member", || !is_refused() && clone.put("k", "v").is_ok());
     members.push(clone);
     stop_all(members);
 }

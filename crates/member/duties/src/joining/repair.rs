@@ -490,7 +490,7 @@ async fn end_alarms(leader: &impl RepairHost) {
             None => cluster.unfinished_repair().is_none_or(|(former, repair)| {
                 former != id || cluster.members.contains_key(&repair.successor)
             }),
-            Some(_) if id == leader.id() => !leader.damage().is_some(),
+            Some(_) if id == leader.id() => leader.damage().is_none(),
             Some(_) if uptime(leader, id).is_none() => false,
             Some(member) => {
                 let conditions =

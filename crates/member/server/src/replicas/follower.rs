@@ -67,7 +67,7 @@ impl Follower {
     pub(super) fn note_rival(&self, member: &Member, rival: &Rival) -> io::Result<()> {
         let mut noted_at = self.rival_noted_at.lock();
         *noted_at = member.now();
-        rival.write(member.config())
+        Ok(rival.write(member.config())?)
     }
 
     /// Notes on disk that the replica was current at this time. A rival that the cluster has outlived was only a copy.
