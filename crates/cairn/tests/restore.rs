@@ -209,6 +209,7 @@ fn raised_revisions_make_older_ones_unreadable() {
 /// The fixture is the file `member/origin` of this restore. Members that different releases have restored compare its digest.
 #[test]
 fn a_stored_origin_is_read_and_equals_that_of_a_new_restore() {
+    let backup = Backup::new();
     let restored = datadir::DataDir::new(&backup.path("a"), None);
     let stored = Origin::read(
         &restored.with_member(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/restored")),
@@ -216,7 +217,6 @@ fn a_stored_origin_is_read_and_equals_that_of_a_new_restore() {
     .unwrap();
     let parent = Some(Parent { timeline: "72769b07b64b61e4".parse().unwrap(), index: 1_000, revision: 5 });
     assert_eq!((stored.parent, stored.revision, stored.unconfirmed.len()), (parent, 1_005, 1));
-    let backup = Backup::new();
     run(&Restore { bump: Some(1_000), parent, ..backup.to("a") }).unwrap();
     assert_eq!(Origin::read(&restored).unwrap(), stored);
 }

@@ -301,8 +301,8 @@ impl<S: Source> Writer<'_, S> {
             unregistered.retain(|peer| !registered.contains(peer));
         }
         self.tenure.audit_due = began + AUDITS;
-        let own = self.tenure.session.as_ref().map(|session| session.life);
-        let own = catalog.lives().into_iter().rfind(|one| Some(one.id) == own);
+        let own = self.tenure.session.as_ref().map(|session| session.timeline);
+        let own = catalog.timelines().into_iter().rfind(|one| Some(one.id) == own);
         self.tenure.ranges = own.map(|own| own.ranges(&catalog.known_defects(&own))).unwrap_or_default();
         let damaged = self.control.state.lock().damaged.clone();
         if let Some(name) = damaged.filter(|name| catalog.objects.contains_key(name)) {
