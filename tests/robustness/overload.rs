@@ -11,7 +11,10 @@ use prost::Message as _;
 use tests::{Server, wait_for};
 use tonic::transport::Channel;
 
-use crate::frames::{DATA, END_HEADERS, END_STREAM, HEADERS, Http2, block, call, frame, message};
+use crate::frames::{
+    ACK, DATA, END_HEADERS, END_STREAM, HEADERS, Http2, INITIAL_WINDOW, PING, PREFACE, SETTINGS,
+    WINDOW_UPDATE, block, call, frame, message,
+};
 use crate::no_panics;
 use crate::other_client::OtherClient;
 use crate::support::{metric, post, refusal};
@@ -160,7 +163,7 @@ async fn long_responses_that_are_not_read_wait_within_the_budget() -> Result<()>
         let mut other = OtherClient::start(&server).await?;
         // 4 GB in all.
         let connections = never_read(&server, path, &request, 4, 50)?;
-        wait_for("calls wait", async || (responses(&server, "waiting_requests") >= 10.0).then_some(()))
+        wait_for("calls wait", async || (responses(&server, "waiting_requests") >= 30.0).then_some(()))
             .await?;
         other.served(20).await?;
         let (used, capacity) = (responses(&server, "used"), responses(&server, "capacity"));
@@ -183,6 +186,47 @@ async fn a_client_that_does_not_read_loses_its_call_to_one_that_waits() -> Resul
     assert_whole_list(&server).await?;
     assert!(metric(&server, "cairn_budget_stalled_readers_total") > 0.0);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stalled_stream_is_ended_and_a_blocked_connection_is_closed() -> Result<()> {
+    use std::io::{Read as _, Write as _};
+    let directory = tempfile::tempdir()?;
+    let server = with_pods(start_short(directory.path()).await?).await?;
+    let lists = same_calls("/etcdserverpb.KV/Range", &all_pods().encode_to_vec(), 20);
+    let window = |bytes: u32| frame(WINDOW_UPDATE, 0, 0, &bytes.to_be_bytes());
+    let mut blocked = Http2::connect(server.client_port(), &[(INITIAL_WINDOW, 1 << 30)])?;
+    blocked.send(&[&window(1 << 30)[..], &lists].concat())?;
+    // This client reads its socket, but never opens the window of a stream.
+    let mut stalled = std::net::TcpStream::connect(("127.0.0.1", server.client_port()))?;
+    stalled.set_read_timeout(Some(tests::TIMEOUT))?;
+    stalled
+        .write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[]), &frame(SETTINGS, ACK, 0, &[]), &lists].concat())?;
+    for (kind, flag) in [(HEADERS, END_STREAM), (PING, ACK)] {
+        let mut head = [0; 9];
+        while head[3] != kind || head[4] & flag == 0 {
+            stalled.read_exact(&mut head)?;
+            stalled.read_exact(&mut vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize])?;
+        }
+        stalled.write_all(&frame(PING, 0, 0, &[0; 8]))?;
+    }
+    drop(stalled);
+    wait_for("the blocked connection is closed", async || blocked.send(&window(1)).err().map(drop)).await?;
+    wait_for("the budget is free", async || (responses(&server, "used") == 0.0).then_some(())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_responses_that_are_not_read_do_not_keep_the_budget() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = start_short(directory.path()).await?;
+    server.client().await?.put("large", vec![7; 200_000], None).await?;
+    let get = RangeRequest { key: "large".into(), ..RangeRequest::default() };
+    let _connection = never_read(&server, "/etcdserverpb.KV/Range", &get.encode_to_vec(), 1, 25)?;
+    let is_ended = || metric(&server, "cairn_budget_stalled_readers_total") > 0.0;
+    wait_for("no call waits", async || {
+        (is_ended() && responses(&server, "waiting_requests") == 0.0).then_some(())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -385,7 +429,7 @@ async fn observers_of_a_long_value_hold_memory_only_until_it_is_sent() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_calls_beyond_the_budget_are_refused() -> Result<()> {
+async fn short_calls_beyond_the_budget_are_refused_and_other_clients_are_served() -> Result<()> {
     use futures_util::StreamExt as _;
     let directory = tempfile::tempdir()?;
     let server = start_short(directory.path()).await?;
@@ -399,6 +443,7 @@ async fn short_calls_beyond_the_budget_are_refused() -> Result<()> {
     let mut puts: futures_util::stream::FuturesUnordered<_> = (0..1_500).map(put).collect();
     assert_eq!(refusal(puts.next().await.unwrap()), (8, "etcdserver: too many requests".to_owned()));
     assert!(metric(&server, "cairn_budget_refused_total{resource=\"call_bytes\"}") > 0.0);
+    server.client().await?.get("a", Some(GetOptions::new().with_serializable())).await?;
     Ok(())
 }
 
