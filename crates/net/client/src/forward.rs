@@ -124,12 +124,12 @@ impl<'a> Attempts<'a> {
     /// # Errors
     /// The call must not be repeated.
     async fn failed(&self, picked: &Picked, status: Status) -> Result<(), Status> {
-        let is_unsent = was_not_sent(&status);
+        let is_unprocessed = was_not_processed(&status);
         let status = self.note_failure(picked, status).await;
         let may_retry = match status.code() {
             // Such as wrong TLS settings, which no retry corrects.
             Code::FailedPrecondition => false,
-            code => is_unsent || code == Code::Unavailable && self.method.is_repeatable(),
+            code => is_unprocessed || code == Code::Unavailable && self.method.is_repeatable(),
         };
         if self.made < ATTEMPTS && may_retry { Ok(()) } else { Err(status) }
     }
@@ -157,15 +157,90 @@ impl<'a> Attempts<'a> {
     }
 }
 
-/// Whether a request was certainly not sent, so that it may be repeated whatever it is.
-fn was_not_sent(status: &Status) -> bool {
+/// Whether a request was certainly not sent, or was refused by HTTP/2, so that it may be repeated whatever it is.
+fn was_not_processed(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
         let is_canceled = error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled);
-        if is_canceled || error.is::<ConnectError>() {
+        // A server's GOAWAY is the error only of the streams after the last one that it serves.
+        let is_refused = error.downcast_ref::<h2::Error>().is_some_and(|error| {
+            error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
+        });
+        if is_canceled || is_refused || error.is::<ConnectError>() {
             return true;
         }
         source = error.source();
     }
     false
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::io;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::time::Duration;
+
+    use h2::Reason;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::Settings;
+
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const GOAWAY: u8 = 7;
+
+    fn frame(kind: u8, stream: u8, words: &[u32]) -> Vec<u8> {
+        let head = [0, 0, 4 * words.len() as u8, kind, 0, 0, 0, 0, stream];
+        head.into_iter().chain(words.iter().flat_map(|word| word.to_be_bytes())).collect()
+    }
+
+    /// Responds to the first of all requests with `first`, and to later ones with nothing. Each ends its connection.
+    async fn serve(mut socket: TcpStream, first: Vec<u8>, requests: Arc<AtomicUsize>) -> io::Result<()> {
+        socket.write_all(&frame(SETTINGS, 0, &[])).await?;
+        let (mut preface, mut head) = ([0; 24], [0; 9]);
+        socket.read_exact(&mut preface).await?;
+        if !preface.starts_with(b"PRI") {
+            return Ok(());
+        }
+        while head[3] != HEADERS {
+            socket.read_exact(&mut head).await?;
+            socket.read_exact(&mut vec![0; u16::from_be_bytes([head[1], head[2]]).into()]).await?;
+        }
+        if requests.fetch_add(1, Ordering::Relaxed) == 0 {
+            socket.write_all(&first).await?;
+        }
+        socket.shutdown().await?;
+        socket.read_to_end(&mut Vec::new()).await.map(drop)
+    }
+
+    #[tokio::test]
+    async fn a_write_is_repeated_only_if_the_member_has_not_processed_it() {
+        for (first, attempts) in [
+            (frame(GOAWAY, 0, &[0, Reason::NO_ERROR.into()]), 2),
+            (frame(RESET, 1, &[Reason::REFUSED_STREAM.into()]), 2),
+            (frame(GOAWAY, 0, &[1, Reason::NO_ERROR.into()]), 1),
+            (frame(GOAWAY, 0, &[1, Reason::INTERNAL_ERROR.into()]), 1),
+            (frame(RESET, 1, &[Reason::CANCEL.into()]), 1),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let endpoints = vec![listener.local_addr().unwrap().to_string()];
+            let requests = Arc::new(AtomicUsize::new(0));
+            let (response, counter) = (first.clone(), Arc::clone(&requests));
+            tokio::spawn(async move {
+                while let Ok((socket, _)) = listener.accept().await {
+                    tokio::spawn(serve(socket, response.clone(), Arc::clone(&counter)));
+                }
+            });
+            let settings =
+                Settings { endpoints, dial_timeout: Duration::from_secs(300), ..Settings::default() };
+            let client = Client::connect(&settings).await.unwrap();
+            let error = client.forward(Method::Put, &MetadataMap::new(), Bytes::new()).await.unwrap_err();
+            assert_eq!(requests.load(Ordering::Relaxed), attempts, "{first:?}: {error}");
+        }
+    }
 }
