@@ -136,6 +136,9 @@ pub fn has_credentials<B>(request: &Request<B>) -> bool {
 /// A request to the peer port outside of `/raft`, and the channel for its answer.
 pub type Other = (Request<Bytes>, oneshot::Sender<Response<Bytes>>);
 
+/// The text of the status 503 for such a request if its channel is closed. It has had no effect, so it may be repeated.
+pub const STOPPING: &str = "server is stopping";
+
 /// The connections to all other members. This is a handle, and clones share it. When the last one is dropped,
 /// everything stops.
 #[derive(Clone)]

@@ -447,13 +447,12 @@ async fn forward_request(hub: &Hub, request: Request<Incoming>, other: mpsc::Sen
         Err(error) => return refuse(StatusCode::BAD_REQUEST, &error),
     };
     let (to, answer) = oneshot::channel();
-    let answer = match other.send((request, to)).await {
-        Ok(()) => answer.await.ok(),
-        Err(_) => None,
-    };
-    match answer {
-        Some(answer) => answer.map(whole),
-        None => refuse(StatusCode::SERVICE_UNAVAILABLE, "server stopped"),
+    if other.send((request, to)).await.is_err() {
+        return refuse(StatusCode::SERVICE_UNAVAILABLE, crate::STOPPING);
+    }
+    match answer.await {
+        Ok(answer) => answer.map(whole),
+        Err(_) => refuse(StatusCode::SERVICE_UNAVAILABLE, "server stopped"),
     }
 }
 

@@ -278,13 +278,18 @@ fn other_paths_are_handed_to_the_server() {
         let mut response = Response::new(Bytes::from_static(b"[]\n"));
         response.headers_mut().insert("x-what", HeaderValue::from_static("that"));
         answer.send(response).unwrap();
+        drop(other.blocking_recv());
     });
     let answer = ask(&one, "POST", "/members", &[], b"who?");
     assert_eq!((answer.status, answer.text()), (200, "[]\n"));
     assert!(answer.head.contains("x-what: that\r\n"), "{}", answer.head);
+    // A request that the server drops may have had an effect.
+    let dropped = get(&one, "/version", &[]);
+    assert_eq!((dropped.status, dropped.text().trim_end()), (503, "server stopped"));
     answering.join().unwrap();
     // The thread that would answer has ended.
-    assert_eq!(ask(&one, "GET", "/version", &[], b"").status, 503);
+    let refused = get(&one, "/version", &[]);
+    assert_eq!((refused.status, refused.text().trim_end()), (503, peer::STOPPING));
 }
 
 #[test]

@@ -42,7 +42,8 @@ pub fn serve_peers(member: Arc<Member>, listeners: impl IntoIterator<Item = impl
                         let _ = answer_to.send(answer(&member, request).await);
                     });
                 }
-                () = member.stopping() => return,
+                // Those that wait are still answered, and later ones get `peer::STOPPING`.
+                () = member.stopping(), if !requests.is_closed() => requests.close(),
             }
         }
     });

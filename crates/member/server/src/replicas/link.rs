@@ -98,6 +98,10 @@ impl Link for PeerClient<'_> {
             Err(error) => return Err(Error::Failed(error.to_string())),
         };
         let status = response.status();
+        if status == StatusCode::SERVICE_UNAVAILABLE && response.body().starts_with(peer::STOPPING.as_bytes())
+        {
+            return Err(Error::Unreachable(peer::STOPPING.to_owned()));
+        }
         let decoded = Some(response.body()).filter(|_| status == StatusCode::OK).and_then(wire::decode);
         decoded.ok_or_else(|| {
             incompatibility(status).unwrap_or_else(|| Error::Failed(format!("unexpected response: {status}")))
