@@ -44,8 +44,9 @@ auth:
     # TLS for clients, with the certificate in existingSecret.
     secureTransport: false
     existingSecret: ""
-    # Require client certificates of the CA in that Secret.
-    enableAuthentication: false
+    # With TLS, clients need a certificate of the CA in that Secret. If true, its common name is also their user. If false,
+    # they need none; a release from an earlier chart keeps requiring one until you have upgraded it once with "".
+    enableAuthentication: ""
     certFilename: tls.crt
     certKeyFilename: tls.key
     caFilename: ca.crt

@@ -87,6 +87,20 @@ tolerations: {{ toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
+{{/*
+Not empty if clients need a certificate with TLS. A CA alone makes a member require one, as in etcd.
+
+Earlier charts always passed the CA, and their default of `false` survives in reused and copied values. An upgrade must not open
+such a release to everyone, so it keeps its flags for as long as its pods have --client-cert-auth=false.
+*/}}
+{{- define "cairn.requiresCertificates" -}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "cairn.fullname" .) -}}
+{{- $containers := dig "spec" "template" "spec" "containers" list ($running | default dict) -}}
+{{- if or (ne (toString .Values.auth.client.enableAuthentication) "false") (contains "--client-cert-auth=false" (toJson $containers)) -}}
+yes
+{{- end -}}
+{{- end -}}
+
 {{- define "cairn.tlsFlags" -}}
 {{- $client := include "cairn.certificates" (dict "root" . "kind" "client") }}
 {{- $peer := include "cairn.certificates" (dict "root" . "kind" "peer") }}
@@ -94,10 +108,11 @@ tolerations: {{ toYaml . | nindent 2 }}
 {{- with .Values.auth.client }}
 - --cert-file=/certs/client/{{ .certFilename }}
 - --key-file=/certs/client/{{ .certKeyFilename }}
-{{- /* A CA alone makes a member require client certificates, as in etcd. */}}
-{{- if .enableAuthentication }}
+{{- if include "cairn.requiresCertificates" $ }}
 - --trusted-ca-file=/certs/client/{{ .caFilename }}
-- --client-cert-auth=true
+{{- if include "cairn.given" .enableAuthentication }}
+- --client-cert-auth={{ .enableAuthentication }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- else if .Values.auth.client.enableAuthentication }}
