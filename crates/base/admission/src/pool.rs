@@ -206,11 +206,13 @@ impl State {
 
     /// Takes the waiter whose turn is next.
     fn pop(&mut self) -> Option<Waiter> {
-        let (id, parties) = (*self.turns.values().next()?, self.parties.len() as u128);
+        let id = *self.turns.values().next()?;
+        let priority = if self.parties.contains_key(&None) { PRIORITY_WEIGHT - 1 } else { 0 };
+        let shares = self.parties.len() as u128 + priority;
         let Flow { mut waiters, turn, .. } = self.unschedule(id)?;
         let (_, waiter) = waiters.pop_first()?;
         self.usage.waiting -= 1;
-        self.now += waiter.cost / parties;
+        self.now += waiter.cost / shares;
         self.schedule(id, waiters, turn.0.max(self.now));
         Some(waiter)
     }
