@@ -181,7 +181,7 @@ impl Config {
             features: gates::list(&gates),
             extensive_metrics: given.text("metrics") == "extensive",
             traces: settled::traces(&given)?,
-            backup: backups::new(&given)?,
+            backup: backups::new(&given, notes)?,
             // The machines of --join belong to the source's cluster.
             join: if replica_of.is_empty() { url::strings(&join.addresses) } else { Vec::new() },
             replica_of,

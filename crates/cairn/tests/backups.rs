@@ -92,9 +92,11 @@ fn prune_needs_a_retention_and_shows_what_it_deletes() {
 }
 
 #[test]
-fn a_backup_url_is_logged_without_secrets_and_refused_with_a_comment() {
-    for query in ["proxy_url=http://ann:hidden@127.0.0.1:1", "secret_access_key=hidden"] {
-        let url = format!("s3://b?{query}  # nightly");
+fn a_backup_url_is_logged_without_secrets_and_a_comment_gets_a_warning() {
+    for (url, expected) in [
+        ("s3://b/path  # nightly?proxy_url=http://ann:hidden@127.0.0.1:1", "# nightly: the comment counts"),
+        ("s3://b?secret_access_key=hidden", "AWS_SECRET_ACCESS_KEY"),
+    ] {
         for is_flag in [true, false] {
             let (dir, mut command) =
                 (tempfile::tempdir().unwrap(), Command::new(env!("CARGO_BIN_EXE_cairn")));
@@ -102,14 +104,16 @@ fn a_backup_url_is_logged_without_secrets_and_refused_with_a_comment() {
             command
                 .env_clear()
                 .current_dir(dir.path())
+                // This is checked after the URL, and makes the member exit before it connects to anything.
+                .arg("--backup-compression=other")
                 .args(urls.map(|flag| format!("--{flag}-urls=http://127.0.0.1:0")));
             match is_flag {
                 true => command.arg(format!("--backup-url={url}")),
-                false => command.env("ETCD_BACKUP_URL", &url),
+                false => command.env("ETCD_BACKUP_URL", url),
             };
             let output = command.output().unwrap();
             let log = String::from_utf8(output.stderr).unwrap();
-            assert!(log.contains("ends with a comment") && !log.contains("hidden"), "{log}");
+            assert!(log.contains(expected) && !log.contains("hidden"), "{log}");
         }
     }
 }

@@ -6,13 +6,14 @@ use backup::{Keys, Objects, Plan};
 use server::Backups;
 
 use crate::flags::Given;
+use crate::note::{Level, Note};
 
 /// How often, and after how many bytes, what was committed since is written.
 const INCREMENTS: (Duration, usize) = (Duration::from_secs(20), 10 << 20);
 
 /// # Errors
 /// A value is wrong, or there is one without a URL.
-pub(super) fn new(given: &Given) -> Result<Option<Backups>, String> {
+pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups>, String> {
     let words = |error: backup::Error| error.to_string();
     let (url, key) = (given.text("backup-url"), given.text("backup-key-file"));
     if url.is_empty() {
@@ -29,16 +30,13 @@ pub(super) fn new(given: &Given) -> Result<Option<Backups>, String> {
             None => Ok(None),
         };
     }
-    // The commands accept such a URL, to read what an earlier release has written there.
-    if url.contains(" #") || url.contains("\t#") {
-        return Err(
-            "--backup-url ends with a comment; in an environment file, put that on a line of its own"
-                .to_owned(),
-        );
-    }
+    let to = Objects::open(&url, &tls::Client::default()).map_err(words)?;
+    notes.extend(
+        to.warnings().iter().map(|warning| Note::new(Level::Warn, warning).text("flag", "--backup-url")),
+    );
     let (increments, increment_bytes) = INCREMENTS;
     Ok(Some(Backups {
-        to: Objects::open(&url, &tls::Client::default()).map_err(words)?,
+        to,
         keys: Keys::read(&key).map_err(words)?,
         zstd: match given.text("backup-compression").as_str() {
             "none" => false,

@@ -180,7 +180,8 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     options.parent = Some(Parent { timeline: found.timeline, index, revision: reached });
     options.after_term = Some(found.highest_term);
     restore::make(&options)?;
-    let state = format!("--timeline {} --at {reached} --index {index} --bump-revision {bump}", found.timeline);
+    let state =
+        format!("--timeline {} --at {reached} --index {index} --bump-revision {bump}", found.timeline);
     eprint!("{}", restore::next_steps(call, &options, &state));
     Ok(format!("{} has {}\n", options.data_dir.display(), described(found.moment)))
 }
@@ -365,7 +366,9 @@ impl Store {
             return Err(Failure::args(why));
         }
         let keys = Keys::read(&or_variable(call.flags.text("key-file"), "ETCD_BACKUP_KEY_FILE"))?;
-        Ok(Store { root: Objects::open(&url, &tls::Client::default())?, keys })
+        let root = Objects::open(&url, &tls::Client::default())?;
+        root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
+        Ok(Store { root, keys })
     }
 
     /// The clusters that `--cluster` allows.

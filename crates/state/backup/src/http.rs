@@ -71,21 +71,12 @@ pub(crate) struct Connector {
     /// How long a request may make no progress.
     pub(crate) silence: Duration,
     pub(crate) user_agent: Option<HeaderValue>,
-    /// Whether the bucket's endpoint may begin with `http://`.
-    pub(crate) allows_http: bool,
 }
 
 impl Connector {
     pub(crate) fn new(tls: tls::Client) -> Connector {
         let proxies = Arc::default();
-        Connector {
-            tls,
-            proxies,
-            connect_timeout: CONNECT,
-            silence: SILENCE,
-            user_agent: None,
-            allows_http: true,
-        }
+        Connector { tls, proxies, connect_timeout: CONNECT, silence: SILENCE, user_agent: None }
     }
 
     async fn dial(&self, to: Uri) -> io::Result<Dialled> {

@@ -58,6 +58,7 @@ pub struct Objects {
     /// The folder in a file system.
     dir: Option<PathBuf>,
     prefix: Path,
+    warnings: Arc<[String]>,
 }
 
 /// The optional features that a bucket has rejected.
@@ -88,12 +89,31 @@ impl Objects {
 
     fn open_in(url: &str, tls: &tls::Client, environment: &Environment) -> Result<Objects, Error> {
         let url = url.trim_end_matches(['\r', '\n']);
-        let wrong = |why: &str| Error::Settings(format!("{}: {why}", without_secrets(url)));
-        let (scheme, rest) = url.split_once("://").ok_or_else(|| wrong(BEGINS))?;
+        let about = |why: &str| format!("{}: {why}", without_secrets(url));
+        let mut warnings = Vec::new();
+        // Dropping the comment would lose sight of the backups that were written with it.
+        if url.contains(" #") || url.contains("\t#") {
+            warnings.push(
+                "the comment counts as part of the URL; in an environment file, put it on a line of its own"
+                    .to_owned(),
+            );
+        }
+        let objects =
+            Objects::at(url, tls, environment, &mut warnings).map_err(|why| Error::Settings(about(&why)))?;
+        Ok(Objects { warnings: warnings.iter().map(|why| about(why)).collect(), ..objects })
+    }
+
+    fn at(
+        url: &str,
+        tls: &tls::Client,
+        environment: &Environment,
+        warnings: &mut Vec<String>,
+    ) -> Result<Objects, String> {
+        let (scheme, rest) = url.split_once("://").ok_or(BEGINS)?;
         let service = match scheme {
             "file" if rest.starts_with('/') => {
                 let dir = PathBuf::from(rest);
-                let prefix = Path::from_absolute_path(&dir).map_err(|error| wrong(&error.to_string()))?;
+                let prefix = Path::from_absolute_path(&dir).map_err(|error| error.to_string())?;
                 return Ok(Objects {
                     dir: Some(dir),
                     prefix,
@@ -101,33 +121,41 @@ impl Objects {
                 });
             }
             "file" => {
-                return Err(wrong(
-                    "a folder has three slashes and its whole path, as in file:///srv/backups",
-                ));
+                return Err(
+                    "a folder has three slashes and its whole path, as in file:///srv/backups".to_owned()
+                );
             }
             "s3" => Service::S3,
             "gs" => Service::Google,
             "az" => Service::Azure,
-            _ => return Err(wrong(BEGINS)),
+            _ => return Err(BEGINS.to_owned()),
         };
-        let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (mut place, query) = rest.split_once('?').unwrap_or((rest, ""));
+        if let Some((user, after)) = place.rsplit_once('@')
+            && user.split('/').next().is_some_and(|name| name.contains(':'))
+        {
+            warnings.push("credentials in the URL are ignored: set them in the environment".to_owned());
+            place = after;
+        }
         let (name, path) = place.split_once('/').unwrap_or((place, ""));
-        if name.contains(':') && place.contains('@') {
-            return Err(wrong("credentials do not belong in a URL; set them in the environment"));
-        }
         if name.is_empty() {
-            return Err(wrong(&format!("there is no bucket, as in {scheme}://bucket/path")));
+            return Err(format!("there is no bucket, as in {scheme}://bucket/path"));
         }
-        let prefix = Path::parse(path.trim_matches('/')).map_err(|error| wrong(&error.to_string()))?;
+        let prefix = Path::parse(path.trim_matches('/')).map_err(|error| error.to_string())?;
         let Bucket { store, parts, single_deletes } =
-            Bucket::open(service, name, query, environment, tls).map_err(|why| wrong(&why))?;
+            Bucket::open(service, name, query, environment, tls, warnings)?;
         Ok(Objects { parts: Some(parts), single_deletes, prefix, ..Objects::of(store) })
+    }
+
+    /// The settings that do not do what they say, for the caller to print or log. They contain no secret.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// The objects of a store of any kind, such as one that fails for a test.
     pub fn of(store: Arc<dyn ObjectStore>) -> Objects {
-        let (rejected, prefix) = Default::default();
-        Objects { store, parts: None, single_deletes: None, rejected, dir: None, prefix }
+        let (rejected, prefix, warnings) = Default::default();
+        Objects { warnings, store, parts: None, single_deletes: None, rejected, dir: None, prefix }
     }
 
     /// The folder below this one.
@@ -275,19 +303,25 @@ impl Objects {
         Ok(whole.freeze())
     }
 
-    /// Reads an object piece by piece. A broken download is resumed for as long as each request makes progress. Objects do not
-    /// change, and their readers check them.
+    /// Reads an object piece by piece. A broken download is resumed for as long as each request makes progress, and
+    /// the object stays the same.
     pub(crate) async fn read(
         &self,
         name: &str,
         mut take: impl AsyncFnMut(Bytes) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (path, mut received) = (self.path(name), 0);
+        let (path, mut received, mut first) = (self.path(name), 0, None);
         let words = || Error::store("read", name);
         loop {
             let (from, range) = (received, (received > 0).then_some(GetRange::Offset(received)));
             let found = self.store.get_opts(&path, GetOptions { range, ..GetOptions::default() }).await;
-            let mut pieces = found.map_err(words())?.into_stream();
+            let found = found.map_err(words())?;
+            let (size, tag) = (found.meta.size, found.meta.e_tag.clone());
+            if *first.get_or_insert_with(|| (size, tag.clone())) != (size, tag) {
+                let source = "it was replaced during the download".into();
+                return Err(words()(StoreError::Precondition { path: path.to_string(), source }));
+            }
+            let mut pieces = found.into_stream();
             loop {
                 match pieces.next().await {
                     None => return Ok(()),
@@ -295,7 +329,7 @@ impl Objects {
                         received += piece.len() as u64;
                         take(piece).await?;
                     }
-                    Some(Err(_)) if received > from => break,
+                    Some(Err(_)) if from < received && received < size => break,
                     Some(Err(error)) => return Err(words()(error)),
                 }
             }

@@ -72,6 +72,11 @@ impl Profile {
         self.settings.get(key).map(String::as_str)
     }
 
+    /// The `services` section that the profile names, if its file has none of that name.
+    pub(super) fn missing_services(&self) -> Option<&str> {
+        self.get("services")
+    }
+
     /// Adds the settings that the environment has not set.
     ///
     /// # Errors
@@ -138,11 +143,10 @@ impl Files {
             match fs::read_to_string(path) {
                 Ok(text) => {
                     if let Some(mut settings) = section(&text, headers) {
-                        if let Some(name) = settings.get("services") {
-                            let services = section(&text, &[&format!("services {name}")]);
-                            let mut services = services.ok_or_else(|| {
-                                format!("{} has no section [services {name}]", path.display())
-                            })?;
+                        if let Some(name) = settings.get("services")
+                            && let Some(mut services) = section(&text, &[&format!("services {name}")])
+                        {
+                            settings.remove("services");
                             settings.extend(
                                 services.remove("s3.endpoint_url").map(|url| (S3_ENDPOINT.to_owned(), url)),
                             );

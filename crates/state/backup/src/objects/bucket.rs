@@ -40,13 +40,13 @@ pub(super) enum Service {
     Azure,
 }
 
-/// Environment variables, without the blanks and line breaks that a Secret may have around them. An empty one counts as unset.
+/// Environment variables, each as [`one_line`]. An empty one counts as unset.
 #[derive(Default)]
 pub(super) struct Environment(BTreeMap<String, String>);
 
 impl FromIterator<(String, String)> for Environment {
     fn from_iter<All: IntoIterator<Item = (String, String)>>(variables: All) -> Environment {
-        let trimmed = variables.into_iter().map(|(name, value)| (name, value.trim().to_owned()));
+        let trimmed = variables.into_iter().map(|(name, value)| (name, one_line(&value)));
         Environment(trimmed.filter(|(_, value)| !value.is_empty()).collect())
     }
 }
@@ -63,31 +63,26 @@ impl Environment {
     }
 
     /// The variables with this prefix that the library knows.
-    fn settings<Key: FromStr>(&self, prefix: &str) -> Result<Vec<(Key, &str)>, String> {
+    fn settings<Key: FromStr>(&self, prefix: &str) -> Vec<(Key, &str)> {
         let ours = self.0.iter().filter(|(name, _)| name.starts_with(prefix));
-        let known =
-            ours.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, name, value)));
-        known.map(|(key, name, value)| Ok((key, one_line(name, value)?))).collect()
+        ours.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.as_str())))
+            .collect()
     }
 }
 
-/// The library panics if it cannot put a value into a header. Only Google's key, which is JSON, has several lines.
-fn one_line<'a>(name: &str, value: &'a str) -> Result<&'a str, String> {
-    match value.contains(char::is_control) && name != "GOOGLE_SERVICE_ACCOUNT_KEY" {
-        true => Err(format!("{name} contains a line break or another control character")),
-        false => Ok(value),
-    }
+/// A value without the blanks around it and the line breaks that a Secret may have. The library panics if it cannot put a value
+/// into a header.
+fn one_line(value: &str) -> String {
+    value.trim().replace(char::is_control, "")
 }
 
 /// The options in a URL, by their names in lower case.
 struct Options(BTreeMap<String, String>);
 
 impl Options {
-    fn parse(query: &str) -> Result<Options, String> {
+    fn parse(query: &str) -> Options {
         let pairs = form_urlencoded::parse(query.as_bytes());
-        let checked =
-            pairs.map(|(name, value)| Ok((name.to_ascii_lowercase(), one_line(&name, &value)?.to_owned())));
-        checked.collect::<Result<_, _>>().map(Options)
+        Options(pairs.map(|(name, value)| (name.to_ascii_lowercase(), one_line(&value))).collect())
     }
 
     /// Removes an option that Cairn implements itself.
@@ -129,6 +124,8 @@ pub(super) enum SingleDeletes {
 }
 
 impl Bucket {
+    /// Adds the settings that have no effect to `warnings`.
+    ///
     /// # Errors
     /// An option is invalid, or a file with credentials or certificates.
     pub(super) fn open(
@@ -137,13 +134,19 @@ impl Bucket {
         query: &str,
         environment: &Environment,
         tls: &tls::Client,
+        warnings: &mut Vec<String>,
     ) -> Result<Bucket, String> {
-        let mut options = Options::parse(query)?;
-        let mut connector = connector(service, &mut options, environment, tls)?;
+        let mut options = Options::parse(query);
+        let mut connector = connector(service, &mut options, environment, tls, warnings);
         let mut ca_bundle = options.take("ca_bundle");
         let mut profile = None;
         if service == Service::S3 {
             profile = Profile::find(options.take("profile"), environment)?;
+            if let Some(name) = profile.as_ref().and_then(Profile::missing_services) {
+                warnings.push(format!(
+                    "`services` in the AWS profile is ignored: there is no section [services {name}]"
+                ));
+            }
             let of_profile = profile.as_ref().and_then(|profile| profile.get("ca_bundle"));
             ca_bundle = ca_bundle.or(environment.get("AWS_CA_BUNDLE").or(of_profile).map(str::to_owned));
         }
@@ -164,13 +167,16 @@ impl Bucket {
     }
 }
 
-/// Applies the options for connections, which the library would accept and ignore. Each takes effect here or is refused.
+/// Applies the options for connections, which the library would accept and ignore. Each takes effect here or gets a
+/// warning. None is an error, since members of earlier releases have started with all of them.
 fn connector(
     service: Service,
     options: &mut Options,
     environment: &Environment,
     tls: &tls::Client,
-) -> Result<Connector, String> {
+    warnings: &mut Vec<String>,
+) -> Connector {
+    use ClientConfigKey as Key;
     let variable = |name: &str| environment.get(name).or_else(|| environment.get(&name.to_ascii_lowercase()));
     let proxy = |name| variable(name).map(|url| Proxy::parse(name, url));
     let excludes = variable("NO_PROXY").unwrap_or_default().to_owned();
@@ -180,45 +186,42 @@ fn connector(
         Service::Google => "google_",
         Service::Azure => "azure_",
     };
-    let key_of = |name: &str| name.strip_prefix(prefix).unwrap_or(name).parse::<ClientConfigKey>().ok();
+    let key_of = |name: &str| name.strip_prefix(prefix).unwrap_or(name).parse::<Key>().ok();
     let variables = environment.0.iter().filter(|(name, _)| name.starts_with(&prefix.to_ascii_uppercase()));
     let mut connector = Connector::new(tls.clone());
     for (name, value) in variables.chain(&options.0).filter(|(_, value)| !value.is_empty()) {
         let Some(key) = key_of(&name.to_ascii_lowercase()) else { continue };
-        let duration = || {
-            let nanos = go::duration::parse(value).ok().and_then(|nanos| u64::try_from(nanos).ok());
-            let nanos = nanos.filter(|nanos| *nanos > 0);
-            nanos
-                .map(Duration::from_nanos)
-                .ok_or_else(|| format!("{name} is not a duration, such as 90s or 5m"))
-        };
+        let nanos = go::duration::parse(value).ok().and_then(|nanos| u64::try_from(nanos).ok());
+        let duration = nanos.filter(|nanos| *nanos > 0).map(Duration::from_nanos);
         let is_on = ["1", "true", "on", "yes", "y"].contains(&value.to_ascii_lowercase().as_str());
-        match key {
-            ClientConfigKey::Timeout | ClientConfigKey::ReadTimeout => connector.silence = duration()?,
-            ClientConfigKey::ConnectTimeout => connector.connect_timeout = duration()?,
-            ClientConfigKey::AllowHttp => connector.allows_http = is_on,
-            ClientConfigKey::UserAgent => connector.user_agent = one_line(name, value)?.parse().ok(),
-            ClientConfigKey::ProxyExcludes => proxies.excludes.clone_from(value),
-            ClientConfigKey::ProxyUrl => {
-                proxies.http = Some(Ok(Proxy::parse(name, value)?));
+        let mut ignore = |why: &str| warnings.push(format!("{name} is ignored: {why}"));
+        match (key, duration) {
+            (Key::Timeout | Key::ReadTimeout, Some(limit)) => connector.silence = limit,
+            (Key::ConnectTimeout, Some(limit)) => connector.connect_timeout = limit,
+            (Key::Timeout | Key::ReadTimeout | Key::ConnectTimeout, None) => {
+                ignore("it is not a duration, such as 90s or 5m");
+            }
+            (Key::UserAgent, _) => connector.user_agent = value.parse().ok(),
+            (Key::ProxyExcludes, _) => proxies.excludes.clone_from(value),
+            (Key::ProxyUrl, _) => {
+                proxies.http = Some(Proxy::parse(name, value));
                 proxies.https.clone_from(&proxies.http);
             }
             // The library applies this one.
-            ClientConfigKey::DefaultContentType => {}
+            (Key::DefaultContentType, _) => {}
             // These ask for what Cairn does anyway.
-            ClientConfigKey::Http1Only if is_on => {}
-            ClientConfigKey::AllowInvalidCertificates | ClientConfigKey::Http2Only if !is_on => {}
-            ClientConfigKey::AllowInvalidCertificates => {
-                return Err(format!(
-                    "{name} is not supported; name the server's CA with ca_bundle=FILE in the URL"
-                ));
+            (Key::AllowHttp | Key::Http1Only, _) if is_on => {}
+            (Key::AllowInvalidCertificates | Key::Http2Only, _) if !is_on => {}
+            (Key::AllowHttp, _) => ignore("an endpoint that begins with http:// is reached without TLS"),
+            (Key::AllowInvalidCertificates, _) => {
+                ignore("name the server's CA with ca_bundle=FILE in the URL")
             }
-            _ => return Err(format!("{name} is not supported")),
+            _ => ignore("it is not supported"),
         }
     }
     // The library would parse them again, by other rules.
-    options.0.retain(|name, _| key_of(name).is_none_or(|key| key == ClientConfigKey::DefaultContentType));
-    Ok(Connector { proxies: Arc::new(proxies), ..connector })
+    options.0.retain(|name, _| key_of(name).is_none_or(|key| key == Key::DefaultContentType));
+    Connector { proxies: Arc::new(proxies), ..connector }
 }
 
 fn s3(
@@ -229,7 +232,7 @@ fn s3(
     connector: Connector,
 ) -> Result<Bucket, String> {
     let mut builder = AmazonS3Builder::new();
-    for (key, value) in environment.settings("AWS_")? {
+    for (key, value) in environment.settings("AWS_") {
         builder = builder.with_config(key, value);
     }
     if let Some(profile) = profile {
@@ -250,7 +253,7 @@ fn s3(
         };
     }
     let setting = |key| builder.get_config_value(&key);
-    check_endpoint(setting(S3Key::S3Endpoint).or(setting(S3Key::Endpoint)), &connector)?;
+    check_endpoint(setting(S3Key::S3Endpoint).or(setting(S3Key::Endpoint)))?;
     check_names(&setting(S3Key::Region).unwrap_or_default(), name)?;
     let builder = builder
         .with_bucket_name(name)
@@ -270,7 +273,7 @@ fn google(
     connector: Connector,
 ) -> Result<Bucket, String> {
     let mut builder = GoogleCloudStorageBuilder::new();
-    for (key, value) in environment.settings("GOOGLE_")? {
+    for (key, value) in environment.settings("GOOGLE_") {
         builder = builder.with_config(key, value);
     }
     if let Some(endpoint) = options.take("endpoint") {
@@ -287,7 +290,7 @@ fn google(
         }
         builder = builder.with_config(key, value);
     }
-    check_endpoint(builder.get_config_value(&GoogleKey::BaseUrl), &connector)?;
+    check_endpoint(builder.get_config_value(&GoogleKey::BaseUrl))?;
     check_names("", name)?;
     let builder = builder.with_bucket_name(name).with_http_connector(connector).with_retry(retry());
     builder.build().map(Bucket::of).map_err(|error| error.to_string())
@@ -308,13 +311,13 @@ fn azure(
     }
     for (in_connection, variable, key) in AZURE_NAMES {
         if let Some(value) = environment.get(variable).or_else(|| field(in_connection)) {
-            builder = builder.with_config(key, one_line(variable, value)?);
+            builder = builder.with_config(key, value);
         }
     }
     if let Some(endpoint) = environment.get("IDENTITY_ENDPOINT") {
         builder = builder.with_msi_endpoint(endpoint);
     }
-    for (key, value) in environment.settings("AZURE_")? {
+    for (key, value) in environment.settings("AZURE_") {
         builder = builder.with_config(key, value);
     }
     let given = options.settings(|key| match key {
@@ -337,7 +340,7 @@ fn azure(
             .to_owned());
     };
     let endpoint = builder.get_config_value(&AzureKey::Endpoint);
-    check_endpoint(endpoint.clone(), &connector)?;
+    check_endpoint(endpoint.clone())?;
     // The library derives other hosts for these two.
     let is_set = |key| builder.get_config_value(&key).is_some_and(|value| value != "false");
     let has_other_host =
@@ -362,12 +365,9 @@ fn retry() -> RetryConfig {
 }
 
 /// The library panics at the first request if the endpoint is not a URL.
-fn check_endpoint(endpoint: Option<String>, connector: &Connector) -> Result<(), &'static str> {
+fn check_endpoint(endpoint: Option<String>) -> Result<(), &'static str> {
     match endpoint.map(|endpoint| endpoint.parse::<Uri>()) {
         None => Ok(()),
-        Some(Ok(uri)) if uri.scheme_str() == Some("http") && !connector.allows_http => {
-            Err("the endpoint begins with http://, but allow_http is false")
-        }
         Some(Ok(uri)) if matches!(uri.scheme_str(), Some("http" | "https")) => Ok(()),
         Some(_) => Err("an endpoint begins with https:// or http://, as in endpoint=https://s3.example.com"),
     }

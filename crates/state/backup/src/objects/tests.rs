@@ -248,7 +248,7 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
     write_keys("first");
     let config = format!(
         "[profile team]\nregion = north\ns3 =\n  region = nested\nendpoint_url = {0}\n[team]\nregion = wrong\n\
-         [profile sso]\nsso_session = x\n[profile lost]\nservices = none\n\
+         [profile sso]\nsso_session = x\n\
          [default]\nservices = ours\nendpoint_url = no url\n[services ours]\ns3 =\n  endpoint_url = {0}\n",
         server.endpoint
     );
@@ -283,7 +283,6 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
 
     for (name, expected) in [
         ("missing", "no AWS profile \"missing\" in"),
-        ("lost", "[services none]"),
         ("sso", "uses sso_session"),
         ("half", "aws_secret_access_key"),
     ] {
@@ -293,14 +292,45 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
 }
 
 #[tokio::test]
-async fn a_line_break_after_a_value_is_ignored_and_one_inside_is_named() {
+async fn line_breaks_in_a_value_are_ignored() {
     let server = Server::plain().await;
     let url = format!("s3://b?user_agent=ours&http1_only=true&endpoint={}\n", server.endpoint);
     let with = |key| open(&url, &[("AWS_ACCESS_KEY_ID", key), KEYS[1], ("AWS_ALLOW_HTTP", "true")]);
-    with("writer\r\n").unwrap().put("a", Vec::new()).await.unwrap();
-    assert!(server.last().header("authorization").contains("=writer/"));
-    assert_eq!(server.last().header("user-agent"), "ours");
-    assert!(with("wri\nter").unwrap_err().to_string().contains("AWS_ACCESS_KEY_ID contains a line break"));
+    for key in ["writer\r\n", "wri\nter"] {
+        let objects = with(key).unwrap();
+        objects.put("a", Vec::new()).await.unwrap();
+        assert!(server.last().header("authorization").contains("=writer/"));
+        assert_eq!(server.last().header("user-agent"), "ours");
+        assert!(objects.warnings().is_empty());
+    }
+}
+
+/// Members of earlier releases have started with each of these.
+#[tokio::test]
+async fn a_setting_without_effect_gets_a_warning_and_the_bucket_works() {
+    let (server, dir) = (Server::plain().await, tempfile::tempdir().unwrap());
+    let config = dir.path().join("config");
+    std::fs::write(
+        &config,
+        "[profile p]\nservices = none\naws_access_key_id = a\naws_secret_access_key = b\n",
+    )
+    .unwrap();
+    for (url, expected, written) in [
+        ("s3://b?timeout=soon", "timeout is ignored: it is not a duration", "/b/a"),
+        ("s3://b?aws_http2_only=true", "aws_http2_only is ignored", "/b/a"),
+        ("s3://b?allow_invalid_certificates=true", "ca_bundle", "/b/a"),
+        ("s3://b?allow_http=false", "allow_http is ignored", "/b/a"),
+        ("s3://b?profile=p", "no section [services none]", "/b/a"),
+        ("s3://ann:hid/den@b/path?", "credentials", "/b/path/a"),
+        ("s3://b/path #x?", "the comment counts", "/b/path%20%23x/a"),
+    ] {
+        let variables = [KEYS[0], KEYS[1], ("AWS_CONFIG_FILE", config.to_str().unwrap())];
+        let objects = open(&format!("{url}&endpoint={}", server.endpoint), &variables).unwrap();
+        let [warning] = objects.warnings() else { panic!("{url}: {:?}", objects.warnings()) };
+        assert!(warning.contains(expected) && !warning.contains("hid"), "{url}: {warning}");
+        objects.put("a", Vec::new()).await.unwrap();
+        assert!(server.last().uri.ends_with(written), "{url}: {}", server.last().uri);
+    }
 }
 
 #[tokio::test]
@@ -318,7 +348,7 @@ async fn the_timeout_in_the_url_applies() {
 async fn a_download_is_resumed_while_it_makes_progress() {
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
     const OBJECT: &str = "abcdefghijklmnopqrstuvwxyz";
-    for (step, expected) in [(3, Some(OBJECT)), (0, None)] {
+    for (step, is_replaced, expected) in [(3, false, Some(OBJECT)), (0, false, None), (3, true, None)] {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let objects =
             open(&format!("s3://b?endpoint=http://{}", listener.local_addr().unwrap()), &KEYS).unwrap();
@@ -331,8 +361,9 @@ async fn a_download_is_resumed_while_it_makes_progress() {
                     }
                 }
                 let (rest, status) = (&OBJECT[from..], if from == 0 { 200 } else { 206 });
+                let tag = if is_replaced { from } else { 0 };
                 let response = format!(
-                    "HTTP/1.1 {status} OK\r\ncontent-length: {}\r\ncontent-range: bytes {from}-25/26\r\n\r\n{}",
+                    "HTTP/1.1 {status} OK\r\netag: \"{tag}\"\r\ncontent-length: {}\r\ncontent-range: bytes {from}-25/26\r\n\r\n{}",
                     rest.len(),
                     &rest[..step.min(rest.len())]
                 );
@@ -397,13 +428,6 @@ fn invalid_urls_are_refused_before_any_connection() {
         ("s3://b?secret_access_key=x", "AWS_SECRET_ACCESS_KEY"),
         ("s3://b?profile=p", "no AWS profile"),
         ("s3://b?ca_bundle=/no/such/file", "/no/such/file"),
-        ("s3://b?timeout=soon", "timeout is not a duration"),
-        ("s3://b?aws_http2_only=true", "aws_http2_only is not supported"),
-        ("s3://b?allow_invalid_certificates=true", "ca_bundle"),
-        ("s3://b?allow_http=false&endpoint=http://127.0.0.1:1", "allow_http is false"),
-        ("s3://b?proxy_url=socks5://ann:hidden@127.0.0.1:1", "proxy_url"),
-        ("s3://ann:hidden@b/path", "credentials"),
-        ("s3://b?storage_class=a%0Ab", "line break"),
         ("gs://", "no bucket"),
         ("gs://b?region=x", "unknown option"),
         ("gs://b?endpoint=x", "begins with https://"),
@@ -415,7 +439,7 @@ fn invalid_urls_are_refused_before_any_connection() {
         ("az://c?account_name=a&sas_token=x", "AZURE_STORAGE_SAS_TOKEN"),
     ] {
         let error = open(url, &[]).unwrap_err().to_string();
-        assert!(error.contains(expected) && !error.contains("hidden"), "{url}: {error}");
+        assert!(error.contains(expected), "{url}: {error}");
     }
     let error = open("s3://b", &[("AWS_ENDPOINT_URL_S3", "no url")]).unwrap_err().to_string();
     assert!(error.contains("begins with https://"), "{error}");

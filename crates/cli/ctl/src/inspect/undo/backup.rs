@@ -190,6 +190,7 @@ impl Source {
         range: &KeyRange,
     ) -> Result<(RestorePoint, Vec<KeyValue>), Box<dyn Error>> {
         let (root, keys) = (Objects::open(&self.url, &tls::Client::default())?, Keys::read(&self.key_file)?);
+        root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
         let archive =
             Archive::all(&root, &keys).await?.into_iter().find(|archive| archive.cluster == self.cluster);
         let archive = archive.ok_or_else(|| {
@@ -198,7 +199,7 @@ impl Source {
         let (found, pairs) = ::backup::get(&archive, wanted, range).await?;
         found.avoided.iter().for_each(|damage| eprintln!("{damage}; other objects lead to the same state"));
         if !found.is_latest_timeline {
-            eprintln!("This state is of the earlier life {} of the cluster.", found.timeline);
+            eprintln!("This state is of the earlier timeline {} of the cluster.", found.timeline);
         }
         let full = &found.route.full;
         if archive.has_keys() && full.stored.as_ref().is_some_and(|stored| stored.key.is_none()) {
