@@ -188,13 +188,15 @@ impl Identity {
         if decide(self, view, Evidence::Probe { from, theirs, has_same_hash }) != Verdict::Admit {
             return false;
         }
-        for other in &theirs.known.members {
-            *self.listed.entry(other.id).or_default() |= !other.client_urls.is_empty();
-        }
+        // Another member may have responded at this address, so only one with this origin can vouch for others.
         let Origin { state, unconfirmed, .. } = theirs.origin;
-        self.origin
-            .unconfirmed
-            .retain(|other| *other != from && (state.is_none() || unconfirmed.contains(other)));
+        for other in &theirs.known.members {
+            *self.listed.entry(other.id).or_default() |= state.is_some() && !other.client_urls.is_empty();
+        }
+        match state {
+            Some(_) => self.origin.unconfirmed.retain(|other| unconfirmed.contains(other)),
+            None => _ = self.origin.unconfirmed.remove(&from),
+        }
         true
     }
 

@@ -128,7 +128,7 @@ fn a_refused_clone_stays_out_until_the_member_is_moved_to_it() {
     let dropped = || clone.member().peers().status().iter().map(|peer| peer.sent_failures).sum::<u64>();
     wait_until("it has tried to campaign", || dropped() >= 4);
     assert!(server::voting_obstacle(clone.member()).unwrap().contains("refused as a copy"));
-    assert!(clone.member().peers().status().iter().all(|peer| peer.listening == 0));
+    assert!(clone.member().peers().status().iter().all(|peer| peer.active_since.is_none()));
     wait_until("the member is moved", || {
         let urls = vec![place.url.clone()];
         members[0]

@@ -88,6 +88,16 @@ impl Disk {
             && other.ids.own % 2 == 1
     }
 
+    /// A restored member of etcd that has caught up while this one was down looks like one that was never restored, until another
+    /// member shows that it has started.
+    fn cannot_tell(&self, other: &Disk) -> bool {
+        let has_started = |disk: &Disk, id| disk.cluster.members.get(id).is_some_and(Member::has_started);
+        other.is_etcd
+            && self.origin.unconfirmed.contains(&other.id)
+            && has_started(other, &self.id)
+            && !has_started(self, &other.id)
+    }
+
     fn has_history_of(&self, other: &Disk) -> bool {
         self.snapshot == other.snapshot
             && self.cluster.members.len() == other.cluster.members.len()
@@ -146,6 +156,13 @@ impl World {
         let (machines, mut images) = ((0..=size).map(machine).collect(), vec![None; size]);
         images[0] = (past == Past::Grown).then(|| Disk::founded(0, 1, 1));
         let mut world = World { past, size, machines, images, stops: 0, serials: 10, now: Duration::ZERO };
+        if past == Past::TakenOver {
+            // Images from the time of etcd, which remember no directory.
+            for (machine, image) in world.machines.iter_mut().zip(&mut world.images) {
+                (1..=size as u64).for_each(|id| machine.disk.publish(id));
+                *image = Some(machine.disk.clone());
+            }
+        }
         let running = if past == Past::RestoredWithEtcd { majority(size) } else { size };
         (0..running).for_each(|at| world.start(at, at));
         world
@@ -205,8 +222,9 @@ impl World {
                     self.dial(from, to, &mut heard)?;
                 }
             }
-            self.elect(&heard);
+            // A process that has just started knows no leader yet.
             self.running().into_iter().try_for_each(|at| self.judge_itself(at))?;
+            self.elect(&heard);
         }
         self.check_liveness()
     }
@@ -271,7 +289,7 @@ impl World {
     fn probe(&mut self, from: usize, peer: usize, to: u64) {
         let Machine { disk: other, identity, .. } = &self.machines[peer];
         let (known, origin, snapshot) = (other.known(), identity.origin().clone(), other.snapshot);
-        let has_served = other.cluster.members.values().any(Member::has_started);
+        let has_served = other.cluster.members.values().all(Member::has_started);
         let Machine { disk, identity, has_leader, .. } = &mut self.machines[from];
         // The cluster of which the snapshots were taken has their hashes too.
         let has_same_hash = snapshot == disk.snapshot || snapshot == 0 && has_served;
@@ -372,7 +390,7 @@ impl World {
             (0..self.size).filter(|at| self.machines[*at].address == Some(*at)).collect();
         let is_one_history = |group: &[usize]| {
             let disks = || group.iter().map(|at| &self.machines[*at].disk);
-            disks().all(|one| disks().all(|other| one.has_history_of(other)))
+            disks().all(|one| disks().all(|other| one.has_history_of(other) && !one.cannot_tell(other)))
         };
         for subset in 0..1_usize << healthy.len() {
             let group: Vec<usize> = healthy
