@@ -118,7 +118,7 @@ struct Tenure {
     term: Option<u64>,
     session: Option<Session>,
     cache: Cache,
-    /// The ranges that could be restored at the last audit.
+    /// The ranges that could be restored at the last audit, extended by what was published since.
     ranges: Vec<(Moment, Moment)>,
     rounds: Backoff,
     fulls: Backoff,
@@ -285,6 +285,11 @@ impl<S: Source> Writer<'_, S> {
         let drilled = self.control.status().drilled;
         if let Some(published) = session.publish(self.source, self.archive, drilled).await? {
             self.is_forced = false;
+            let (ranges, full) = (&mut self.tenure.ranges, published.full.moment());
+            match ranges.iter_mut().find(|(from, to)| (from.index..=to.index).contains(&full.index)) {
+                Some((_, to)) => *to = published.end(),
+                None => ranges.push((full, published.end())),
+            }
             let is_readable = self.can_read(&published) || is_planted(Fault::KeepsChainAfterKeyChange);
             self.control.state.lock().published = is_readable.then_some(published);
         }
@@ -449,6 +454,10 @@ impl<S: Source> Writer<'_, S> {
             Ok(surplus) => {
                 for error in &surplus.damage {
                     tracing::error!(error, "a full backup cannot be restored; keeping an older one instead");
+                }
+                if !surplus.lost.is_empty() {
+                    // The status must not promise what is deleted.
+                    (self.tenure.audit_due, self.tenure.round_due.0) = (Duration::ZERO, Duration::ZERO);
                 }
                 surplus.delete(self.archive).await
             }

@@ -63,6 +63,26 @@ fn a_retention_that_cannot_delete_is_a_problem_until_it_can() {
 }
 
 #[test]
+fn the_reported_range_begins_with_the_oldest_backup_that_is_kept() {
+    simulate(async || {
+        let bucket = Bucket::new();
+        let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+        let plan = Plan { schedule: Schedule::Every(86_400), retention: "2".parse().unwrap(), ..plan() };
+        let process = cluster.start(0, &archive, &plan);
+        let mut beginnings = BTreeSet::new();
+        for _ in 0..4 {
+            back_up(&cluster, &process).await;
+            cluster.write_for(3).await;
+            let ranges = Catalog::load(&archive).await.unwrap().timelines()[0].ranges(&Default::default());
+            let [(from, _)] = ranges[..] else { panic!("no gap") };
+            assert_eq!(process.control.status().oldest, Some(from));
+            beginnings.insert(from.index);
+        }
+        assert_eq!(beginnings.len(), 4, "each backup after the second has replaced one");
+    });
+}
+
+#[test]
 fn pruning_keeps_the_backup_that_replaces_a_damaged_one() {
     // The retention, the damaged full backups, and the first backup whose moments stay.
     let cases = [
