@@ -394,16 +394,22 @@ test('an operator looks at a cluster through a follower', async (t) => {
 });
 
 test('the memory budget names a client that was refused', async (t) => {
-  const [member] = await cluster(t, 1, ['--memory-limit=128MiB', '--unsafe-no-fsync']);
+  const [member] = await cluster(t, 1, ['--memory-limit=64MiB', '--unsafe-no-fsync']);
   const page = await visit(t);
   await page.goto(`${member.url}/console/#cluster`);
   await page.getByText('Memory budget', { exact: true }).click();
-  await page.getByRole('table', { name: 'Memory budget' }).getByText('64 MiB').waitFor();
+  await page.getByRole('table', { name: 'Memory budget' }).getByText('48 MiB').waitFor();
   await sees(page, 'No request waits');
-  // Puts of 1 MB that never arrive: the first ones hold the budget, the next ones fill the queue, and the rest are refused.
   const session = connect(member.url).on('error', () => {});
   t.after(() => session.destroy());
   const headers = { ':method': 'POST', ':path': '/etcdserverpb.KV/Put', 'content-type': 'application/grpc' };
+  // Nothing is refused until memory is short, and keys stay in memory. This begins a put of a key of 1,000,000 bytes.
+  const beginning = Buffer.from('00000f42440ac0843d', 'hex');
+  for (let key = 0; key < 56; key++) {
+    const put = session.request(headers).resume();
+    await once(put.end(Buffer.concat([beginning, Buffer.alloc(1_000_000, key)])), 'close');
+  }
+  // Puts of 1 MB that never arrive: the first ones hold the budget, the next ones fill the queue, and the rest are refused.
   for (let call = 0; call < 100; call++) {
     const put = session.request(headers).on('error', () => {});
     put.write(Buffer.from([0, 0, 0x10, 0, 0]));

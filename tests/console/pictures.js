@@ -11,12 +11,12 @@ import { chromium } from 'playwright-core';
 import { ALONE, base64, cluster } from './members.js';
 import { pod } from './objects.js';
 
-/** The charts get a point every ten seconds. */
-const LOAD_SECONDS = 70;
+/** The charts get a point every ten seconds, and the first drill is due after a minute. */
+const LOAD_SECONDS = 90;
 
 test('screenshots for the manual', async (t) => {
   const backups = await mkdtemp(join(tmpdir(), 'cairn-console-'));
-  const flags = [`--backup-url=file://${backups}`, '--backup-drill-schedule=30s', '--election-timeout=3000'];
+  const flags = [`--backup-url=file://${backups}`, '--backup-drill-schedule=1m', '--election-timeout=3000'];
   const members = await cluster(t, 3, ['--enable-console-writes', ...flags]);
   t.after(() => rm(backups, { recursive: true, force: true }));
   const [member] = members;
