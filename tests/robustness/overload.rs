@@ -32,7 +32,7 @@ async fn start(directory: &std::path::Path) -> Result<Server> {
 
 /// A member that is short of memory because of its keys, so that each kind of work has only its floor of 2 MiB.
 async fn start_short(directory: &std::path::Path) -> Result<Server> {
-    let flags = ["--unsafe-no-fsync", "--memory-limit=64MiB", "--election-timeout=50000"];
+    let flags = ["--unsafe-no-fsync", "--memory-limit=64MiB"];
     let server = Server::start(directory, &flags)?;
     let mut client = server.client().await?;
     for key in 128..184 {
@@ -181,7 +181,8 @@ async fn long_responses_that_are_not_read_wait_within_the_budget() -> Result<()>
 async fn a_client_that_does_not_read_loses_its_call_to_one_that_waits() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = with_pods(start_short(directory.path()).await?).await?;
-    let _connections = never_read(&server, "/etcdserverpb.KV/Range", &all_pods().encode_to_vec(), 1, 50)?;
+    // About 50 of these lists fit into the floor.
+    let _connections = never_read(&server, "/etcdserverpb.KV/Range", &all_pods().encode_to_vec(), 1, 70)?;
     wait_for("a call waits", async || (responses(&server, "waiting_requests") > 0.0).then_some(())).await?;
     assert_whole_list(&server).await?;
     assert!(metric(&server, "cairn_budget_stalled_readers_total") > 0.0);
@@ -432,7 +433,7 @@ async fn observers_of_a_long_value_hold_memory_only_until_it_is_sent() -> Result
 async fn short_calls_beyond_the_budget_are_refused_and_other_clients_are_served() -> Result<()> {
     use futures_util::StreamExt as _;
     let directory = tempfile::tempdir()?;
-    let server = start_short(directory.path()).await?;
+    let server = Server::start(directory.path(), &["--memory-limit=64MiB", "--election-timeout=50000"])?;
     let mut client = server.client().await?;
     // There is no quorum from now on, so every put waits.
     client.member_add(["http://127.0.0.1:1"], None).await?;
@@ -440,7 +441,7 @@ async fn short_calls_beyond_the_budget_are_refused_and_other_clients_are_served(
         let mut client = client.clone();
         async move { client.put("a", vec![7; 3_500], None).await }
     };
-    let mut puts: futures_util::stream::FuturesUnordered<_> = (0..1_500).map(put).collect();
+    let mut puts: futures_util::stream::FuturesUnordered<_> = (0..10_000).map(put).collect();
     assert_eq!(refusal(puts.next().await.unwrap()), (8, "etcdserver: too many requests".to_owned()));
     assert!(metric(&server, "cairn_budget_refused_total{resource=\"call_bytes\"}") > 0.0);
     server.client().await?.get("a", Some(GetOptions::new().with_serializable())).await?;
