@@ -402,8 +402,9 @@ async fn short_writes_take_turns_while_many_are_in_the_log() -> Result<()> {
     let put = PutRequest { key: "a".into(), ..PutRequest::default() };
     let _connection = never_read(&server, "/etcdserverpb.KV/Put", &put.encode_to_vec(), 1, 4_000)?;
     let waiting = || metric(&server, "cairn_budget_waiting_requests{resource=\"long_writes\"}");
-    wait_for("most puts wait", async || (waiting() > 2_400.0).then_some(())).await?;
-    assert!(metric(&server, "etcd_server_proposals_pending") < 1_600.0);
+    // 1,024 need no turn, and there are 1,000 turns.
+    wait_for("the other puts wait", async || (waiting() > 1_900.0).then_some(())).await?;
+    assert!(metric(&server, "etcd_server_proposals_pending") < 2_100.0);
     Ok(())
 }
 
