@@ -206,7 +206,12 @@ impl DataDir {
 
     /// The size of the file to which `path` leads, if it leads to anything.
     fn size(&self, path: &Path) -> Result<Option<u64>, Error> {
-        Ok(match self.kind(&self.resolve(path)?)? {
+        // Only a link is resolved: below /proc/PID/root, the resolved path would name a file of another mount namespace.
+        let kind = match self.kind(path)? {
+            Some(Kind::Link(_)) => self.kind(&self.resolve(path)?)?,
+            kind => kind,
+        };
+        Ok(match kind {
             Some(Kind::File(size)) => Some(size),
             Some(Kind::Directory) => Some(0),
             Some(Kind::Link(_)) | None => None,

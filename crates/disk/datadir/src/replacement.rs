@@ -217,7 +217,8 @@ impl DataDir {
         let kept = [Replacement::ToCairn.kept(), Replacement::ToEtcd.kept()];
         let mut found = Vec::new();
         for dir in [&self.member, &self.wal] {
-            let names = self.list(dir)?.into_iter().filter(|name| kept.iter().any(|kept| name.starts_with(kept)));
+            let names =
+                self.list(dir)?.into_iter().filter(|name| kept.iter().any(|kept| name.starts_with(kept)));
             found.extend(names.map(|name| dir.join(name)));
         }
         Ok(found)
