@@ -412,8 +412,9 @@ fn limited_steps_leave_long_revisions_to_the_caller_and_give_the_same_events() {
     let folder = tempfile::tempdir().unwrap();
     let store = with_long_revisions(folder.path()).store;
     // Returns the events of each watcher, and the memory of each long revision.
-    let replay = |ranges: &[KeyRange], limit: Option<usize>| {
-        let mut hub = Hub::new(store.current_revision());
+    let replay_with = |ranges: &[KeyRange], limit: Option<usize>, step_keys: usize| {
+        let mut hub =
+            Hub::with_options(store.current_revision(), Options { step_keys, ..Options::default() });
         let stream = hub.open_stream();
         limit.into_iter().for_each(|limit| hub.limit_steps(stream, limit));
         for (start_revision, range) in (2..).step_by(7).zip(ranges) {
@@ -442,9 +443,10 @@ fn limited_steps_leave_long_revisions_to_the_caller_and_give_the_same_events() {
         }
         (events, long_ones)
     };
+    let replay = |ranges: &[KeyRange], limit| replay_with(ranges, limit, Options::default().step_keys);
     let (a, k) = (KeyRange::Key("a".into()), KeyRange::Key("k0007".into()));
     for ranges in [&[KeyRange::all()][..], &[a.clone(), k, KeyRange::Key("b".into())]] {
-        let expected = replay(ranges, None).0;
+        let expected = replay_with(ranges, None, 0).0;
         for limit in [1, 10_000] {
             assert!(replay(ranges, Some(limit)).0 == expected, "{limit}");
         }
@@ -452,8 +454,11 @@ fn limited_steps_leave_long_revisions_to_the_caller_and_give_the_same_events() {
     let long_ones = replay(&[KeyRange::all()], Some(10_000)).1;
     assert!(matches!(long_ones[..], [100_000..110_000, _, 200_000..1_000_000]), "{long_ones:?}");
     // A step does not visit 9,000 rows, even if it keeps few of them. Only those need memory.
-    let long_ones = replay(&[a], Some(10_000)).1;
+    let quiet = [a];
+    let (events, long_ones) = replay_with(&quiet, Some(10_000), 0);
     assert!(matches!(long_ones[..], [0, 1..1_000]), "{long_ones:?}");
+    // With the index, it never meets them.
+    assert!(replay(&quiet, Some(10_000)) == (events, Vec::new()));
 }
 
 #[test]
