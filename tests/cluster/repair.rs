@@ -591,6 +591,9 @@ async fn an_emptied_member_is_repaired_and_the_only_copy_of_the_data_is_not() ->
         for index in emptied {
             fs::remove_dir_all(cluster.data_directory(*index))?;
             cluster.start_member(*index)?;
+            // If the others responded to its first start, it would exit as "already bootstrapped".
+            let created = cluster.data_directory(*index).join("member/directory-ids");
+            wait_for("it has founded a member", async || created.exists().then_some(())).await?;
         }
         (emptied.len()..3).try_for_each(|index| cluster.start_member(index))?;
         if emptied.len() == 1 {
