@@ -68,6 +68,23 @@ fn modest_clients_and_renewals_are_served_while_memory_is_short() {
 }
 
 #[test]
+fn a_call_that_would_fit_does_not_overtake_one_that_waits() {
+    let budget = budget(Mode::Enforce, 32);
+    let _above_the_floor = budget.try_reserve(Resource::Parts, &client(""), 9 * MIB).map(|mut permit| {
+        permit.settle(9 * MIB);
+        permit
+    });
+    budget.measured(Some(LIMIT), Some(182 * MIB));
+    let small_fits = || budget.try_reserve(Resource::Parts, &client(""), MIB).is_some();
+    assert!(small_fits());
+    let mut large = reserve(&budget, Resource::Parts, &client(""), 16 * MIB, 0);
+    assert!((&mut large).now_or_never().is_none());
+    assert!(!small_fits());
+    budget.measured(Some(LIMIT), Some(32 * MIB));
+    assert!(large.now_or_never().is_some_and(|permit| permit.is_ok()) && small_fits());
+}
+
+#[test]
 fn a_stream_holds_its_longest_message() {
     let budget = budget(Mode::Enforce, 180);
     let used = || budget.usage(Resource::Watchers).used;
