@@ -115,8 +115,6 @@ yes
 {{- end }}
 {{- end }}
 {{- end }}
-{{- else if .Values.auth.client.enableAuthentication }}
-{{- fail "auth.client.enableAuthentication needs TLS: set auth.client.existingSecret or auth.certManager.issuerName" }}
 {{- end }}
 {{- if $peer }}
 {{- with .Values.auth.peer }}
