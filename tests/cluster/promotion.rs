@@ -1,5 +1,6 @@
 //! `cairn replica promote`: with a lost source, and planned, where at most one side may accept writes.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -18,6 +19,21 @@ fn promote(cluster: &Cluster, at: usize, flags: &str, (succeeds, words): (bool, 
         cluster.log_tails()
     );
     Ok(())
+}
+
+/// Starts a process with `--join` on a data directory, which may be relative to the cluster's directory.
+fn join(cluster: &mut Cluster, member: usize, directory: &Path) -> Result<Server> {
+    let (directory, secret) =
+        (cluster.directory().join(directory), cluster.flags_mut().last().unwrap().clone());
+    Server::start_configured(&directory, |client, peer| {
+        let flags = [
+            format!("--name=joiner --data-dir={} {secret}", directory.display()),
+            format!("--listen-client-urls={client} --advertise-client-urls={client}"),
+            format!("--listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"),
+            format!("--join={},{peer}", cluster.advertised_peer(member)),
+        ];
+        (flags.join(" ").split(' ').map(str::to_owned).collect(), Vec::new())
+    })
 }
 
 async fn is_fenced(cluster: &Cluster, at: usize) -> Result<bool> {
@@ -76,24 +92,14 @@ async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
     cluster.set_sources(0, &[standby]);
     refuses_to_start(&mut cluster, 0, "the data directory of a member").await?;
 
-    let (directory, secret) =
-        (cluster.directory().join("joiner"), cluster.flags_mut().last().unwrap().clone());
-    let joiner = Server::start_configured(&directory, |client, peer| {
-        let flags = [
-            format!("--name=joiner --data-dir={} {secret}", directory.display()),
-            format!("--listen-client-urls={client} --advertise-client-urls={client}"),
-            format!("--listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"),
-            format!("--join={},{peer}", cluster.advertised_peer(standby)),
-        ];
-        (flags.join(" ").split(' ').map(str::to_owned).collect(), Vec::new())
-    })?;
+    let joiner = join(&mut cluster, standby, "joiner".as_ref())?;
     wait_for("it votes", async || joiner.client().await.ok()?.put("joined", "1", None).await.ok()).await?;
     tests::wait_for_same_data(&[joiner.endpoint(), cluster.endpoint(standby)]).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> Result<()> {
-    // The watch at the lower replica ends unless that has the promoted one's snapshot within this time.
+    // The watch at the lower replica ends unless that has found the promoted one within this time.
     let mut cluster = Cluster::start_with_secret(Plan::of(3).flags(&["--replica-max-lag=60s"])).await?;
     let standby = cluster.add_replica(&[0, 1, 2]).await?;
     let lower = cluster.add_replica(&[standby]).await?;
@@ -102,8 +108,6 @@ async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> 
     watch.message().await?;
     let mut client = cluster.client(&[1]).await?;
     let lease = client.lease_grant(600, None).await?.id();
-    let mut at_old_member = client.watch("none", None).await?;
-    at_old_member.message().await?;
     let writer = tokio::spawn(async move {
         let mut last = 1;
         while let Ok(written) = client.put(format!("key/{last}"), "", None).await {
@@ -124,31 +128,104 @@ async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> 
         }
     }
 
-    // The old members serve nothing that could be out of date, also after a restart.
-    assert_eq!(refusal(at_old_member.message().await).0, 14, "clients retry after Unavailable");
-    cluster.kill(0)?;
-    cluster.start_member(0)?;
-    until_unready(&cluster, 0, "fenced").await?;
-    let mut old = cluster.client(&[0]).await?;
-    assert!(is_fenced(&cluster, 0).await? && refusal(old.get("key/new", None).await).1.contains("fenced"));
-    assert!(refusal(old.lease_revoke(lease).await).1.contains("fenced"));
-    let (left, all) = (refusal(old.lease_time_to_live(lease, None).await), refusal(old.leases().await));
-    assert_eq!([left.0, all.0, refusal(old.leader("election").await).0], [14; 3]);
-    promote(&cluster, 0, "--revert", (false, "cannot be reverted"))?;
+    // The old members follow with the data that they have, also after a restart.
     promote(&cluster, standby, "--revert", (false, "cannot be reverted"))?;
-    let (is_ok, status) = cairn(&cluster, 0, "status")?;
-    assert!(!is_ok && status.contains("has handed over to replica m3"), "{status}");
-
+    for old in 0..3 {
+        assert_eq!(value(&cluster, old, "key/new").await?.as_deref(), Some("1"));
+    }
     cluster.kill(0)?;
-    cluster.set_sources(0, &[1, standby]);
     cluster.start_member(0)?;
     assert_eq!(value(&cluster, 0, "key/new").await?.as_deref(), Some("1"));
-    cluster.wait_for_same_data(&[standby, lower, 0]).await?;
+    let mut old = cluster.client(&[0]).await?;
+    assert_eq!(old.lease_time_to_live(lease, None).await?.granted_ttl(), 600);
+    assert!(
+        old.member_list().await?.members().iter().any(|one| one.client_urls() == [cluster.endpoint(standby)])
+    );
+    cluster.wait_for_same_data(&[standby, lower, 0, 1, 2]).await?;
 
     // And back again.
     promote(&cluster, 0, "--planned", (true, "Nothing was lost"))?;
-    assert!(is_fenced(&cluster, standby).await? && !is_fenced(&cluster, 0).await?);
+    cluster.client(&[0]).await?.put("back", "1", None).await?;
+    for at in cluster.indexes() {
+        assert_eq!(value(&cluster, at, "back").await?.as_deref(), Some("1"));
+    }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_follow_and_join_their_promoted_sibling_without_a_snapshot() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let (standby, sibling) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
+    cluster.client(&[sibling]).await?.put("key", "1", None).await?;
+    // Both have the fence then, however slow they are.
+    promote(&cluster, standby, "--planned --fence-only", (true, "fenced at revision 2"))?;
+    value(&cluster, sibling, "key").await?;
+    promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
+    cluster.client(&[standby]).await?.put("key", "2", None).await?;
+    for at in [0, sibling] {
+        assert_eq!(value(&cluster, at, "key").await?.as_deref(), Some("2"));
+        assert!(!cluster.log(at).contains("fetching a snapshot"), "{}", cluster.log(at));
+    }
+
+    cluster.terminate(sibling).await?;
+    let directory = cluster.data_directory(sibling).to_owned();
+    let joiner = join(&mut cluster, standby, &directory)?;
+    wait_for("it votes", async || joiner.client().await.ok()?.put("joined", "1", None).await.ok()).await?;
+    tests::wait_for_same_data(&[joiner.endpoint(), cluster.endpoint(standby)]).await?;
+    assert!(!cluster.log(standby).contains("sent database snapshot"), "{}", cluster.log(standby));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_is_not_promoted_beside_members_that_it_does_not_name() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(3)).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    cluster.kill(0)?;
+    let leader = cluster.leader_of(&[1, 2]).await?;
+    promote(&cluster, standby, "", (false, "two clusters would accept writes"))?;
+    cluster.client(&[leader]).await?.put("key", "1", None).await?;
+    assert_eq!(
+        value(&cluster, standby, "key").await?.as_deref(),
+        Some("1"),
+        "it has learned the other members"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_prints_the_checks_and_an_alarm_stops_the_move() -> Result<()> {
+    use etcd_client::{AlarmAction, AlarmOptions, AlarmType};
+    let mut cluster = Cluster::start_with_secret(Plan::of(2)).await?;
+    cluster.flags_mut().push("--max-txn-ops=7".to_owned());
+    let standby = cluster.add_replica(&[0]).await?;
+    for words in [
+        "equal those of a majority",
+        "leads to this replica from the cluster",
+        "--max-txn-ops is 7 here, and 128",
+    ] {
+        promote(&cluster, standby, "--planned --dry-run", (true, words))?;
+    }
+    let mut options = AlarmOptions::new();
+    options.with_member(cluster.id(1));
+    cluster.client(&[0]).await?.alarm(AlarmAction::Activate, AlarmType::Corrupt, Some(options)).await?;
+    for flags in ["--planned --dry-run", "--planned"] {
+        promote(&cluster, standby, flags, (false, "the alarm CORRUPT is raised"))?;
+    }
+    assert!(page(&cluster, 0, "/metrics").unwrap().1.contains("cairn_server_fenced 0"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_two_sides_that_accept_writes() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    let status = format!("status --endpoints {}", cluster.endpoint(0));
+    assert!(cairn(&cluster, standby, &status)?.0, "a member and its replica are one side");
+    promote(&cluster, standby, "--force", (true, "The last revision from the source"))?;
+    let names_both = |(is_ok, text): &(bool, String)| !is_ok && text.contains("both accept writes");
+    wait_for("status names both sides", async || cairn(&cluster, standby, &status).ok().filter(names_both))
+        .await
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -210,9 +287,10 @@ async fn of_two_replicas_and_a_copy_that_are_promoted_at_once_one_wins() -> Resu
         Ok((at, cairn(&cluster, at, "replica promote --planned")?))
     })?;
     assert_eq!(promoted.iter().filter(|(_, (is_ok, _))| *is_ok).count(), 1, "{promoted:?}");
-    assert!(is_fenced(&cluster, 0).await?);
-    for (at, (is_ok, text)) in promoted {
-        assert_eq!(is_fenced(&cluster, at).await?, !is_ok, "{text}");
+    let (winner, _) = promoted.iter().find(|(_, (is_ok, _))| *is_ok).unwrap();
+    cluster.client(&[*winner]).await?.put("key", "1", None).await?;
+    for at in cluster.indexes() {
+        assert_eq!(value(&cluster, at, "key").await?.as_deref(), Some("1"), "{promoted:?}");
     }
     Ok(())
 }
@@ -337,7 +415,7 @@ async fn backups_continue_in_a_new_life_that_has_no_rival() -> Result<()> {
 async fn restore_fenced_snapshot(tool: System) -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let standby = cluster.add_replica(&[0]).await?;
-    promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
+    promote(&cluster, standby, "--planned --fence-only", (true, "fenced at revision"))?;
     let path = cluster.directory().join("fenced.db");
     let snapshot = crate::backup::save(&mut cluster.client(&[0]).await?, path).await?;
     let mut restored = Cluster::prepare(Plan { systems: vec![tool], ..Plan::of(0) })?;

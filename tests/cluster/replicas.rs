@@ -117,8 +117,8 @@ async fn a_replica_of_a_replica_serves_every_kind_of_request() -> Result<()> {
 
     let listed = client.member_list().await?;
     assert_eq!(
-        listed.members().iter().flat_map(|one| one.client_urls()).collect::<Vec<_>>(),
-        [&cluster.endpoint(lower)]
+        (listed.members()[0].client_urls(), listed.members().len()),
+        (&[cluster.endpoint(lower)][..], 4)
     );
     assert!(refusal(client.member_remove(cluster.id(0)).await).1.contains("this is a replica"));
     assert_eq!(member.member_list().await?.members().len(), 3);
@@ -214,7 +214,7 @@ async fn a_replica_changes_its_source_and_fails_when_it_is_cut_off() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_replica_holds_back_no_log_and_catches_up_by_a_snapshot() -> Result<()> {
+async fn a_paused_replica_holds_back_no_more_log_than_data_and_catches_up_by_a_snapshot() -> Result<()> {
     let flags = ["--snapshot-count=1", "--snapshot-catchup-entries=1", "--unsafe-no-fsync"];
     let mut cluster = Cluster::start_with_secret(Plan::of(1).small_segments().flags(&flags)).await?;
     let replica = cluster.add_replica(&[0]).await?;
@@ -375,4 +375,57 @@ async fn a_learner_serves_watches_and_linearizable_reads_with_its_flag() -> Resu
     assert_eq!(watch.message().await?.unwrap().events().len(), 1);
     assert!(refusal(client.put("key", "2", None).await).1.contains("not supported for learner"));
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_whose_data_differ_fetches_them_again() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let replica = cluster.add_replica(&[0]).await?;
+    let (data, image) = (cluster.data_directory(0).to_owned(), cluster.directory().join("image"));
+    cluster.terminate(0).await?;
+    Command::new("cp").arg("-a").args([&data, &image]).status()?;
+    // Two histories that differ in one value. Their last entries are equal, so the log shows nothing.
+    for text in ["wrong", "right"] {
+        cluster.wipe(0)?;
+        Command::new("cp").arg("-a").args([&image, &data]).status()?;
+        cluster.restart(0).await?;
+        cluster.client(&[0]).await?.put("key", text, None).await?;
+        cluster.terminate(0).await?;
+        cluster.restart(0).await?;
+        cluster.client(&[0]).await?.get("key", None).await?;
+        if text == "wrong" {
+            assert_eq!(value(&cluster, replica, "key").await?.as_deref(), Some(text));
+            cluster.terminate(replica).await?;
+            cluster.terminate(0).await?;
+        }
+    }
+    cluster.start_member(replica)?;
+    wait_for("it has the cluster's value", async || {
+        value(&cluster, replica, "key").await.ok()?.filter(|found| found == "right")
+    })
+    .await
+    .with_context(|| cluster.log_tails())?;
+    assert!(cluster.log(replica).contains("differ from the cluster's"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+async fn a_tree_of_two_releases_follows_a_move_and_its_directories_open_in_both() -> Result<()> {
+    let released = std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    let old = cluster.expect_replica(&[standby])?;
+    cluster.set_binary(old, Some(released.clone().into()));
+    cluster.restart(old).await?;
+    let new = cluster.add_replica(&[old]).await?;
+    assert!(cairn(&cluster, standby, "replica promote --planned")?.0);
+    for (round, binary) in [Some(released.clone()), None, Some(released)].into_iter().enumerate() {
+        cluster.client(&[standby]).await?.put("key", round.to_string(), None).await?;
+        assert_eq!(value(&cluster, new, "key").await?, Some(round.to_string()));
+        cluster.terminate(old).await?;
+        cluster.set_binary(old, binary.map(Into::into));
+        cluster.restart(old).await?;
+    }
+    cluster.wait_for_same_data(&[standby, old, new]).await.map(drop)
 }

@@ -209,8 +209,8 @@ fn member_config(
         // It was promoted before its repair.
         settings.replica_of.clear();
     }
-    prepare_role(&server::Config { peer_tls: peer_tls.clone(), ..settings.clone() })?;
-    if settings.holds_member() || settings.has_lost_wal() {
+    let has_replica_data = prepare_role(&server::Config { peer_tls: peer_tls.clone(), ..settings.clone() })?;
+    if !has_replica_data && (settings.holds_member() || settings.has_lost_wal()) {
         // A damaged member that has no record of its cluster asks these for its repair.
         let named = cluster::parse(&config.initial_cluster).unwrap_or_default();
         settings.initial_cluster =
@@ -243,22 +243,27 @@ fn member_config(
             .text("token", &token),
     );
     settings.cluster_token = token;
+    if has_replica_data {
+        let joining = server::Config { peer_tls: peer_tls.clone(), ..settings.clone() };
+        server::join_with_data(&joining).map_err(|error| error.to_string())?;
+    }
     Ok((settings, server_name))
 }
 
 /// Fetches the first snapshot of a replica, or finishes its promotion. The start would do that too, but without ending at a signal.
-fn prepare_role(settings: &server::Config) -> Result<(), String> {
-    if settings.replica_of.is_empty() {
-        return Ok(());
+/// Returns true for a replica that joins its cluster.
+fn prepare_role(settings: &server::Config) -> Result<bool, String> {
+    if settings.replica_of.is_empty() && !server::is_replica(settings) {
+        return Ok(false);
     }
     let _extension = systemd::extend_start_timeout();
     let role = crate::bootstrap::wait(server::prepare_role(settings))?.map_err(|error| error.to_string())?;
-    if role != server::Role::Replica {
+    if matches!(role, server::Role::Member(_)) {
         tracing::warn!(
             "this replica has been promoted to a member, so --replica-of is ignored; remove the flag"
         );
     }
-    Ok(())
+    Ok(role == server::Role::Joining)
 }
 
 /// `--name`. With `--join` or `--replica-of`, where all machines share a command line, the default is the host name.
@@ -286,13 +291,13 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         }
         std::future::pending::<Infallible>().await
     };
-    let mut is_promoted = false;
+    let mut restarts = false;
     let failure = runtime.block_on(async {
         let name = tokio::select! {
             failure = handle.failed() => return Some(failure.to_string()),
             () = removed => return member.awaits_repair().then(|| "it was removed".to_owned()),
-            () = member.replication.promoted() => {
-                is_promoted = true;
+            () = member.replication.needs_restart() => {
+                restarts = true;
                 return None;
             }
             never = ready => match never {},
@@ -309,7 +314,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         handle.detach();
         return if repairs { repair::start_anew() } else { ExitCode::FAILURE };
     }
-    if !is_promoted {
+    if !restarts {
         systemd::stopping();
     }
     let data_dir = member.config().data_dir.display().to_string();
@@ -328,7 +333,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         }
         _ => tracing::warn!("data-dir" = data_dir, "the member did not stop in time; ending all the same"),
     }
-    // After a signal, the next start finishes the promotion.
+    // After a signal, the next start finishes the change of role.
     let is_signalled = async {
         tokio::select! {
             biased;
@@ -337,5 +342,5 @@ fn wait(config: &Config, started: Started) -> ExitCode {
             () = tokio::time::sleep(Duration::from_millis(1)) => false,
         }
     };
-    if is_promoted && !runtime.block_on(is_signalled) { repair::start_anew() } else { ExitCode::SUCCESS }
+    if restarts && !runtime.block_on(is_signalled) { repair::start_anew() } else { ExitCode::SUCCESS }
 }

@@ -170,13 +170,14 @@ const UNDO_EXAMPLE: &str = r#"  cairn undo --namespace shop
 
 const PROMOTE: &str = r#"Turns the replica at --endpoints into a new cluster of one member, which other machines can --join.
 
-With --planned, the source is first fenced against writes, for good. Nothing is lost, revisions stay, and watchers
-resume. If the command is interrupted, at most one side accepts writes: run it again, or use --revert.
+With --planned, the source is first fenced against writes, for good. Nothing is lost, revisions stay, and the old
+members become replicas. If the command is interrupted, at most one side accepts writes: run it again, or use --revert.
 
 Without --planned, the source must be lost. Writes that had not reached the replica are gone, revisions are raised
 and marked as compacted, and locks do not survive."#;
 
-const PROMOTE_EXAMPLE: &str = r#"  cairn replica promote --planned --endpoints http://standby:2379
+const PROMOTE_EXAMPLE: &str = r#"  cairn replica promote --planned --dry-run --endpoints http://standby:2379
+  cairn replica promote --planned --endpoints http://standby:2379
   cairn replica promote --endpoints http://standby:2379"#;
 
 const CHECK_CLUSTER: &str = r#"Tests a running cluster, and says what to do about each failure:
@@ -218,7 +219,7 @@ static COMMANDS: &[Command] = &[
                     "revert",
                     "lift the fence of an unfinished planned promotion; a member's endpoint works too",
                 ),
-                switch("dry-run", "only print the last revision that the replica has; needs no quorum"),
+                switch("dry-run", "only print the checks and the last revision that the replica has"),
                 switch("force", "without --planned: promote even though another side accepts writes"),
             ],
             run: Some(|call| Box::pin(promote::promote(call))),

@@ -37,8 +37,6 @@ pub enum Replacement {
     ToEtcd,
     /// The repair that began at this time: `member-damaged-TIME`.
     Repair(String),
-    /// A member becomes a replica of this successor of its cluster: `member.handed-over-ID`.
-    Handover(u64),
     /// A new replica, or an exported copy. `member` is missing or empty, so nothing is kept.
     Create,
 }
@@ -50,7 +48,7 @@ impl Replacement {
             Self::ToCairn => ".cairn-taking-over".to_owned(),
             Self::ToEtcd => ".cairn-exporting".to_owned(),
             Self::Create => "member.fetching".to_owned(),
-            Self::Repair(_) | Self::Handover(_) => format!(".{}", self.kept()),
+            Self::Repair(_) => format!(".{}", self.kept()),
         }
     }
 
@@ -63,7 +61,6 @@ impl Replacement {
     fn kept(&self) -> String {
         match self {
             Self::Repair(_) => format!("member-{}", self.kept_wal()),
-            Self::Handover(_) => format!("member.{}", self.kept_wal()),
             Self::ToCairn | Self::ToEtcd | Self::Create => self.kept_wal(),
         }
     }
@@ -74,7 +71,6 @@ impl Replacement {
             Self::ToCairn => "etcd-before-cairn".to_owned(),
             Self::ToEtcd => "cairn-before-etcd".to_owned(),
             Self::Repair(time) => format!("damaged-{time}"),
-            Self::Handover(successor) => format!("handed-over-{successor:016x}"),
             Self::Create => "before-creation".to_owned(),
         }
     }
@@ -85,9 +81,7 @@ impl Replacement {
 
     /// The replacement that has kept old files under this name beside `member`.
     fn of_kept(name: &str) -> Option<Replacement> {
-        let repair = name.strip_prefix("member-damaged-").map(|time| Self::Repair(time.to_owned()));
-        let successor = || u64::from_str_radix(name.strip_prefix("member.handed-over-")?.get(..16)?, 16).ok();
-        repair.or_else(|| successor().map(Self::Handover))
+        name.strip_prefix("member-damaged-").map(|time| Self::Repair(time.to_owned()))
     }
 
     /// The unfinished replacement to which this name belongs.
@@ -236,6 +230,8 @@ impl DataDir {
         let record = Path::new(StateFile::RepairInProgress.name());
         Replacement::of_kept(name).is_some()
             || name == Replacement::Create.building()
+            // Earlier releases keep the files of a member there when it becomes a replica.
+            || name.starts_with("member.handed-over-")
             || [record, &record.with_extension("new")].contains(&Path::new(name))
     }
 

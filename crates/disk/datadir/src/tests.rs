@@ -64,7 +64,7 @@ fn the_encodings_are_those_of_earlier_releases() {
 
 #[test]
 fn a_replacement_keeps_the_link_to_the_wal_and_the_demand_for_the_secret() {
-    for why in [Replacement::Repair("now".to_owned()), Replacement::Handover(7), Replacement::ToCairn] {
+    for why in [Replacement::Repair("now".to_owned()), Replacement::ToCairn] {
         let (temporary, dir) = created();
         write(temporary.path().join("fast/0.wal"), "old");
         std::os::unix::fs::symlink("../../fast", dir.wal()).unwrap();

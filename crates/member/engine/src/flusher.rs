@@ -74,7 +74,8 @@ fn write_snapshot_record<H: Host>(host: &H, policy: &FlushPolicy, flushed: &Flus
     let (index, term) = (Index(flushed.index), Term(flushed.term));
     let meta = SnapshotMeta { conf_state: conf_state.unwrap_or_default(), index, term };
     let mut release_to = Index(flushed.index.saturating_sub(policy.catch_up_entries));
-    let mut needed_after = ask(host, Raft::needed_after).flatten();
+    let mut needed_after =
+        ask(host, Raft::needed_after).flatten().into_iter().chain(host.log_needed_after()).min();
     // Planted: release-unflushed.
     if planted::is("release-unflushed") {
         (release_to, needed_after) = (Index(engine.status.applied()), None);

@@ -88,6 +88,11 @@ pub trait Host: Sized {
     /// The error for a request that was made at `since` and is not answered in time.
     fn timeout(&self, since: Duration) -> Error;
 
+    /// The entry after which processes that are no members still need the log.
+    fn log_needed_after(&self) -> Option<raft::Index> {
+        None
+    }
+
     // ---- threads
 
     /// Only for [`Engine::without_raft`]: the inbox has inputs, which the host must take soon. Called on any thread.

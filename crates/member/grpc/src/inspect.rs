@@ -90,7 +90,7 @@ pub(crate) async fn back_up(member: &Member, _: &Call, _: BackUpRequest) -> Resu
 pub(crate) async fn promote_replica(
     member: &Arc<Member>,
     call: &Call,
-    PromoteReplicaRequest { action, force, user, password }: PromoteReplicaRequest,
+    PromoteReplicaRequest { action, force, user, password, dry_run }: PromoteReplicaRequest,
 ) -> Result<PromoteReplicaResponse, Status> {
     let action = Action::try_from(action).map_err(|_| Status::invalid_argument("unknown action"))?;
     call.record(|details| {
@@ -98,7 +98,8 @@ pub(crate) async fn promote_replica(
         details.request = format!("promote_replica:<action:{} force:{force}>", action.as_str_name());
     });
     service::access::require_root_locally(&**member, call, &user, password).await.map_err(status::of)?;
-    let response = server::promote(member, action, force).await;
+    let response =
+        server::promote(member, action, force, Action::try_from(dry_run).unwrap_or_default()).await;
     response.map_err(|error| Status::failed_precondition(error.to_string()))
 }
 

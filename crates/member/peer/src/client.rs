@@ -135,6 +135,10 @@ pub fn post(path: &str, kind: &'static str, body: impl Into<Bytes>) -> Request<B
 #[derive(Clone, Copy, Debug)]
 pub struct To(pub u64);
 
+/// As an extension of a request: the longest response that is read, in place of the default.
+#[derive(Clone, Copy, Debug)]
+pub struct LongestResponse(pub usize);
+
 /// True if the member at `url` shares the secret of `credentials`, and accepts only signed requests.
 ///
 /// # Errors
@@ -188,7 +192,8 @@ pub async fn send(
             }
         };
         let (head, body) = answer.into_parts();
-        let body = Limited::new(body, LONGEST).collect().await.map_err(|error| {
+        let longest = request.extensions().get::<LongestResponse>().map_or(LONGEST, |longest| longest.0);
+        let body = Limited::new(body, longest).collect().await.map_err(|error| {
             match error.downcast::<hyper::Error>() {
                 Ok(error) => ClientError::from(io::Error::other(*error)),
                 Err(other) => ClientError::Malformed(other.to_string()),

@@ -1,6 +1,7 @@
 //! Fetches a snapshot piece by piece.
 
 use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft::SnapshotMeta;
@@ -8,6 +9,12 @@ use raft::SnapshotMeta;
 use crate::host::{Error, Link};
 use crate::upstream::LONGEST_LIMIT;
 use crate::wire::{Call, NextPiece, Reason, Refusal, Request, Response};
+
+/// The bytes of the first piece, and the bounds of later ones.
+const FIRST_PIECE: u64 = 128 << 10;
+const PIECES: (u64, u64) = (32 << 10, 2 << 20);
+/// Pieces grow while they arrive within this time, and shrink otherwise, so that a slow link does not exceed the time limit.
+const PIECE_TIME: Duration = Duration::from_secs(2);
 
 /// Fetches a snapshot from `url` for the replica of `request`, which has `revision`, and gives its bytes to `store`.
 ///
@@ -20,10 +27,11 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
     mut store: impl FnMut(Bytes) -> Stored,
 ) -> Result<SnapshotMeta, Error> {
     let malformed = || Error::Failed("its snapshot is malformed".to_owned());
-    let mut next = NextPiece::default();
+    let mut next = NextPiece { bytes: FIRST_PIECE, ..NextPiece::default() };
     loop {
+        let began = link.now();
         let asking = Request { call: Some(Call::Snapshot(next)), ..request.clone() };
-        let Response { refusal, piece, .. } = link.send(url, asking, LONGEST_LIMIT / 2).await?;
+        let Response { refusal, piece, .. } = link.send(url, asking, LONGEST_LIMIT).await?;
         refusal.map_or(Ok(()), |refusal| Err(Error::Refused(refusal)))?;
         let piece = piece.ok_or_else(malformed)?;
         next.transfer = piece.transfer;
@@ -40,6 +48,8 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
                 "has a snapshot that is behind this replica",
             )));
         }
+        let bytes = if link.now() - began < PIECE_TIME { 2 * next.bytes } else { next.bytes / 2 };
+        next.bytes = bytes.clamp(PIECES.0, PIECES.1);
         next.offset += piece.bytes.len() as u64;
         store(piece.bytes).await.map_err(|error| Error::Disk(error.to_string()))?;
         if next.offset >= piece.length {

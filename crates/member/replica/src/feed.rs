@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api::cairnpb::Replica;
+use clock::Clock;
 use parking_lot::Mutex;
 use raft::Entry;
 use tokio::sync::watch;
@@ -13,8 +14,14 @@ use crate::wire::Position;
 
 /// The bytes of entries in memory. A replica that is further behind is served from the log on disk.
 const TAIL_BYTES: usize = 4 << 20;
-/// The time after which a silent replica is forgotten.
-const FORGET: Duration = Duration::from_secs(60);
+/// The time after which a silent replica counts as gone, and the time for which it is still listed.
+const GONE: Duration = Duration::from_secs(60);
+const FORGET: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long the log is kept for a silent replica. One that installs a large snapshot is silent for minutes.
+const KEEP_LOG: Duration = Duration::from_secs(600);
+/// The longest wait for followers before the log ends, and the interval of its checks.
+const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_POLL: Duration = Duration::from_millis(10);
 /// The interval of reports. An older report counts as lag.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The most replicas that are listed.
@@ -29,6 +36,8 @@ pub struct Feed {
     last: watch::Sender<u64>,
     /// By the replica that has sent them, with the time of their arrival.
     reports: Mutex<BTreeMap<Identity, (Duration, Vec<Replica>)>>,
+    /// By the ID of each direct follower: when it last asked, and the entry after which it needs the log.
+    positions: Mutex<BTreeMap<u64, (Duration, u64)>>,
 }
 
 /// The ID and the name of a replica. Copies of a data directory share an ID.
@@ -39,6 +48,11 @@ struct Tail {
     entries: VecDeque<Entry>,
     bytes: usize,
     active_until: Duration,
+}
+
+/// Whether a replica has stopped reporting for good, as far as its source can tell.
+pub fn is_gone(replica: &Replica) -> bool {
+    replica.silence >= GONE.as_secs_f64()
 }
 
 impl Feed {
@@ -71,6 +85,7 @@ impl Feed {
         let mut tail = self.tail.lock();
         (tail.entries, tail.bytes) = (VecDeque::new(), 0);
         drop(tail);
+        self.positions.lock().clear();
         self.last.send_replace(index);
     }
 
@@ -82,7 +97,28 @@ impl Feed {
 
     /// Notes a request of a replica.
     pub(crate) fn activate(&self, now: Duration) {
-        self.activate_until(now + FORGET);
+        self.activate_until(now + GONE);
+    }
+
+    /// Notes that a follower has the entry `index`, or is fetching a snapshot of it.
+    pub(crate) fn note_position(&self, replica: u64, index: u64, now: Duration) {
+        self.positions.lock().insert(replica, (now, index));
+    }
+
+    /// The entry after which followers need the log.
+    pub fn needed_after(&self, now: Duration) -> Option<u64> {
+        let mut positions = self.positions.lock();
+        positions.retain(|_, (at, _)| now.saturating_sub(*at) < KEEP_LOG);
+        positions.values().map(|(_, index)| *index).min()
+    }
+
+    /// Gives the active followers a moment to fetch all entries up to `index`, which spares them a snapshot after a handover.
+    pub async fn drain(&self, clock: &impl Clock, index: u64) {
+        let began = clock.now();
+        let is_behind = |(at, position): &(Duration, u64)| *position < index && *at + DRAIN > began;
+        while self.positions.lock().values().any(is_behind) && clock.now() < began + DRAIN {
+            clock.sleep(DRAIN_POLL).await;
+        }
     }
 
     fn activate_until(&self, time: Duration) {
@@ -120,12 +156,15 @@ impl Feed {
     pub(crate) fn note_reports(&self, from: u64, mut replicas: Vec<Replica>, now: Duration) {
         let from = (from, replicas.first().map(|sender| sender.name.clone()).unwrap_or_default());
         let mut reports = self.reports.lock();
-        reports.retain(|id, (at, _)| *id != from && now.saturating_sub(*at) < FORGET);
+        // A replica without a volume returns under its name with another ID.
+        let is_kept = |id: &Identity, age| age < if id.1 == from.1 { GONE } else { FORGET };
+        reports.retain(|id, (at, _)| *id != from && is_kept(id, now.saturating_sub(*at)));
         replicas.truncate(MAX_REPORTS.saturating_sub(reports.values().map(|(_, known)| known.len()).sum()));
         reports.insert(from, (now, replicas));
     }
 
-    /// The replicas that follow this process, directly or not, by ID. One that has changed its source is listed once.
+    /// The replicas that follow this process, directly or not, by ID. One that has changed its source is listed once. One that
+    /// is gone is listed for a day, since a standby can fail unnoticed.
     pub fn replicas(&self, now: Duration) -> Vec<Replica> {
         let mut newest: BTreeMap<Identity, Replica> = BTreeMap::new();
         for (at, replicas) in self.reports.lock().values() {
@@ -166,7 +205,7 @@ mod tests {
         assert!(feed.read(6, 10, usize::MAX).is_none());
         assert_eq!(feed.read(7, 10, usize::MAX).map(|(_, entries)| entries.len()), Some(2));
         assert_eq!(feed.read(7, 10, 1).map(|(_, entries)| entries.len()), Some(1));
-        feed.push(&entry(10), || 2 * FORGET);
+        feed.push(&entry(10), || 2 * GONE);
         assert!(feed.read(9, 10, usize::MAX).is_none());
     }
 
@@ -190,6 +229,15 @@ mod tests {
         let at = |seconds| {
             feed.replicas(Duration::from_secs(seconds)).first().map(|one| (one.is_current, one.lag))
         };
-        assert_eq!([at(1), at(10), at(61)], [Some((true, 0.0)), Some((false, 10.0)), None]);
+        assert_eq!([at(1), at(3_600), at(86_400)], [Some((true, 0.0)), Some((false, 3_600.0)), None]);
+    }
+
+    #[test]
+    fn the_log_is_kept_for_the_slowest_follower_until_it_has_been_silent_for_long() {
+        let feed = Feed::default();
+        feed.note_position(1, 5, Duration::ZERO);
+        feed.note_position(2, 9, GONE);
+        let needed = [GONE, KEEP_LOG, 2 * KEEP_LOG].map(|now| feed.needed_after(now));
+        assert_eq!(needed, [Some(5), Some(9), None]);
     }
 }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use apply::Succession;
 use raft::Entry;
 
 use crate::feed::REPORT_INTERVAL;
 use crate::host::{Error, ReplicaHost};
-use crate::upstream::{Forwarded, LONGEST_LIMIT, SHORTEST_LIMIT, Upstream, call};
-use crate::wire::{Call, Commands, Position, Reason, Refusal, Reports, Response};
+use crate::sources::prefer;
+use crate::upstream::{Forwarded, LONGEST_LIMIT, SHORTEST_LIMIT, Upstream, Url, call};
+use crate::wire::{Call, Commands, Position, Reason, Refusal, Reports, Request, Response};
 
 /// The pause after all sources have failed, and the longest one, for sources that refuse.
 const RETRY: Duration = Duration::from_millis(100);
@@ -17,8 +18,6 @@ const RETRY_REFUSED: Duration = Duration::from_secs(1);
 const RETRY_DISK: Duration = Duration::from_secs(10);
 /// The shortest time between two requests for entries under load, so that the source responds to few of them.
 const PACE: Duration = Duration::from_millis(3);
-/// The interval at which a replica tries to return to a source that comes earlier in its list.
-const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 /// The bytes of commands in one request.
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -39,21 +38,20 @@ pub async fn run(host: &impl ReplicaHost, upstream: &Upstream) {
 async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
     let (mut failures, mut was_slow) = (0, false);
     loop {
-        let (at, before) = (*upstream.wanted.borrow(), upstream.position());
-        let error = follow_source(host, upstream, at).await;
+        upstream.turn_to_successor(host).await;
+        let (url, before) = (upstream.wanted.borrow().clone(), upstream.position());
+        let error = follow_source(host, upstream, &url).await;
         upstream.attached.send_replace(None);
         upstream.state.lock().source = None;
         if error.reason() == Some(Reason::Diverged) {
-            upstream.state.lock().diverged.insert(at);
+            upstream.state.lock().diverged.insert(Url::clone(&url));
         }
-        if *upstream.wanted.borrow() == at {
-            upstream.give_up(at, &error);
-        }
+        upstream.give_up(&url, &error);
         failures = if upstream.position() == before { failures + 1 } else { 1 };
         was_slow |= error == Error::TimedOut;
         if matches!(error, Error::Disk(_)) {
             host.sleep(RETRY_DISK).await;
-        } else if failures >= upstream.urls.len() {
+        } else if failures >= upstream.urls().len() {
             if std::mem::take(&mut was_slow) {
                 let limit = &mut upstream.state.lock().limit;
                 *limit = (2 * *limit).min(LONGEST_LIMIT);
@@ -65,8 +63,8 @@ async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
     }
 }
 
-/// Follows the source `at` until it fails.
-async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, at: usize) -> Error {
+/// Follows the source `url` until it fails, or hands over.
+async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) -> Error {
     let mut reported: Option<Duration> = None;
     loop {
         let began = host.now();
@@ -77,10 +75,10 @@ async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, at: usize) 
         let request = upstream.request(host, Some(Call::Feed(Reports { replicas })));
         let before = request.position;
 
-        let response = match upstream.send(host, at, request).await {
+        let response = match upstream.send(host, url, request).await {
             Ok(response) => response,
-            Err(error) if error.reason() == Some(Reason::NeedsSnapshot) => {
-                match install(host, upstream, at).await {
+            Err(Error::Refused(refusal)) if refusal.reason() == Reason::NeedsSnapshot => {
+                match catch_up(host, upstream, url, apply::from_json(&refusal.succession)).await {
                     Ok(()) => {
                         reported = None;
                         continue;
@@ -95,13 +93,18 @@ async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, at: usize) 
         };
         let (count, is_stuck) =
             (entries.len(), !is_due && response.source.applied <= before.index && needed > before.index);
-        attach(upstream, at, response, host.now() - began);
+        attach(upstream, url, response, host.now() - began);
         publish(host, upstream);
         if let Some(last) = entries.last().map(Position::of) {
             host.append(entries).await;
             upstream.state.lock().position = last;
-            // One response is fetched while the previous one is applied.
-            host.feed().wait_for(before.index).await;
+            // One response is fetched while the previous one is applied. Behind a fence, the next entry may be the handover.
+            host.feed()
+                .wait_for(if host.lineage().fence.is_some() { last.index } else { before.index })
+                .await;
+        }
+        if host.lineage().successor().is_some() {
+            return Error::Refused(Refusal::new(Reason::Unavailable, "has handed over"));
         }
         if is_stuck {
             return Error::Refused(Refusal::new(Reason::Unavailable, "is behind the cluster"));
@@ -124,33 +127,59 @@ fn decode(response: &Response, position: Position) -> Option<Vec<Entry>> {
     response.entries.iter().map(next).collect()
 }
 
-/// Notes a response of the source `at` that has taken so long.
-fn attach(upstream: &Upstream, at: usize, Response { source, .. }: Response, took: Duration) {
+/// Notes a response of the source `url` that has taken so long.
+fn attach(upstream: &Upstream, url: &Url, Response { source, .. }: Response, took: Duration) {
     let mut state = upstream.state.lock();
     if source.term >= state.term && source.leader != 0 {
         (state.term, state.leader) = (source.term, source.leader);
     }
     if source.leader != 0 {
-        state.problems[at] = None;
+        state.problems.remove(url);
     }
     if took < state.limit / 8 {
         state.limit = (state.limit / 2).max(SHORTEST_LIMIT);
     }
     state.source = Some(source);
-    state.diverged.remove(&at);
+    state.diverged.remove(url);
     drop(state);
-    if upstream.attached.send_if_modified(|attached| attached.replace(at) != Some(at)) {
-        tracing::info!(source = upstream.urls[at], "following a source");
+    use_source(upstream, url);
+}
+
+fn use_source(upstream: &Upstream, url: &Url) {
+    if upstream.attached.send_if_modified(|attached| attached.replace(Url::clone(url)).as_ref() != Some(url))
+    {
+        tracing::info!(source = &**url, "following a source");
     }
 }
 
-async fn install(host: &impl ReplicaHost, upstream: &Upstream, at: usize) -> Result<(), Error> {
-    upstream.attached.send_replace(None);
-    if upstream.state.lock().diverged.contains(&at) {
+/// Reaches the log of the source `url`: by its succession if this replica has all data of its predecessor, or else by a snapshot.
+async fn catch_up(
+    host: &impl ReplicaHost,
+    upstream: &Upstream,
+    url: &Url,
+    succession: Option<Succession>,
+) -> Result<(), Error> {
+    if upstream.state.lock().diverged.contains(url) {
         let text = format!("has shown another history. {}", crate::source::CHOICE);
         return Err(Error::Refused(Refusal::new(Reason::Diverged, text)));
     }
-    let position = host.install(&upstream.urls[at], upstream.request(host, None)).await?;
+    // Leases must be renewed meanwhile.
+    use_source(upstream, url);
+    let last = upstream.position().index;
+    host.feed().wait_for(last).await;
+    let position =
+        match succession.filter(|succession| succession.fits(&host.lineage()) && succession.index > last) {
+            Some(succession) => {
+                let position = Position { index: succession.index, term: succession.term, checksum: None };
+                host.feed().drain(host, last).await;
+                host.succeed(succession).await?;
+                position
+            }
+            None => {
+                let report = upstream.reports(host).into_iter().next();
+                host.install(url, Request { report, ..upstream.request(host, None) }).await?
+            }
+        };
     let mut state = upstream.state.lock();
     (state.position, state.term) = (position, state.term.max(position.term));
     Ok(())
@@ -163,13 +192,13 @@ async fn forward_reads(host: &impl ReplicaHost, upstream: &Upstream) {
         let source = upstream.source(host).await;
         let mut readers = std::mem::take(&mut *upstream.readers.lock());
         let mut index = None;
-        if let Ok(at) = source
+        if let Ok(url) = source
             && !readers.is_empty()
         {
-            match upstream.send(host, at, upstream.request(host, Some(Call::ReadIndex(())))).await {
+            match upstream.send(host, &url, upstream.request(host, Some(Call::ReadIndex(())))).await {
                 Ok(response) => index = Some(response.read_index),
-                Err(error) if *upstream.wanted.borrow() == at => upstream.give_up(at, &error),
-                Err(_) => {}
+                Err(error) if error.reason() == Some(Reason::NeedsSnapshot) => {}
+                Err(error) => upstream.give_up(&url, &error),
             }
         }
         // Planted: replica-stale-read.
@@ -250,36 +279,4 @@ fn publish(host: &impl ReplicaHost, upstream: &Upstream) {
     let (term, leader) = (state.term, if is_current { state.leader } else { 0 });
     drop(state);
     host.publish(term, leader);
-}
-
-/// Returns to a better source once it works again, so that failures do not flatten the tree for good. If the cluster has handed
-/// over, its successor is the better source.
-async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
-    let mut tried = host.now();
-    loop {
-        host.sleep(REPORT_INTERVAL).await;
-        let (lineage, Some(at)) = (host.lineage(), *upstream.attached.borrow()) else { continue };
-        let candidates = match lineage.successor() {
-            Some(_) => &upstream.urls[..],
-            None if host.now() >= tried + RETURN_INTERVAL => &upstream.urls[..at],
-            None => continue,
-        };
-        tried = host.now();
-        let (cluster_id, id) = host.ids();
-        let mut greetings = Vec::new();
-        for url in candidates {
-            greetings.push(host.send(url, upstream.request(host, None), SHORTEST_LIMIT));
-        }
-        let is_better = |response: &Result<Response, Error>| {
-            let Ok(Response { source, refusal: None, .. }) = response else { return false };
-            let life = lineage.successor().unwrap_or(lineage.life);
-            (source.cluster_id, source.life) == (cluster_id, life)
-                && source.leader != 0
-                && !source.path.contains(&id)
-        };
-        let better = join_all(greetings).await.iter().position(is_better);
-        if let Some(better) = better.filter(|better| !upstream.state.lock().diverged.contains(better)) {
-            upstream.wanted.send_replace(better);
-        }
-    }
 }

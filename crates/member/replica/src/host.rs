@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::cairnpb::Replica;
-use apply::Lineage;
+use apply::{Lineage, Succession};
 use clock::Clock;
 use raft::{Entry, Term};
 
@@ -76,8 +76,8 @@ pub trait Host: Link {
         bytes: usize,
     ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, Refusal>>;
 
-    /// The next piece of a snapshot for `replica`. Before the first one, the cluster gets a life if it has none.
-    fn read_snapshot(&self, replica: u64, next: NextPiece) -> impl Future<Output = Result<Piece, Refusal>>;
+    /// The next piece of a snapshot. Before the first one, the cluster gets an incarnation if it has none.
+    fn read_snapshot(&self, next: NextPiece) -> impl Future<Output = Result<Piece, Refusal>>;
 
     /// Only for a member: serves a call that needs Raft or the leader.
     fn serve_as_member(&self, call: Call) -> impl Future<Output = Result<Response, Refusal>>;
@@ -90,6 +90,12 @@ pub trait ReplicaHost: Host {
 
     /// Replaces the state by a snapshot that it fetches with [`crate::download`], and calls [`Feed::skip_to`].
     fn install(&self, url: &str, request: Request) -> impl Future<Output = Result<Position, Error>>;
+
+    /// Makes the first state of the next incarnation of this replica's data, durably, and calls [`Feed::skip_to`].
+    fn succeed(&self, succession: Succession) -> impl Future<Output = Result<(), Error>>;
+
+    /// The peer URLs of the members, as they are applied here.
+    fn member_urls(&self) -> Vec<String>;
 
     /// Shows clients the term and its leader, which is 0 while the replica is not current.
     fn publish(&self, term: u64, leader: u64);

@@ -8,8 +8,8 @@
 //! # Idea
 //!
 //! A replica *pulls*. It asks its *source*, a member or another replica, for the entries after its last one, and the source
-//! holds the request until there are some. The source keeps nothing for a replica that does not ask, so a slow one costs it
-//! nothing. A replica that has fallen behind the source's log fetches a snapshot.
+//! holds the request until there are some. The source queues nothing for a replica, so a slow one costs it
+//! nothing but a bounded part of its log. A replica that has fallen behind that log fetches a snapshot.
 //!
 //! ```text
 //!   member ◀── Feed, Snapshot ──── replica ◀── Feed, Snapshot ──── replica
@@ -24,7 +24,7 @@
 //!
 //! | the request has | the source refuses |
 //! |---|---|
-//! | the cluster ID and the life ([`apply::Lineage`]) | another cluster, or a restored, forced or promoted one |
+//! | the cluster ID and the incarnation ([`apply::Lineage`]) | another cluster, or a restored, forced or promoted one |
 //! | the index, term and checksum of the replica's last entry | if it has not reached that entry, or has another one there |
 //! | the replica's ID | if that replica is among its own sources |
 //!
@@ -36,19 +36,24 @@
 //! | `feed`, `source` | the recent entries and the known replicas of a source, and its responses |
 //! | `upstream` | what a replica knows about its sources, and the requests that wait for one |
 //! | `follow` | the tasks of a replica |
+//! | `sources` | which sources a replica knows, and which one it prefers |
 //! | `download` | fetches a snapshot |
+//! | [`fence`] | the steps of a planned promotion |
 
 mod download;
 mod feed;
+pub mod fence;
 mod follow;
 mod host;
 mod source;
+mod sources;
 mod upstream;
 pub mod wire;
 
 pub use download::download;
-pub use feed::Feed;
+pub use feed::{Feed, is_gone};
 pub use follow::run;
 pub use host::{Error, Host, Link, ReplicaHost};
 pub use source::{describe, respond};
+pub use sources::find_successor;
 pub use upstream::{Forwarded, Upstream, call};

@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use api::cairnpb::Replica;
+use raft::SnapshotMeta;
+
 use crate::host::{Error, Host};
 use crate::upstream::relay;
-use crate::wire::{Call, Position, Reason, Refusal, Reports, Request, Response, Source};
+use crate::wire::{Call, NextPiece, Position, Reason, Refusal, Reports, Request, Response, Source};
 
 /// How long a request for entries is held if there are none.
 pub(crate) const HOLD: Duration = Duration::from_millis(500);
@@ -33,7 +36,7 @@ pub fn describe(host: &impl Host) -> Source {
     Source {
         id,
         cluster_id,
-        life: lineage.life,
+        incarnation: lineage.incarnation,
         predecessor: lineage.predecessor,
         is_continuous: lineage.is_continuous,
         path: host.upstream().map(|upstream| [upstream.path(), vec![id]].concat()).unwrap_or_default(),
@@ -49,13 +52,10 @@ fn applied(host: &impl Host) -> u64 {
 
 async fn serve(host: &impl Host, mut request: Request) -> Result<Response, Refusal> {
     let Some(call) = request.call.take() else { return Ok(Response::default()) };
-    check(&describe(host), &request, &call)?;
+    check(host, &request, &call)?;
     match (call, host.upstream()) {
         (Call::Feed(reports), _) => feed(host, &request, reports).await,
-        (Call::Snapshot(next), _) => Ok(Response {
-            piece: Some(host.read_snapshot(request.replica, next).await?),
-            ..Response::default()
-        }),
+        (Call::Snapshot(next), _) => snapshot(host, request, next).await,
         (Call::ReadIndex(()), Some(upstream)) => {
             let read_index = upstream.read_index().await.ok_or_else(cut_off)?;
             Ok(Response { read_index, ..Response::default() })
@@ -92,7 +92,8 @@ fn diverged(position: Position) -> Refusal {
 }
 
 /// Refuses a replica that this source must not serve.
-fn check(own: &Source, request: &Request, call: &Call) -> Result<(), Refusal> {
+fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal> {
+    let own = describe(host);
     let incompatible = |text: String| Err(Refusal::new(Reason::Incompatible, text));
     if own.path.contains(&request.replica) || request.hops > MAX_HOPS {
         return incompatible(
@@ -109,17 +110,37 @@ fn check(own: &Source, request: &Request, call: &Call) -> Result<(), Refusal> {
             own.cluster_id, request.cluster_id
         ));
     }
-    if request.life == own.life || own.continues(request.life) && is_snapshot {
+    // A replica of the predecessor gets no entries, so it could not respond to writes.
+    let needs_entries = matches!(call, Call::Feed(_) | Call::Propose(_));
+    if request.incarnation == own.incarnation || own.continues(request.incarnation) && !needs_entries {
         Ok(())
-    } else if own.continues(request.life) {
-        Err(Refusal::new(Reason::NeedsSnapshot, "has been promoted"))
-    } else if own.life == 0 && own.leader == 0 {
+    } else if own.continues(request.incarnation) {
+        let succession = host.lineage().succession.as_ref().map(apply::to_json).unwrap_or_default();
+        Err(Refusal { succession, ..Refusal::new(Reason::NeedsSnapshot, "has been promoted") })
+    } else if own.incarnation == 0 && own.leader == 0 {
         Err(Refusal::new(Reason::Unavailable, "has no leader"))
     } else {
         incompatible(format!(
             "belongs to another life of the cluster: one of the two sides was restored, recreated, promoted or started with \
              --force-new-cluster. {CHOICE}"
         ))
+    }
+}
+
+async fn snapshot(host: &impl Host, request: Request, next: NextPiece) -> Result<Response, Refusal> {
+    let piece = host.read_snapshot(next).await?;
+    if let Ok(meta) = SnapshotMeta::decode(&piece.meta) {
+        host.feed().note_position(request.replica, meta.index.0, host.now());
+    }
+    note_reports(host, request.replica, request.report.into_iter().collect());
+    Ok(Response { piece: Some(piece), ..Response::default() })
+}
+
+/// The first report is that of the sender.
+fn note_reports(host: &impl Host, from: u64, mut replicas: Vec<Replica>) {
+    if let Some(sender) = replicas.first_mut() {
+        sender.source_id = host.ids().1;
+        host.feed().note_reports(from, replicas, host.now());
     }
 }
 
@@ -130,6 +151,7 @@ async fn feed(
 ) -> Result<Response, Refusal> {
     let (feed, position) = (host.feed(), request.position);
     feed.activate(host.now());
+    feed.note_position(request.replica, position.index, host.now());
     // A replica's first request has its report. It is not held, so that the replica can use this source at once.
     let is_held = replicas.is_empty() || applied(host) < position.index;
     if is_held && applied(host) <= position.index {
@@ -156,8 +178,8 @@ async fn feed(
         Some(found) => Some(found),
         None => read_log(host, position.index).await?,
     };
-    // A snapshot of the next life may have been installed meanwhile.
-    check(&describe(host), request, &Call::ReadIndex(()))?;
+    // A snapshot of the next incarnation may have been installed meanwhile.
+    check(host, request, &Call::Feed(Reports::default()))?;
     let entries = match found {
         Some((own, entries)) if own.matches(position) => entries,
         Some(_) => return Err(diverged(position)),
@@ -169,11 +191,7 @@ async fn feed(
             ));
         }
     };
-    if !replicas.is_empty() {
-        let mut replicas = replicas;
-        replicas[0].source_id = host.ids().1;
-        feed.note_reports(request.replica, replicas, host.now());
-    }
+    note_reports(host, request.replica, replicas);
     Ok(Response {
         entries: entries.iter().map(|entry| entry.encode().into()).collect(),
         ..Response::default()

@@ -1,6 +1,7 @@
 //! What a replica knows about its sources, and the reads and writes that wait for one.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::cairnpb::Replica;
@@ -9,7 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::host::{Error, Host, ReplicaHost};
-use crate::wire::{Call, Position, Request, Response, Source};
+use crate::source::describe;
+use crate::wire::{Call, Position, Reason, Refusal, Request, Response, Source};
 
 /// The first time limit of a request, and the longest. It doubles whenever all sources have been too slow.
 pub(crate) const SHORTEST_LIMIT: Duration = Duration::from_secs(2);
@@ -17,6 +19,8 @@ pub(crate) const LONGEST_LIMIT: Duration = Duration::from_secs(32);
 /// The bytes of commands that may wait for the source.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 
+/// The peer URL of a source.
+pub(crate) type Url = Arc<str>;
 /// Gets the read index, or none if there is no leader to be reached.
 pub(crate) type Reader = Box<dyn FnOnce(Option<u64>) + Send>;
 /// Gets the result of forwarding a command.
@@ -39,15 +43,16 @@ pub enum Forwarded {
 
 /// The state of a replica's connection to its cluster.
 pub struct Upstream {
-    pub(crate) urls: Vec<String>,
+    /// `--replica-of`.
+    pub(crate) named: Vec<String>,
     pub(crate) max_lag: Duration,
     /// For how long the replica had not been current when this process started.
     age_at_start: Duration,
     pub(crate) state: Mutex<State>,
-    /// The place in `urls` of the source in use. It has confirmed the replica's last entry.
-    pub(crate) attached: watch::Sender<Option<usize>>,
-    /// The place in `urls` of the source to be used.
-    pub(crate) wanted: watch::Sender<usize>,
+    /// The source in use. It has confirmed the replica's last entry, or is sending a snapshot.
+    pub(crate) attached: watch::Sender<Option<Url>>,
+    /// The source to be used.
+    pub(crate) wanted: watch::Sender<Url>,
     pub(crate) readers: Mutex<Vec<Reader>>,
     pub(crate) has_readers: Notify,
     /// The commands and their bytes.
@@ -58,6 +63,8 @@ pub struct Upstream {
 pub(crate) struct State {
     /// The last entry on this replica's disk.
     pub(crate) position: Position,
+    /// The peer URLs of the members, if this replica follows members.
+    pub(crate) learned: Vec<String>,
     /// The last response of the source in use.
     pub(crate) source: Option<Source>,
     pub(crate) term: u64,
@@ -67,34 +74,36 @@ pub(crate) struct State {
     /// The replica has applied all that was committed at this time, and needed so long to find that out.
     pub(crate) current_at: Option<(Duration, Duration)>,
     /// The last failure of each source, until it serves the replica again.
-    pub(crate) problems: Vec<Option<String>>,
-    /// The places of sources that have shown other entries. Their snapshots would replace the replica's history unnoticed.
-    pub(crate) diverged: BTreeSet<usize>,
+    pub(crate) problems: BTreeMap<Url, String>,
+    /// The sources that have shown other entries. Their snapshots would replace the replica's history unnoticed.
+    pub(crate) diverged: BTreeSet<Url>,
     pub(crate) limit: Duration,
 }
 
 impl Upstream {
-    /// A replica whose last entry is `position`. `urls` are the peer URLs of its sources, best first.
-    pub fn new(urls: Vec<String>, max_lag: Duration, position: Position) -> Upstream {
-        assert!(!urls.is_empty(), "a replica has a source");
+    /// A replica whose last entry is `position`. `named` are the peer URLs of its sources, best first, and `learned` is
+    /// the last result of [`Upstream::learned`].
+    pub fn new(named: Vec<String>, learned: Vec<String>, max_lag: Duration, position: Position) -> Upstream {
+        let first = Url::from(named.iter().chain(&learned).next().expect("a replica has a source").as_str());
         let state = State {
             position,
+            learned,
             source: None,
             term: position.term,
             leader: 0,
             read_index: 0,
             current_at: None,
-            problems: vec![None; urls.len()],
+            problems: BTreeMap::new(),
             diverged: BTreeSet::new(),
             limit: SHORTEST_LIMIT,
         };
         Upstream {
-            urls,
+            named,
             max_lag,
             age_at_start: Duration::ZERO,
             state: Mutex::new(state),
             attached: watch::Sender::new(None),
-            wanted: watch::Sender::new(0),
+            wanted: watch::Sender::new(first),
             readers: Mutex::default(),
             has_readers: Notify::new(),
             writers: Mutex::default(),
@@ -138,15 +147,14 @@ impl Upstream {
     }
 
     /// The URL of the source in use.
-    pub fn source_url(&self) -> Option<&str> {
-        self.attached.borrow().map(|at| self.urls[at].as_str())
+    pub fn source_url(&self) -> Option<Arc<str>> {
+        self.attached.borrow().clone()
     }
 
     /// The last failure of each source that has one, as sentences without a full stop.
     pub fn problems(&self) -> Vec<String> {
-        let state = self.state.lock();
-        let problems = self.urls.iter().zip(&state.problems);
-        problems.filter_map(|(url, problem)| Some(format!("{url} {}", problem.as_ref()?))).collect()
+        let (urls, state) = (self.urls(), self.state.lock());
+        urls.iter().filter_map(|url| Some(format!("{url} {}", state.problems.get(url)?))).collect()
     }
 
     /// The IDs of the replicas between the cluster and this one.
@@ -191,11 +199,12 @@ impl Upstream {
         self.has_writers.notify_one();
     }
 
-    pub(crate) fn request(&self, host: &impl Host, call: Option<Call>) -> Request {
+    /// A request of this replica.
+    pub fn request(&self, host: &impl Host, call: Option<Call>) -> Request {
         let (cluster_id, replica) = host.ids();
         Request {
             cluster_id,
-            life: host.lineage().life,
+            incarnation: host.lineage().incarnation,
             replica,
             position: self.position(),
             call,
@@ -203,37 +212,50 @@ impl Upstream {
         }
     }
 
-    /// Notes the failure of a source, and turns to the next one.
-    pub(crate) fn give_up(&self, at: usize, error: &Error) {
+    /// Notes the failure of a source.
+    pub(crate) fn note_problem(&self, url: &Url, error: &Error) {
         let problem = error.to_string();
-        if self.state.lock().problems[at].replace(problem.clone()).as_ref() != Some(&problem) {
-            tracing::warn!(error = format!("{} {problem}", self.urls[at]), "cannot follow a source");
+        if self.state.lock().problems.insert(Url::clone(url), problem.clone()).as_ref() != Some(&problem) {
+            tracing::warn!(error = format!("{url} {problem}"), "cannot follow a source");
         }
-        let next = (at + 1) % self.urls.len();
-        self.wanted.send_if_modified(|wanted| *wanted == at && std::mem::replace(wanted, next) != next);
+    }
+
+    /// Notes the failure of a source and turns to the next one, unless the replica has done so already.
+    pub(crate) fn give_up(&self, url: &Url, error: &Error) {
+        if *self.wanted.borrow() != *url {
+            return;
+        }
+        self.note_problem(url, error);
+        let urls = self.urls();
+        let next = &urls[urls.iter().position(|known| known == url).map_or(0, |at| (at + 1) % urls.len())];
+        self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, Url::clone(next)) != *next);
     }
 
     /// Waits for a source, for the time limit of a request at most.
-    pub(crate) async fn source(&self, host: &impl Host) -> Result<usize, Error> {
+    pub(crate) async fn source(&self, host: &impl Host) -> Result<Url, Error> {
         let mut attached = self.attached.subscribe();
-        let waiting = async { attached.wait_for(Option::is_some).await.ok().and_then(|at| *at) };
+        let waiting = async { attached.wait_for(Option::is_some).await.ok().and_then(|url| url.clone()) };
         let at = clock::timeout(host, SHORTEST_LIMIT / 2, waiting).await.flatten();
         at.ok_or_else(|| Error::Unreachable("this replica has no source".to_owned()))
     }
 
-    /// Sends a request to the source `at`, and ends it if the replica turns to another one.
+    /// Sends a request to the source `url`, and ends it if the replica turns to another one.
     pub(crate) async fn send(
         &self,
         host: &impl Host,
-        at: usize,
+        url: &Url,
         request: Request,
     ) -> Result<Response, Error> {
         let (limit, mut wanted) = (self.state.lock().limit, self.wanted.subscribe());
         let abandoned = async {
-            let _ = wanted.wait_for(|wanted| *wanted != at).await;
+            let _ = wanted.wait_for(|wanted| wanted != url).await;
             Err(Error::TimedOut)
         };
-        let mut response = clock::race(host.send(&self.urls[at], request, limit), abandoned).await?;
+        let mut response = clock::race(host.send(url, request, limit), abandoned).await?;
+        // Such a source cannot tell its successor from a rival, and would advise accordingly.
+        if response.refusal.is_some() && describe(host).continues(response.source.incarnation) {
+            return Err(Error::Refused(Refusal::new(Reason::Unavailable, "has handed over")));
+        }
         response.refusal.take().map_or(Ok(response), |refusal| Err(Error::Refused(refusal)))
     }
 }
@@ -252,6 +274,6 @@ pub(crate) async fn relay(
     call: Call,
     hops: u32,
 ) -> Result<Response, Error> {
-    let at = upstream.source(host).await?;
-    upstream.send(host, at, Request { hops, ..upstream.request(host, Some(call)) }).await
+    let url = upstream.source(host).await?;
+    upstream.send(host, &url, Request { hops, ..upstream.request(host, Some(call)) }).await
 }

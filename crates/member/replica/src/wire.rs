@@ -1,5 +1,6 @@
 //! The requests of replicas and the responses of their sources. Both are protobuf, behind a byte that names the compression.
 
+use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 
 use api::cairnpb::Replica;
@@ -18,8 +19,8 @@ const PLAIN: u8 = 0;
 const DEFLATE: u8 = 1;
 /// Shorter messages are not compressed.
 const SHORT: usize = 1 << 10;
-/// The longest message after decompression.
-const LONGEST: u64 = 64 << 20;
+/// The longest message, before and after decompression. It must hold any entry that `--max-request-bytes` admits.
+pub const LONGEST: usize = 2 << 30;
 
 /// Encodes and compresses a message.
 pub fn encode(message: &impl Message) -> Bytes {
@@ -39,8 +40,8 @@ pub fn decode<M: Message + Default>(bytes: &Bytes) -> Option<M> {
         PLAIN => M::decode(bytes.slice(1..)).ok(),
         DEFLATE => {
             let mut plain = Vec::new();
-            DeflateDecoder::new(&bytes[1..]).take(LONGEST + 1).read_to_end(&mut plain).ok()?;
-            (plain.len() as u64 <= LONGEST).then(|| M::decode(Bytes::from(plain)).ok())?
+            DeflateDecoder::new(&bytes[1..]).take(LONGEST as u64 + 1).read_to_end(&mut plain).ok()?;
+            (plain.len() <= LONGEST).then(|| M::decode(Bytes::from(plain)).ok())?
         }
         _ => None,
     }
@@ -52,9 +53,9 @@ pub struct Request {
     /// The replica's cluster; 0 if it has no data.
     #[prost(fixed64, tag = "1")]
     pub cluster_id: u64,
-    /// The life of that cluster.
+    /// The incarnation of that cluster.
     #[prost(fixed64, tag = "2")]
-    pub life: u64,
+    pub incarnation: u64,
     /// The replica's ID.
     #[prost(fixed64, tag = "3")]
     pub replica: u64,
@@ -67,8 +68,11 @@ pub struct Request {
     /// Without a call: the name of the replica, which is about to be promoted without a fence.
     #[prost(string, optional, tag = "6")]
     pub promoted: Option<String>,
+    /// With a request for a snapshot: the report of the replica.
+    #[prost(message, optional, tag = "7")]
+    pub report: Option<Replica>,
     /// None only asks for [`Response::source`].
-    #[prost(oneof = "Call", tags = "10, 11, 12, 13, 14, 15, 16")]
+    #[prost(oneof = "Call", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18")]
     pub call: Option<Call>,
 }
 
@@ -124,6 +128,43 @@ pub enum Call {
     /// The IDs of the members, if all of them would honour a fence.
     #[prost(message, tag = "16")]
     CheckMembers(()),
+    /// The hash of a majority of the voters, taken at most so many milliseconds ago. Release 5b93d97e responds without one.
+    #[prost(uint64, tag = "17")]
+    Hash(u64),
+    /// What a member knows about a move to the replica at this peer URL. Release 5b93d97e responds without a survey.
+    #[prost(string, tag = "18")]
+    Survey(String),
+}
+
+/// The state of a cluster, to be compared with a replica's.
+#[derive(Clone, PartialEq, Message)]
+pub struct Hash {
+    /// etcd's hash of the keys.
+    #[prost(fixed32, tag = "1")]
+    pub hash: u32,
+    /// The last revision that was hashed.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// The compacted revision at that time.
+    #[prost(int64, tag = "3")]
+    pub compact_revision: i64,
+    /// [`apply::STATE_FORMAT`].
+    #[prost(uint32, tag = "4")]
+    pub state_format: u32,
+    /// The checksums of users, roles, leases and members, by index.
+    #[prost(btree_map = "uint64, fixed64", tag = "5")]
+    pub states: BTreeMap<u64, u64>,
+}
+
+/// A member's view of a replica that is about to be promoted.
+#[derive(Clone, PartialEq, Message)]
+pub struct Survey {
+    /// The ID of the process at the replica's peer URL; 0 if none responds.
+    #[prost(fixed64, tag = "1")]
+    pub reached: u64,
+    /// The member's settings that clients would notice, by flag.
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub settings: BTreeMap<String, String>,
 }
 
 /// A replica and those that follow it. Empty in most requests.
@@ -143,6 +184,9 @@ pub struct NextPiece {
     /// The bytes that have arrived.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
+    /// The bytes that the replica wants at a time; 0 leaves that to the source.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
 }
 
 /// Commands for the log.
@@ -191,6 +235,12 @@ pub struct Response {
     /// The IDs of the members.
     #[prost(fixed64, repeated, tag = "9")]
     pub members: Vec<u64>,
+    /// The hash of the cluster.
+    #[prost(message, optional, tag = "10")]
+    pub hash: Option<Hash>,
+    /// The survey.
+    #[prost(message, optional, tag = "11")]
+    pub survey: Option<Survey>,
 }
 
 /// A member or a replica, as it describes itself.
@@ -202,9 +252,9 @@ pub struct Source {
     /// Its cluster.
     #[prost(fixed64, tag = "2")]
     pub cluster_id: u64,
-    /// [`apply::Lineage::life`].
+    /// [`apply::Lineage::incarnation`].
     #[prost(fixed64, tag = "3")]
-    pub life: u64,
+    pub incarnation: u64,
     /// [`apply::Lineage::predecessor`].
     #[prost(fixed64, tag = "4")]
     pub predecessor: u64,
@@ -226,9 +276,9 @@ pub struct Source {
 }
 
 impl Source {
-    /// Whether this source has all revisions of `life`, after a planned promotion.
-    pub fn continues(&self, life: u64) -> bool {
-        self.is_continuous && self.predecessor == life
+    /// Whether this source has all revisions of `incarnation`, after a planned promotion.
+    pub fn continues(&self, incarnation: u64) -> bool {
+        self.is_continuous && self.predecessor == incarnation
     }
 }
 
@@ -261,12 +311,15 @@ pub struct Refusal {
     /// The explanation for operators. It follows the URL of the source.
     #[prost(string, tag = "2")]
     pub text: String,
+    /// For a replica of the source's predecessor: the [`apply::Succession`] as JSON, which can take the place of a snapshot.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub succession: Bytes,
 }
 
 impl Refusal {
     /// A refusal with its explanation.
     pub fn new(reason: Reason, text: impl Into<String>) -> Refusal {
-        Refusal { reason: reason.into(), text: text.into() }
+        Refusal { reason: reason.into(), text: text.into(), succession: Bytes::new() }
     }
 }
 
@@ -282,7 +335,7 @@ pub enum Reason {
     Busy = 2,
     /// Its log begins after the replica's position.
     NeedsSnapshot = 3,
-    /// It has the replica's life and other entries.
+    /// It has the replica's incarnation and other entries.
     Diverged = 4,
     /// It never will, unless an operator changes something.
     Incompatible = 5,
@@ -308,7 +361,7 @@ mod tests {
         let position = Position { index: 5, term: 3, checksum: None };
         let request = Request {
             cluster_id: 1,
-            life: 2,
+            incarnation: 2,
             position,
             call: Some(Call::ReadIndex(())),
             ..Request::default()

@@ -234,13 +234,22 @@ fn last_position(wal: &Wal, last: Option<&Entry>, (index, term): (Index, Term)) 
     position.unwrap_or(Position { index: index.0, term: term.0, checksum: None })
 }
 
-/// The state of a replica after all entries of its WAL, which are committed.
-pub(crate) fn replay(config: &Config, backend: &Backend) -> Result<Machine, StartError> {
+/// The cluster ID, and the state after all entries of the WAL.
+pub(crate) fn replay(config: &Config, backend: &Backend) -> Result<(u64, Machine, Shared), StartError> {
     let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
     let stored = startup::recover(&mut files, &config.duty_settings(), backend, machine_options(config));
-    let StoredMember { mut machine, log, .. } = stored.map_err(|error| error.into_start_error(config))?;
+    let StoredMember { cluster_id, mut machine, shared, log, .. } =
+        stored.map_err(|error| error.into_start_error(config))?;
     force_new_cluster::apply_all(backend, &mut machine, &log.entries)?;
-    Ok(machine)
+    Ok((cluster_id, machine, shared))
+}
+
+/// Finds the identity of a member that joins with the data of a replica, and writes the files of its first start but the WAL.
+pub(crate) fn prepare_join(config: &Config) -> Result<FirstLog, StartError> {
+    let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
+    let first = files.prepare_first_start().map_err(|error| error.into_start_error(config))?;
+    directories::open(config, true)?;
+    Ok(first)
 }
 
 /// The data directory of a member that starts.

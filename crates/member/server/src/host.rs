@@ -85,7 +85,12 @@ impl Host for Member {
         let began = Instant::now();
         failpoints::hit("applyBeforeOpenSnapshot");
         let before = self.cluster();
-        let installed = self.snapshots.install(machine, index, &self.compaction.progress)?;
+        // A replica's snapshot with data stands for a succession.
+        let installed = match apply::from_json(&snapshot.data).filter(|_| self.replication.is_replica()) {
+            Some(succession) => machine.succeed(&succession)?,
+            None => self.snapshots.install(machine, index, &self.compaction.progress)?,
+        };
+        self.replication.cluster_hash.forget();
         failpoints::hit("applyAfterOpenSnapshot");
         // The leader may not have finished its last one.
         self.compaction.request();
@@ -190,6 +195,10 @@ impl Host for Member {
             true => Error::Timeout,
             false => duties::leadership::explain_timeout(self, since),
         }
+    }
+
+    fn log_needed_after(&self) -> Option<raft::Index> {
+        self.replication.feed.needed_after(self.now()).map(raft::Index)
     }
 
     fn inputs_waiting(&self) {

@@ -9,16 +9,22 @@
 //! | `transfers` | snapshots for replicas |
 //! | `follower` | connects the pipeline of a replica to its source |
 //! | `record`, `directory` | the role of a data directory, and its changes at a start |
-//! | `promotion` | the steps of `cairn replica promote` |
+//! | `hashes` | compares the data of a replica with the cluster's |
+//! | `promotion`, `checks` | the steps of `cairn replica promote`, and the checks before them |
+//! | `retirement` | makes a member that has handed over a replica of its successor |
 
+mod checks;
 pub(crate) mod directory;
 pub(crate) mod follower;
+mod hashes;
 mod link;
 pub(crate) mod promotion;
 mod record;
+pub(crate) mod retirement;
 pub(crate) mod source;
 mod transfers;
 
+use std::io;
 use std::time::Duration;
 
 use api::cairnpb::{Promotion, Replica};
@@ -29,8 +35,11 @@ use tokio::sync::Semaphore;
 use wal::LogReader;
 
 use self::follower::Follower;
+use self::hashes::ClusterHash;
+use self::record::Record;
 use self::transfers::Transfers;
 use crate::member::Member;
+use crate::spawn;
 
 /// What a process needs as a source of replicas, and as a replica.
 pub struct Replication {
@@ -40,14 +49,19 @@ pub struct Replication {
     /// How this member came from a replica, if it did.
     promotion: Option<Promotion>,
     transfers: Transfers,
+    pub(crate) cluster_hash: ClusterHash,
     /// None once the process stops.
     log: Mutex<Option<LogReader>>,
     /// Replicas read the log on disk one at a time.
     log_turn: Semaphore,
     /// When this process learned that its cluster has handed over.
     handed_over: Mutex<Option<Duration>>,
-    /// This replica becomes a member at its next start.
-    promoted: Latch,
+    /// Held while the [`Record`] changes.
+    record_turn: Mutex<()>,
+    /// Clients must turn to other endpoints.
+    closing: Latch,
+    /// The next start changes the role or the data of this process.
+    restart: Latch,
 }
 
 impl Replication {
@@ -64,7 +78,10 @@ impl Replication {
             log: Mutex::new(Some(log)),
             log_turn: Semaphore::new(1),
             handed_over: Mutex::new(None),
-            promoted: Latch::default(),
+            cluster_hash: ClusterHash::default(),
+            record_turn: Mutex::default(),
+            closing: Latch::default(),
+            restart: Latch::default(),
         }
     }
 
@@ -73,9 +90,9 @@ impl Replication {
         self.follower.is_some()
     }
 
-    /// Waits until this replica has been promoted. The caller must stop it and start it again, and it is then a member.
-    pub async fn promoted(&self) {
-        self.promoted.wait().await;
+    /// Waits until this process must change its role, or fetch its data again. The caller must stop it and start it again.
+    pub async fn needs_restart(&self) {
+        self.restart.wait().await;
     }
 
     pub(crate) fn upstream(&self) -> Option<&Upstream> {
@@ -92,7 +109,7 @@ impl Replication {
     }
 }
 
-/// This replica, if it is one, and the replicas that follow this process.
+/// This replica, if it is one, and the replicas that follow this process or did so recently.
 pub fn replicas(member: &Member) -> Vec<Replica> {
     match member.replication.upstream() {
         Some(upstream) => upstream.reports(member),
@@ -119,7 +136,32 @@ pub fn is_superseded(member: &Member) -> bool {
     member.replication.handed_over.lock().is_some_and(|since| member.now().saturating_sub(since) >= grace)
 }
 
-/// Follows a possible change of the lineage. A member notes a handover on disk, for a later start with `--replica-of`.
+/// Waits until the ports for clients must close. Clients do not repeat a refused write, but they avoid an endpoint without a
+/// connection.
+pub async fn ports_closing(member: &Member) {
+    clock::race(member.stopping(), member.replication.closing.wait()).await;
+}
+
+/// Changes the record of this replica, durably.
+async fn change_record(member: &Member, change: impl FnOnce(&mut Record) + Send + 'static) -> io::Result<()> {
+    let member = member.this().ok_or(io::ErrorKind::Interrupted)?;
+    spawn::blocking(move || {
+        let _turn = member.replication.record_turn.lock();
+        let mut record = Record::read(member.config())?.ok_or(io::ErrorKind::NotFound)?;
+        change(&mut record);
+        Ok(record.write(&member.config().dir())?)
+    })
+    .await?
+}
+
+/// Makes all that is applied durable in the store, so that a start can replace the WAL.
+async fn flush(member: &Member) -> io::Result<()> {
+    let backend = member.backend().clone();
+    spawn::blocking(move || backend.flush_all().map(drop).map_err(io::Error::other)).await?
+}
+
+/// Follows a possible change of the lineage. A member that has handed over closes its ports, and notes that on disk for a later
+/// start with `--replica-of`.
 pub(crate) fn follow_lineage(member: &Member) {
     let successor = member.cluster().lineage.successor();
     let has_changed = {
@@ -129,7 +171,10 @@ pub(crate) fn follow_lineage(member: &Member) {
         before != *since
     };
     if let Some(successor) = successor.filter(|_| has_changed && !member.replication.is_replica()) {
-        tracing::warn!("the cluster has handed over to a promoted replica, and will accept no writes again");
+        tracing::warn!(
+            "the cluster has handed over; this member serves no clients until it can follow the promoted replica"
+        );
+        member.replication.closing.set();
         if let Err(error) = record::write_successor(member.config(), successor) {
             tracing::warn!(%error, "cannot note the handover; as a replica, this member will need an empty data directory");
         }
@@ -141,7 +186,7 @@ fn random_id() -> u64 {
     getrandom::u64().unwrap_or_else(|_| crate::run::random()).max(1)
 }
 
-/// The command that gives a cluster a new life in place of `replaces`.
-pub(crate) fn new_life(replaces: u64) -> apply::SetLife {
-    apply::SetLife { life: random_id(), replaces }
+/// The command that gives a cluster a new incarnation in place of `replaces`.
+pub(crate) fn new_incarnation(replaces: u64) -> apply::SetIncarnation {
+    apply::SetIncarnation { incarnation: random_id(), replaces }
 }

@@ -87,9 +87,14 @@ impl Server {
     /// Opens the data directory and starts the threads, whose failures are sent to `failures`.
     pub fn start(config: Config, failures: mpsc::UnboundedSender<ThreadFailure>) -> Result<Self, StartError> {
         let role = wait(prepare_role(&config)).expect("the system can start a thread")?;
+        if role == Role::Joining {
+            return Err(StartError::Cluster("this replica has not joined its cluster yet".to_owned()));
+        }
         let quota = apply::Quota::from_flag(config.quota_bytes);
-        let config = if role == Role::Replica { config.for_replica() } else { config };
-        let parts = bootstrap::open(&config, role == Role::Replica, random())?;
+        let as_member = replicas::promotion::settings(&config);
+        let learned = if let Role::Replica(learned) = &role { Some(learned.clone()) } else { None };
+        let config = if learned.is_some() { config.for_replica() } else { config };
+        let parts = bootstrap::open(&config, learned.is_some(), random())?;
         let Parts { id, cluster_id, backend, machine, shared, mut wal, ordering, .. } = parts;
         tracing::info!(
             "local-member-id" = format!("{id:x}"),
@@ -112,7 +117,8 @@ impl Server {
             bootstrap::Ordering::Source(entries, position) => {
                 let engine =
                     engine::Parts { id, cluster_id, backend, machine, shared, node: (), shards, settings };
-                let follower = Follower::new(&config, position, quota);
+                let follower =
+                    Follower::new(&config, learned.unwrap_or_default(), position, (quota, as_member));
                 (
                     Engine::without_raft(engine, config.election_ticks()),
                     position.index,
@@ -258,7 +264,10 @@ impl Server {
     pub fn stop(mut self) -> Closing {
         let member = Arc::clone(&self.member);
         scheduled::flush(&member);
-        wait(duties::leadership::hand_over(&*member));
+        // After a handover the other members are leaving too.
+        if !crate::is_superseded(&member) {
+            wait(duties::leadership::hand_over(&*member));
+        }
         member.phases.stopping.set();
         member.engine().mailboxes().iter().for_each(|mailbox| mailbox.post_stop());
         for shard in self.shards.drain(..) {
@@ -407,6 +416,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
         () = duties::run(&**member, hooks, fail) => {}
         () = first_state::monitor(member) => {}
         () = once_published => {}
+        () = replicas::retirement::follow_successor(member) => {}
         () = member.memory().monitor(&**member) => {}
     }
 }

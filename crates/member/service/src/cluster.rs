@@ -22,10 +22,9 @@ pub async fn member_list(
     }
     // After the read round, since the user may be new.
     access::require_user(host, &access::caller(host, call)?)?;
-    let members = match host.as_replica() {
-        Some(itself) => vec![itself],
-        None => host.shared().cluster.get().members.values().map(Member::from).collect(),
-    };
+    // A client may replace its endpoints by this list. It keeps a replica, and has the members if that fails.
+    let cluster = host.shared().cluster.get();
+    let members = host.as_replica().into_iter().chain(cluster.members.values().map(Member::from)).collect();
     // As in etcd, without a revision: members are not part of the key space.
     Ok(MemberListResponse { header: Some(ResponseHeader { revision: 0, ..header(host, 0) }), members })
 }

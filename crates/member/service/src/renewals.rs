@@ -64,7 +64,8 @@ impl Renewed {
 
 /// Renews leases, here or at the leader. The results are in the order of `ids`. Checks no permissions.
 pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>, LeaseError> {
-    if crate::consensus::has_handed_over(host) {
+    // A replica forwards to the successor.
+    if crate::consensus::has_handed_over(host) && host.as_replica().is_none() {
         return Err(LeaseError::NotPrimary);
     }
     if host.status().is_leader() {

@@ -122,8 +122,9 @@ impl MemberPorts {
     async fn accept_clients(self, dealer: Dealer<MemberAnswer>, client: Vec<Listener>, http: Vec<Listener>) {
         let member = &self.0.member;
         tokio::select! {
+            biased;
+            () = server::ports_closing(member) => return,
             () = member.ready() => {}
-            () = member.stopping() => return,
         }
         let protocols = if http.is_empty() { Protocols::All } else { Protocols::Grpc };
         let client = client.into_iter().map(|listener| (listener, protocols));
@@ -134,14 +135,14 @@ impl MemberPorts {
         // Without a leader the member becomes ready after a while all the same, and answers with errors.
         tokio::select! {
             () = member.published() => (self.0.ready)(),
-            () = member.stopping() => return,
+            () = server::ports_closing(member) => return,
         }
-        member.stopping().await;
+        server::ports_closing(member).await;
     }
 
     /// Accepts the connections of a port until the member stops.
     fn accept(&self, dealer: &Dealer<MemberAnswer>, port: Port<MemberAnswer>) {
         let (dealer, member) = (dealer.clone(), Arc::clone(&self.0.member));
-        tokio::spawn(async move { dealer.accept(port, member.stopping()).await });
+        tokio::spawn(async move { dealer.accept(port, server::ports_closing(&member)).await });
     }
 }

@@ -37,7 +37,7 @@ pub struct Cluster {
     pub downgrade: Option<Downgrade>,
     /// The raft configuration.
     pub conf_state: ConfState,
-    /// The life and the fence. Like `repairs`, it must not be compared between members.
+    /// The incarnation and the fence. Like `repairs`, it must not be compared between members.
     pub lineage: Lineage,
 }
 

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{self, DecodeContext};
 
-use crate::lineage::{ChangeFence, Extension, FenceAction, SetLife};
+use crate::lineage::{ChangeFence, Extension, FenceAction, SetIncarnation};
 use crate::{cluster, v2};
 
 /// One command. In etcd's `InternalRaftRequest` it is one of many optional fields.
@@ -41,7 +41,7 @@ pub(crate) enum Command {
     ClusterVersionSet(ClusterVersionSetRequest),
     ClusterMemberAttrSet(ClusterMemberAttrSetRequest),
     DowngradeInfoSet(DowngradeInfoSetRequest),
-    SetLife(SetLife),
+    SetIncarnation(SetIncarnation),
     ChangeFence(ChangeFence),
     /// Does nothing; etcd's own tests write it.
     DowngradeVersionTest,
@@ -112,7 +112,7 @@ impl Command {
             | Self::Alarm(_)
             | Self::ClusterVersionSet(_)
             | Self::ClusterMemberAttrSet(_)
-            | Self::SetLife(_)
+            | Self::SetIncarnation(_)
             | Self::ChangeFence(_)
             | Self::DowngradeVersionTest
             | Self::Unsupported(_) => false,
@@ -129,7 +129,7 @@ impl Command {
             Self::Compaction(_) => Op::Compaction,
             Self::LeaseGrant(_) => Op::LeaseGrant,
             Self::LeaseRevoke(_) => Op::LeaseRevoke,
-            Self::LeaseCheckpoint(_) | Self::SetLife(_) => Op::LeaseCheckpoint,
+            Self::LeaseCheckpoint(_) | Self::SetIncarnation(_) => Op::LeaseCheckpoint,
             Self::Alarm(_) => Op::Alarm,
             Self::ClusterVersionSet(_) => Op::ClusterVersionSet,
             Self::ClusterMemberAttrSet(_) => Op::ClusterMemberAttrSet,
@@ -205,9 +205,11 @@ pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
 
 /// The command in a request, if it is one of Cairn's own.
 fn extension(data: &[u8]) -> Option<Command> {
-    let Extension { life, fence } = Extension::decode(data).ok()?;
+    let Extension { incarnation, fence } = Extension::decode(data).ok()?;
     let fence = fence.filter(|change| FenceAction::try_from(change.action).is_ok());
-    fence.map(Command::ChangeFence).or(life.filter(|set| set.life != 0).map(Command::SetLife))
+    fence
+        .map(Command::ChangeFence)
+        .or(incarnation.filter(|set| set.incarnation != 0).map(Command::SetIncarnation))
 }
 
 /// The command in a request. If several fields are set, the first in etcd's order counts.

@@ -46,7 +46,7 @@
 //! | [`txn`] | the semantics of reads and writes |
 //! | [`check`], [`permission`], [`quota`] | validation before a request is proposed, required permissions, the quota |
 //! | [`Cluster`], [`Repair`], [`Alarms`] | members and versions, repairs of members, alarms |
-//! | [`Lineage`], [`Machine::promote`] | the life of a cluster, its fence, and the promotion of a replica |
+//! | [`Lineage`], [`Machine::promote`] | the incarnation of a cluster, its fence, and the promotion of a replica |
 //! | [`snapshot`] | exports the state and installs that of another member |
 //! | [`restore`], [`take_over`] | begin a cluster from a backup, or continue from etcd's own data |
 //! | [`Sums`] | a running sum over all that was applied, and a checksum of users, roles, leases and members, by which members compare their states |
@@ -86,7 +86,7 @@ mod v2_store;
 
 pub use alarms::Alarms;
 pub use cluster::Cluster;
-pub use lineage::{ChangeFence, Fence, FenceAction, Lineage, SetLife};
+pub use lineage::{ChangeFence, Fence, FenceAction, Lineage, SetIncarnation, Succession};
 pub use lists::LongBody;
 pub use machine::{Machine, Options, admit, read_change};
 pub use member::{ChangeContext, Downgrade, Member, from_json, to_json};

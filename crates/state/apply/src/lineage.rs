@@ -1,7 +1,7 @@
-//! The life of a cluster, and the fence of a planned promotion.
+//! The incarnation of a cluster, and the fence of a planned promotion.
 //!
 //! A cluster ID follows from flags, so a restored, forced or recreated cluster has the ID of the original and another log. The
-//! *life* is a random number in the replicated state that tells them apart. A cluster gets one for its first replica. A restore
+//! *incarnation* is a random number in the replicated state that tells them apart. A cluster gets one for its first replica. A restore
 //! and a takeover drop it, and `--force-new-cluster` and a promotion replace it.
 //!
 //! ```text
@@ -11,9 +11,12 @@
 //!              Lift
 //! ```
 //!
-//! A replica keeps the revisions of its source only after it has applied the `HandOver` that names its new life. The log orders
+//! A replica keeps the revisions of its source only after it has applied the `HandOver` that names its new incarnation. The log orders
 //! that entry against every `Lift` and against the entries of other replicas, so at most one side accepts writes. Each change
 //! names the fence that it is meant for, so a delayed one has no effect on a later fence.
+//!
+//! A fence freezes keys, leases and users. So every process that has applied the final fence can compute the first state of the
+//! next incarnation from its own data and a small [`Succession`].
 
 use api::etcdserverpb::LeaseCheckpointRequest;
 use api::raft_request::{Command, Op};
@@ -21,24 +24,53 @@ use backend::{Table, TableOp};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::member::to_json;
+use crate::member::{Member, to_json};
 
 /// The key of the row in the table of the cluster.
 pub(crate) const ROW: &[u8] = b"cairnLineage";
 
-/// The life of a cluster, its origin and its fence.
+/// The incarnation of a cluster, its origin and its fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
-    /// The life; 0 before the first replica.
-    pub life: u64,
-    /// The life of the cluster whose replica was promoted to this one, or 0.
+    /// The incarnation; 0 before the first replica.
+    #[serde(rename = "life")]
+    pub incarnation: u64,
+    /// The incarnation of the cluster whose replica was promoted to this one, or 0.
     pub predecessor: u64,
-    /// Whether the predecessor has handed over, so that this life has all of its revisions.
+    /// Whether the predecessor has handed over, so that this incarnation has all of its revisions.
     pub is_continuous: bool,
     /// The number of the present fence, or of the next one.
     pub fence_number: u64,
     /// Set while writes are refused.
     pub fence: Option<Fence>,
+    /// How this incarnation began, after a planned promotion. Release 5b93d97e stores none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub succession: Option<Succession>,
+}
+
+/// The difference between the last state of an incarnation that has handed over, and the first state of its successor.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Succession {
+    /// The incarnation that has handed over.
+    pub predecessor: u64,
+    /// The number of its final fence.
+    pub fence_number: u64,
+    /// The new incarnation.
+    pub incarnation: u64,
+    /// Its only member.
+    pub member: Member,
+    /// The index of its first state.
+    pub index: u64,
+    /// The term of that state.
+    pub term: u64,
+}
+
+impl Succession {
+    /// Whether a state with this lineage has all data of the predecessor.
+    pub fn fits(&self, lineage: &Lineage) -> bool {
+        (lineage.incarnation, lineage.fence_number) == (self.predecessor, self.fence_number)
+            && lineage.fence.is_some()
+    }
 }
 
 /// The reason why a cluster refuses writes.
@@ -48,22 +80,25 @@ pub struct Fence {
     pub replica: u64,
     /// Its name.
     pub name: String,
-    /// The life to which the cluster has handed over.
+    /// The incarnation to which the cluster has handed over.
     pub successor: Option<u64>,
+    /// The peer URLs of the successor. Release 5b93d97e names none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peer_urls: Vec<String>,
 }
 
-/// Replaces the life. To etcd and earlier releases it is an empty checkpoint of leases.
+/// Replaces the incarnation. To etcd and earlier releases it is an empty checkpoint of leases.
 #[derive(Clone, PartialEq, Message)]
-pub struct SetLife {
-    /// The new life.
+pub struct SetIncarnation {
+    /// The new incarnation.
     #[prost(fixed64, tag = "2000")]
-    pub life: u64,
-    /// The life that it replaces. The command has no effect on another one.
+    pub incarnation: u64,
+    /// The incarnation that it replaces. The command has no effect on another one.
     #[prost(fixed64, tag = "2001")]
     pub replaces: u64,
 }
 
-impl Command for SetLife {
+impl Command for SetIncarnation {
     const FIELD: u32 = LeaseCheckpointRequest::FIELD;
     const OP: Op = Op::LeaseCheckpoint;
 }
@@ -86,9 +121,12 @@ pub struct ChangeFence {
     /// To raise: the IDs of the members, in order, which have all shown that they know this command.
     #[prost(fixed64, repeated, tag = "5")]
     pub members: Vec<u64>,
-    /// To hand over: the new life.
+    /// To hand over: the new incarnation.
     #[prost(fixed64, tag = "6")]
     pub successor: u64,
+    /// To hand over: the peer URLs of the replica.
+    #[prost(string, repeated, tag = "7")]
+    pub peer_urls: Vec<String>,
 }
 
 impl Command for ChangeFence {
@@ -112,39 +150,40 @@ pub enum FenceAction {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Extension {
     #[prost(message, optional, tag = "11")]
-    pub(crate) life: Option<SetLife>,
+    pub(crate) incarnation: Option<SetIncarnation>,
     #[prost(message, optional, tag = "2000")]
     pub(crate) fence: Option<ChangeFence>,
 }
 
 impl Lineage {
-    /// The life to which this cluster has handed over.
+    /// The incarnation to which this cluster has handed over.
     pub fn successor(&self) -> Option<u64> {
         self.fence.as_ref()?.successor
     }
 
     /// Returns false if the command has no effect.
-    pub(crate) fn set_life(&mut self, command: &SetLife) -> bool {
-        let is_meant = self.life == command.replaces;
+    pub(crate) fn set_incarnation(&mut self, command: &SetIncarnation) -> bool {
+        let is_meant = self.incarnation == command.replaces;
         if is_meant {
-            *self = Lineage { life: command.life, predecessor: 0, is_continuous: false, ..self.clone() };
+            let (fence_number, fence) = (self.fence_number, self.fence.take());
+            *self = Lineage { incarnation: command.incarnation, fence_number, fence, ..Lineage::default() };
         }
         is_meant
     }
 
     /// Applies a command to a cluster of `members`. Returns false if it has no effect.
-    pub(crate) fn change_fence(&mut self, command: &ChangeFence, members: &[u64]) -> bool {
+    pub fn change_fence(&mut self, command: &ChangeFence, members: &[u64]) -> bool {
         if command.number != self.fence_number || self.successor().is_some() {
             return false;
         }
         match (FenceAction::try_from(command.action), &mut self.fence) {
             (Ok(FenceAction::Raise), None) if command.members == members => {
-                self.fence =
-                    Some(Fence { replica: command.replica, name: command.name.clone(), successor: None });
+                let (replica, name) = (command.replica, command.name.clone());
+                self.fence = Some(Fence { replica, name, successor: None, peer_urls: Vec::new() });
             }
             (Ok(FenceAction::Lift), _) => (self.fence, self.fence_number) = (None, self.fence_number + 1),
             (Ok(FenceAction::HandOver), Some(fence)) if fence.replica == command.replica => {
-                fence.successor = Some(command.successor);
+                (fence.successor, fence.peer_urls) = (Some(command.successor), command.peer_urls.clone());
             }
             _ => return false,
         }
@@ -170,7 +209,15 @@ mod tests {
 
     fn change(action: FenceAction, number: u64, replica: u64, successor: u64) -> ChangeFence {
         let (name, members) = (String::new(), MEMBERS.to_vec());
-        ChangeFence { action: action.into(), number, replica, name, members, successor }
+        ChangeFence {
+            action: action.into(),
+            number,
+            replica,
+            name,
+            members,
+            successor,
+            peer_urls: Vec::new(),
+        }
     }
 
     /// Two replicas, a clone of the first, and an operator who reverts. Their entries may be late, repeated or lost.
@@ -214,7 +261,7 @@ mod tests {
     fn the_stored_row_is_read() {
         let row = br#"{"life":5,"predecessor":4,"is_continuous":true,"fence_number":1,"fence":{"replica":9,"name":"r","successor":6}}"#;
         let lineage: Lineage = from_json(row).expect("a valid row");
-        assert_eq!((lineage.life, lineage.successor()), (5, Some(6)));
+        assert_eq!((lineage.incarnation, lineage.successor()), (5, Some(6)));
         assert_eq!(lineage.row().value.as_deref(), Some(&row[..]));
     }
 }

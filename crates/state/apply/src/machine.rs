@@ -196,12 +196,23 @@ impl Machine {
         mut users: auth::Store,
         state_sum: StateSum,
     ) {
+        self.ops = users.take_ops();
+        self.auth.replace(users);
+        self.reposition(meta, cluster, alarms, state_sum);
+    }
+
+    /// As [`Machine::reset`], for a state with the same users.
+    pub(crate) fn reposition(
+        &mut self,
+        meta: &SnapshotMeta,
+        cluster: Cluster,
+        alarms: Alarms,
+        state_sum: StateSum,
+    ) {
         self.applied = (meta.index, meta.term);
         self.sums.begin(meta.index, state_sum.at(self.writer.current_revision()));
         self.state_sum = state_sum;
         self.sealed = meta.index;
-        self.ops = users.take_ops();
-        self.auth.replace(users);
         self.reconfigured = false;
         self.shared_cluster.set(cluster.clone());
         self.shared_alarms.set(alarms.clone());

@@ -57,7 +57,7 @@ pub(crate) fn of_command(command: &Command) -> Vec<Need<'_>> {
         | Command::ClusterVersionSet(_)
         | Command::ClusterMemberAttrSet(_)
         | Command::DowngradeInfoSet(_)
-        | Command::SetLife(_)
+        | Command::SetIncarnation(_)
         | Command::ChangeFence(_)
         | Command::DowngradeVersionTest
         | Command::Unsupported(_) => Vec::new(),

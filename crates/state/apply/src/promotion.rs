@@ -1,58 +1,104 @@
-//! Makes the state of a replica the first state of a cluster of one member.
+//! Begins the next incarnation of a cluster: at the promoted replica, and at the processes that follow it with their own data.
 
 use api::etcdserverpb::{AlarmMember, AlarmType};
 use backend::{Row, Seal, Table, TableOp, row_key};
 use bytes::Bytes;
-use lease::Stored;
 use prost::Message as _;
-use raft::{ConfState, NodeId};
+use raft::{ConfState, Index, NodeId, SnapshotMeta, Term};
 
-use crate::cluster::{member_row, write_conf_state};
-use crate::lineage::Lineage;
+use crate::alarms::Alarms;
+use crate::cluster::{Cluster, member_row, write_conf_state};
+use crate::lineage::{Lineage, Succession};
 use crate::machine::Machine;
 use crate::member::Member;
 use crate::rejection::Failure;
 use crate::run::lease_row;
+use crate::snapshot::Installed;
+use crate::state_sum::StateSum;
 
-/// The gaps between the two logs. The source goes on with elections and logins, and its other replicas can install the new
-/// cluster's snapshot only if that is ahead of them.
+/// The gaps between the two logs. The source goes on with elections and logins, and its other replicas can continue in the new
+/// cluster only if that is ahead of them.
 const INDEX_GAP: u64 = 1_000_000_000;
 const TERM_GAP: u64 = 1_000;
 
+impl Succession {
+    /// The position and the members of the first state.
+    pub fn meta(&self) -> SnapshotMeta {
+        let conf_state = ConfState { voters: vec![NodeId(self.member.id)], ..ConfState::default() };
+        SnapshotMeta { conf_state, index: Index(self.index), term: Term(self.term) }
+    }
+}
+
 impl Machine {
-    /// Begins the life `life` with `member` alone, durably and in one transaction. Every lease gets its whole time again. Unless the
-    /// source has handed over to that life, revisions are raised by `bump` and marked as compacted. Open the machine again to use it.
+    /// Begins `incarnation` with `member` alone, durably and in one transaction. Every lease gets its whole time again. Unless the
+    /// source has handed over to it, revisions are raised by `bump` and marked as compacted. Open the machine again to use it.
     ///
     /// # Errors
     /// The disk failed, or the revision would be too high. The disk has the state from before.
-    pub fn promote(mut self, member: &Member, life: u64, bump: u64) -> Result<(), Failure> {
+    pub fn promote(mut self, member: &Member, incarnation: u64, bump: u64) -> Result<(), Failure> {
+        let (old, (index, term)) = (&self.cluster.lineage, self.applied());
+        let succession = Succession {
+            predecessor: old.incarnation,
+            fence_number: old.fence_number,
+            incarnation,
+            member: member.clone(),
+            index: index.0 + INDEX_GAP,
+            term: term.0 + TERM_GAP,
+        };
+        let bump = Some(bump).filter(|_| old.successor() != Some(incarnation));
+        self.begin_incarnation(&succession, bump)
+    }
+
+    /// Makes the first state of the successor of this one, durably and in one transaction.
+    ///
+    /// # Errors
+    /// The disk failed, and the process must stop.
+    ///
+    /// # Panics
+    /// If the succession does not [fit](Succession::fits).
+    pub fn succeed(&mut self, succession: &Succession) -> Result<Installed, Failure> {
+        assert!(succession.fits(&self.cluster.lineage), "{succession:?} after {:?}", self.cluster.lineage);
+        self.begin_incarnation(succession, None)?;
+        let (cluster, alarms) = (Cluster::load(&self.backend)?, Alarms::load(&self.backend)?);
+        self.reposition(&succession.meta(), cluster, alarms, StateSum::load(&self.backend)?);
+        Ok(Installed { revision: self.writer.current_revision() })
+    }
+
+    /// Changes the disk. `bump` is none after a handover.
+    fn begin_incarnation(&mut self, succession: &Succession, bump: Option<u64>) -> Result<(), Failure> {
         self.seal();
         self.backend.flush_all()?;
-        let old = &self.cluster;
-        let is_continuous = old.lineage.successor() == Some(life);
-        let lineage = Lineage { life, predecessor: old.lineage.life, is_continuous, ..Lineage::default() };
+        let (old, is_continuous) = (&self.cluster, bump.is_none());
+        let lineage = Lineage {
+            incarnation: succession.incarnation,
+            predecessor: succession.predecessor,
+            is_continuous,
+            succession: is_continuous.then(|| succession.clone()),
+            ..Lineage::default()
+        };
 
         let delete = |table: Table| move |id: &u64| TableOp::delete(table, Member::row_key(*id));
         let mut ops: Vec<TableOp> = old.members.keys().map(delete(Table::Members)).collect();
         ops.extend(old.removed.iter().map(delete(Table::MembersRemoved)));
-        ops.extend([member_row(member), lineage.row()]);
-        // The members that would clear these are gone. Corrupt data may have been copied here, so that alarm stays.
-        let is_obsolete = |alarm: &AlarmMember| alarm.alarm != AlarmType::Corrupt as i32;
+        ops.extend([member_row(&succession.member), lineage.row()]);
+        // The members that would clear these are gone. Only a planned promotion has checked that the data are not corrupt.
+        let is_obsolete = |alarm: &AlarmMember| is_continuous || alarm.alarm != AlarmType::Corrupt as i32;
         let alarms = self.alarms.get(AlarmType::None.into()).filter(is_obsolete);
         ops.extend(alarms.map(|alarm| TableOp::delete(Table::Alarm, alarm.encode_to_vec())));
-        let leases = self.lessor.lock().stored();
-        ops.extend(leases.into_iter().map(|lease| lease_row(Stored { remaining_ttl: 0, ..lease })));
+        let mut lessor = self.lessor.lock();
+        ops.extend(
+            lessor.stored().into_iter().filter_map(|lease| lessor.checkpoint(lease.id, 0)).map(lease_row),
+        );
+        drop(lessor);
 
-        if !is_continuous {
+        if let Some(bump) = bump {
             let raised = self.writer.current_revision().checked_add_unsigned(bump);
             let revision = raised.filter(|revision| *revision < i64::MAX).ok_or(Failure::NoRevision)?;
             self.backend.insert_row(row_key(revision, 0), Row { tombstone: false, record: Bytes::new() });
             ops.push(mvcc::compacted_to(revision));
         }
-        let conf_state =
-            write_conf_state(&ConfState { voters: vec![NodeId(member.id)], ..ConfState::default() });
-        let (index, term) = (self.applied().0.0 + INDEX_GAP, self.applied().1.0 + TERM_GAP);
-        self.backend.seal(Seal { index, term, conf_state: Some(conf_state), ops });
+        let conf_state = Some(write_conf_state(&succession.meta().conf_state));
+        self.backend.seal(Seal { index: succession.index, term: succession.term, conf_state, ops });
         self.backend.flush_all()?;
         Ok(())
     }

@@ -48,8 +48,8 @@ impl Machine {
                 let op = self.cluster.set_downgrade(&request);
                 Ok(self.cluster_changed(Some(op)))
             }
-            Command::SetLife(command) => {
-                let op = self.cluster.lineage.set_life(&command).then(|| self.cluster.lineage.row());
+            Command::SetIncarnation(command) => {
+                let op = self.cluster.lineage.set_incarnation(&command).then(|| self.cluster.lineage.row());
                 Ok(self.cluster_changed(op))
             }
             Command::ChangeFence(command) => {

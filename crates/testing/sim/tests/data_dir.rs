@@ -33,7 +33,6 @@ fn cases() -> impl Iterator<Item = Case> {
         Replacement::ToCairn,
         Replacement::ToEtcd,
         Replacement::Repair("t".into()),
-        Replacement::Handover(7),
     ];
     whys.into_iter().flat_map(|why| {
         let places = [Wal::Inside, Wal::Flag, Wal::Link].into_iter();

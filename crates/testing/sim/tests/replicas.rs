@@ -21,3 +21,16 @@ fn a_tree_of_four_levels_follows_three_members() {
 fn the_same_seed_is_the_same_run() {
     assert_eq!(run(3, 10).unwrap(), run(3, 10).unwrap());
 }
+
+#[test]
+fn promotions_and_reverts_that_crash_at_any_step_leave_one_side_with_all_writes() {
+    let (mut promoted, mut resumed, mut reverts, mut crashes) = (0, 0, 0, 0);
+    let all = testkit::seeds::each(0..500, |seed| {
+        let report = sim::replicas::promotion::run(seed).unwrap();
+        promoted += u64::from(report.is_promoted);
+        resumed += u64::from(report.is_resumed);
+        (reverts, crashes) = (reverts + report.reverts, crashes + report.crashes);
+    });
+    let counts = [promoted, resumed, reverts, crashes];
+    assert!(!all || counts.iter().all(|count| *count >= 20), "{counts:?}");
+}

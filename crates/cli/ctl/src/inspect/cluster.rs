@@ -428,7 +428,13 @@ impl Cluster {
     /// The member list of the member in use.
     pub(super) async fn members(&self) -> Result<Vec<Member>, Error> {
         if !self.link().is_learner() {
-            return Ok(self.ask(MemberListRequest { linearizable: false }).await?.members);
+            let mut members = self.ask(MemberListRequest { linearizable: false }).await?.members;
+            // A replica lists itself, and then the members. Commands stay with it.
+            let is_first = members.len() > 1 && members[0].id == self.link().header().member_id;
+            if is_first && self.link().overview().await.is_ok_and(|overview| overview.is_replica) {
+                members.truncate(1);
+            }
+            return Ok(members);
         }
         // A learner refuses etcd's request for it.
         let member = |MemberReport { id, name, client_urls, is_learner, .. }| Member {
@@ -439,6 +445,20 @@ impl Cluster {
             ..Member::default()
         };
         Ok(self.ask(MembersRequest {}).await?.members.into_iter().map(member).collect())
+    }
+
+    /// A named endpoint that accepts writes under a leader which is no member of this cluster.
+    pub(super) async fn other_side(&self) -> Option<String> {
+        let members = self.ask(MemberListRequest { linearizable: false }).await.ok()?.members;
+        let is_member = |id: u64| members.iter().any(|member| member.id == id);
+        for (endpoint, _) in self.named.iter().filter(|(_, id)| !is_member(*id)) {
+            let Ok(link) = Link::open(&self.settings, endpoint, self.timeout, None).await else { continue };
+            let Ok(other) = link.overview().await else { continue };
+            if other.leader != 0 && !is_member(other.leader) && other.fence.is_none() {
+                return Some(endpoint.clone());
+            }
+        }
+        None
     }
 
     /// A token for the user's password, which all members accept. It is empty while authentication is off.

@@ -88,6 +88,12 @@ async fn outage(cluster: &Cluster, first: &OverviewResponse, asked: &[Asked]) ->
             sheet::name(&fence.replica_name)
         ));
     }
+    if let Some(other) = cluster.other_side().await.filter(|_| cluster.has_quorum()) {
+        let own = cluster.link().endpoint;
+        return Some(format!(
+            "{own} and {other} belong to two sides that both accept writes. Stop the one that clients must not use"
+        ));
+    }
     if !cluster.has_quorum() && first.is_replica {
         return Some(format!("the replica {} is cut off from it, or behind", cluster.link().endpoint));
     }

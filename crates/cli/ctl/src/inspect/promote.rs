@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use api::cairnpb::promote_replica_request::Action;
-use api::cairnpb::{PromoteReplicaRequest, PromoteReplicaResponse, Promotion};
+use api::cairnpb::promotion_check::Verdict;
+use api::cairnpb::{PromoteReplicaRequest, PromoteReplicaResponse, Promotion, PromotionCheck};
 use client::FailedAttempt;
 use tokio::time::{Instant, sleep};
 
@@ -42,7 +43,11 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         force,
         user: user.clone(),
         password: password.clone(),
+        dry_run: Action::Get.into(),
     };
+    // An earlier release ignores this field, and only reports.
+    let dry_run = if call.flags.is_set("planned") { Action::Planned } else { Action::Unplanned };
+    let step = PromoteReplicaRequest { dry_run: dry_run.into(), ..request(action) };
     let patience = if call.flags.is_given("command-timeout") { call.timeout() } else { PATIENCE };
 
     if let Some(trouble) = client::explain(&settings, &endpoint).await {
@@ -60,7 +65,7 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         ));
     }
     let mut response =
-        client.ask(request(action), Some(Instant::now() + patience)).await.map_err(|error| match error {
+        client.ask(step, Some(Instant::now() + patience)).await.map_err(|error| match error {
             _ if error.is_unavailable() || matches!(error, Error::Late) => Failure::new(
                 ERROR,
                 format!(
@@ -92,8 +97,26 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     output::line(&if is_json {
         output::message("cairnpb.PromoteReplicaResponse", &response)
     } else {
-        describe(action, &response)
-    })
+        checks(&response.checks, action == Action::Get) + &describe(action, &response)
+    })?;
+    match dry_run == Action::Planned && response.checks.iter().any(|check| check.verdict() == Verdict::Failed)
+    {
+        true => Err(Failure::new(ERROR, "the promotion would be refused")),
+        false => Ok(()),
+    }
+}
+
+/// A line for each check, or only for those with a warning.
+fn checks(checks: &[PromotionCheck], all: bool) -> String {
+    let line = |check: &PromotionCheck| {
+        let verdict = match check.verdict() {
+            Verdict::Ok => "ok",
+            Verdict::Warning => "warning",
+            Verdict::Failed => "FAILED",
+        };
+        format!("{verdict:<8} {:<9} {}\n", check.name, check.text)
+    };
+    checks.iter().filter(|check| all || check.verdict() != Verdict::Ok).map(line).collect()
 }
 
 fn action(call: &Call) -> Result<Action, Failure> {
@@ -103,9 +126,9 @@ fn action(call: &Call) -> Result<Action, Failure> {
         )));
     }
     match ["planned", "fence-only", "revert", "force"].map(|flag| call.flags.is_set(flag)) {
-        [false, false, false, false] if call.flags.is_set("dry-run") => Ok(Action::Get),
+        [_, false, false, false] if call.flags.is_set("dry-run") => Ok(Action::Get),
         _ if call.flags.is_set("dry-run") => {
-            Err(Failure::args("--dry-run excludes --planned, --fence-only, --revert and --force".to_owned()))
+            Err(Failure::args("--dry-run excludes --fence-only, --revert and --force".to_owned()))
         }
         [false, false, false, _] => Ok(Action::Unplanned),
         [true, false, false, false] => Ok(Action::Planned),
@@ -147,7 +170,7 @@ fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
     let result = match is_planned {
         true => format!(
             "The last revision of the source is {last_revision}, {age}. Nothing was lost, and revisions continue.\n\
-             The old members stay fenced. To make them replicas, restart them with --replica-of {urls}"
+             The old members become replicas of it by themselves. Restart those of an earlier release with --replica-of {urls}"
         ),
         false => format!(
             "The last revision from the source is {last_revision}, {age}. Later writes of the source are lost.\n\

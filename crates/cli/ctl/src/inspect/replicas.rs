@@ -6,6 +6,9 @@ use api::cairnpb::{OverviewResponse, Replica};
 
 use super::sheet::{self, Sheet};
 
+/// The seconds without a report after which a replica may have been replaced. It reports every second.
+const SILENT: f64 = 4.0;
+
 /// All replicas that the overviews name, each by its newest report.
 pub(super) struct Tree<'a> {
     /// By ID and name, since copies of a data directory share an ID.
@@ -24,6 +27,14 @@ impl<'a> Tree<'a> {
                 *known = if replica.silence < known.silence { replica } else { known };
             }
         }
+        // A replica that has become a member, or has returned without its data, has its name and another ID.
+        let reporting = tree
+            .replicas
+            .values()
+            .filter(|replica| replica.silence < SILENT)
+            .map(|replica| replica.name.as_str());
+        let names: Vec<&str> = reporting.chain(tree.members.values().copied()).collect();
+        tree.replicas.retain(|(_, name), replica| replica.silence < SILENT || !names.contains(name));
         tree
     }
 
@@ -77,10 +88,11 @@ impl<'a> Tree<'a> {
             .values()
             .filter(|replica| !replica.is_current && !self.members.contains_key(&replica.id));
         late.map(|replica| {
-            (
-                replica.name.as_str(),
-                format!("This replica is stopped, cut off or behind, by {}.", lag(replica)),
-            )
+            let sentence = match replica.applied_index == 0 && replica.silence < SILENT {
+                true => "This replica is fetching its data.".to_owned(),
+                false => format!("This replica is stopped, cut off or behind, by {}.", lag(replica)),
+            };
+            (replica.name.as_str(), sentence)
         })
     }
 }
@@ -92,6 +104,27 @@ fn lag(replica: &Replica) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_replica_that_is_gone_is_a_problem_unless_its_name_has_returned() {
+        let replica = |id: u64, name: &str, silence: f64| Replica {
+            id,
+            name: name.to_owned(),
+            silence,
+            is_current: silence == 0.0,
+            ..Replica::default()
+        };
+        let replicas = vec![
+            replica(1, "gone", 900.0),
+            replica(2, "pod", 900.0),
+            replica(3, "pod", 0.0),
+            replica(4, "joined", 900.0),
+        ];
+        let overview =
+            OverviewResponse { name: "joined".to_owned(), replicas, ..OverviewResponse::default() };
+        let tree = Tree::new([&overview].into_iter());
+        assert_eq!(tree.problems().map(|(name, _)| name).collect::<Vec<_>>(), ["gone"]);
+    }
 
     #[test]
     fn each_replica_is_listed_once_below_its_newest_source() {

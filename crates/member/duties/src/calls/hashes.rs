@@ -116,13 +116,24 @@ pub async fn request(
     first_state: Option<HeaderValue>,
     revision: i64,
 ) -> Result<RemoteHash, HashError> {
+    request_within(host, (url, id), first_state, revision, host.settings().request_timeout()).await
+}
+
+/// As [`request`], with another time limit.
+pub async fn request_within(
+    host: &impl CorruptionHost,
+    (url, id): (&str, u64),
+    first_state: Option<HeaderValue>,
+    revision: i64,
+    limit: std::time::Duration,
+) -> Result<RemoteHash, HashError> {
     let body = serde_json::to_vec(&HashRequestJson { revision }).expect("numbers make JSON");
     let mut request = client::post(HASH_KV, JSON, body);
     *request.method_mut() = Method::GET;
     request.headers_mut().insert(CLUSTER_ID, hex(host.engine().cluster_id()));
     request.headers_mut().extend(first_state.map(|state| (FIRST_STATE, state)));
     request.extensions_mut().insert(client::To(id));
-    let response = host.send(url, request, Signing::Signed, host.settings().request_timeout()).await;
+    let response = host.send(url, request, Signing::Signed, limit).await;
     let response = response.map_err(|error| HashError::Failed(error.to_string()))?;
     decode(response.status(), response.body())
 }

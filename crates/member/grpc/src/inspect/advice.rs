@@ -95,7 +95,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
 fn about_fence(Fence { replica_name: name, is_final, .. }: &Fence) -> String {
     match is_final {
         true => format!(
-            "The cluster has handed over to replica {name}, and accepts no writes again. If that is still a replica, run `cairn replica promote --planned` there. Then restart the members with --replica-of and its peer URL."
+            "The cluster has handed over to replica {name}, and accepts no writes again. Members and replicas follow that replica as soon as it serves. If it is stopped, start it."
         ),
         false => format!(
             "Writes are refused for the promotion of replica {name}. Finish with `cairn replica promote --planned` there, or run `cairn replica promote --revert`."

@@ -64,11 +64,12 @@ pub(crate) fn alone(
         (EntryKind::Normal, api::raft_request::encode(0, &request))
     });
     // Replicas may have entries that this log lacks.
-    let life = Some(cluster.lineage.life).filter(|life| *life != 0);
-    let life =
-        life.map(|life| (EntryKind::Normal, api::raft_request::encode(0, &crate::replicas::new_life(life))));
+    let incarnation = Some(cluster.lineage.incarnation).filter(|incarnation| *incarnation != 0);
+    let incarnation = incarnation.map(|incarnation| {
+        (EntryKind::Normal, api::raft_request::encode(0, &crate::replicas::new_incarnation(incarnation)))
+    });
     let entries: Vec<Entry> = (committed.0 + 1..)
-        .zip(changes.chain(disarms).chain(life))
+        .zip(changes.chain(disarms).chain(incarnation))
         .map(|(index, (kind, data))| Entry { term, index: Index(index), kind, data: data.into() })
         .collect();
     let last = entries.last().map_or(committed, |entry| entry.index);

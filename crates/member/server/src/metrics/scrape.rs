@@ -259,7 +259,7 @@ fn optional_features(member: &Member, to: &Readings) {
 /// The fence, and this replica and those that follow this process. A cluster that never had a replica has none of these.
 fn replicas(member: &Member, to: &Readings) {
     let lineage = &member.cluster().lineage;
-    if lineage.life == 0 {
+    if lineage.incarnation == 0 {
         return;
     }
     let (is_replica, is_fenced) = (member.replication.is_replica(), lineage.fence.is_some());
@@ -269,7 +269,9 @@ fn replicas(member: &Member, to: &Readings) {
         "Whether the promotion of a replica keeps the cluster from writing.",
         flag(is_fenced),
     );
-    let replicas = crate::replicas(member);
+    let mut replicas = crate::replicas(member);
+    // It may have turned to another source.
+    replicas.retain(|one| !replica::is_gone(one));
     let gauge = |name: &str, help: &str, value: fn(&Replica) -> f64| {
         let gauge = GaugeVec::new(Opts::new(name, help), &["replica", "replica_id", "source_id"])
             .expect("a valid metric name");

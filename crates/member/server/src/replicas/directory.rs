@@ -3,10 +3,11 @@
 //! | directory | without `--replica-of` | with `--replica-of` |
 //! |---|---|---|
 //! | empty | a new member | fetches a snapshot |
-//! | a replica's | refused | follows |
+//! | a replica's | a member with `--join`, else refused | follows |
 //! | a member's | a member | refused, since the source may lack its writes |
 //! | a promoted replica's | a member | a member if the flag is unchanged, else refused |
-//! | a member's that has handed over | a fenced member | is set aside once the successor's snapshot is here |
+//! | a member's that has handed over | a fenced member, until the successor serves | becomes a replica at once |
+//! | a former member's | follows | follows |
 //!
 //! Every change can be interrupted, and the next start repeats it.
 
@@ -15,23 +16,25 @@ use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::cairnpb::Promotion;
+use api::cairnpb::{Promotion, Replica};
 use api::etcdserverpb::Metadata;
 use apply::{Machine, Shared};
 use backend::{Backend, Storage, Target};
 use backup::Origin;
 use datadir::{DataDir, Replacement, StateFile};
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use prost::Message as _;
 use raft::{HardState, SnapshotMeta};
-use replica::wire::{Reason, Request, Source};
+use replica::wire::{Call, Position, Reason, Reports, Request, Response, Source};
 use replica::{Error, Link as _};
 use wal::Wal;
 
 use super::record::{Record, Stage, UNREADABLE};
 use super::{follower, link, random_id};
 use crate::bootstrap::{self, StartError};
-use crate::config::Config;
+use crate::config::{ClusterState, Config};
 
 /// The time limit of a greeting, and the pause between two attempts to fetch the first snapshot.
 const GREETING: Duration = Duration::from_secs(5);
@@ -39,13 +42,28 @@ const RETRY: Duration = Duration::from_millis(250);
 /// A failure that lasts is logged again after so many attempts.
 const LOG_EVERY: u64 = 100;
 
+/// The files that bind a directory to one member of one cluster. A replica has no use for them, and they would mislead it once it
+/// is a member again.
+const MEMBER_FILES: [StateFile; 8] = [
+    StateFile::HandedOver,
+    StateFile::DirectoryIds,
+    StateFile::BeganEmpty,
+    StateFile::Origin,
+    StateFile::LogId,
+    StateFile::LostEntries,
+    StateFile::Outdated,
+    StateFile::Repair,
+];
+
 /// The role of a data directory.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Role {
     /// A member, with the promotion that has made it one.
     Member(Option<Promotion>),
-    /// A replica.
-    Replica,
+    /// A replica, with the sources that it has learned.
+    Replica(Vec<String>),
+    /// A replica whose data continue in the cluster of `--join`. It must be admitted there, and then [`join_with_data`].
+    Joining,
 }
 
 fn io_error(path: &Path) -> impl Fn(io::Error) -> StartError {
@@ -59,43 +77,43 @@ fn io_error(path: &Path) -> impl Fn(io::Error) -> StartError {
 pub async fn prepare_role(config: &Config) -> Result<Role, StartError> {
     let refusal = |what: &str| Err(StartError::NotOurs(config.data_dir.clone(), what.to_owned()));
     let (dir, has_flag) = (config.dir(), !config.replica_of.is_empty());
-    let unreadable = |error| match error {
-        datadir::Error::Damaged(path) => StartError::Damaged(path, UNREADABLE.to_owned()),
-        error => error.into(),
-    };
     bootstrap::takeover::recover(&dir)?;
     loop {
-        let found: Option<Record> = dir.read(StateFile::Replica).map_err(unreadable)?;
-        let successor = match has_flag {
-            true => dir.read(StateFile::HandedOver).map_err(unreadable)?,
-            false => None,
-        };
-        let Some(found) = found.filter(|_| successor.is_none()) else {
+        let Some(found) = Record::read(config).map_err(unreadable)? else {
             if !has_flag {
                 return Ok(Role::Member(None));
             }
-            if successor.is_none() && (has_files(dir.member()) || config.holds_member()) {
-                return refusal(MEMBERS_DIRECTORY);
+            match has_files(dir.member()) || config.holds_member() {
+                true => retire(config)?,
+                false => fetch_data(config, None).await?,
             }
-            create(config, successor).await?;
             continue;
         };
+        let has_sources = has_flag || found.was_member;
         match found.stage.clone() {
-            Stage::Fetched | Stage::Following { .. } if !has_flag || config.force_new_cluster => {
+            Stage::Fetched | Stage::Following { .. }
+                if !has_sources && config.join.is_empty() || config.force_new_cluster =>
+            {
                 return refusal(
                     "this is the data directory of a replica. Start it with --replica-of and without --force-new-cluster; \
-                     `cairn replica promote` then turns it into a cluster, also while its sources are down",
+                     `cairn replica promote` then turns it into a cluster, also while its sources are down. To make it a member \
+                     of its cluster, start it with --join",
                 );
             }
-            Stage::Following { .. } => return Ok(Role::Replica),
+            Stage::Fetched | Stage::Following { .. } if found.differs_from.is_some() => {
+                fetch_data(config, Some(&found)).await?
+            }
+            Stage::Following { .. } if has_sources => return Ok(Role::Replica(found.learned)),
+            Stage::Following { .. } => return check_join(config, &found).await.map(|()| Role::Joining),
             Stage::Fetched => {
                 let _lock = dir.lock()?;
-                begin_log(config, &found, &open_store(config, &dir)?)?;
+                MEMBER_FILES.into_iter().try_for_each(|file| dir.remove(file))?;
+                begin_log(config, (found.id, found.cluster_id), &open_store(config, &dir)?)?;
                 Record { stage: Stage::Following { claim: None }, ..found }.write(&dir)?;
             }
-            Stage::Promoting { life, age } => promote(config, found, life, age)?,
+            Stage::Promoting { incarnation, age } => promote(config, found, incarnation, age)?,
             Stage::Promoted { sources, .. } if !config.replica_of.iter().all(|url| sources.contains(url)) => {
-                return refusal(MEMBERS_DIRECTORY);
+                retire(config)?
             }
             Stage::Promoted { is_planned, last_revision, first_revision, age, .. } => {
                 let peer_urls = config.peer_urls.clone();
@@ -111,15 +129,130 @@ pub async fn prepare_role(config: &Config) -> Result<Role, StartError> {
     }
 }
 
-/// Whether the member in the data directory has been a replica, or is about to stop being one.
-pub fn is_promoted(config: &Config) -> bool {
-    let found = config.dir().read::<Record>(StateFile::Replica).ok().flatten();
-    found.is_some_and(|found| matches!(found.stage, Stage::Promoting { .. } | Stage::Promoted { .. }))
+/// Whether the member in the data directory has been a replica, or is about to stop being one. None if it has never been one.
+fn has_left_its_source(config: &Config) -> Option<bool> {
+    let record = Record::read(config).ok()??;
+    Some(matches!(record.stage, Stage::Promoting { .. } | Stage::Promoted { .. }))
 }
 
-/// Whether these settings start a replica.
+/// Whether the member in the data directory is a promoted replica.
+pub fn is_promoted(config: &Config) -> bool {
+    has_left_its_source(config) == Some(true)
+}
+
+/// Whether the data directory is a replica's, or becomes one with these settings.
 pub fn is_replica(config: &Config) -> bool {
-    !config.replica_of.is_empty() && !is_promoted(config)
+    has_left_its_source(config).map_or(!config.replica_of.is_empty(), |has_left| !has_left)
+}
+
+fn unreadable(error: datadir::Error) -> StartError {
+    match error {
+        datadir::Error::Damaged(path) => StartError::Damaged(path, UNREADABLE.to_owned()),
+        error => error.into(),
+    }
+}
+
+/// Moves all entries of the WAL into the store. Returns the cluster ID and the state.
+fn settle(config: &Config) -> Result<(u64, Position, apply::Lineage), StartError> {
+    let backend = open_store(config, &config.dir())?;
+    let (cluster_id, machine, shared) = bootstrap::replay(config, &backend)?;
+    backend.flush_all().map_err(StartError::Backend)?;
+    let (index, term) = machine.applied();
+    Ok((
+        cluster_id,
+        Position { index: index.0, term: term.0, checksum: None },
+        shared.cluster.get().lineage.clone(),
+    ))
+}
+
+/// Makes a replica of a member that has handed over, and refuses any other. Entries after the handover change no data, so it does
+/// not matter whether they are committed.
+fn retire(config: &Config) -> Result<(), StartError> {
+    let dir = config.dir();
+    let Some(successor) = dir.read(StateFile::HandedOver).map_err(unreadable)? else {
+        return Err(StartError::NotOurs(config.data_dir.clone(), MEMBERS_DIRECTORY.to_owned()));
+    };
+    let _lock = dir.lock()?;
+    let former = |cluster_id| Record::of_former_member(cluster_id, config.replica_of.clone());
+    let record = match dir.has_wal().then(|| settle(config)) {
+        Some(Ok((cluster_id, ..))) => former(cluster_id),
+        Some(Err(error)) if !error.is_damage() => return Err(error),
+        // The successor has all the data. An earlier release that was interrupted here may have moved the WAL aside.
+        _ => Record { differs_from: Some(successor), ..former(0) },
+    };
+    Ok(record.write(&dir)?)
+}
+
+/// Waits until a process at `--join` confirms that its log continues the data of this replica. Raft would not notice another history.
+async fn check_join(config: &Config, record: &Record) -> Result<(), StartError> {
+    let (cluster_id, position, lineage) = config.dir().lock().map(|_lock| settle(config))??;
+    let (link, incarnation, call) =
+        (link::of(config), lineage.incarnation, Some(Call::Feed(Reports::default())));
+    let request =
+        Request { cluster_id, incarnation, replica: record.id, position, call, ..Request::default() };
+    config.secret.demand();
+    for attempt in 0.. {
+        let ask = async |url: &String| (url.clone(), link.send(url, request.clone(), GREETING).await);
+        let (mut responses, mut problems): (FuturesUnordered<_>, Vec<String>) =
+            (config.join.iter().map(ask).collect(), Vec::new());
+        while let Some((url, response)) = responses.next().await {
+            let refused = |why: &str| {
+                Err(StartError::Cluster(format!(
+                    "--join: this replica cannot join with its data: {url} {why}"
+                )))
+            };
+            match response.map(|Response { source, refusal, .. }| (source, refusal)) {
+                Ok((_, None)) => return Ok(()),
+                Ok((source, Some(refusal))) => match refusal.reason() {
+                    Reason::NeedsSnapshot if source.incarnation == incarnation => return Ok(()),
+                    Reason::NeedsSnapshot => {
+                        return refused("has been promoted. Follow it with --replica-of first");
+                    }
+                    Reason::Diverged | Reason::Incompatible => return refused(&refusal.text),
+                    _ => problems.push(format!("{url} {}", refusal.text)),
+                },
+                Err(error) => problems.push(format!("{url} {error}")),
+            }
+        }
+        if attempt % LOG_EVERY == 0 {
+            tracing::warn!(
+                error = problems.join("; "),
+                "waiting for a member of --join that has the data of this replica"
+            );
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+    Ok(())
+}
+
+/// Makes a member of a replica in the role [`Role::Joining`], which the cluster in `initial_cluster` has admitted.
+///
+/// # Errors
+/// That cluster is not the replica's, or the disk has failed.
+pub fn join_with_data(config: &Config) -> Result<(), StartError> {
+    let dir = config.dir();
+    let _lock = dir.lock()?;
+    let other = || StartError::Cluster("--join: this replica has the data of another cluster".to_owned());
+    let record = Record::read(config)?.ok_or_else(other)?;
+    if config.cluster_state != ClusterState::Existing {
+        return Err(other());
+    }
+    // After a crash, the next start makes a replica's WAL again.
+    Record { stage: Stage::Fetched, ..record.clone() }.write(&dir)?;
+    MEMBER_FILES.into_iter().try_for_each(|file| dir.remove(file))?;
+    let first = bootstrap::prepare_join(config)?;
+    if first.cluster_id != record.cluster_id {
+        return Err(other());
+    }
+    begin_log(config, (first.id, first.cluster_id), &open_store(config, &dir)?)?;
+    [StateFile::ReplicaCurrentAt, StateFile::ReplicaRival, StateFile::Replica]
+        .into_iter()
+        .try_for_each(|file| dir.remove(file))?;
+    tracing::info!(
+        "local-member-id" = format!("{:x}", first.id),
+        "the replica joins its cluster with the present data"
+    );
+    Ok(())
 }
 
 const MEMBERS_DIRECTORY: &str = "this is the data directory of a member, and it may have writes that the sources in --replica-of \
@@ -146,12 +279,12 @@ fn segments(config: &Config) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Replaces the WAL by one that begins after the state of the store.
-fn begin_log(config: &Config, record: &Record, backend: &Backend) -> Result<(), StartError> {
+fn begin_log(config: &Config, (id, cluster_id): (u64, u64), backend: &Backend) -> Result<(), StartError> {
     let (dir, meta) =
         (config.wal_dir(), apply::snapshot::take(backend).map_err(StartError::Machine)?.meta().clone());
     segments(config).try_for_each(fs::remove_file).map_err(io_error(&dir))?;
     dir.parent().map_or(Ok(()), fs::create_dir_all).map_err(io_error(&dir))?;
-    let metadata = Metadata { node_id: Some(record.id), cluster_id: Some(record.cluster_id) }.encode_to_vec();
+    let metadata = Metadata { node_id: Some(id), cluster_id: Some(cluster_id) }.encode_to_vec();
     let mut wal =
         Wal::bootstrap(config.dir().disk(), &dir, &metadata, crate::test_settings::wal_options(), None, &[])
             .map_err(StartError::Wal)?;
@@ -159,16 +292,19 @@ fn begin_log(config: &Config, record: &Record, backend: &Backend) -> Result<(), 
     wal.append_install(&meta, &state).and_then(|()| wal.sync()).map_err(StartError::Wal)
 }
 
-/// Creates a replica from a snapshot. With `successor`, it replaces a member that has handed over to that life.
-async fn create(config: &Config, successor: Option<u64>) -> Result<(), StartError> {
+/// Fetches a snapshot for a new replica, or for the `known` one whose data differ from the cluster's.
+async fn fetch_data(config: &Config, known: Option<&Record>) -> Result<(), StartError> {
     config.secret.demand();
-    let (id, mut last_problems) = (random_id(), Vec::new());
+    let (id, mut last_problems) = (known.map_or_else(random_id, |known| known.id), Vec::new());
+    let learned =
+        known.iter().flat_map(|known| &known.learned).filter(|url| !config.replica_of.contains(url));
+    let urls: Vec<&str> = config.replica_of.iter().chain(learned).map(String::as_str).collect();
     let mut attempt = 0;
     loop {
         let mut problems = Vec::new();
-        for (url, greeting) in greet(config, successor).await? {
+        for (url, greeting) in greet(config, &urls, known.and_then(|known| known.differs_from)).await? {
             let error = match greeting {
-                Ok(source) => match create_from(config, id, (url, &source), successor).await? {
+                Ok(source) => match create_from(config, id, (url, &source), known).await? {
                     Ok(()) => return Ok(()),
                     Err(error) => error,
                 },
@@ -188,20 +324,21 @@ async fn create(config: &Config, successor: Option<u64>) -> Result<(), StartErro
     }
 }
 
-/// Asks all sources who they are. Those of a life that another source has replaced count as failed.
-async fn greet(
+/// Asks all sources who they are. Those of an incarnation that another source has replaced count as failed, and so do those that lack
+/// the data of `incarnation`.
+async fn greet<'a>(
     config: &Config,
-    successor: Option<u64>,
-) -> Result<Vec<(&str, Result<Source, Error>)>, StartError> {
+    urls: &[&'a str],
+    incarnation: Option<u64>,
+) -> Result<Vec<(&'a str, Result<Source, Error>)>, StartError> {
     let link = link::of(config);
     let mut greetings = Vec::new();
-    for url in &config.replica_of {
+    for url in urls {
         greetings.push(link.send(url, Request::default(), GREETING));
     }
     let sources =
         join_all(greetings).await.into_iter().map(|response| response.map(|response| response.source));
-    let mut found: Vec<(&str, Result<Source, Error>)> =
-        config.replica_of.iter().map(String::as_str).zip(sources).collect();
+    let mut found: Vec<(&str, Result<Source, Error>)> = urls.iter().copied().zip(sources).collect();
     let continued: Vec<u64> = found
         .iter()
         .flat_map(|(_, source)| source)
@@ -210,24 +347,26 @@ async fn greet(
         .collect();
     for (_, greeting) in &mut found {
         let Ok(source) = greeting else { continue };
-        if successor.is_some_and(|life| source.life != life && !source.continues(life)) {
-            let why = "it is not the promoted replica to which this member's cluster has handed over, nor one of its followers. \
-                Finish `cairn replica promote --planned`, or start with an empty data directory";
+        if incarnation
+            .is_some_and(|incarnation| source.incarnation != incarnation && !source.continues(incarnation))
+        {
+            let why = "it has another incarnation of the cluster than this replica had. To follow it, start with an empty data directory";
             *greeting = Err(Error::Failed(why.to_owned()));
-        } else if continued.contains(&source.life) {
+        } else if continued.contains(&source.incarnation) {
             *greeting = Err(Error::Failed("it has handed over".to_owned()));
         }
     }
     let sources: Vec<(&str, &Source)> =
         found.iter().filter_map(|(url, source)| Some((*url, source.as_ref().ok()?))).collect();
     for (url, one) in &sources {
-        // A member that is behind may not know of a life that has just begun.
+        // A member that is behind may not know of an incarnation that has just begun.
         let differs = |other: &Source| {
-            one.cluster_id != other.cluster_id || one.life != other.life && one.life.min(other.life) != 0
+            one.cluster_id != other.cluster_id
+                || one.incarnation != other.incarnation && one.incarnation.min(other.incarnation) != 0
         };
         if let Some((other, _)) = sources.iter().find(|(_, other)| differs(other)) {
             let text = format!(
-                "--replica-of: {url} and {other} belong to different clusters, or different lives of one; name one"
+                "--replica-of: {url} and {other} belong to different clusters, or different incarnations of one; name one"
             );
             return Err(StartError::Cluster(text));
         }
@@ -249,35 +388,44 @@ async fn create_from(
     config: &Config,
     id: u64,
     (url, source): (&str, &Source),
-    successor: Option<u64>,
+    known: Option<&Record>,
 ) -> Result<Result<(), Error>, StartError> {
     let dir = config.dir();
     let _new = (!dir.root().exists()).then(|| NewDataDir(dir.root()));
-    let _lock = successor.map(|_| dir.lock()).transpose()?;
-    let staged = dir.stage(successor.map_or(Replacement::Create, Replacement::Handover))?;
+    let _lock = known.map(|_| dir.lock()).transpose()?;
+    let staged = dir
+        .stage(known.map_or(Replacement::Create, |_| Replacement::Repair(backup::unix_time().to_string())))?;
 
     let file = staged.dir().member().join("fetched");
-    let request = Request { replica: id, ..Request::default() };
+    let report = Replica {
+        id,
+        name: config.name.clone(),
+        client_urls: config.client_urls.clone(),
+        ..Replica::default()
+    };
+    let request = Request { replica: id, report: Some(report), ..Request::default() };
     let meta: SnapshotMeta = match follower::fetch(&link::of(config), url, (request, 0), &file).await {
         Ok(meta) => meta,
         Err(error @ Error::Disk(_)) => return Err(StartError::Cluster(format!("{url} {error}"))),
         Err(error) => return Ok(Err(error)),
     };
-    let life = {
+    let incarnation = {
         let (backend, body) =
             (open_store(config, staged.dir())?, fs::File::open(&file).map_err(io_error(&file))?);
         apply::snapshot::finish(&backend, BufReader::new(body), &meta, Target::Beside)
             .map_err(StartError::Machine)?;
-        open_machine(&backend)?.1.cluster.get().lineage.life
+        open_machine(&backend)?.1.cluster.get().lineage.incarnation
     };
-    if life == 0 || source.life != 0 && source.life != life {
+    if incarnation == 0 || source.incarnation != 0 && source.incarnation != incarnation {
         return Ok(Err(Error::Failed("it has changed during the transfer".to_owned())));
     }
     fs::remove_file(&file).map_err(io_error(&file))?;
-    Record { id, cluster_id: source.cluster_id, stage: Stage::Fetched }.write(staged.dir())?;
-    let kept = staged.commit()?.member;
-    if successor.is_some() {
-        tracing::warn!(path = %kept.display(), "moved the member's files aside; the source has all of their data, so they can be deleted");
+    let (learned, was_member) =
+        known.map(|known| (known.learned.clone(), known.was_member)).unwrap_or_default();
+    Record { learned, was_member, ..Record::new(id, source.cluster_id) }.write(staged.dir())?;
+    let kept = staged.commit()?;
+    if known.is_some() {
+        tracing::warn!(path = %kept.member.display(), "moved the former files aside; they can be deleted");
     }
     tracing::info!(source = url, "snapshot-index" = meta.index.0, "created a replica from a snapshot");
     Ok(Ok(()))
@@ -290,26 +438,27 @@ fn bump(age: i64) -> u64 {
 }
 
 /// Makes a member of the replica: first its store, in one transaction, then its WAL, and the record last.
-fn promote(config: &Config, record: Record, life: u64, age: i64) -> Result<(), StartError> {
+fn promote(config: &Config, record: Record, incarnation: u64, age: i64) -> Result<(), StartError> {
     let dir = config.dir();
     let _lock = dir.lock()?;
     let backend = open_store(config, &dir)?;
-    if open_machine(&backend)?.1.cluster.get().lineage.life != life {
+    if open_machine(&backend)?.1.cluster.get().lineage.incarnation != incarnation {
         let (name, peer_urls, client_urls) =
             (config.name.clone(), config.peer_urls.clone(), config.client_urls.clone());
         let member = apply::Member { id: record.id, name, peer_urls, client_urls, is_learner: false };
         bootstrap::replay(config, &backend)?
-            .promote(&member, life, bump(age))
+            .1
+            .promote(&member, incarnation, bump(age))
             .map_err(StartError::Machine)?;
     }
     let (_, shared) = open_machine(&backend)?;
-    begin_log(config, &record, &backend)?;
+    begin_log(config, (record.id, record.cluster_id), &backend)?;
     let (is_planned, first_revision) =
         (shared.cluster.get().lineage.is_continuous, shared.store.current_revision());
     let last_revision =
         if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(bump(age)) };
     let origin =
-        Origin { state: Some(format!("{life:016x}")), revision: first_revision, ..Origin::default() };
+        Origin { state: Some(format!("{incarnation:016x}")), revision: first_revision, ..Origin::default() };
     origin.write(&dir)?;
     let stage = Stage::Promoted {
         sources: config.replica_of.clone(),

@@ -1,5 +1,6 @@
 //! Connects the pipeline of a replica to its source: entries and snapshots come in, proposals and read rounds go out.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Write as _};
 use std::path::Path;
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use api::cairnpb::Replica;
 use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
+use apply::Succession;
 use backend::Target;
 use bytes::Bytes;
 use duties::Latch;
@@ -21,13 +23,14 @@ use service::leases::LeaseError;
 use service::renewals::Renewed;
 use tokio::sync::watch;
 
-use super::record::{self, Rival};
+use super::record::{self, Rival, Stage};
+use super::{change_record, flush, hashes, promotion};
 use crate::config::Config;
 use crate::member::Member;
 use crate::snapshots::incoming_path;
 use crate::spawn;
 
-/// The interval at which a replica notes on disk when it was current, and checks for damage.
+/// The interval at which a replica updates its files, and checks for damage.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of a replica.
@@ -44,21 +47,30 @@ pub(crate) struct Follower {
     rival_noted_at: Mutex<Duration>,
     /// The quota that applies after a promotion.
     pub(super) quota: apply::Quota,
+    /// The settings that apply then.
+    pub(super) as_member: BTreeMap<String, String>,
     pub(super) stop: Latch,
 }
 
 impl Follower {
     /// A replica whose last entry is `position`.
-    pub(crate) fn new(config: &Config, position: Position, quota: apply::Quota) -> Follower {
+    pub(crate) fn new(
+        config: &Config,
+        learned: Vec<String>,
+        position: Position,
+        (quota, as_member): (apply::Quota, BTreeMap<String, String>),
+    ) -> Follower {
         let age = Duration::from_secs(record::read_age(config).unwrap_or(0).unsigned_abs());
         Follower {
-            upstream: Upstream::new(config.replica_of.clone(), config.replica_max_lag, position).aged(age),
+            upstream: Upstream::new(config.replica_of.clone(), learned, config.replica_max_lag, position)
+                .aged(age),
             written: AtomicU64::new(0),
             persisted: watch::Sender::new(0),
             moving: Mutex::new(()),
             promoting: tokio::sync::Mutex::new(()),
             rival_noted_at: Mutex::default(),
             quota,
+            as_member,
             stop: Latch::default(),
         }
     }
@@ -178,6 +190,7 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
         tokio::select! {
             () = stop.wait() => Ok(()),
             () = follow => Ok(()),
+            () = hashes::monitor(member, upstream) => Ok(()),
             damage = monitor(member, upstream) => {
                 Err(format!("the replica's data are damaged; start it with an empty data directory: {damage}"))
             }
@@ -187,20 +200,42 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
     ended
 }
 
-/// Notes when the replica was current, for a promotion after a restart. Ends with the damage, if there is some.
+/// Notes what the replica needs after a restart: its sources, and when it was current. Ends with the damage, if there is some.
 async fn monitor(member: &Member, upstream: &Upstream) -> String {
-    let mut noted = None;
+    let (mut noted, mut learned) = (None, upstream.learned());
     loop {
         duties::sleep_until_aligned_tick(member, INTERVAL).await;
         if let Some(damage) = member.damage() {
             return damage;
         }
+        // Each of these is repeated after a failure.
+        let _ = promotion::resume(member, of(member)).await;
+        let (now, stored) = (upstream.learned(), upstream.learned());
+        if now != learned && change_record(member, |record| record.learned = stored).await.is_ok() {
+            learned = now;
+        }
+        let _ = rejoin(member, upstream).await;
         let at = upstream.current_at().filter(|at| noted.replace(*at) != Some(*at));
         if let Some((at, member)) = at.zip(member.this()) {
             // Without the note, the age is reported as older or as unknown.
             let _ = spawn::blocking(move || of(&member).note_current(&member, at)).await;
         }
     }
+}
+
+/// Restarts a former member as one that joins, once its `--join` names a member again.
+async fn rejoin(member: &Member, upstream: &Upstream) -> io::Result<()> {
+    let config = member.config();
+    if config.replica_of.is_empty()
+        && upstream.is_current(member.now())
+        && member.cluster().lineage.fence.is_none()
+        && member.member_urls().iter().any(|url| config.join.contains(url))
+        && let Ok(_promoting) = of(member).promoting.try_lock()
+    {
+        change_record(member, |record| record.was_member = false).await?;
+        member.replication.restart.set();
+    }
+    Ok(())
 }
 
 /// Fetches a snapshot into the file `path`, which is durable and verified afterwards, or removed.
@@ -254,7 +289,6 @@ impl ReplicaHost for Member {
 
     async fn install(&self, url: &str, request: Request) -> Result<Position, Error> {
         tracing::info!(source = url, "applied-index" = request.position.index, "fetching a snapshot");
-        self.replication.feed.wait_for(request.position.index).await;
         let path = self.config().snapshot_dir().join("tmp.fetched");
         let meta = fetch(self, url, (request, self.store().current_revision()), &path).await?;
         let (member, fetched) = (self.this().expect("a member lives as long as its threads"), meta.clone());
@@ -268,6 +302,38 @@ impl ReplicaHost for Member {
         self.drive();
         self.replication.feed.wait_for(index.0).await;
         Ok(Position { index: index.0, term: term.0, checksum: None })
+    }
+
+    async fn succeed(&self, succession: Succession) -> Result<(), Error> {
+        let (follower, disk) = (of(self), |error: io::Error| Error::Disk(error.to_string()));
+        let _promoting = follower.promoting.lock().await;
+        if self.replication.restart.is_set() {
+            return std::future::pending().await;
+        }
+        // The store changes before the WAL does. After a crash between the two, the next start replaces the WAL.
+        flush(self).await.map_err(disk)?;
+        change_record(self, |record| record.stage = Stage::Fetched).await.map_err(disk)?;
+        let snapshot = Snapshot { meta: succession.meta(), data: apply::to_json(&succession)[..].into() };
+        let (index, term) = (snapshot.meta.index, snapshot.meta.term);
+        engine::commit_snapshot(self, snapshot.clone());
+        self.drive();
+        self.replication.feed.wait_for(index.0).await;
+        follower.persist(self, (index, term), Vec::new(), Some(snapshot)).await;
+        while let Err(error) =
+            change_record(self, |record| record.stage = Stage::Following { claim: None }).await
+        {
+            tracing::warn!(%error, "cannot update the data directory");
+            tokio::time::sleep(INTERVAL).await;
+        }
+        tracing::info!(
+            member = succession.member.name,
+            "following the promoted replica with the present data"
+        );
+        Ok(())
+    }
+
+    fn member_urls(&self) -> Vec<String> {
+        self.cluster().members.values().flat_map(|member| member.peer_urls.clone()).collect()
     }
 
     fn publish(&self, term: u64, leader: u64) {

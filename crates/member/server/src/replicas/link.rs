@@ -66,6 +66,7 @@ impl Link for PeerClient<'_> {
         let post = |request: &Request| {
             let mut post = client::post(PATH, CONTENT_TYPE, wire::encode(request));
             post.headers_mut().insert(FROM, duties::calls::hex(request.replica));
+            post.extensions_mut().insert(client::LongestResponse(wire::LONGEST));
             post
         };
         let sent = duties::Transport::send(self, url, post(&request), Signing::Signed, limit).await;

@@ -5,7 +5,7 @@
 //! | `replica` | the directory is a replica's, or was one: [`Record`] |
 //! | `replica-current-at` | when the replica was last known to be current |
 //! | `replica-rival` | another replica has announced its promotion: [`Rival`] |
-//! | `handed-over` | the cluster of this member has handed over to this life, which therefore has all of its data |
+//! | `handed-over` | the cluster of this member has handed over to this incarnation, which therefore has all of its data |
 
 use datadir::{DataDir, Error, StateFile};
 use serde::{Deserialize, Serialize};
@@ -21,33 +21,48 @@ pub(super) struct Record {
     pub(super) id: u64,
     pub(super) cluster_id: u64,
     pub(super) stage: Stage,
+    /// [`replica::Upstream::learned`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) learned: Vec<String>,
+    /// It was a member until its cluster handed over, so it needs no `--replica-of`.
+    #[serde(default)]
+    pub(super) was_member: bool,
+    /// Its data differ from those of this incarnation, and must be fetched again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) differs_from: Option<u64>,
 }
 
 /// The stages, in their order. A start continues `Fetched` and `Promoting` to the next one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Stage {
-    /// The store has the first snapshot, and the WAL may be missing.
+    /// The store has the state, and the WAL must be replaced.
     Fetched,
-    /// The replica follows. It has asked the fence with this number to hand over to this life, if `claim` is set.
+    /// The replica follows. It has asked the fence with this number to hand over to this incarnation, if `claim` is set.
     Following { claim: Option<(u64, u64)> },
-    /// It becomes a member of the life `life`. It had not been current for `age` seconds.
-    Promoting { life: u64, age: i64 },
+    /// It becomes a member of `incarnation`. It had not been current for `age` seconds.
+    Promoting {
+        #[serde(rename = "life")]
+        incarnation: u64,
+        age: i64,
+    },
     /// It is a member. `sources` was its `--replica-of`.
     Promoted { sources: Vec<String>, is_planned: bool, last_revision: i64, first_revision: i64, age: i64 },
 }
 
-/// A replica that was about to be promoted from the life `life` without a fence.
+/// A replica that was about to be promoted from `incarnation` without a fence.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Rival {
-    pub(super) life: u64,
+    #[serde(rename = "life")]
+    pub(super) incarnation: u64,
     pub(super) id: u64,
     pub(super) name: String,
 }
 
 impl Rival {
-    /// The rival in this life, if one is noted.
-    pub(super) fn read(config: &Config, life: u64) -> Option<Rival> {
-        config.dir().read::<Rival>(StateFile::ReplicaRival).ok()?.filter(|rival| rival.life == life)
+    /// The rival in this incarnation, if one is noted.
+    pub(super) fn read(config: &Config, incarnation: u64) -> Option<Rival> {
+        let rival = config.dir().read::<Rival>(StateFile::ReplicaRival).ok()?;
+        rival.filter(|rival| rival.incarnation == incarnation)
     }
 
     pub(super) fn write(&self, config: &Config) -> Result<(), Error> {
@@ -61,13 +76,35 @@ impl Rival {
 }
 
 impl Record {
+    /// The record of a new replica, whose store is complete.
+    pub(super) fn new(id: u64, cluster_id: u64) -> Record {
+        Record {
+            id,
+            cluster_id,
+            stage: Stage::Fetched,
+            learned: Vec::new(),
+            was_member: false,
+            differs_from: None,
+        }
+    }
+
+    /// The record that makes a replica of a member.
+    pub(super) fn of_former_member(cluster_id: u64, learned: Vec<String>) -> Record {
+        Record { learned, was_member: true, ..Record::new(super::random_id(), cluster_id) }
+    }
+
+    /// None if there is none.
+    pub(super) fn read(config: &Config) -> Result<Option<Record>, Error> {
+        config.dir().read(StateFile::Replica)
+    }
+
     pub(super) fn write(&self, dir: &DataDir) -> Result<(), Error> {
         dir.write(StateFile::Replica, self)
     }
 }
 
-pub(super) fn write_successor(config: &Config, life: u64) -> Result<(), Error> {
-    config.dir().write(StateFile::HandedOver, &life)
+pub(super) fn write_successor(config: &Config, incarnation: u64) -> Result<(), Error> {
+    config.dir().write(StateFile::HandedOver, &incarnation)
 }
 
 /// The seconds since the noted time at which the replica was current.
@@ -107,7 +144,7 @@ mod tests {
         for (json, stage) in [
             (r#""Fetched""#, Stage::Fetched),
             (r#"{"Following":{"claim":[0,9]}}"#, Stage::Following { claim: Some((0, 9)) }),
-            (r#"{"Promoting":{"life":9,"age":-1}}"#, Stage::Promoting { life: 9, age: -1 }),
+            (r#"{"Promoting":{"life":9,"age":-1}}"#, Stage::Promoting { incarnation: 9, age: -1 }),
             (
                 r#"{"Promoted":{"sources":["u"],"is_planned":true,"last_revision":5,"first_revision":5,"age":0}}"#,
                 promoted,
@@ -115,7 +152,7 @@ mod tests {
         ] {
             let json = format!(r#"{{"id":1,"cluster_id":2,"stage":{json}}}"#);
             let file = format!("{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes()));
-            assert_eq!(decode(file.as_bytes()), Some(Record { id: 1, cluster_id: 2, stage }));
+            assert_eq!(decode(file.as_bytes()), Some(Record { stage, ..Record::new(1, 2) }));
             assert_eq!(decode(file.replacen('1', "3", 1).as_bytes()), None);
         }
     }

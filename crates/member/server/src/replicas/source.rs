@@ -12,7 +12,9 @@ use go::page::{error, not_allowed, reply};
 use http::{Method, StatusCode};
 use prost::Message as _;
 use raft::{Entry, EntryKind, Index, Term};
-use replica::wire::{self, Call, Commands, Leases, NextPiece, Piece, Reason, Refusal, Request, Response};
+use replica::wire::{
+    self, Call, Commands, Leases, NextPiece, Piece, Reason, Refusal, Request, Response, Survey,
+};
 use replica::{Feed, Link as _, Upstream};
 use service::leases::{LeaseError, leaders_time_to_live};
 use service::renewals::{MAX_FORWARDED, Renewed, renew};
@@ -64,7 +66,7 @@ pub(super) fn unavailable(text: impl Into<String>) -> Refusal {
 
 /// Why this process must not be a source at the moment.
 fn obstacle(member: &Member) -> Option<Refusal> {
-    // Until then a member may not have applied the entry that begins its life.
+    // Until then a member may not have applied the entry that begins its incarnation.
     let phase =
         if member.replication.is_replica() { &member.phases.checked } else { &member.phases.published };
     if !phase.is_set() {
@@ -72,7 +74,8 @@ fn obstacle(member: &Member) -> Option<Refusal> {
     }
     let is_corrupt =
         member.alarms().get(AlarmType::Corrupt.into()).any(|alarm| alarm.member_id == member.id());
-    (is_corrupt || member.damage().is_some()).then(|| unavailable("has damaged data"))
+    let is_outvoted = member.replication.cluster_hash.is_outvoted();
+    (is_corrupt || is_outvoted || member.damage().is_some()).then(|| unavailable("has damaged data"))
 }
 
 impl replica::Host for Member {
@@ -118,11 +121,11 @@ impl replica::Host for Member {
         reading.await.map_err(|_| unavailable("is stopping"))?
     }
 
-    async fn read_snapshot(&self, replica: u64, next: NextPiece) -> Result<Piece, Refusal> {
-        if self.cluster().lineage.life == 0 {
-            begin_life(self).await?;
+    async fn read_snapshot(&self, next: NextPiece) -> Result<Piece, Refusal> {
+        if self.cluster().lineage.incarnation == 0 {
+            begin_incarnation(self).await?;
         }
-        self.replication.transfers.read(self, replica, next).await
+        self.replication.transfers.read(self, next).await
     }
 
     async fn serve_as_member(&self, call: Call) -> Result<Response, Refusal> {
@@ -157,6 +160,19 @@ impl replica::Host for Member {
                 });
                 Ok(Response { members: members.collect::<Result<_, _>>()?, ..nothing })
             }
+            Call::Hash(age) => {
+                let hash = timeout(WAIT, super::hashes::of_cluster(self, Duration::from_millis(age))).await;
+                let hash = hash.map_err(|_| Refusal::new(Reason::Busy, "is hashing its data"))??;
+                Ok(Response { hash: Some(hash), ..nothing })
+            }
+            Call::Survey(url) => {
+                let reached =
+                    self.send(&url, Request::default(), WAIT).await.map_or(0, |response| response.source.id);
+                Ok(Response {
+                    survey: Some(Survey { reached, settings: super::promotion::settings(self.config()) }),
+                    ..nothing
+                })
+            }
             Call::Feed(_) | Call::Snapshot(_) | Call::Renew(_) => {
                 Err(unavailable("cannot serve this request"))
             }
@@ -171,6 +187,13 @@ fn no_leader(error: Error) -> Refusal {
 fn too_old(name: &str, consequence: &str) -> Refusal {
     let text = format!(
         "has a member {name} that runs etcd or an earlier release of Cairn, and {consequence}. Upgrade it first"
+    );
+    Refusal::new(Reason::Incompatible, text)
+}
+
+fn lost_track(name: &str) -> Refusal {
+    let text = format!(
+        "has a member {name} that has lost track of fences while it ran etcd or an earlier release. Replace it first"
     );
     Refusal::new(Reason::Incompatible, text)
 }
@@ -216,11 +239,8 @@ async fn greet(member: &Member, other: &apply::Member) -> (u64, String, Result<(
     for url in duties::membership::urls_of(member, other).into_iter().filter(|_| other.id != member.id()) {
         greeting = match member.send(&url, Request::default(), WAIT).await {
             Ok(Response { source, .. }) if source.id == other.id => {
-                let is_alike = source.life == member.cluster().lineage.life;
-                let text = format!(
-                    "has a member {name} that has lost track of fences while it ran etcd or an earlier release. Replace it first"
-                );
-                let unlike = replica::Error::Refused(Refusal::new(Reason::Incompatible, text));
+                let is_alike = source.incarnation == member.cluster().lineage.incarnation;
+                let unlike = replica::Error::Refused(lost_track(&name));
                 return (other.id, name, if is_alike { Ok(()) } else { Err(unlike) });
             }
             Ok(_) => Err(replica::Error::Unreachable("another process has its peer URL".to_owned())),
@@ -230,17 +250,25 @@ async fn greet(member: &Member, other: &apply::Member) -> (u64, String, Result<(
     (other.id, name, greeting)
 }
 
-/// Gives the cluster a life, for its first replica.
-async fn begin_life(member: &Member) -> Result<(), Refusal> {
+/// Gives the cluster an incarnation, for its first replica.
+async fn begin_incarnation(member: &Member) -> Result<(), Refusal> {
     member.linearize().await.map_err(no_leader)?;
-    if member.cluster().lineage.life != 0 {
+    if member.cluster().lineage.incarnation != 0 {
         return Ok(());
     }
     for (_, name, greeting) in greet_members(member).await {
-        if greeting.is_err_and(|error| link::is_too_old(&error)) {
-            return Err(too_old(&name, "cannot keep the identity by which replicas know the cluster"));
+        match greeting {
+            Err(error) if link::is_too_old(&error) => {
+                return Err(too_old(&name, "cannot keep the identity by which replicas know the cluster"));
+            }
+            Err(replica::Error::Refused(refusal)) if refusal == lost_track(&name) => {
+                return Err(unavailable(format!(
+                    "lacks the identity by which replicas know the cluster; member {name} has it"
+                )));
+            }
+            _ => {}
         }
     }
-    let outcome = member.propose(super::new_life(0)).await.map_err(no_leader)?;
+    let outcome = member.propose(super::new_incarnation(0)).await.map_err(no_leader)?;
     outcome.map(drop).map_err(|rejection| unavailable(format!("cannot begin: {rejection}")))
 }

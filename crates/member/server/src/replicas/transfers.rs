@@ -17,12 +17,12 @@ use crate::snapshots::backup::{Backup, BackupError, Begun, begin_backup};
 /// The most transfers at a time. Each has a thread, and holds disk space.
 const MAX_TRANSFERS: usize = 2;
 /// The time after which a transfer without requests gives way to another one.
-const IDLE: Duration = Duration::from_secs(20);
-/// The bytes of a response, and the longest time to collect them.
+const IDLE: Duration = Duration::from_secs(35);
+/// The most bytes of a response, and the longest time to collect them.
 const PIECE_BYTES: usize = 2 << 20;
 const PIECE_TIME: Duration = Duration::from_secs(1);
 
-/// The transfers by the ID of their replica, each with the time of its last request.
+/// The transfers by their own IDs, since copies of a replica share theirs. Each is listed with the time of its last request.
 #[derive(Default)]
 pub(super) struct Transfers(Mutex<BTreeMap<u64, (Instant, SharedTransfer)>>);
 
@@ -41,30 +41,25 @@ impl Transfers {
         self.0.lock().clear();
     }
 
-    /// The next piece for `replica`. It is empty if the snapshot is not ready.
-    pub(super) async fn read(
-        &self,
-        member: &Member,
-        replica: u64,
-        next: NextPiece,
-    ) -> Result<Piece, Refusal> {
-        let transfer = self.find(member, replica, next)?;
+    /// The next piece. It is empty if the snapshot is not ready.
+    pub(super) async fn read(&self, member: &Member, next: NextPiece) -> Result<Piece, Refusal> {
+        let transfer = self.find(member, next)?;
         let mut transfer = transfer.lock().await;
-        if next.transfer != 0 && (next.transfer, next.offset) != (transfer.outline.transfer, transfer.offset)
-        {
+        if next.offset != transfer.offset {
             return Err(given_up());
         }
-        let piece = transfer.read().await;
+        let wanted = usize::try_from(next.bytes).ok().filter(|bytes| (1..PIECE_BYTES).contains(bytes));
+        let piece = transfer.read(wanted.unwrap_or(PIECE_BYTES)).await;
         if !piece.as_ref().is_ok_and(|piece| piece.meta.is_empty() || transfer.offset < piece.length) {
-            self.0.lock().remove(&replica);
+            self.0.lock().remove(&transfer.outline.transfer);
         }
         piece
     }
 
-    fn find(&self, member: &Member, replica: u64, next: NextPiece) -> Result<SharedTransfer, Refusal> {
+    fn find(&self, member: &Member, mut next: NextPiece) -> Result<SharedTransfer, Refusal> {
         let mut transfers = self.0.lock();
         if next.transfer == 0 {
-            transfers.retain(|id, (used, _)| *id != replica && used.elapsed() < IDLE);
+            transfers.retain(|_, (used, _)| used.elapsed() < IDLE);
             if transfers.len() >= MAX_TRANSFERS {
                 return Err(Refusal::new(Reason::Busy, "is sending snapshots to other replicas"));
             }
@@ -73,20 +68,21 @@ impl Transfers {
                 (member.ok_or_else(|| unavailable("is stopping"))?, oneshot::channel());
             let backup =
                 begin_backup(&member, Permit::default(), |begun| drop(begin.send(begun))).map_err(failed)?;
-            let outline = Piece { transfer: super::random_id(), ..Piece::default() };
+            next.transfer = super::random_id();
+            let outline = Piece { transfer: next.transfer, ..Piece::default() };
             let transfer = Transfer { outline, begun, backup, offset: 0 };
-            transfers.insert(replica, (Instant::now(), Arc::new(transfer.into())));
+            transfers.insert(next.transfer, (Instant::now(), Arc::new(transfer.into())));
         }
-        let (used, transfer) = transfers.get_mut(&replica).ok_or_else(given_up)?;
+        let (used, transfer) = transfers.get_mut(&next.transfer).ok_or_else(given_up)?;
         *used = Instant::now();
         Ok(Arc::clone(transfer))
     }
 }
 
 impl Transfer {
-    async fn read(&mut self) -> Result<Piece, Refusal> {
+    async fn read(&mut self, wanted: usize) -> Result<Piece, Refusal> {
         let (until, mut bytes) = (Instant::now() + PIECE_TIME, Vec::new());
-        while bytes.len() < PIECE_BYTES
+        while bytes.len() < wanted
             && let Ok(piece) = timeout_at(until, self.backup.recv()).await
         {
             match piece {

@@ -2,7 +2,7 @@
 //!
 //! The cluster is a model: one committed log, which three members apply with delays. [`crate::cluster`] simulates how that log
 //! comes about. Replicas list their parent first, and then any other process: members, their own followers, and a member of
-//! another life. They are killed, isolated, and lose their disks for a while. Then all faults end.
+//! another incarnation. They are killed, isolated, and lose their disks for a while. Then all faults end.
 //!
 //! | invariant | planted bug that breaks it |
 //! |---|---|
@@ -14,6 +14,7 @@
 
 mod executor;
 mod process;
+pub mod promotion;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -32,7 +33,7 @@ use tokio::sync::oneshot;
 use self::executor::Executor;
 use self::process::{Machine, Process};
 
-/// The numbers of the machines: the members, a member of another life, and then the replicas.
+/// The numbers of the machines: the members, a member of another incarnation, and then the replicas.
 const MEMBERS: usize = 3;
 const IMPOSTOR: usize = MEMBERS;
 /// The followers of each replica in the tree.
@@ -189,7 +190,7 @@ impl World {
             number,
             feed: Feed::default(),
             upstream: (number > IMPOSTOR)
-                .then(|| Upstream::new(urls, MAX_LAG, Position::of(&self.entry(last)))),
+                .then(|| Upstream::new(urls, Vec::new(), MAX_LAG, Position::of(&self.entry(last)))),
             applied: Cell::new(last),
             leader: Cell::new(0),
             killed: Latch::default(),

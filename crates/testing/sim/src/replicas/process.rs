@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::cairnpb::Replica;
-use apply::Lineage;
+use apply::{Lineage, Succession};
 use bytes::Bytes;
 use clock::Clock;
 use duties::Latch;
@@ -114,7 +114,7 @@ impl Host for Process {
     }
 
     fn lineage(&self) -> Lineage {
-        Lineage { life: if self.number == IMPOSTOR { 2 } else { 1 }, ..Lineage::default() }
+        Lineage { incarnation: if self.number == IMPOSTOR { 2 } else { 1 }, ..Lineage::default() }
     }
 
     fn applied(&self) -> u64 {
@@ -145,7 +145,7 @@ impl Host for Process {
         Ok((after >= self.machine().begin.get()).then(|| (Term(1), entries())))
     }
 
-    async fn read_snapshot(&self, _: u64, NextPiece { transfer, .. }: NextPiece) -> Result<Piece, Refusal> {
+    async fn read_snapshot(&self, NextPiece { transfer, .. }: NextPiece) -> Result<Piece, Refusal> {
         // The transfer is named after its index, and has two pieces.
         let index = if transfer == 0 { self.applied.get() } else { transfer };
         let meta = SnapshotMeta { index: Index(index), term: Term(1), ..SnapshotMeta::default() };
@@ -160,7 +160,8 @@ impl Host for Process {
     }
 
     async fn serve_as_member(&self, call: Call) -> Result<Response, Refusal> {
-        self.world.require(self.number < MEMBERS, || "a member of another life serves a replica".to_owned());
+        self.world
+            .require(self.number < MEMBERS, || "a member of another incarnation serves a replica".to_owned());
         if self.machine().is_stalled.get() {
             return Err(Refusal::new(Reason::Unavailable, "has no leader"));
         }
@@ -191,7 +192,7 @@ impl ReplicaHost for Process {
         let revision = self.applied.get().cast_signed();
         let store = |bytes: Bytes| {
             self.world.require(bytes[..] == [0], || {
-                format!("replica {} fetches a snapshot of another life", self.number)
+                format!("replica {} fetches a snapshot of another incarnation", self.number)
             });
             async { Ok(()) }
         };
@@ -206,6 +207,14 @@ impl ReplicaHost for Process {
         self.feed.skip_to(index);
         self.world.report.borrow_mut().snapshots += 1;
         Ok(Position { index, term: 1, checksum: None })
+    }
+
+    async fn succeed(&self, _: Succession) -> Result<(), Error> {
+        unreachable!("this cluster never hands over")
+    }
+
+    fn member_urls(&self) -> Vec<String> {
+        (0..MEMBERS).map(|number| number.to_string()).collect()
     }
 
     fn publish(&self, _: u64, leader: u64) {

@@ -1,0 +1,143 @@
+//! The steps of a planned promotion. [`apply::Lineage`] explains why at most one side accepts writes.
+//!
+//! A replica raises the fence, notes a new incarnation on disk, and has the cluster hand over to it. Both entries come back through
+//! the feed, after all writes that the cluster has accepted. Each step can be interrupted and repeated.
+
+use std::io;
+
+use apply::{ChangeFence, Fence, FenceAction, Lineage};
+
+/// The number of a fence, and the incarnation to which a replica has asked it to hand over.
+pub type Claim = Option<(u64, u64)>;
+
+/// Why a step was not taken.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs)]
+pub enum FenceError {
+    #[error(
+        "the cluster is fenced for the promotion of replica {0}. Finish that there, or run `cairn replica promote --revert`"
+    )]
+    FencedForOther(String),
+    #[error(
+        "the cluster has handed over to replica {0}, which cannot be reverted. Start that replica, and it finishes the promotion. \
+         A replica of that name with a new or an older data directory does not count. Only if that replica is lost for good, \
+         promote another one with --force"
+    )]
+    HandedOver(String),
+    #[error(
+        "the cluster is not fenced: the promotion was reverted, or the members have changed. Run the command again"
+    )]
+    Overtaken,
+    #[error(
+        "the cluster may be fenced, because it has not responded ({0}). Run the command again, or \
+         `cairn replica promote --revert`"
+    )]
+    Unknown(String),
+    #[error(
+        "the cluster is fenced, and this replica cannot write to its disk ({0}). Correct that and run the command again; \
+         `cairn status` shows whether the fence can be reverted"
+    )]
+    Disk(io::Error),
+}
+
+/// A process that changes the fence. Only a replica raises it or takes over.
+pub trait FenceHost {
+    /// The ID, the name and the peer URLs of this process.
+    fn identity(&self) -> (u64, String, Vec<String>);
+
+    /// The lineage, as it is applied here.
+    fn applied_lineage(&self) -> Lineage;
+
+    /// Waits until all entries that were committed before are applied here.
+    fn catch_up(&self) -> impl Future<Output = Result<(), String>>;
+
+    /// Proposes a change, and waits until it is applied here. After an error it may still enter the log.
+    fn change_fence(&self, change: ChangeFence) -> impl Future<Output = Result<(), String>>;
+
+    /// Stores a claim durably.
+    fn store_claim(&self, claim: Claim) -> impl Future<Output = io::Result<()>>;
+
+    /// A random number that is not 0.
+    fn draw_incarnation(&self) -> u64;
+}
+
+/// The incarnation that this replica must begin, if the cluster has handed over to its claim.
+pub fn granted(lineage: &Lineage, claim: Claim) -> Option<u64> {
+    lineage.successor().filter(|incarnation| claim == Some((lineage.fence_number, *incarnation)))
+}
+
+/// The number of the fence, if it is raised for this replica.
+///
+/// # Errors
+/// It is raised for another one.
+pub fn own_fence(host: &impl FenceHost, claim: Claim) -> Result<Option<u64>, FenceError> {
+    let lineage = host.applied_lineage();
+    let is_granted = granted(&lineage, claim).is_some();
+    match lineage.fence {
+        None => Ok(None),
+        Some(Fence { successor: Some(_), name, .. }) if !is_granted => Err(FenceError::HandedOver(name)),
+        Some(Fence { replica, name, .. }) if replica != host.identity().0 => {
+            Err(FenceError::FencedForOther(name))
+        }
+        Some(_) => Ok(Some(lineage.fence_number)),
+    }
+}
+
+/// Raises the fence `number` for this replica, if the cluster has these members.
+///
+/// # Errors
+/// The fence is not raised for this replica, or that is unknown.
+pub async fn raise(host: &impl FenceHost, number: u64, members: Vec<u64>) -> Result<(), FenceError> {
+    let ((replica, name, _), action) = (host.identity(), FenceAction::Raise.into());
+    let change = ChangeFence { action, number, replica, name, members, ..ChangeFence::default() };
+    host.change_fence(change).await.map_err(FenceError::Unknown)?;
+    own_fence(host, None)?.map(drop).ok_or(FenceError::Overtaken)
+}
+
+/// Has the fenced cluster hand over, and returns the new incarnation. That is drawn only now, so that a copy of this data directory
+/// draws another one, and at most one of the two is promoted.
+///
+/// # Errors
+/// The cluster has not handed over to this replica, or that is unknown.
+pub async fn hand_over(host: &impl FenceHost, claim: Claim) -> Result<u64, FenceError> {
+    let number = own_fence(host, claim)?.ok_or(FenceError::Overtaken)?;
+    let (_, successor) =
+        claim.filter(|(claimed, _)| *claimed == number).unwrap_or((number, host.draw_incarnation()));
+    let claim = Some((number, successor));
+    host.store_claim(claim).await.map_err(FenceError::Disk)?;
+    let ((replica, _, peer_urls), action) = (host.identity(), FenceAction::HandOver.into());
+    let change = ChangeFence { action, number, replica, successor, peer_urls, ..ChangeFence::default() };
+    let changed = host.change_fence(change).await;
+    if let Some(incarnation) = granted(&host.applied_lineage(), claim) {
+        return Ok(incarnation);
+    }
+    changed.map_err(FenceError::Unknown)?;
+    own_fence(host, claim)?;
+    Err(FenceError::Overtaken)
+}
+
+/// Lifts the fence, or voids it if a promotion has yet to raise it. Returns false if there was none. `knows_fences` finds out
+/// whether all members know the command: without that no promotion raises a fence, and the command would stop them.
+///
+/// # Errors
+/// The cluster is still fenced, or that is unknown.
+pub async fn revert(
+    host: &impl FenceHost,
+    knows_fences: impl Future<Output = Result<bool, FenceError>>,
+) -> Result<bool, FenceError> {
+    let fenced_for = || match host.applied_lineage().fence {
+        Some(Fence { name, successor: Some(_), .. }) => Err(FenceError::HandedOver(name)),
+        fence => Ok(fence.map(|fence| fence.name)),
+    };
+    fenced_for()?;
+    host.catch_up().await.map_err(FenceError::Unknown)?;
+    let number = host.applied_lineage().fence_number;
+    let was_fenced = fenced_for()?.is_some();
+    if !was_fenced && !knows_fences.await? && fenced_for()?.is_none() {
+        return Ok(false);
+    }
+    let change = ChangeFence { action: FenceAction::Lift.into(), number, ..ChangeFence::default() };
+    host.change_fence(change).await.map_err(FenceError::Unknown)?;
+    // A replica may have raised the next one at once.
+    fenced_for()?.map_or(Ok(was_fenced), |name| Err(FenceError::FencedForOther(name)))
+}

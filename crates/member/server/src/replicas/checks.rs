@@ -1,0 +1,307 @@
+//! The checks before a promotion. One fails only if the promotion would lose data, leave two sides that accept writes, or make a
+//! cluster that nobody can use. All else is a warning.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use api::cairnpb::PromotionCheck;
+use api::cairnpb::promotion_check::Verdict;
+use apply::Fence;
+use duties::scrub::Scrubber;
+use futures_util::future::join_all;
+use replica::fence::FenceError;
+use replica::wire::{Call, Request, Survey};
+use replica::{Link as _, ReplicaHost as _};
+use tokio::time::timeout;
+
+use super::follower::Follower;
+use super::hashes::{self, Comparison};
+use super::record::{self, Rival};
+use crate::member::Member;
+use crate::spawn;
+
+/// The free space that the conversion may need for a new WAL.
+const SPARE: u64 = 64 << 20;
+/// How long an unplanned promotion looks for a side that accepts writes. A new connection takes several round trips.
+pub(super) const SEARCH: Duration = Duration::from_secs(8);
+/// The greatest age of the cluster's hash, and the time limit of a greeting of this replica itself.
+const RECENT: Duration = Duration::from_secs(1);
+
+type Finding = (Verdict, String);
+
+/// The kind of a promotion.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Plan {
+    Planned,
+    Unplanned,
+    /// Unplanned, and without regard to other sides.
+    Forced,
+}
+
+/// Runs all checks. Also returns the IDs of the members, which a planned promotion has found to honour a fence.
+pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Vec<PromotionCheck>, Vec<u64>) {
+    let (is_planned, upstream) = (plan == Plan::Planned, &follower.upstream);
+    let (source, members) = match plan {
+        Plan::Planned => match members(member, follower).await {
+            Ok(members) => (ok("the cluster has a quorum, and all members would honour a fence"), members),
+            Err(why) => ((Verdict::Failed, why), Vec::new()),
+        },
+        Plan::Unplanned => (
+            verdict(other_side(member, follower).await, "no known member or replica accepts writes"),
+            Vec::new(),
+        ),
+        Plan::Forced => (ok("not checked, because of --force"), Vec::new()),
+    };
+    // An emergency must not wait for a source.
+    let is_connected = match plan {
+        Plan::Planned => source.0 == Verdict::Ok,
+        Plan::Unplanned => source.0 == Verdict::Failed && upstream.is_current(member.now()),
+        Plan::Forced => false,
+    };
+    let (mut survey, mut hashes) = (None, ok("not compared, since the cluster is not asked"));
+    if is_connected {
+        let url = member.config().peer_urls.first().cloned().unwrap_or_default();
+        survey = replica::call(member, upstream, Call::Survey(url))
+            .await
+            .ok()
+            .and_then(|response| response.survey);
+        hashes = compared(hashes::compare(member, upstream, RECENT).await);
+    }
+    let mut unfit = unfitness(member, follower);
+    if is_planned && unfit.is_none() {
+        unfit = check_files(member).await.err();
+    }
+    let unfit = unfit.map(|why| format!("this replica cannot become a member, because {why}"));
+    let findings = [
+        ("source", source),
+        ("age", freshness(member, follower)),
+        ("alarms", alarms(member, is_planned)),
+        ("hashes", hashes),
+        ("disk", verdict(unfit, "the data fit the disk and the quota")),
+        ("peer URL", peer_url(member, survey.as_ref(), is_planned).await),
+        ("joining", joining(member)),
+        ("settings", differences(&follower.as_member, survey.as_ref().map(|survey| &survey.settings))),
+    ];
+    let check = |(name, (verdict, text)): (&str, Finding)| PromotionCheck {
+        name: name.to_owned(),
+        verdict: verdict.into(),
+        text,
+    };
+    (findings.map(check).into(), members)
+}
+
+fn ok(text: impl Into<String>) -> Finding {
+    (Verdict::Ok, text.into())
+}
+
+fn verdict(failure: Option<String>, otherwise: &str) -> Finding {
+    failure.map_or_else(|| ok(otherwise), |why| (Verdict::Failed, why))
+}
+
+/// Waits until this replica has all committed entries.
+pub(super) async fn catch_up(member: &Member) -> Result<(), String> {
+    member.linearize().await.map_err(|error| {
+        let why =
+            super::replica_obstacle(member).unwrap_or_else(|| format!("the source has no quorum ({error})"));
+        format!("{why}. If the source is lost for good, promote without --planned")
+    })
+}
+
+async fn members(member: &Member, follower: &Follower) -> Result<Vec<u64>, String> {
+    catch_up(member).await?;
+    let checked = replica::call(member, &follower.upstream, Call::CheckMembers(())).await;
+    Ok(checked.map_err(|error| format!("the source {error}"))?.members)
+}
+
+/// The text for another side that accepts writes.
+pub(super) fn two_sides(what: &str) -> String {
+    format!(
+        "{what}, so two clusters would accept writes. Use --planned to move without loss, or --force to make an independent cluster"
+    )
+}
+
+/// Another side that accepts writes, or is about to. All sources are asked, and all members in this replica's data.
+async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
+    let mut urls: BTreeSet<String> = follower.upstream.urls().iter().map(ToString::to_string).collect();
+    urls.extend(member.member_urls());
+    let mut greetings = Vec::new();
+    for url in &urls {
+        greetings.push(member.send(url, Request::default(), SEARCH));
+    }
+    let (read_index, greetings) =
+        tokio::join!(timeout(SEARCH, follower.upstream.read_index()), join_all(greetings));
+    let lineage = member.cluster().lineage.clone();
+    match lineage.fence {
+        Some(Fence { name, successor: Some(_), .. }) => {
+            return Some(FenceError::HandedOver(name).to_string());
+        }
+        Some(Fence { name, replica, .. }) if replica != member.id() => {
+            return Some(two_sides(&format!("the cluster is fenced for the promotion of replica {name}")));
+        }
+        _ => {}
+    }
+    if let Ok(Some(_)) = read_index {
+        return Some(two_sides("the source's cluster has a quorum"));
+    }
+    if let Some(rival) = Rival::read(member.config(), lineage.incarnation) {
+        return Some(two_sides(&format!("replica {} has announced its promotion", rival.name)));
+    }
+    urls.iter().zip(greetings).find_map(|(url, greeting)| match greeting.map(|response| response.source) {
+        Err(error @ replica::Error::Refused(_)) => {
+            Some(format!("a source is running, and may accept writes. {url} {error}. Correct that, or use --force"))
+        }
+        Err(_) => None,
+        Ok(source) if source.predecessor == lineage.incarnation => {
+            Some(two_sides(&format!("{url} belongs to a cluster that has been promoted from this one")))
+        }
+        Ok(source) if source.cluster_id != member.cluster_id() || source.leader == 0 => None,
+        // It is fenced for good.
+        Ok(source) if lineage.is_continuous && source.incarnation == lineage.predecessor => None,
+        Ok(source) if source.incarnation != lineage.incarnation => Some(format!(
+            "{url} accepts writes in another incarnation of the cluster, so it was restored or has lost its data. To go on with the \
+             data of this replica, stop that cluster and run the command again"
+        )),
+        // A replica still names the leader for a while after it has been cut off.
+        Ok(source) => source.path.is_empty().then(|| two_sides(&format!("{url} has a leader"))),
+    })
+}
+
+/// The seconds since the replica was last known to be current, or -1.
+pub(super) fn age(member: &Member, follower: &Follower) -> i64 {
+    let current_at = follower.upstream.current_at();
+    let running = current_at.and_then(|at| i64::try_from(member.now().saturating_sub(at).as_secs()).ok());
+    running.or_else(|| record::read_age(member.config())).unwrap_or(-1)
+}
+
+fn freshness(member: &Member, follower: &Follower) -> Finding {
+    let revision = member.store().current_revision();
+    ok(match age(member, follower) {
+        ..0 => format!("revision {revision}, of unknown age"),
+        age => format!("revision {revision}, current {age} s ago"),
+    })
+}
+
+fn alarms(member: &Member, is_planned: bool) -> Finding {
+    let alarms = member.alarms();
+    let (verdict, text) = match (alarms.corrupt(), is_planned) {
+        (true, true) => (
+            Verdict::Failed,
+            "the alarm CORRUPT is raised, so it is open which data are right. End it first; see `cairn status`",
+        ),
+        (true, false) => (
+            Verdict::Warning,
+            "the alarm CORRUPT stays, since this replica may have copied corrupt data. Writes are refused until `etcdctl alarm disarm`",
+        ),
+        _ if alarms.no_space() => (Verdict::Ok, "NOSPACE ends with the promotion"),
+        _ => (Verdict::Ok, "none stops writes"),
+    };
+    (verdict, text.to_owned())
+}
+
+fn compared(comparison: Comparison) -> Finding {
+    match comparison {
+        Comparison::Equal(revision) => ok(format!("the data equal those of a majority of the voters at revision {revision}")),
+        Comparison::Differs => (
+            Verdict::Failed,
+            "the data of this replica differ from the cluster's. It fetches them again; then run the command again".to_owned(),
+        ),
+        Comparison::Unsupported => (Verdict::Warning, "not compared, since a source runs an earlier release".to_owned()),
+        Comparison::Unknown(why) => (Verdict::Failed, format!("the data cannot be compared: {why}")),
+    }
+}
+
+fn unfitness(member: &Member, follower: &Follower) -> Option<String> {
+    if let Some(damage) = member.damage() {
+        return Some(format!("its data are damaged: {damage}"));
+    }
+    let used = member.backend().size_in_use();
+    if let Some(quota) = follower.quota.limit().filter(|quota| used >= *quota) {
+        let (used, quota) = (api::binary_size(used), api::binary_size(quota));
+        return Some(format!(
+            "it has {used} of data and a quota of {quota}. Restart it with a higher --quota-backend-bytes"
+        ));
+    }
+    let free = crate::disk_free(member).filter(|free| *free < SPARE)?;
+    Some(format!("its disk has {} left, and it needs {}", api::binary_size(free), api::binary_size(SPARE)))
+}
+
+/// Reads the store and the WAL, since the cluster must not hand over to a replica that cannot start.
+async fn check_files(member: &Member) -> Result<(), String> {
+    let log = member.replication.log.lock().clone();
+    let (member, log) = member.this().zip(log).ok_or("it is stopping")?;
+    let checked = spawn::blocking(move || Scrubber::new(log, Duration::MAX).check_all(&*member)).await;
+    checked
+        .map_err(|error| error.to_string())?
+        .map_err(|error| format!("the check of its files has failed: {error}"))
+}
+
+async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) -> Finding {
+    let url = member.config().peer_urls.first().map_or("", String::as_str);
+    let (reached, from) = match survey {
+        Some(survey) => (survey.reached, "the cluster"),
+        None => {
+            let greeting = member.send(url, Request::default(), RECENT).await;
+            (greeting.map_or(0, |response| response.source.id), "its own machine")
+        }
+    };
+    if reached == member.id() {
+        return ok(format!("{url} leads to this replica from {from}"));
+    }
+    let text = format!("{url} does not lead to this replica from {from}");
+    // A firewall can be opened later, and the member's URL can be updated. But the handover names this one for good.
+    match is_planned && (reached != 0 || is_local(url)) {
+        true => (Verdict::Failed, format!("{text}. Restart it with --initial-advertise-peer-urls")),
+        false => {
+            (Verdict::Warning, format!("{text}. Only machines that reach this URL can follow or join it"))
+        }
+    }
+}
+
+/// Whether a URL means another machine on each machine.
+fn is_local(url: &str) -> bool {
+    let Some(host) = url.parse::<http::Uri>().ok().and_then(|url| Some(url.host()?.to_owned())) else {
+        return false;
+    };
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback() || address.is_unspecified())
+}
+
+fn joining(member: &Member) -> Finding {
+    let config = member.config();
+    if member.auth().is_enabled() && !config.secret.is_set() {
+        let text = "with authentication, --join needs a cluster secret, and this replica has none. Give all machines the same \
+            --cluster-secret-file, or run `etcdctl member add` for each";
+        return (Verdict::Warning, text.to_owned());
+    }
+    ok("machines with this replica's peer credentials can join")
+}
+
+fn differences(own: &BTreeMap<String, String>, members: Option<&BTreeMap<String, String>>) -> Finding {
+    let Some(members) = members else { return ok("not compared, since no member has reported them") };
+    let differing = own.iter().filter_map(|(flag, value)| {
+        let theirs = members.get(flag).filter(|theirs| *theirs != value)?;
+        Some(format!("--{flag} is {value} here, and {theirs} in the cluster"))
+    });
+    match differing.collect::<Vec<_>>().join("; ") {
+        text if text.is_empty() => {
+            ok("limits, tokens, compaction, repair and backups are set as in the cluster")
+        }
+        text => (Verdict::Warning, text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_addresses_of_the_asking_machine_are_local() {
+        for url in ["http://localhost:2380", "https://[::1]:2380", "http://0.0.0.0:1", "http://127.0.0.2:1"] {
+            assert!(is_local(url), "{url}");
+        }
+        for url in ["http://standby:2380", "https://10.0.0.1:2380", "http://localhost.example:1", ""] {
+            assert!(!is_local(url), "{url}");
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Compares the data of a replica with the cluster's.
+//!
+//! The source of a replica may itself be damaged, so the reference is the hash on which a majority of the voters agrees. A member
+//! keeps the last one, and each replica hashes its own store at that revision. So any number of replicas costs the members little.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use duties::CorruptionHost;
+use duties::calls::hashes::{HashError, request_within};
+use futures_util::future::join_all;
+use mvcc::HashKv;
+use parking_lot::Mutex;
+use replica::Upstream;
+use replica::wire::{Call, Hash, Reason, Refusal};
+use tokio::time::{sleep, timeout};
+
+use super::source::unavailable;
+use crate::member::Member;
+
+/// The interval of a replica's checks without `--corrupt-check-time`.
+const INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// The pause before a process that is behind or busy is asked again, and the number of such attempts.
+const PAUSE: Duration = Duration::from_millis(200);
+const ATTEMPTS: usize = 5;
+/// A check without a result is repeated after this time, plus ten times its duration.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// The last hash of the cluster that this member has obtained.
+#[derive(Default)]
+pub(crate) struct ClusterHash {
+    last: Mutex<Option<Agreed>>,
+    turn: tokio::sync::Mutex<()>,
+}
+
+#[derive(Clone, Copy)]
+struct Agreed {
+    began: Duration,
+    hash: HashKv,
+    is_own: bool,
+}
+
+impl ClusterHash {
+    /// Whether a majority of the voters has other data than this member.
+    pub(super) fn is_outvoted(&self) -> bool {
+        self.last.lock().is_some_and(|last| !last.is_own)
+    }
+
+    /// Notes that this process has new data.
+    pub(crate) fn forget(&self) {
+        *self.last.lock() = None;
+    }
+}
+
+/// The revision to ask for. For a compacted one, only processes that have run the compaction have the hash from before it.
+fn asked_revision(revision: i64, compact_revision: i64) -> i64 {
+    if revision == compact_revision { 0 } else { revision }
+}
+
+/// The hash of the cluster, at most `age` old. The work goes on if the future is dropped.
+pub(super) async fn of_cluster(member: &Member, age: Duration) -> Result<Hash, Refusal> {
+    let (since, member) =
+        (member.now().saturating_sub(age), member.this().ok_or_else(|| unavailable("is stopping"))?);
+    let known = move |member: &Member| {
+        let last = (*member.replication.cluster_hash.last.lock())?;
+        (last.began >= since && last.hash.compact_revision == member.store().compact_revision())
+            .then_some(last)
+    };
+    let on = Arc::clone(&member);
+    let agreed = tokio::spawn(async move {
+        let state = &on.replication.cluster_hash;
+        let _turn = state.turn.try_lock().map_err(|_| Refusal::new(Reason::Busy, "is hashing its data"))?;
+        if let Some(agreed) = known(&on) {
+            return Ok(agreed);
+        }
+        let agreed =
+            agree(&on).await.map_err(|why| unavailable(format!("has no hash of the cluster: {why}")))?;
+        *state.last.lock() = Some(agreed);
+        Ok::<_, Refusal>(agreed)
+    });
+    let HashKv { hash, revision, compact_revision } =
+        agreed.await.map_err(|_| unavailable("is stopping"))??.hash;
+    let states = member.shared().sums.states().into_iter().map(|mark| (mark.index, mark.sum)).collect();
+    Ok(Hash { hash, revision, compact_revision, state_format: apply::STATE_FORMAT, states })
+}
+
+async fn agree(member: &Member) -> Result<Agreed, String> {
+    let (began, cluster) = (member.now(), member.cluster());
+    let own = member.hash_kv(0).await.map_err(|error| error.to_string())?;
+    let limit = member.config().request_timeout() + 4 * (member.now() - began);
+    let (voters, revision) = (cluster.voters(), asked_revision(own.revision, own.compact_revision));
+    let mut requests = Vec::new();
+    for id in &voters {
+        requests.push(hash_of(member, &cluster.members[id], (own, revision), limit));
+    }
+    let hashes: Vec<u32> = join_all(requests).await.into_iter().flatten().collect();
+    // Afterwards this member has applied all that the others had when they responded.
+    member.linearize().await.map_err(|error| error.to_string())?;
+    let store = member.store();
+    if store.compact_revision() != own.compact_revision
+        || revision == 0 && store.current_revision() != own.revision
+    {
+        return Err("its data have changed meanwhile".to_owned());
+    }
+    let hash =
+        majority(&hashes, voters.len()).ok_or("no majority of the voters has responded with the same one")?;
+    if hash != own.hash {
+        tracing::error!(
+            revision = own.revision,
+            "a majority of the voters has other data; this member serves no replicas"
+        );
+    }
+    Ok(Agreed { began, hash: HashKv { hash, ..own }, is_own: hash == own.hash })
+}
+
+async fn hash_of(
+    member: &Member,
+    other: &apply::Member,
+    (own, revision): (HashKv, i64),
+    limit: Duration,
+) -> Option<u32> {
+    if other.id == member.id() {
+        return Some(own.hash);
+    }
+    for url in &other.peer_urls {
+        for _ in 0..ATTEMPTS {
+            match request_within(
+                member,
+                (url, other.id),
+                CorruptionHost::first_state(member),
+                revision,
+                limit,
+            )
+            .await
+            {
+                Ok(found)
+                    if found.compact_revision == own.compact_revision
+                        && found.current_revision >= own.revision =>
+                {
+                    return Some(found.hash);
+                }
+                Ok(_) | Err(HashError::Future) => sleep(PAUSE).await,
+                Err(_) => break,
+            }
+        }
+    }
+    None
+}
+
+fn majority(hashes: &[u32], voters: usize) -> Option<u32> {
+    hashes.iter().copied().find(|hash| 2 * hashes.iter().filter(|other| *other == hash).count() > voters)
+}
+
+/// The result of a replica's check.
+pub(super) enum Comparison {
+    /// At this revision.
+    Equal(i64),
+    /// The replica has stopped serving, and fetches the data again.
+    Differs,
+    /// The source runs an earlier release.
+    Unsupported,
+    /// For this reason.
+    Unknown(String),
+}
+
+/// Checks the data of this replica at its start, and then regularly. Never returns.
+pub(super) async fn monitor(member: &Member, upstream: &Upstream) {
+    let interval = Some(member.config().corrupt_check).filter(|time| !time.is_zero()).unwrap_or(INTERVAL);
+    member.phases.published.wait().await;
+    loop {
+        let began = member.now();
+        match compare(member, upstream, interval).await {
+            Comparison::Unknown(_) => sleep(interval.min(RETRY + 10 * (member.now() - began))).await,
+            _ => sleep(interval).await,
+        }
+    }
+}
+
+/// Compares the data of this replica with a hash of the cluster that is at most `age` old.
+pub(super) async fn compare(member: &Member, upstream: &Upstream, age: Duration) -> Comparison {
+    let mut comparison = compare_once(member, upstream, age).await;
+    // A compaction between the two hashes spoils a comparison.
+    if matches!(comparison, Comparison::Unknown(_)) {
+        sleep(PAUSE).await;
+        comparison = compare_once(member, upstream, age).await;
+    }
+    if matches!(comparison, Comparison::Differs) {
+        tracing::error!(
+            "the data of this replica differ from the cluster's; it stops serving, and fetches them again"
+        );
+        member.replication.closing.set();
+        let differs_from = Some(member.cluster().lineage.incarnation);
+        match super::change_record(member, move |record| record.differs_from = differs_from).await {
+            Ok(()) => drop(member.replication.restart.set()),
+            Err(error) => member
+                .repairs
+                .note_damage(format!("they differ from the cluster's, and its disk fails: {error}")),
+        }
+    }
+    comparison
+}
+
+async fn compare_once(member: &Member, upstream: &Upstream, age: Duration) -> Comparison {
+    let began = member.now();
+    let cluster = loop {
+        let age = u64::try_from(age.saturating_add(member.now() - began).as_millis()).unwrap_or(u64::MAX);
+        match replica::call(member, upstream, Call::Hash(age)).await.map(|response| response.hash) {
+            Ok(Some(hash)) => break hash,
+            Ok(None) => return Comparison::Unsupported,
+            Err(error) if error.reason() == Some(Reason::Busy) => sleep(PAUSE).await,
+            Err(error) => return Comparison::Unknown(format!("the source {error}")),
+        }
+    };
+    let caught_up = async {
+        member.replication.feed.wait_for(upstream.read_index().await?).await;
+        Some(())
+    };
+    if !matches!(timeout(member.config().request_timeout(), caught_up).await, Ok(Some(()))) {
+        return Comparison::Unknown("this replica is behind".to_owned());
+    }
+    let differs = |mark: &apply::Mark| cluster.states.get(&mark.index).is_some_and(|sum| *sum != mark.sum);
+    if cluster.state_format == apply::STATE_FORMAT && member.shared().sums.states().iter().any(differs) {
+        return Comparison::Differs;
+    }
+    match member.hash_kv(asked_revision(cluster.revision, cluster.compact_revision)).await {
+        Ok(own)
+            if (own.revision, member.store().compact_revision())
+                != (cluster.revision, cluster.compact_revision) =>
+        {
+            Comparison::Unknown("the data were compacted meanwhile".to_owned())
+        }
+        Ok(own) if own.hash == cluster.hash => Comparison::Equal(own.revision),
+        Ok(_) => Comparison::Differs,
+        Err(error) => Comparison::Unknown(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_more_than_half_of_all_voters_make_the_hash_of_the_cluster() {
+        assert_eq!(majority(&[7, 1, 1], 3), Some(1));
+        assert_eq!(majority(&[1], 1), Some(1));
+        assert_eq!([majority(&[7, 1], 3), majority(&[1], 2), majority(&[1, 1, 7], 5)], [None; 3]);
+    }
+}

@@ -1,0 +1,61 @@
+//! Makes a member that has handed over a replica of its successor, with the data that it has.
+//!
+//! Until the successor serves, the member stays in its fenced cluster with its client ports closed. So the promoted replica can
+//! always learn of the handover, also after a crash. A member that has missed the handover finds no leader any more, and learns
+//! of it from its former peers.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::record::Record;
+use crate::member::Member;
+use crate::spawn;
+
+/// The interval at which a member checks whether it has a leader.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Never returns.
+pub(crate) async fn follow_successor(member: &Member) {
+    let source = loop {
+        let lineage = member.cluster().lineage.clone();
+        let has_handed_over = lineage.successor().is_some();
+        let is_in_doubt = || member.cluster().lineage.incarnation != 0 && member.raft().leader() == 0;
+        let was_in_doubt = is_in_doubt();
+        let changed = async {
+            if has_handed_over {
+                return std::future::pending().await;
+            }
+            let leadership_changed = async {
+                while is_in_doubt() == was_in_doubt {
+                    duties::sleep_until_aligned_tick(member, INTERVAL).await;
+                }
+            };
+            clock::race(member.replication.closing.wait(), leadership_changed).await;
+        };
+        let mut urls = lineage.fence.map(|fence| fence.peer_urls).unwrap_or_default();
+        urls.extend(replica::ReplicaHost::member_urls(member));
+        let urls: Vec<Arc<str>> =
+            urls.into_iter().filter(|_| has_handed_over || was_in_doubt).map(Arc::from).collect();
+        tokio::select! {
+            source = replica::find_successor(member, &urls, |_, _| {}) => break source,
+            () = changed => {}
+        }
+    };
+    tracing::warn!(source = &*source, "the promoted replica serves; this member restarts as a replica of it");
+    member.replication.closing.set();
+    member.replication.feed.drain(member, member.raft().applied()).await;
+    while let Err(error) = retire(member, &source).await {
+        tracing::warn!(%error, "cannot become a replica");
+        tokio::time::sleep(10 * INTERVAL).await;
+    }
+    member.replication.restart.set();
+    std::future::pending().await
+}
+
+async fn retire(member: &Member, source: &str) -> io::Result<()> {
+    super::flush(member).await?;
+    let record = Record::of_former_member(member.cluster_id(), vec![source.to_owned()]);
+    let dir = member.config().dir();
+    Ok(spawn::blocking(move || record.write(&dir)).await??)
+}

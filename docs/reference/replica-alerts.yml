@@ -1,0 +1,16 @@
+# Prometheus rules for replicas. The members and the standbys of a cluster must be in one `job`.
+groups:
+- name: replicas
+  rules:
+  - alert: CairnTwoWritableSides
+    expr: count by (job) (etcd_server_is_leader == 1 unless on (job, instance) cairn_server_fenced == 1) > 1
+    for: 1m
+    annotations: { summary: "Two leaders accept writes. Stop the members of the old side." }
+  - alert: CairnReplicaBehind
+    expr: max by (job, replica) (cairn_replica_current) == 0
+    for: 5m
+    annotations: { summary: "Replica {{ $labels.replica }} is not current. `cairn status` names the reason." }
+  - alert: CairnReplicaGone
+    expr: count by (job, replica) (max_over_time(cairn_replica_current[1d])) unless count by (job, replica) (cairn_replica_current)
+    for: 5m
+    annotations: { summary: "Replica {{ $labels.replica }} has stopped following. If that was intended, the alert ends after a day." }
