@@ -174,15 +174,13 @@ fn addresses(settled: &mut Given, system: &System, join: &Join, notes: &mut Vec<
     let members: Vec<&str> = join.addresses.iter().map(|url| url.host.as_str()).collect();
     let host = if peer.is_some() || client.is_some() { (system.default_host)(&members) } else { None };
     if let Some(host) = host {
-        if let Some((port, scheme)) = peer {
+        for (flag, listener) in [("initial-advertise-peer-urls", peer), ("advertise-client-urls", client)] {
+            let Some((port, scheme)) = listener else { continue };
             let url = Url::http(host, port);
             // etcd always uses http here.
             let is_secure = join.is_on() && scheme == Scheme::Https;
             let text = if is_secure { url.as_str().replacen("http", "https", 1) } else { url.to_string() };
-            settled.put("initial-advertise-peer-urls", Value::Urls(Url::parse_list(&text)?));
-        }
-        if let Some((port, _)) = client {
-            settled.put("advertise-client-urls", Value::Urls(vec![Url::http(host, port)]));
+            settled.put(flag, Value::Urls(Url::parse_list(&text)?));
         }
         notes.push(
             Note::new(Level::Info, "detected default host for advertise").text("host", &host.to_string()),
