@@ -7,7 +7,7 @@
 //! ```text
 //! export CAIRN_ETCD_BIN_DIR=/path/to/bin
 //! cargo measure compare --quick
-//! cargo measure --help              # the other commands, which docs/benchmarks.md describes
+//! cargo measure --help              # the other commands, which benches/README.md describes
 //! ```
 //!
 //! # Rows

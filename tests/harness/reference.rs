@@ -63,11 +63,11 @@ fn every_cited_test_exists() {
 /// ``[`name`](../file)``: a script has that name, and a test in any other file.
 #[test]
 fn every_test_of_a_known_fault_exists() {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
-    let page = fs::read_to_string(docs.join("trust.md")).expect("a page on trust");
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let page = fs::read_to_string(tests.join("known-etcd-bugs.md")).expect("a page on etcd's bugs");
     let mut named = 0;
     for (name, rest) in page.split("[`").filter_map(|link| link.split_once("`](")) {
-        let file = docs.join(rest.split(')').next().unwrap_or_default());
+        let file = tests.join(rest.split(')').next().unwrap_or_default());
         let text = fs::read_to_string(&file).unwrap_or_default();
         let is_script = file.file_stem().is_some_and(|stem| stem == name);
         let above = text.split_once(&format!("fn {name}(")).map_or("", |(above, _)| above);
@@ -79,7 +79,7 @@ fn every_test_of_a_known_fault_exists() {
     assert!(named > 50, "only {named} are named");
 }
 
-/// A line of the page on the log is one that the product writes.
+/// A message that the page on troubleshooting quotes as a symptom is one that the product writes.
 #[test]
 fn every_message_on_the_page_about_the_log_exists() {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -96,7 +96,7 @@ fn every_message_on_the_page_about_the_log_exists() {
     }
     // As long texts are wrapped there.
     let source: String = source.split("\\\n").map(str::trim_start).collect();
-    let page = fs::read_to_string(top.join("docs/log.md")).expect("a page on the log");
+    let page = fs::read_to_string(top.join("docs/troubleshooting.md")).expect("a page of symptoms");
     let first_cells = page.lines().filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
     let messages: Vec<&str> =
         first_cells.flat_map(|cell| cell.split('`').step_by(2)).filter(|text| *text != "msg").collect();

@@ -3,18 +3,45 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-fn top() -> PathBuf {
+const OUTSIDE_DOCS: [&str; 7] = [
+    "README.md",
+    "ARCHITECTURE.md",
+    ".github/SECURITY.md",
+    "benches/README.md",
+    "scripts/README.md",
+    "tests/README.md",
+    "tests/known-etcd-bugs.md",
+];
+
+/// The pages and headings that released versions name, each below the text that names it.
+const RELEASED: [(&str, &str); 5] = [
+    // The advice of `cairn check cluster` for members with different data.
+    ("docs/operations.md", "corruption"),
+    // The introduction of the list of flags.
+    ("docs/operations.md", "configuration"),
+    // The reason for accepting the advisory about RSA keys.
+    ("docs/security.md", "tls"),
+    // The security policy.
+    ("docs/access.md", "access-model"),
+    // The systemd unit.
+    ("README.md", "install"),
+];
+
+/// Pages that only lead on, because released versions name them.
+const POINTERS: [&str; 2] = ["docs/operations.md", "docs/access.md"];
+
+pub(crate) fn top() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
 }
 
-/// The Markdown files in `docs/` and `docs/reference/`.
-fn pages_in_docs() -> Vec<PathBuf> {
-    let entries =
-        ["docs", "docs/reference"].into_iter().flat_map(|dir| fs::read_dir(top().join(dir)).unwrap());
+/// The Markdown files of the manual.
+pub(crate) fn pages_in_docs() -> Vec<PathBuf> {
+    let folders = ["docs", "docs/reference", "docs/contributing"];
+    let entries = folders.into_iter().flat_map(|dir| fs::read_dir(top().join(dir)).unwrap());
     entries.map(|entry| entry.unwrap().path()).filter(|path| is_page(path)).collect()
 }
 
-fn is_page(path: &Path) -> bool {
+pub(crate) fn is_page(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "md")
 }
 
@@ -31,7 +58,7 @@ fn links(page: &Path) -> Vec<String> {
 }
 
 /// The anchor that GitHub generates for a heading.
-pub(crate) fn anchor(heading: &str) -> String {
+fn anchor(heading: &str) -> String {
     let kept = heading.trim().chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.collect::<String>().to_lowercase().replace(' ', "-")
 }
@@ -42,7 +69,7 @@ fn has_heading(page: &Path, name: &str) -> bool {
 
 #[test]
 fn every_link_leads_to_a_file_and_a_heading() {
-    let others = ["README.md", "ARCHITECTURE.md", ".github/SECURITY.md"].map(|page| top().join(page));
+    let others = OUTSIDE_DOCS.map(|page| top().join(page));
     let (mut checked, mut broken) = (0, Vec::new());
     for page in pages_in_docs().into_iter().chain(others) {
         for link in links(&page) {
@@ -64,7 +91,39 @@ fn the_index_lists_every_page() {
     let index = top().join("docs/README.md");
     let listed: Vec<PathBuf> = links(&index).iter().map(|link| index.with_file_name(link)).collect();
     let is_readme = |page: &Path| page.file_name().unwrap().to_str().unwrap().starts_with("README.");
+    let is_pointer = |page: &Path| POINTERS.iter().any(|pointer| page.ends_with(pointer));
     let mut missing = pages_in_docs();
-    missing.retain(|page| !is_readme(page) && !listed.contains(page));
+    missing.retain(|page| !is_readme(page) && !is_pointer(page) && !listed.contains(page));
     assert!(missing.is_empty(), "docs/README.md does not list {missing:?}");
+}
+
+#[test]
+fn what_released_versions_name_still_exists() {
+    for (page, heading) in RELEASED {
+        assert!(has_heading(&top().join(page), heading), "{page} has no heading {heading}");
+    }
+}
+
+/// Messages, comments, scripts and the chart name pages as `docs/….md`.
+#[test]
+fn every_page_that_the_sources_name_exists() {
+    let mut paths: Vec<PathBuf> = ["crates", "scripts", "benches", "tests"].map(|dir| top().join(dir)).into();
+    let mut named = 0;
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            let entries = fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
+            paths.extend(entries.filter(|path| !path.ends_with("target") && !path.ends_with("node_modules")));
+            continue;
+        }
+        for rest in fs::read_to_string(&path).unwrap_or_default().split("docs/").skip(1) {
+            let name =
+                rest.split(|c: char| !c.is_ascii_alphanumeric() && !"/-_.".contains(c)).next().unwrap();
+            let page = top().join("docs").join(name.trim_end_matches('.'));
+            if is_page(&page) {
+                assert!(page.exists(), "{} names docs/{name}", path.display());
+                named += 1;
+            }
+        }
+    }
+    assert!(named > 10, "only {named} pages are named");
 }

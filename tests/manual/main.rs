@@ -1,10 +1,10 @@
 //! Replays the manual: types every block of README.md and of the pages in `docs/` into a shell, in the order of the
 //! page, and compares the output with the page.
 //!
-//! A block of `console` has commands after `$ ` and their output. A block of `sh` is a script, which must succeed.
+//! A block of `console` has commands after `$ ` and their output. A block of `sh` is a script, in which every command must succeed.
 //! Blocks that cannot run here are listed in [`NOT_REPLAYED`] with the reason.
 //!
-//! The pages use default ports, so each page runs in a network namespace of its own.
+//! The pages use default ports, so each session runs in a network namespace of its own.
 
 #![allow(clippy::unwrap_used)]
 
@@ -25,31 +25,30 @@ use shell::Shell;
 const NOT_REPLAYED: &[(&str, &str)] = &[
     ("cargo run ", "builds; the member that it starts runs here already"),
     ("cargo install ", "builds, and changes the machine"),
-    ("cairn --backup-url", "the member that runs has none; tests/cluster/scheduled_backups.rs has the like"),
-    ("cairn restore ", "the same"),
-    ("kubectl get pod cairn-0", "needs Kubernetes"),
+    ("kubectl ", "needs Kubernetes"),
     ("cargo sim ", "builds, and takes its time"),
     ("scripts/test/simulate ", "the same"),
     ("scripts/test/histories ", "the same"),
-    ("cairn check cluster", "the disk decides how it ends; tests/cluster/trial.rs has the like"),
-    ("cairn --join 10.0.0.1", "needs three machines; tests/cluster/join.rs has the like"),
-    ("helm install cairn", "needs Kubernetes; scripts/test/kubernetes runs the pods without it"),
+    ("sudo systemctl enable ", "needs three machines; scripts/test/packages runs the service on them"),
+    ("scripts/package image", "needs Kubernetes; scripts/test/kubernetes runs the pods without it"),
+    ("helm upgrade ", "the same"),
+    (
+        "cairn ctl snapshot save before-upgrade.db",
+        "needs two releases; tests/cluster/upgrade.rs has the like",
+    ),
     ("scripts/package debian", "changes the machine; scripts/test/packages installs it elsewhere"),
     ("scripts/package wheel", "builds; scripts/test/wrappers installs and runs the wheel"),
     ("go mod edit ", "needs a Go module"),
     ("TEST_ASSET_ETCD=", "needs a controller; crates/cairn/tests/dev.rs starts a member as envtest does"),
     ("sudo install ", "changes users and services of the machine"),
-    ("export CAIRN_ETCD_BIN_DIR=$(scripts/install/etcd)", "takes half an hour"),
     ("go tool pprof ", "needs Go, and takes its time"),
     (
         "etcdctl --endpoints http://10.0.0.9",
         "needs four machines; tests/robustness/discovery.rs has the like",
     ),
-    ("etcdctl endpoint health --cluster", "needs an etcd to leave; tests/cluster/mixed.rs has the like"),
-    ("etcdctl endpoint status --cluster", "the same"),
-    ("cairn migrate cluster ", "the same; tests/cluster/moving.rs"),
-    ("etcdctl snapshot save after.db", "the same"),
-    ("sudo systemctl stop", "needs a service; tests/cluster/takeover.rs has the like"),
+    ("cairn migrate cluster ", "needs an etcd to leave; tests/cluster/moving.rs has the like"),
+    ("etcdctl snapshot save before.db", "the same; tests/cluster/takeover.rs"),
+    ("sudo systemctl stop", "needs a service; takeover.rs and join.rs in tests/cluster have the like"),
     ("cairn migrate finish", "the same"),
     ("export ETCD=127.0.0.1:2379", "builds, and so do those below; scripts/test/recipes runs them all"),
     ("discovery serve ", "the same"),
@@ -60,42 +59,71 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("queue work ", "the same"),
 ];
 
-/// The pages that are typed into one shell, one after the other, and whether a member runs before their first block.
-const PAGES: &[(&[&str], bool)] = &[
-    (&["README.md"], true),
-    (&["docs/CONTRIBUTING.md"], false),
-    (&["docs/README.zh.md"], true),
-    (&["docs/backup.md"], true),
-    (&["docs/benchmarks.md"], false),
-    // Proxies stand in front of a cluster.
-    (&["docs/clusters.md", "docs/proxies.md"], false),
-    (&["docs/console.md"], false),
-    (&["docs/dev.md"], false),
-    (&["docs/getting-started.md"], false),
-    (&["docs/http.md"], true),
-    (&["docs/replicas.md"], false),
-    (&["docs/inside.md"], true),
-    (&["docs/inspect.md"], true),
-    (&["docs/undo.md"], true),
-    (&["docs/moving.md"], false),
-    (&["docs/operations.md"], false),
-    (&["docs/recipes.md"], false),
-    (&["docs/security.md"], true),
-    (&["docs/testing.md"], false),
-    (&["docs/trust.md"], false),
+const MEMBER: &str = "cairn 2> cairn.log &";
+
+/// What is typed into one shell, in order: pages, and commands that bring about what the next page starts from.
+const SESSIONS: &[&[&str]] = &[
+    &[MEMBER, "README.md"],
+    &[MEMBER, "docs/README.zh.md"],
+    &["docs/getting-started.md"],
+    &["docs/backup.md", "docs/restore.md"],
+    &[MEMBER, "docs/undo.md", "docs/find-a-heavy-client.md", "docs/troubleshooting.md"],
+    &[MEMBER, "docs/inspect.md", "docs/reference/inspection.md"],
+    &[MEMBER, "docs/reference/http.md", "docs/security.md"],
+    &[
+        "docs/reference/clusters.md",
+        // Ends the cluster of `--join`, and the member `b`.
+        "kill -9 %1 %2 %3 %5 && { wait %1 %2 %3 %5; true; }",
+        "docs/replace-a-disk.md",
+        "docs/reference/proxies.md",
+    ],
+    &["docs/replicas.md"],
+    &["docs/test-your-code.md"],
+    &["docs/production.md", "docs/reference/console.md"],
+    &[
+        "docs/kubernetes.md",
+        "docs/migrate-from-etcd.md",
+        "docs/upgrade.md",
+        "docs/recipes.md",
+        "docs/reference/configuration.md",
+        "docs/contributing/README.md",
+        "docs/contributing/correctness.md",
+    ],
 ];
 
+/// The pages of the main tasks.
+const TASKS: [&str; 11] = [
+    "getting-started.md",
+    "production.md",
+    "migrate-from-etcd.md",
+    "kubernetes.md",
+    "backup.md",
+    "restore.md",
+    "undo.md",
+    "replace-a-disk.md",
+    "replicas.md",
+    "find-a-heavy-client.md",
+    "upgrade.md",
+];
+
+fn read(page: impl AsRef<Path>) -> String {
+    std::fs::read_to_string(links::top().join(page)).unwrap()
+}
+
 #[test]
-fn every_page_is_listed() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let shows = |path: &Path| std::fs::read_to_string(path).unwrap().contains("\n```");
-    let entries = std::fs::read_dir(top.join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    for path in entries.filter(|path| path.is_file()) {
-        let name = format!("docs/{}", path.file_name().unwrap().to_str().unwrap());
-        assert!(
-            !shows(&path) || PAGES.iter().any(|(pages, _)| pages.contains(&&*name)),
-            "{name} has code blocks, but is not in PAGES"
-        );
+fn every_page_with_commands_is_in_a_session() {
+    for path in links::pages_in_docs().into_iter().filter(|path| !blocks(&read(path)).is_empty()) {
+        let is_listed = SESSIONS.concat().iter().any(|page| links::top().join(page) == path);
+        assert!(is_listed, "{} has commands, but is not in SESSIONS", path.display());
+    }
+}
+
+#[test]
+fn every_task_begins_with_its_commands() {
+    for page in TASKS {
+        let text = read(format!("docs/{page}"));
+        let words = text.split("\n```").next().unwrap().split_whitespace().count();
+        assert!(words <= 100, "{page} has {words} words before its first command");
     }
 }
 
@@ -131,19 +159,20 @@ fn code_on_the_pages_is_that_of_the_recipes() {
 
 /// The examples of `cairn dev` and of embedding are parts of files that CI compiles or runs.
 #[test]
-fn code_on_the_page_about_tests_is_that_of_the_examples() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let page = std::fs::read_to_string(top.join("docs/dev.md")).unwrap();
+fn code_on_the_pages_about_tests_is_that_of_the_examples() {
     let mut found = 0;
-    let parts: Vec<&str> = page.split("\n```").collect();
-    for pair in parts.chunks_exact(2) {
-        let (language, code) = pair[1].split_once('\n').unwrap();
-        if ["go", "python", "rust"].contains(&language) {
-            // The last link before the block leads to the file.
-            let link = pair[0].rsplit_once("](").unwrap().1.split_once(')').unwrap().0;
-            let example = std::fs::read_to_string(top.join("docs").join(link)).unwrap();
-            assert!(example.contains(code), "{link} does not contain:\n{code}");
-            found += 1;
+    for page in ["docs/test-your-code.md", "docs/reference/dev.md"] {
+        let text = read(page);
+        let parts: Vec<&str> = text.split("\n```").collect();
+        for pair in parts.chunks_exact(2) {
+            let (language, code) = pair[1].split_once('\n').unwrap();
+            if ["go", "python", "rust"].contains(&language) {
+                // The last link before the block leads to the file.
+                let link = pair[0].rsplit_once("](").unwrap().1.split_once(')').unwrap().0;
+                let example = read(Path::new(page).with_file_name(link));
+                assert!(example.contains(code), "{link} does not contain:\n{code}");
+                found += 1;
+            }
         }
     }
     assert_eq!(found, 4);
@@ -152,33 +181,33 @@ fn code_on_the_page_about_tests_is_that_of_the_examples() {
 #[test]
 #[ignore = "needs root"]
 fn every_block_of_the_pages_gives_the_shown_output() {
-    let mut wrong = Vec::new();
-    let mut replayed = 0;
-    for (pages, serves) in PAGES {
-        let mut shell = Shell::new();
-        if *serves {
-            shell.run("cairn 2> cairn.log &").unwrap();
-            shell.wait_for_members("2> cairn.log").unwrap();
+    let results: Vec<_> = SESSIONS.iter().map(|session| type_session(session)).collect();
+    let wrong: Vec<&str> =
+        results.iter().filter_map(|result| Some(result.as_ref().err()?.as_str())).collect();
+    assert!(wrong.is_empty(), "\n{}", wrong.join("\n\n"));
+    let replayed: usize = results.iter().flatten().sum();
+    assert!(replayed > 30, "only {replayed} blocks were found");
+}
+
+/// Returns the number of blocks that were replayed, or the first difference.
+fn type_session(session: &[&str]) -> Result<usize, String> {
+    let (mut shell, mut ids, mut replayed) = (Shell::new(), Ids::default(), 0);
+    for item in session {
+        if !links::is_page(Path::new(item)) {
+            let output = shell.run(item)?;
+            assert_eq!(output.status, 0, "`{item}`: {}", output.output);
+            shell.wait_for_members(item)?;
+            continue;
         }
-        let mut ids = Ids::default();
-        let text = |page| {
-            std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap()
-        };
-        let typed =
-            pages.iter().flat_map(|page| blocks(&text(page)).into_iter().map(move |block| (page, block)));
-        for (page, block) in typed {
-            if NOT_REPLAYED.iter().any(|(start, _)| block.first_line().starts_with(start)) {
-                continue;
-            }
-            replayed += 1;
-            if let Err(difference) = replay(&mut shell, &block, &mut ids) {
-                wrong.push(format!("{page}:{}: {difference}", block.line));
-                break;
+        for block in blocks(&read(item)) {
+            if !NOT_REPLAYED.iter().any(|(start, _)| block.first_line().starts_with(start)) {
+                replay(&mut shell, &block, &mut ids)
+                    .map_err(|error| format!("{item}:{}: {error}", block.line))?;
+                replayed += 1;
             }
         }
     }
-    assert!(wrong.is_empty(), "\n{}", wrong.join("\n\n"));
-    assert!(replayed > 10, "only {replayed} blocks were found");
+    Ok(replayed)
 }
 
 fn replay(shell: &mut Shell, block: &Block, ids: &mut Ids) -> Result<(), String> {
@@ -187,12 +216,14 @@ fn replay(shell: &mut Shell, block: &Block, ids: &mut Ids) -> Result<(), String>
         let mut type_it = || {
             if command.starts_with("etcdctl watch ") {
                 shell.run_until(&command, step.output.lines().count())
-            } else {
+            } else if block.has_output {
                 shell.run(&command)
+            } else {
+                shell.run_script(&command)
             }
         };
         let mut output = type_it()?;
-        // As the page on clusters says.
+        // As the page on replacing a disk says.
         let begun = Instant::now();
         while output.output.contains("unhealthy cluster") && begun.elapsed() < tests::TIMEOUT {
             output = type_it()?;

@@ -10,12 +10,14 @@ use std::process::Command;
 use tests::Server;
 use tests::support::get;
 
-use crate::links::anchor;
-
 const GENERATED: &str = "<!-- Generated. To update it: UPDATE_GOLDEN=1 cargo test --workspace --lib --test manual reference_page -->";
 
-const COMMANDS: &str = "This page has the `--help` of every subcommand. Without a subcommand, `cairn` starts the server; see [Flags](flags.md).
-`cairn ctl` is the same as `etcdctl`. `cairn util` is the same as `etcdutl`, and has the subcommands that work on files.";
+const COMMANDS: &str = "This page has the `--help` of Cairn's own subcommands. Without a subcommand, `cairn` starts the server; see [Flags](flags.md).
+`cairn ctl` is `etcdctl`, `cairn util` is `etcdutl`, and `cairn gateway` and `cairn grpc-proxy` are [etcd's proxies](proxies.md). For these, and for
+the [controls of `cairn dev`](dev.md#controls), run the command with `--help`.";
+
+/// The commands that have etcd's help.
+const OF_ETCD: [&str; 3] = ["ctl", "gateway", "grpc-proxy"];
 
 const METRICS: &str = "A member serves these metrics at `/metrics`, in Prometheus' text format. Metrics that etcd also has keep etcd's names, types and
 labels; [Differences from etcd](../differences.md#metrics-and-profiling) lists the exceptions.
@@ -62,35 +64,59 @@ fn subcommands(script: &str, parent: &str) -> Vec<Vec<String>> {
     found
 }
 
+/// Replaces the global flags that a command shares with etcdctl by one line.
+fn without_connection_flags(flags: &str, etcdctl: &str) -> String {
+    if !flags.contains("--endpoints ") {
+        return flags.to_owned();
+    }
+    let is_own = |line: &&str| {
+        let name = line.split(' ').find(|word| word.starts_with("--"));
+        name.is_some_and(|name| !etcdctl.contains(&format!(" {name} ")))
+    };
+    let shared =
+        "      and those of `cairn ctl options`, such as --endpoints, --cacert, --cert, --key, --user and -w";
+    flags.lines().filter(is_own).chain([shared]).collect::<Vec<_>>().join("\n")
+}
+
 #[test]
 fn reference_page_of_commands_is_current() {
     let mut commands = subcommands(&cairn(&["completion", "bash"]), "cairn");
-    // Cairn's own commands come first. `help` only repeats the others.
+    // `help` only repeats the others.
     commands.retain(|words| !words.iter().any(|word| word == "help"));
-    commands.sort_by_key(|words| (words[0] == "ctl", words.clone()));
+    commands.sort();
     assert!(commands.len() > 60, "only {} commands were found", commands.len());
 
-    let top_level = commands.iter().filter(|words| words.len() == 1);
-    let contents: Vec<String> = top_level.map(|words| format!("[`{0}`](#cairn-{0})", words[0])).collect();
-    let mut page = format!("# Commands\n\n{GENERATED}\n\n{COMMANDS}\n\n{}\n", contents.join(" ·\n"));
-    // Each set of global flags is shown once, with the first command that has it.
-    let mut shown: BTreeMap<String, String> = BTreeMap::new();
+    let mut page = format!("# Commands\n\n{GENERATED}\n\n{COMMANDS}\n");
+    let etcdctl = cairn(&["ctl", "options"]);
+    // Each set of global flags, with the commands that have it.
+    let mut globals: Vec<(String, Vec<String>)> = Vec::new();
     for words in &commands {
-        let name = format!("cairn {}", words.join(" "));
         let args: Vec<&str> = words.iter().map(String::as_str).chain(["--help"]).collect();
-        let mut help = cairn(&args);
-        let mut see_also = String::new();
-        if let Some(start) = help.find("\nGlobal Flags:\n") {
-            let end = help[start + 1..].find("\n\n").map_or(help.len(), |length| start + length + 2);
-            let first = shown.entry(help[start..end].to_owned()).or_insert_with(|| name.clone());
-            if *first != name {
-                see_also = format!("\nThe global flags are those of [`{first}`](#{}).\n", anchor(first));
-                help.replace_range(start..end, "");
+        let help = cairn(&args);
+        let is_only_a_group = help.contains("[command]") && !help.contains("[flags]");
+        if is_only_a_group || OF_ETCD.contains(&args[0]) || args[0] == "dev" && words.len() > 1 {
+            continue;
+        }
+        let name = words.join(" ");
+        let mut text = Vec::new();
+        for paragraph in help.trim().split("\n\n").filter(|paragraph| !paragraph.starts_with("Use \"")) {
+            let lines = paragraph.lines().map(str::trim_end).filter(|line| !line.contains("-h, --help"));
+            let paragraph = lines.collect::<Vec<_>>().join("\n");
+            if let Some(flags) = paragraph.strip_prefix("Global Flags:\n") {
+                let flags = without_connection_flags(flags, &etcdctl);
+                match globals.iter_mut().find(|(known, _)| *known == flags) {
+                    Some((_, names)) => names.push(name.clone()),
+                    None => globals.push((flags, vec![name.clone()])),
+                }
+            } else if paragraph != "Flags:" {
+                text.push(paragraph);
             }
         }
-        let help: Vec<&str> = help.trim().lines().map(str::trim_end).collect();
-        let level = "#".repeat(words.len() + 1);
-        write!(page, "\n{level} {name}\n\n```text\n{}\n```\n{see_also}", help.join("\n")).unwrap();
+        write!(page, "\n## cairn {name}\n\n```text\n{}\n```\n", text.join("\n\n")).unwrap();
+    }
+    page.push_str("\n## Global flags\n");
+    for (flags, names) in globals {
+        write!(page, "\nOf `{}`:\n\n```text\n{flags}\n```\n", names.join("`, `")).unwrap();
     }
     testkit::golden::file("../docs/reference/commands.md", &page);
 }

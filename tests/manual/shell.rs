@@ -1,4 +1,4 @@
-//! A shell in a network namespace of its own, with the binary under test in `PATH` under all its names.
+//! A shell in namespaces of its own, with the binary under test in `PATH` under all its names.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -11,6 +11,9 @@ use tempfile::TempDir;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Printed after the output of each command.
 const END: &str = "--- end of the command";
+
+/// The pages write to these folders, so each shell gets empty ones.
+const PREPARE: &str = "ip link set lo up && mount -t tmpfs none /srv && mount -t tmpfs none /var/lib";
 
 pub(crate) struct Shell {
     process: Child,
@@ -27,7 +30,7 @@ pub(crate) struct Output {
 /// The shell is the first process of a PID namespace, so all processes that it has started end with it.
 fn namespaces() -> Command {
     let mut command = Command::new("unshare");
-    command.args(["--map-root-user", "--net", "--pid", "--fork", "--kill-child", "bash"]);
+    command.args(["--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "bash"]);
     command
 }
 
@@ -52,8 +55,8 @@ impl Shell {
             BufReader::new(output).lines().map_while(Result::ok).all(|line| told.send(line).is_ok())
         });
         let mut shell = Self { process, input, lines, _directory: directory };
-        let loopback = shell.run("ip link set lo up").expect("this user may create namespaces");
-        assert_eq!(loopback.status, 0, "{}", loopback.output);
+        let prepared = shell.run(PREPARE).expect("this user may create namespaces");
+        assert_eq!(prepared.status, 0, "{}", prepared.output);
         shell
     }
 
@@ -80,6 +83,12 @@ impl Shell {
                 output.push('\n');
             }
         }
+    }
+
+    /// As [`Shell::run`], with the status of the last command that failed. `wait` returns that of a killed member, and does not count.
+    pub(crate) fn run_script(&mut self, script: &str) -> Result<Output, String> {
+        let trap = "trap 'status=$?; [[ $BASH_COMMAND = wait* ]] || failed=$status' ERR";
+        self.run(&format!("failed=0; {trap}\n{script}\ntrap - ERR; (exit $failed)"))
     }
 
     /// As [`Shell::run`] for a command that does not end by itself. It is stopped after so many lines.

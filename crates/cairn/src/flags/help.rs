@@ -175,7 +175,7 @@ mod tests {
 <!-- Generated. To update it: UPDATE_GOLDEN=1 cargo test --workspace --lib --test manual reference_page -->
 
 These are the flags of the server, as in `cairn --help`. Each can also be set as an environment variable (`ETCD_DATA_DIR` for
-`--data-dir`) or in a configuration file; see [Configuration](../operations.md#configuration).
+`--data-dir`) or in a configuration file; see [Configuration](configuration.md).
 ";
 
     /// The reference page: one Markdown table for each section of `--help`.

@@ -1,4 +1,4 @@
-//! Faults that were found in etcd, and have no test beside those of the parts. `docs/trust.md` lists all.
+//! Faults that were found in etcd, and have no test beside those of the parts. `tests/known-etcd-bugs.md` lists all.
 
 use std::time::Duration;
 

@@ -286,7 +286,7 @@ impl Trial<'_> {
             check: "data",
             seen: String::new(),
             wrong: Vec::new(),
-            advice: "Find out which member differs from most, remove it from the cluster and add it anew: docs/operations.md, corruption.",
+            advice: "Find out which member differs from most, remove it from the cluster and add it anew: docs/reference/corruption.md.",
         };
         if members.len() < 2 && lacks_members {
             finding.wrong.push("not compared: no other member responds".to_owned());
