@@ -16,6 +16,9 @@ use crate::refusals::Refusals;
 /// The memory of a call that waits, without its messages.
 pub const CALL_BYTES: usize = 8 << 10;
 
+/// The most that [`Budget::stream_window`] returns.
+pub const MAX_STREAM_WINDOW: usize = 256 << 10;
+
 /// The keys that the long writes in the log may visit together: some milliseconds of applying.
 const WRITE_KEYS: usize = 200_000;
 
@@ -219,18 +222,19 @@ impl Budget {
         });
         gauge.free.store(self.mark() as isize - used as isize, Relaxed);
         gauge.is_critical.store(used > self.mark().midpoint(limit), Relaxed);
-        memory.for_each(|pool| pool.update(|usage| usage.capacity = (limit / 32).min(64 << 20)));
+        memory.for_each(|pool| pool.update(|usage| usage.capacity = (limit / 64).min(64 << 20)));
     }
 
-    /// The use from which memory is short. The margin is for the floors, the allowances, and what grows between two measurements.
+    /// The use from which memory is short. The margin is for the floors, the allowances, and the buffers and caches of
+    /// [`Shares`], which fill only after the calls that cause it were admitted.
     pub fn mark(&self) -> usize {
         let limit = self.0.limit.load(Relaxed);
-        limit - (limit / 4).min(512 << 20)
+        limit - (limit / 3).min(1 << 30)
     }
 
     /// Whether the process has reached its mark, or the request whose turn is next would exceed it.
     pub fn is_short(&self) -> bool {
-        let needed = AWAITED.iter().filter_map(|&resource| self.pool(resource).next_amount()).max();
+        let needed = AWAITED.iter().filter_map(|&resource| self.pool(resource).next_need()).max();
         self.0.mode == Mode::Enforce && !self.0.gauge.has(needed.unwrap_or(0))
     }
 
@@ -247,6 +251,12 @@ impl Budget {
     /// Waits until the process should be measured again.
     pub async fn stale(&self) {
         self.0.gauge.stale.notified().await;
+    }
+
+    /// The bytes that a client may send on a stream before they are read, which is what a request occupies while it waits.
+    /// A thousand such requests take a quarter of a small limit. etcd's streams begin with the minimum.
+    pub fn stream_window(&self) -> usize {
+        (self.0.limit.load(Relaxed) / 4096).clamp(64 << 10, MAX_STREAM_WINDOW)
     }
 
     /// The most memory that one decoded request may occupy.
@@ -280,7 +290,7 @@ impl Budget {
         let grant = pool.grant_if(client, amount, |usage| {
             // A request that waits to be received fills its window only later, unseen by measurements.
             let is_full = resource == Queue && usage.used > self.0.limit.load(Relaxed) / 2;
-            let fits = usage.waiting == 0 && !is_full && pool.fits(usage, amount) || is_modest();
+            let fits = usage.waiting == 0 && !is_full && pool.fits(usage, client, amount) || is_modest();
             usage.delayed += u64::from(!fits && self.0.mode == Mode::Report);
             fits || self.0.mode == Mode::Report
         });

@@ -5,7 +5,7 @@
 //! that starts every request at once runs out of memory, and all other clients wait behind that one.
 //!
 //! # The idea
-//! The member measures its process ([`Budget::measured`]). Memory is *short* from a mark at three quarters of the limit. A call
+//! The member measures its process ([`Budget::measured`]). Memory is *short* from a mark at two thirds of the limit. A call
 //! holds a [`Permit`] for each [`Resource`] that it uses:
 //!
 //! | resource | unit | held for |
@@ -19,11 +19,13 @@
 //! | `Snapshots`, `Hashes` | threads | a snapshot for a client, a hash of the whole store |
 //!
 //! 1. **All may use the memory that is free.** The first three are promised before they are allocated, and wait for room. The next
-//!    three exist already, and are refused if memory is short. Promises never cause a refusal.
+//!    three exist already, and are refused if memory is short. Promises never cause a refusal. A connection that waits leaves a
+//!    quarter of what it holds free, so that one slow link does not stop the others.
 //! 2. **Each resource has a floor, and each connection an allowance**, which are granted even if memory is short. A call takes the
 //!    first three in their order, and never waits for one that it holds. So the floors let every call finish.
-//! 3. **Nothing overtakes the request whose turn is next.** Turns go by user and then by connection, weighted by cost
-//!    (weighted fair queueing). Work that is too short for another thread takes turns on its own ([`Budget::pace`]).
+//! 3. **Nothing overtakes the request whose turn is next**, unless its connection holds more than the floor. Turns go by user
+//!    and then by connection, weighted by cost (weighted fair queueing). Work that is too short for another thread takes turns
+//!    on its own ([`Budget::pace`]).
 //! 4. **Only a client without progress loses a call**, and only if it holds what others lack ([`Budget::gives_up_reader`]).
 //!
 //! # Left out
@@ -41,7 +43,7 @@ mod stream_buffer;
 #[cfg(test)]
 mod tests;
 
-pub use budget::{Budget, CALL_BYTES, Class, Client, Mode, Overloaded, Permit, Resource};
+pub use budget::{Budget, CALL_BYTES, Class, Client, MAX_STREAM_WINDOW, Mode, Overloaded, Permit, Resource};
 pub use connection::{Connection, OpenList, SMALL};
 pub use limit::{MemoryLimit, Shares, system_limit};
 pub use pace::PACED_KEYS;

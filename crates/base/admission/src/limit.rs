@@ -119,7 +119,7 @@ impl Shares {
         let unlimited_or = |most: usize| if limit.is_some() { most } else { usize::MAX / 4 };
         Shares {
             in_flight: share(4, unlimited_or(384 * MIB)),
-            write_buffer: share(8, 128 * MIB),
+            write_buffer: share(16, 128 * MIB),
             log: share(16, 64 * MIB),
             cache: share(32, 32 * MIB),
             records: share(32, 64 * MIB) - share(32, 32 * MIB),

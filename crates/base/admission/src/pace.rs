@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use crate::budget::{Client, Resource};
-use crate::pool::{Grant, Pool};
+use crate::pool::{Grant, Pool, Usage};
 
 /// The work between two polls, in keys visited: about a millisecond.
 const QUANTUM: usize = 20_000;
@@ -35,7 +35,8 @@ thread_local! {
 pub(crate) async fn turn(client: &Client, cost: usize) {
     let Ok(runtime) = Handle::try_current() else { return };
     let (pool, amount) = (PACER.with(|pacer| Arc::clone(&pacer.pool)), cost.min(QUANTUM));
-    let grant = match pool.grant_if(client, amount, |usage| usage.waiting == 0 && pool.fits(usage, amount)) {
+    let fits = |usage: &mut Usage| usage.waiting == 0 && pool.fits(usage, client, amount);
+    let grant = match pool.grant_if(client, amount, fits) {
         Some(grant) => grant,
         None => {
             if !PACER.with(|pacer| pacer.is_refilling.replace(true)) {

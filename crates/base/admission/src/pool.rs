@@ -14,6 +14,9 @@ use crate::gauge::Gauge;
 /// [`Class::Priority`] takes turns like a user with so many times the share of another.
 const PRIORITY_WEIGHT: u128 = 3;
 
+/// A connection that waits for memory leaves this fraction of what it holds free for others.
+const LEFT_FREE: usize = 4;
+
 /// The state of a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -110,9 +113,14 @@ impl Pool {
         self.state.lock().usage
     }
 
-    /// What the request needs whose turn is next.
-    pub(crate) fn next_amount(&self) -> Option<usize> {
-        self.state.lock().next_amount()
+    /// The free memory that the request needs whose turn is next.
+    pub(crate) fn next_need(&self) -> Option<usize> {
+        self.state.lock().first_waiters().next().map(|(_, next)| self.need(&next.client, next.amount))
+    }
+
+    /// What a connection holds may stay for as long as its link is slow. So it takes more only if that leaves room for others.
+    fn need(&self, client: &Client, amount: usize) -> usize {
+        amount + client.connection.held(self.resource) / LEFT_FREE
     }
 
     pub(crate) fn waiting(&self) -> Vec<Waiting> {
@@ -125,9 +133,9 @@ impl Pool {
     }
 
     /// The rule of all pools: a request fits below the floor, and in memory that is free.
-    pub(crate) fn fits(&self, usage: &Usage, amount: usize) -> bool {
+    pub(crate) fn fits(&self, usage: &Usage, client: &Client, amount: usize) -> bool {
         let is_free = |gauge: &Arc<Gauge>| match self.resource.waits() {
-            true => gauge.can_promise(amount),
+            true => gauge.can_promise(self.need(client, amount)),
             false => gauge.has(amount),
         };
         usage.used < usage.capacity || self.gauge.as_ref().is_some_and(is_free)
@@ -161,13 +169,22 @@ impl Pool {
         grant
     }
 
-    /// Changes the state, and then serves the queue until a request does not fit. Nothing overtakes that one.
+    /// The flow that can be served now. Nothing overtakes a request that does not fit, unless its connection holds more memory
+    /// than the floor: that one waits for itself.
+    fn next_to_serve(&self, state: &State) -> Option<FlowId> {
+        let fits = |waiter: &Waiter| self.fits(&state.usage, &waiter.client, waiter.amount);
+        let holds_much = |waiter: &Waiter| {
+            self.gauge.is_some() && waiter.client.connection.held(self.resource) > state.usage.capacity
+        };
+        let (flow, next) = state.first_waiters().find(|(_, waiter)| fits(waiter) || !holds_much(waiter))?;
+        fits(next).then_some(flow)
+    }
+
+    /// Changes the state, and then serves the queue as far as it can.
     fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
         let (result, mut served) = (change(&mut state), Vec::new());
-        while state.next_amount().is_some_and(|amount| self.fits(&state.usage, amount))
-            && let Some(waiter) = state.pop()
-        {
+        while let Some(waiter) = self.next_to_serve(&state).and_then(|flow| state.pop(flow)) {
             served.push((self.take(&mut state, &waiter.client, waiter.amount), waiter.granted));
         }
         // A grant that its waiter no longer wants is dropped here, which takes the lock.
@@ -180,8 +197,9 @@ impl Pool {
 }
 
 impl State {
-    fn next_amount(&self) -> Option<usize> {
-        Some(self.flows[self.turns.values().next()?].waiters.values().next()?.amount)
+    /// The first waiter of each flow, in the order of their turns.
+    fn first_waiters(&self) -> impl Iterator<Item = (FlowId, &Waiter)> {
+        self.turns.values().filter_map(|id| Some((*id, self.flows[id].waiters.values().next()?)))
     }
 
     fn enqueue(&mut self, id: FlowId, waiter: Waiter) -> u64 {
@@ -204,9 +222,8 @@ impl State {
         }
     }
 
-    /// Takes the waiter whose turn is next.
-    fn pop(&mut self) -> Option<Waiter> {
-        let id = *self.turns.values().next()?;
+    /// Takes the first waiter of a flow.
+    fn pop(&mut self, id: FlowId) -> Option<Waiter> {
         let priority = if self.parties.contains_key(&None) { PRIORITY_WEIGHT - 1 } else { 0 };
         let shares = self.parties.len() as u128 + priority;
         let Flow { mut waiters, turn, .. } = self.unschedule(id)?;

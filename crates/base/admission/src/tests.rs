@@ -10,7 +10,7 @@ use crate::{Budget, Class, Client, Connection, Mode, Overloaded, Permit, Resourc
 
 const MIB: usize = 1 << 20;
 
-/// The mark is at 192 MiB, and each floor has 8 MiB.
+/// The mark is at 170 MiB, and each floor has 4 MiB.
 const LIMIT: usize = 256 * MIB;
 
 type Wait = BoxFuture<'static, Result<Permit, Overloaded>>;
@@ -41,7 +41,7 @@ fn fill(budget: &Budget, resource: Resource, client: &Client) -> Vec<Permit> {
 fn one_connection_may_use_all_that_is_free_and_each_resource_keeps_its_floor() {
     let (budget, proxy) = (budget(Mode::Enforce, 32), client(""));
     let held = [Resource::Watchers, Resource::Calls, Resource::Parts].map(|one| fill(&budget, one, &proxy));
-    assert_eq!(held.each_ref().map(Vec::len), [160, 8, 8]);
+    assert_eq!(held.each_ref().map(Vec::len), [138, 4, 4]);
     assert!(budget.is_short() && budget.usage(Resource::Responses).withheld > 0);
     drop(held);
     assert!(!budget.is_short() && budget.usage(Resource::Responses).used == 0);
@@ -74,7 +74,7 @@ fn a_call_that_would_fit_does_not_overtake_one_that_waits() {
         permit.settle(9 * MIB);
         permit
     });
-    budget.measured(Some(LIMIT), Some(182 * MIB));
+    budget.measured(Some(LIMIT), Some(160 * MIB));
     let small_fits = || budget.try_reserve(Resource::Parts, &client(""), MIB).is_some();
     assert!(small_fits());
     let mut large = reserve(&budget, Resource::Parts, &client(""), 16 * MIB, 0);
@@ -85,8 +85,26 @@ fn a_call_that_would_fit_does_not_overtake_one_that_waits() {
 }
 
 #[test]
+fn a_connection_with_a_slow_link_leaves_room_for_others() {
+    for resource in [Resource::Requests, Resource::Parts] {
+        let (budget, slow) = (budget(Mode::Enforce, 32), client(""));
+        // An upload has not arrived, and a response is not read.
+        let mut held = match resource {
+            Resource::Parts => fill(&budget, resource, &slow),
+            _ => std::iter::from_fn(|| budget.try_reserve(resource, &slow, MIB)).collect(),
+        };
+        let mut next = reserve(&budget, resource, &slow, MIB, 0);
+        assert!(held.len() > 50 && (&mut next).now_or_never().is_none());
+        let other = reserve(&budget, resource, &client(""), 5 * MIB, 0).now_or_never();
+        assert!(other.is_some_and(|permit| permit.is_ok()), "{resource:?}");
+        held.truncate(held.len() - 2);
+        assert!(next.now_or_never().is_some(), "{resource:?}");
+    }
+}
+
+#[test]
 fn a_stream_holds_its_longest_message() {
-    let budget = budget(Mode::Enforce, 180);
+    let budget = budget(Mode::Enforce, 158);
     let used = || budget.usage(Resource::Watchers).used;
     let mut buffer = StreamBuffer::new(&budget, None);
     assert_eq!(
@@ -138,7 +156,7 @@ fn report_counts_what_would_wait_and_off_counts_nothing() {
     let (report, off) = (budget(Mode::Report, 32), budget(Mode::Off, 32));
     let _held = [&report, &off].map(|budget| fill(budget, Resource::Responses, &client("")));
     let usage = report.usage(Resource::Responses);
-    assert_eq!((usage.used, usage.delayed), (1_000 * MIB, 1_000 - 160));
+    assert_eq!((usage.used, usage.delayed), (1_000 * MIB, 1_000 - 111));
     assert_eq!(off.usage(Resource::Responses).used, 0);
 }
 
@@ -201,7 +219,7 @@ fn requests_that_need_more_memory_do_not_wait_for_each_other() {
     let (budget, clients) = (budget(Mode::Enforce, 200), [(); 4].map(|()| client("")));
     let received = clients
         .each_ref()
-        .map(|client| (client, budget.try_reserve(Resource::Requests, client, 2 * MIB).unwrap()));
+        .map(|client| (client, budget.try_reserve(Resource::Requests, client, MIB).unwrap()));
     let enlarge = |(client, permit)| Box::pin(budget.enlarge_request(client, permit, MIB, 22 * MIB));
     let mut waits = Vec::from(received.map(enlarge));
     for _ in 0..20 {

@@ -15,7 +15,6 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http::HeaderValue;
 use http_body::Body;
 use ports::calls::gzip;
-use ports::http_limits::STREAM_WINDOW;
 use server::Member;
 use service::Call;
 use service::flow::{self, Flow, RequestMemory};
@@ -118,7 +117,7 @@ impl Requests {
             true => Memory::Buffer(stream_buffer(member, connection)),
             false => Memory::Request { member, call, permit: Permit::default(), room: SHORT - 1 },
         };
-        memory.fit(prefix.length, prefix.length.min(STREAM_WINDOW as usize)).await?;
+        memory.fit(prefix.length, prefix.length.min(member.memory().budget().stream_window())).await?;
         if prefix.length >= SHORT && !waits_long(call.method) && !self.body.is_end_stream() {
             self.upload =
                 Some(Box::new(ports::Upload::new(member.memory().budget().clone(), connection.clone())));

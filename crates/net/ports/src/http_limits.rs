@@ -11,7 +11,7 @@
 //! | h2: metadata of a call, bytes | 16 KiB | `METADATA` | grpc: 16 MiB, net: 1 MiB |
 //! | h2: headers of different names | 24,576 | as it is | none |
 //! | h2: frames of one head | by the size of metadata | as it is | by that, too |
-//! | h2: what was sent of a stream, of all, and not read yet | 1 MiB, 1 MiB | `STREAM_WINDOW`, `CONNECTION_WINDOW` | 64 KiB and more |
+//! | h2: what was sent of a stream, of all, and not read yet | 1 MiB, 1 MiB | `Budget::stream_window`, `CONNECTION_WINDOW` | 64 KiB and more |
 //! | h2: frames below 256 bytes that wait | half a window, each as 256 | those that arrive together are joined (`join_frames`) | none |
 //! | h2: empty frames since the connection began | 100 | left out, unless nothing else comes (`join_frames`) | none |
 //! | h2: length of a frame | 16 KiB | the same | 16 KiB |
@@ -36,6 +36,7 @@
 
 use std::time::Duration;
 
+use admission::{Budget, MAX_STREAM_WINDOW};
 use serde::Deserialize;
 
 use crate::frames::MAX_FRAME_SIZE;
@@ -51,12 +52,9 @@ const ERROR_RESETS: usize = 100_000;
 /// Metadata hold tokens, traces and what proxies add.
 const METADATA: u32 = 16 << 20;
 
-/// The bytes that a client may send on one stream before they are read.
-pub const STREAM_WINDOW: u32 = 256 << 10;
-
-/// The same for all streams of a connection. It grows by what requests hold while they wait for the memory budget, so
-/// they never block others. h2 closes a connection if small frames that wait make up half of this window, so it has room for
-/// 130,000 that come one by one while nothing is read.
+/// The bytes that a client may send on all streams before they are read. It grows by what requests hold while they wait for the
+/// memory budget, so they never block others. h2 closes a connection if small frames that wait make up half of this window, so it
+/// has room for 130,000 that come one by one while nothing is read.
 pub(crate) const CONNECTION_WINDOW: u32 = 64 << 20;
 
 /// The bytes of a stream that are encoded before the client has room for them.
@@ -97,7 +95,8 @@ impl Default for Http2 {
 
 impl Http2 {
     /// The builder of connections with these settings.
-    pub(crate) fn builder(&self) -> h2::server::Builder {
+    pub(crate) fn builder(&self, budget: Option<&Budget>) -> h2::server::Builder {
+        let stream_window = budget.map_or(MAX_STREAM_WINDOW, Budget::stream_window);
         let mut builder = h2::server::Builder::new();
         builder
             .max_concurrent_streams(self.max_concurrent_streams)
@@ -106,7 +105,7 @@ impl Http2 {
             .max_header_list_size(METADATA)
             .max_frame_size(MAX_FRAME_SIZE as u32)
             .max_send_buffer_size(SEND_BUFFER)
-            .initial_window_size(STREAM_WINDOW)
+            .initial_window_size(stream_window as u32)
             .initial_connection_window_size(CONNECTION_WINDOW);
         builder
     }

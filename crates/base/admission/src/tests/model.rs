@@ -94,7 +94,7 @@ fn run(seed: u64, seen: &mut Seen) {
                     return true;
                 };
                 let Ok(mut permit) = outcome else {
-                    assert!(now > LIMIT * 2 / 3, "seed {seed}: a call is refused at {now} bytes");
+                    assert!(now > LIMIT * 3 / 5, "seed {seed}: a call is refused at {now} bytes");
                     return false;
                 };
                 if call.resource == Resource::Parts {
@@ -110,7 +110,7 @@ fn run(seed: u64, seen: &mut Seen) {
         for _ in 0..watchers_per_second {
             let watcher = budget.charge(Resource::Watchers, &clients[0], MIB / 4);
             assert!(
-                watcher.is_ok() || now > LIMIT * 2 / 3,
+                watcher.is_ok() || now > LIMIT * 3 / 5,
                 "seed {seed}: a watcher is refused at {now} bytes"
             );
             seen.refused += u32::from(watcher.is_err());

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body::{Body, Frame};
 use parking_lot::Mutex;
-use ports::http_limits::STREAM_WINDOW;
 use prost_reflect::MessageDescriptor;
 use tonic::Status;
 
@@ -117,7 +116,7 @@ impl<B: Body> Admitted<B> {
 
     fn reserve(&self) -> BoxFuture<'static, Result<Permit, Overloaded>> {
         let (budget, client, length) = (self.budget.clone(), self.client.clone(), self.length);
-        let queued = length.min(STREAM_WINDOW as usize);
+        let queued = length.min(budget.stream_window());
         Box::pin(async move { budget.reserve(Resource::Requests, &client, COPIES * length, queued).await })
     }
 }

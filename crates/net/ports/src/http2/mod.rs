@@ -65,7 +65,8 @@ pub(crate) async fn serve(
     protocols: Protocols,
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let mut connection = Box::pin(settings.builder().handshake(socket)).await.map_err(io::Error::other)?;
+    let handshake = Box::pin(settings.builder(answer.budget().as_ref()).handshake(socket));
+    let mut connection = handshake.await.map_err(io::Error::other)?;
     let mut keepalive =
         connection.ping_pong().and_then(|pings| Keepalive::new(pings, &settings, &client.connection));
     let (account, mut window) = (client.connection.clone(), CONNECTION_WINDOW);
