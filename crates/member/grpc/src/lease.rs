@@ -4,7 +4,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use api::error::Error as Etcd;
 use api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
@@ -54,6 +53,9 @@ pub(crate) fn keep_alive(
     UntilStopped { responses: Box::pin(responses), stopping }
 }
 
+/// etcd's Go client repeats a `KeepAliveOnce` only after a text that is not exactly one of etcd's errors.
+const STOPPED: &str = "etcdserver: server stopped; repeat the renewal";
+
 /// A stream of responses that ends with an error when the member stops.
 struct UntilStopped<S> {
     responses: Pin<Box<S>>,
@@ -68,7 +70,7 @@ impl<T, S: Stream<Item = Result<T, Status>>> Stream for UntilStopped<S> {
         let Some(stopping) = &mut self.stopping else { return Poll::Ready(None) };
         if stopping.as_mut().poll(context).is_ready() {
             self.stopping = None;
-            return Poll::Ready(Some(Err(status::etcd(Etcd::Stopped))));
+            return Poll::Ready(Some(Err(Status::unavailable(STOPPED))));
         }
         self.responses.as_mut().poll_next(context)
     }
@@ -104,7 +106,9 @@ mod tests {
         assert!(open.next().now_or_never().is_none());
         stop.send(()).unwrap();
         let end = open.next().now_or_never().unwrap().unwrap().unwrap_err();
-        assert_eq!(end.message(), "etcdserver: server stopped");
+        let known = api::Error::Stopped.to_string();
+        assert_eq!(end.code(), tonic::Code::Unavailable);
+        assert!(end.message().starts_with(&known) && end.message() != known, "{end}");
         assert!(open.next().now_or_never().unwrap().is_none());
     }
 }
