@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use crate::compare::{CAIRN, ETCD, Source, System};
+use crate::count;
 use crate::endure;
 use crate::failover;
 use crate::overload;
@@ -31,6 +32,7 @@ Examples:
   benches failover
   benches takeover
   benches saturate --members 3 --tls
+  benches count --against /path/to/older/cairn
   benches overload --only cairn --loads lists,mix
   benches endure --data DIR --minutes 600
   benches run --start cairn --binary target/release/cairn --rows load";
@@ -52,6 +54,8 @@ pub(crate) enum Task {
     Overload(overload::Task),
     /// Measure a server that saturates one core.
     Saturate(saturate::Task),
+    /// Count the instructions and allocations of calls.
+    Count(count::Task),
     /// Put a steady load on data that stay.
     Endure(endure::Task),
     /// Print the names of the rows.
@@ -192,6 +196,7 @@ fn command() -> Command {
         .subcommand(takeover)
         .subcommand(overload_command())
         .subcommand(saturate_command())
+        .subcommand(count_command())
         .subcommand(endure)
         .subcommand(Command::new("rows").about("list the rows"))
 }
@@ -241,6 +246,45 @@ fn saturate_command() -> Command {
         .arg(count("members", "members of each system [default: 1]"))
         .arg(count("seconds", "duration of each load [default: 3]"))
         .arg(flag("tls", "connect with mutual TLS"))
+}
+
+fn count_command() -> Command {
+    let path = |name: &'static str, value: &'static str| {
+        Arg::new(name).long(name).value_name(value).value_parser(value_parser!(PathBuf))
+    };
+    let loads = Arg::new("loads").long("loads").value_name("A,B").value_delimiter(',');
+    let names = count::LOADS.each_ref().map(|load| load.name);
+    Command::new("count")
+        .about("instructions and allocations per call, counted by valgrind: repeatable on a busy machine")
+        .args([path("cairn", "PATH"), path("scratch", "DIR")])
+        .arg(path("against", "PATH").help("another build of Cairn, as the reference"))
+        .arg(
+            Arg::new("against-flag")
+                .long("against-flag")
+                .value_name("FLAG")
+                .allow_hyphen_values(true)
+                .help("a flag that only the reference gets, such as --overload=off"),
+        )
+        .arg(loads.value_parser(names).default_values(names))
+        .arg(path("profiles", "DIR").help("keep the profiles there, for callgrind_annotate"))
+}
+
+fn count_task(matches: &ArgMatches) -> Result<count::Task> {
+    let program = |argument| match started(CAIRN, matches, argument)?.source {
+        Source::Start(program) => Ok(program),
+        Source::Running(..) => bail!("cairn has to be started here"),
+    };
+    let flag = matches.get_one::<String>("against-flag");
+    let mut systems = Vec::new();
+    if matches.contains_id("against") || flag.is_some() {
+        let mut reference = program(if matches.contains_id("against") { "against" } else { "cairn" })?;
+        reference.flags.extend(flag.cloned());
+        systems.push(("reference", reference));
+    }
+    systems.push((CAIRN, program("cairn")?));
+    let names: Vec<&String> = matches.get_many("loads").into_iter().flatten().collect();
+    let loads = count::LOADS.iter().filter(|load| names.iter().any(|name| *name == load.name)).collect();
+    Ok(count::Task { systems, loads, profiles: matches.get_one("profiles").cloned() })
 }
 
 /// The servers that `--only` selects, in this order.
@@ -360,6 +404,7 @@ fn task(matches: &ArgMatches) -> Result<Task> {
                 window: Duration::from_secs(number(matches, "seconds").unwrap_or(3) as u64),
             }))
         }
+        Some(("count", matches)) => count_task(matches).map(Task::Count),
         Some(("endure", matches)) => {
             let Source::Start(program) = started(CAIRN, matches, "cairn")?.source else {
                 bail!("cairn has to be started here");
@@ -429,7 +474,7 @@ fn started(name: &'static str, matches: &ArgMatches, argument: &str) -> Result<S
     let version = Some(version(&binary).with_context(|| missing(name, &binary))?);
     let (scratch, members) = (optional(matches, "scratch"), members(matches));
     let gigabytes = optional(matches, "gigabytes").unwrap_or(0.0);
-    let program = Program { binary, scratch, members, flags: vec![quota(gigabytes)], core: None };
+    let program = Program { binary, scratch, members, flags: vec![quota(gigabytes)], wrapper: Vec::new() };
     Ok(System { name, version, source: Source::Start(program) })
 }
 

@@ -37,6 +37,7 @@
 mod cli;
 mod client;
 mod compare;
+mod count;
 mod endure;
 mod engine;
 mod failover;
@@ -90,6 +91,10 @@ fn main() -> ExitCode {
         Task::Saturate(task) => {
             interrupt::watch()?;
             saturate::run(&task).map(|()| true)
+        }
+        Task::Count(task) => {
+            interrupt::watch()?;
+            count::run(&task).map(|()| true)
         }
         Task::Endure(task) => {
             interrupt::watch()?;

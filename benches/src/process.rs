@@ -36,8 +36,8 @@ pub(crate) struct Program {
     pub(crate) members: usize,
     /// Flags beside the defaults.
     pub(crate) flags: Vec<String>,
-    /// The only core on which the members may run.
-    pub(crate) core: Option<usize>,
+    /// A command that starts the members, such as `taskset`, with its arguments.
+    pub(crate) wrapper: Vec<String>,
 }
 
 /// A running server. It is ended when dropped, and its data are removed unless they are to stay.
@@ -66,8 +66,8 @@ impl Member {
     pub(crate) fn spawn(&mut self, program: &Program, removed: Option<&Path>) -> Result<()> {
         self.kill();
         let mut launch = self.settings.launch(&program.binary, &program.flags);
-        if let Some(core) = program.core {
-            launch = launch.through("taskset", &["-c", &core.to_string()]);
+        if let Some((wrapper, arguments)) = program.wrapper.split_first() {
+            launch = launch.through(wrapper, &arguments.iter().map(String::as_str).collect::<Vec<_>>());
         }
         interrupt::remember(self.process.insert(launch.spawn()?).id(), removed);
         Ok(())
@@ -474,7 +474,7 @@ mod tests {
     use super::*;
 
     fn program(binary: &str) -> Program {
-        Program { binary: binary.into(), scratch: None, members: 1, flags: Vec::new(), core: None }
+        Program { binary: binary.into(), scratch: None, members: 1, flags: Vec::new(), wrapper: Vec::new() }
     }
 
     #[test]

@@ -32,7 +32,7 @@ trait Socket: Read + Write {}
 impl<T: Read + Write> Socket for T {}
 
 /// A connection for calls of one method.
-pub(super) struct BatchClient {
+pub(crate) struct BatchClient {
     socket: Box<dyn Socket>,
     path: &'static str,
     output: Vec<u8>,
@@ -64,7 +64,7 @@ fn literal(block: &mut Vec<u8>, kind: u8, name: &str, value: &str) {
 }
 
 impl BatchClient {
-    pub(super) fn open(
+    pub(crate) fn open(
         address: SocketAddr,
         tls: Option<&Arc<ClientConfig>>,
         path: &'static str,
@@ -104,7 +104,7 @@ impl BatchClient {
     }
 
     /// Adds a call to the batch. Its request must fit into the window of a stream.
-    pub(super) fn call(&mut self, request: &impl Message) -> Result<()> {
+    pub(crate) fn call(&mut self, request: &impl Message) -> Result<()> {
         let mut message = Vec::with_capacity(5 + request.encoded_len());
         message.push(0);
         message.extend_from_slice(&(request.encoded_len() as u32).to_be_bytes());
@@ -148,14 +148,14 @@ impl BatchClient {
         (self.next - self.first) as usize / 2
     }
 
-    pub(super) fn flush(&mut self) -> Result<()> {
+    pub(crate) fn flush(&mut self) -> Result<()> {
         self.socket.write_all(&self.output)?;
         self.output.clear();
         Ok(self.socket.flush()?)
     }
 
     /// Waits for all responses of the batch, and passes them to `check` in the order of their calls. Returns their number.
-    pub(super) fn responses(&mut self, mut check: impl FnMut(&[u8]) -> Result<()>) -> Result<usize> {
+    pub(crate) fn responses(&mut self, mut check: impl FnMut(&[u8]) -> Result<()>) -> Result<usize> {
         while self.open > 0 {
             self.read()?;
         }

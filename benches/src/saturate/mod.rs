@@ -3,7 +3,7 @@
 //! All members run on core 0, and the driver runs on core 1. The driver is so cheap ([`client`]) that the server is the limit.
 //! It checks every response, and each comparison of a compare-and-put must succeed.
 
-mod client;
+pub(crate) mod client;
 
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
@@ -79,7 +79,8 @@ pub(crate) fn run(task: &Task) -> Result<()> {
     for load in &task.loads {
         let mut reference = None;
         for (name, program) in &task.systems {
-            let mut server = Server::start(&Program { core: Some(0), ..program.clone() })?;
+            let wrapper = ["taskset", "-c", "0"].map(String::from).into();
+            let mut server = Server::start(&Program { wrapper, ..program.clone() })?;
             let tls = task.tls.then(|| require_tls(&mut server)).transpose()?;
             let addresses = if task.tls { server.tls_addresses() } else { server.addresses()? };
             let probe = server.probe();
@@ -218,7 +219,7 @@ fn measure(
 }
 
 /// Kubernetes' update: a put if the key is unchanged, or else a get.
-fn compare_and_put(revision: i64, put: PutRequest, get: RangeRequest) -> TxnRequest {
+pub(crate) fn compare_and_put(revision: i64, put: PutRequest, get: RangeRequest) -> TxnRequest {
     let compare = Compare {
         target: CompareTarget::Mod as i32,
         key: put.key.clone(),
