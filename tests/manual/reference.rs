@@ -20,26 +20,14 @@ the [controls of `cairn dev`](dev.md#controls), run the command with `--help`.";
 const OF_ETCD: [&str; 3] = ["ctl", "gateway", "grpc-proxy"];
 
 const METRICS: &str = "A member serves these metrics at `/metrics`, in Prometheus' text format. Metrics that etcd also has keep etcd's names, types and
-labels; [Differences from etcd](../differences.md#metrics-and-profiling) lists the exceptions.
+labels; [Differences from etcd](../differences.md#metrics-and-profiling) lists the exceptions. They are only listed here, since the `# HELP` lines of
+`/metrics` describe them.
 
 Some metrics require a flag. `cairn_backup_*` requires `--backup-url`, and is exported only by the leader. `cairn_repair_*` requires
 `--auto-repair`, and `cairn_access_log_*` requires `--access-log`. `cairn_disk_written_bytes_total` and
 `grpc_server_handling_seconds` require `--metrics extensive`.";
 
 const CONDITIONAL: &str = "These metrics appear only in a cluster of several members or with replicas, or after the first event that they describe.";
-
-/// The prefixes of metric names, with the headings of their tables.
-const GROUPS: [(&str, &str); 9] = [
-    ("cairn_", "Cairn"),
-    ("etcd_server_", "Server"),
-    ("etcd_disk_", "Disk"),
-    ("etcd_mvcc_", "Key-value store"),
-    ("etcd_network_", "Network"),
-    ("grpc_server_", "gRPC"),
-    ("process_", "Process"),
-    ("etcd_debugging_", "Debugging"),
-    ("", "Other"),
-];
 
 fn cairn(args: &[&str]) -> String {
     let output = Command::new(tests::binary()).args(args).env_clear().output().unwrap();
@@ -151,7 +139,7 @@ fn exported() -> BTreeMap<String, Metric> {
         let kind = lines.next().unwrap().rsplit(' ').next().unwrap();
         let pairs = lines.next().unwrap().split_once('{').map_or("", |(_, pairs)| pairs);
         let labels = pairs.split("\",").filter_map(|pair| Some(pair.split_once('=')?.0));
-        let labels = labels.filter(|label| *label != "le").map(|label| format!("`{label}`")).collect();
+        let labels = labels.filter(|label| *label != "le").map(str::to_owned).collect();
         metrics.insert(name.to_owned(), Metric { kind: kind.to_owned(), labels, help: help.to_owned() });
     }
     metrics
@@ -179,7 +167,7 @@ fn find_declared(directory: &Path, found: &mut BTreeMap<String, String>) {
 
 #[test]
 fn reference_page_of_metrics_is_current() {
-    let mut exported = exported();
+    let exported = exported();
     let mut declared = BTreeMap::new();
     for entry in fs::read_dir("../crates").unwrap() {
         let path = entry.unwrap().path();
@@ -198,20 +186,30 @@ fn reference_page_of_metrics_is_current() {
     declared.retain(|name, _| !exported.contains_key(name));
 
     let mut page = format!("# Metrics\n\n{GENERATED}\n\n{METRICS}\n");
-    for (prefix, heading) in GROUPS {
-        writeln!(page, "\n## {heading}\n\n| Name | Type | Labels | Description |\n|---|---|---|---|")
-            .unwrap();
-        exported.retain(|name, Metric { kind, labels, help }| {
-            let belongs = name.starts_with(prefix);
-            if belongs {
-                writeln!(page, "| `{name}` | {kind} | {} | {help} |", labels.join(", ")).unwrap();
-            }
-            !belongs
-        });
+    page.push_str("\n## Cairn's metrics\n\n| Name | Type | Description |\n|---|---|---|\n");
+    let mut of_etcd: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (name, Metric { kind, labels, help }) in exported {
+        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+        if name.starts_with("cairn_") {
+            writeln!(page, "| `{name}{labels}` | {kind} | {help} |").unwrap();
+        } else {
+            of_etcd.entry(format!("Type {kind}")).or_default().push(format!("{name}{labels}"));
+        }
     }
-    writeln!(page, "\n## Conditional metrics\n\n{CONDITIONAL}\n\n| Name | Description |\n|---|---|").unwrap();
+    writeln!(page, "\n{CONDITIONAL}\n\n| Name | Description |\n|---|---|").unwrap();
     for (name, help) in declared {
-        writeln!(page, "| `{name}` | {help} |").unwrap();
+        if name.starts_with("cairn_") {
+            writeln!(page, "| `{name}` | {help} |").unwrap();
+        } else {
+            of_etcd
+                .entry("With several members, or after the first event".to_owned())
+                .or_default()
+                .push(name);
+        }
+    }
+    page.push_str("\n## etcd's metrics\n");
+    for (heading, names) in of_etcd {
+        writeln!(page, "\n{heading}:\n\n```text\n{}\n```", names.join("\n")).unwrap();
     }
     testkit::golden::file("../docs/reference/metrics.md", &page);
 }
