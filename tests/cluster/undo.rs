@@ -649,3 +649,95 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
     assert_eq!(registry(client).await?[CLAIM], object(true));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_held_lease_is_left_alone_under_any_etcd_prefix() -> Result<()> {
+    const LEASE: &str = "/kubernetes.io/leases/kube-system/kube-scheduler";
+    const SECRET: &str = "/kubernetes.io/secrets/leases/db";
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    let cairn = |line: &str| run(&format!("cairn {line} --endpoints {}", server.endpoint()))?.ok();
+    let good = put(client, SECRET, &object(false)).await?;
+    put(client, LEASE, &object(false)).await?;
+    ensure!(!cairn(&format!("log {LEASE}"))?.contains("undo"));
+    for prefix in ["/kubernetes.io/", "/kubernetes.io", "/", "''"] {
+        client.delete(SECRET, None).await?;
+        let done = cairn(&format!("undo {prefix} --to {good} --yes"))?;
+        ensure!(done.contains("1 put back, 0 changed, 0 deleted") && done.contains("1 Lease"), "{done}");
+    }
+    assert_eq!(count(client, "/kubernetes.io/").await?, 2);
+    for named in ["/kubernetes.io/leases/", "/kubernetes.io/ --kind leases"] {
+        ensure!(cairn(&format!("undo {named} --to {good}"))?.contains("1 deleted"), "{named}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_outlasts_a_deletion_that_is_under_way() -> Result<()> {
+    const NAMESPACE: &str = "/registry/namespaces/shop";
+    let [early, marked, late, edited] =
+        ["a", "b", "c", "d"].map(|name| format!("/registry/secrets/shop/{name}"));
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    let cairn = |line: &str| run(&format!("cairn {line} --endpoints {}", server.endpoint()));
+    let mut good = 0;
+    for key in [NAMESPACE, &early, &marked, &late, &edited] {
+        good = put(client, key, &object(false)).await?;
+    }
+    put(client, NAMESPACE, &object(true)).await?;
+    client.delete(early.as_str(), None).await?;
+    let alone = cairn(&format!("undo --kind secrets --to {good}"))?.ok()?;
+    ensure!(alone.contains(&format!("will be deleted again with {NAMESPACE}")), "{alone}");
+    let plan = cairn("undo --namespace shop")?.ok()?;
+    ensure!(plan.contains("1 would be put back, 1 changed") && !plan.contains("again"), "{plan}");
+
+    // The controller goes on, and other clients write too.
+    put(client, marked.as_str(), &object(true)).await?;
+    client.delete(late.as_str(), None).await?;
+    put(client, edited.as_str(), &object(false).replace("Any", "Edited")).await?;
+    put(client, "/registry/secrets/shop/new", &object(false)).await?;
+    let before = registry(client).await?;
+    let done = run(&printed_after(&plan, "To write it: ")?)?.ok()?;
+    ensure!(done.contains("2 put back, 2 changed, 0 deleted"), "{done}");
+    let mut wanted = before.clone();
+    wanted.extend([NAMESPACE, &early, &marked, &late].map(|key| (key.to_owned(), object(false))));
+    assert_eq!(registry(client).await?, wanted);
+    run(&printed_after(&done, "To undo this undo: ")?)?.ok()?;
+    assert_eq!(registry(client).await?, before);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_owner_and_misspelled_names_get_a_warning() -> Result<()> {
+    const OWNER: &str = "/registry/example.com/widgets/shop/one";
+    const DEPENDENT: &str = "/registry/configmaps/shop/one";
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    let cairn = |line: &str| run(&format!("cairn {line} --endpoints {}", server.endpoint()));
+    let reference = r#"{"apiVersion":"example.com/v1","kind":"Widget","name":"one","uid":"1"}"#;
+    put(client, OWNER, &object(false).replace(r#""name":"a""#, r#""uid":"1""#)).await?;
+    let dependent = object(false).replace(r#""name":"a""#, &format!(r#""ownerReferences":[{reference}]"#));
+    let good = put(client, DEPENDENT, &dependent).await?;
+    let is_doomed = |selection: &str| {
+        let plan = cairn(&format!("undo {selection} --to {good}"))?.ok()?;
+        ensure!(plan.contains(&format!("put back     {DEPENDENT}")), "{plan}");
+        Ok(plan.contains(&format!("will be deleted again with {OWNER}")))
+    };
+    client.delete(DEPENDENT, None).await?;
+    ensure!(!is_doomed("--kind cm")?);
+    client.delete(OWNER, None).await?;
+    ensure!(is_doomed("--kind cm")? && !is_doomed("--namespace shop")?);
+
+    for command in ["log", "diff --from 1", "undo --to 1"] {
+        ensure!(cairn(&format!("{command} --namespace shpo"))?.err.contains("in the namespace shpo"));
+        let warnings = cairn(&format!("{command} --namespace shop --kind cm,widgets,wdigets"))?.err;
+        ensure!(
+            warnings.matches("No stored object").count() == 1 && warnings.contains("wdigets"),
+            "{warnings}"
+        );
+    }
+    Ok(())
+}

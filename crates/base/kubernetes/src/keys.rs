@@ -6,6 +6,10 @@
 //! | `namespaces/shop` | built-in, of the cluster |
 //! | `example.com/widgets/shop/one` | a custom resource; its group always has a dot |
 
+use serde_json::Value;
+
+use crate::{Owner, Stored};
+
 /// The default of the API server's `--etcd-prefix`.
 pub const ROOT: &str = "/registry/";
 
@@ -18,12 +22,27 @@ const FOLDERS: [(&str, &str); 5] = [
     ("ingress/", "ingresses"),
 ];
 
+/// kubectl's short names of built-in resources, and its category `all`.
+const SHORT_NAMES: &str = "all=cronjobs all=daemonsets all=deployments all=horizontalpodautoscalers all=jobs all=pods \
+    all=replicasets all=replicationcontrollers all=services all=statefulsets cj=cronjobs cm=configmaps \
+    crd=customresourcedefinitions crds=customresourcedefinitions csr=certificatesigningrequests deploy=deployments ds=daemonsets \
+    ep=endpoints ev=events hpa=horizontalpodautoscalers ing=ingresses ip=ipaddresses limits=limitranges netpol=networkpolicies \
+    no=nodes ns=namespaces pc=priorityclasses pdb=poddisruptionbudgets po=pods pv=persistentvolumes pvc=persistentvolumeclaims \
+    quota=resourcequotas rc=replicationcontrollers rs=replicasets sa=serviceaccounts sc=storageclasses sts=statefulsets \
+    svc=services vac=volumeattributesclasses";
+
 /// The resources that running processes keep current. An old Lease can give an election two leaders.
 const LEASES: [&str; 3] = ["leases", "masterleases", "peerserverleases"];
+
+/// The resources that are recognized below any root, each with the number of parts that follow it in a key.
+const ANYWHERE: [(&str, usize); 5] =
+    [("leases", 2), ("events", 2), ("masterleases", 1), ("peerserverleases", 1), ("namespaces", 1)];
 
 /// The parts of an object's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Path<'a> {
+    /// The API server's `--etcd-prefix`, with a slash at its end.
+    pub root: &'a [u8],
     /// Empty for most built-in kinds.
     pub group: &'a str,
     /// The plural in lower case, such as `secrets`.
@@ -45,7 +64,31 @@ impl<'a> Path<'a> {
             built_in => ("", built_in),
         };
         let (namespace, name) = rest.split_once('/').unwrap_or(("", rest));
-        Some(Path { group, resource, namespace, name })
+        Some(Path { root: &key[..root.len()], group, resource, namespace, name })
+    }
+
+    /// Like [`Path::parse`], but it also finds a Lease, an Event or a Namespace below another root, if the API server has written
+    /// its value.
+    pub fn find(root: &[u8], key: &'a [u8], value: &[u8]) -> Option<Path<'a>> {
+        let given = Path::parse(root, key);
+        // No name has a slash, so the real root is longer if this one does.
+        if given.is_some_and(|path| !path.name.contains('/')) {
+            return given;
+        }
+        let by_its_end = |(resource, following): &(&str, usize)| {
+            let mut parts = key.rsplitn(following + 2, |byte| *byte == b'/');
+            let (folder, above) = (parts.nth(*following)?, parts.next()?);
+            let path = Path::parse(&key[..=above.len()], key).filter(|_| folder == resource.as_bytes())?;
+            let version = match Stored::parse(value)? {
+                Stored::Object(object) => object.get("apiVersion").and_then(Value::as_str).map(str::to_owned),
+                Stored::Encrypted(_) | Stored::Damaged(_) => None,
+            };
+            // A custom resource can have the same plural. Its key has its group.
+            let group = version.as_deref().and_then(|version| version.split_once('/'));
+            let is_custom = group.is_some_and(|(group, _)| above.ends_with(format!("/{group}").as_bytes()));
+            (!is_custom).then_some(path)
+        };
+        ANYWHERE.iter().find_map(by_its_end).or(given)
     }
 
     /// Whether the object is a Namespace.
@@ -63,7 +106,29 @@ impl<'a> Path<'a> {
         (self.group, self.resource) == ("", "events")
     }
 
-    /// Whether `kind` names the resource: as `secrets`, `Secret`, `deployments.apps` or `widgets.example.com`.
+    /// The keys at which an owner of this object can be. A reference has neither the owner's plural nor its scope, so the plural is
+    /// guessed, and the owner may be at none of them.
+    pub fn keys_of(&self, owner: &Owner) -> Vec<Vec<u8>> {
+        let kind = owner.kind.to_ascii_lowercase();
+        let plural = match kind.strip_suffix('y').filter(|stem| !stem.ends_with(['a', 'e', 'o', 'u'])) {
+            Some(stem) => format!("{stem}ies"),
+            None if kind.ends_with(['s', 'x']) || kind.ends_with("ch") || kind.ends_with("sh") => kind + "es",
+            None => kind + "s",
+        };
+        let renamed = FOLDERS.iter().find(|(_, resource)| *resource == plural);
+        let group = owner.api_version.split_once('/').filter(|(group, _)| group.contains('.'));
+        let custom = group.map(|(group, _)| format!("{group}/{plural}/"));
+        let folders = custom
+            .into_iter()
+            .chain([renamed.map_or(format!("{plural}/"), |(folder, _)| (*folder).to_owned())]);
+        let names = [format!("{}/{}", self.namespace, owner.name), owner.name.clone()];
+        let keys = folders.flat_map(|folder| {
+            names.clone().map(|name| [self.root, folder.as_bytes(), name.as_bytes()].concat())
+        });
+        keys.collect()
+    }
+
+    /// Whether `kind` names the resource: as `secrets`, `Secret`, `pvc`, `deployments.apps` or `widgets.example.com`.
     fn is_of(&self, kind: &str) -> bool {
         let kind = kind.to_ascii_lowercase();
         let (name, group) = kind.split_once('.').unwrap_or((&kind, ""));
@@ -71,7 +136,12 @@ impl<'a> Path<'a> {
             || name.strip_suffix('y').is_some_and(|stem| self.resource.strip_prefix(stem) == Some("ies"));
         // The keys of built-in kinds do not have their group.
         let is_built_in = !group.contains('.') || group.ends_with(".k8s.io");
-        is_plural && (group.is_empty() || group == self.group || self.group.is_empty() && is_built_in)
+        let is_short = || {
+            (self.group.is_empty() || self.group.ends_with(".k8s.io"))
+                && SHORT_NAMES.split(' ').any(|pair| pair.split_once('=') == Some((name, self.resource)))
+        };
+        (is_plural || is_short())
+            && (group.is_empty() || group == self.group || self.group.is_empty() && is_built_in)
     }
 }
 
@@ -141,6 +211,8 @@ mod tests {
             ("", "NetworkPolicy.networking.k8s.io,deployments.apps", "", &[7, 8]),
             ("", "services", "", &[4, 11]),
             ("", "services.serving.knative.dev,widgets.example.org", "", &[11]),
+            ("", "svc,ns,netpol", "", &[0, 1, 4, 7]),
+            ("", "all", "", &[4, 8]),
             ("sho", "", "", &[]),
         ] {
             let selection = Selection {
@@ -155,5 +227,50 @@ mod tests {
             assert!(!selection.contains(b"/other/secrets/shop/db") && !selection.contains(b"/registry/\xff"));
         }
         assert!(Selection::default().contains(b"\xff"));
+    }
+
+    #[test]
+    fn the_key_of_an_owner_is_among_those_guessed() {
+        let pod = Path::parse(ROOT.as_bytes(), b"/registry/pods/shop/web").expect("a pod");
+        for (api_version, kind, key) in [
+            ("apps/v1", "ReplicaSet", "replicasets/shop/a"),
+            ("v1", "Service", "services/specs/shop/a"),
+            ("v1", "Node", "minions/a"),
+            ("networking.k8s.io/v1", "Ingress", "ingress/shop/a"),
+            ("gateway.networking.k8s.io/v1", "Gateway", "gateway.networking.k8s.io/gateways/shop/a"),
+            ("example.com/v1", "Policy", "example.com/policies/a"),
+        ] {
+            let [uid, api_version, kind, name] = ["1", api_version, kind, "a"].map(str::to_owned);
+            let keys = pod.keys_of(&Owner { uid, api_version, kind, name });
+            assert!(keys.contains(&format!("{ROOT}{key}").into_bytes()), "{key}");
+        }
+    }
+
+    #[test]
+    fn leases_events_and_namespaces_are_found_below_any_root() {
+        let object = |version: &str| format!(r#"{{"apiVersion":"{version}","kind":"Any","metadata":{{}}}}"#);
+        let (lease, core, custom) =
+            (object("coordination.k8s.io/v1"), object("v1"), object("example.com/v1"));
+        for root in [ROOT, "/kubernetes.io/", "/registry/second/", "/a/b/", "/"] {
+            for (below, value, expected) in [
+                ("leases/kube-system/kube-scheduler", &lease[..], true),
+                ("leases/kube-system/kube-scheduler", "k8s:enc:aescbc:v1:key:", true),
+                // Below a longer root it looks like an object in a namespace. It also has a lease of etcd, which protects it.
+                ("masterleases/10.0.0.1", &core, root != "/registry/second/"),
+                ("events/shop/web.1", &core, true),
+                ("secrets/leases/db", &core, false),
+                ("secrets/events/leases", &core, false),
+                ("example.com/leases/shop/one", &custom, false),
+            ] {
+                let key = format!("{root}{below}");
+                let path = Path::find(ROOT.as_bytes(), key.as_bytes(), value.as_bytes());
+                let found = path.filter(|path| path.is_lease() || path.is_event());
+                assert_eq!(found.map(|path| path.root), expected.then_some(root.as_bytes()), "{key}");
+            }
+        }
+        let find =
+            |key: &'static str, value: &str| Path::find(ROOT.as_bytes(), key.as_bytes(), value.as_bytes());
+        assert!(find("/kubernetes.io/namespaces/shop", &core).is_some_and(|path| path.is_namespace()));
+        assert_eq!(find("/rentals/leases/2026/7", r#"{"tenant":"ann"}"#), None);
     }
 }

@@ -62,21 +62,43 @@ pub struct Rendered {
 pub struct Metadata {
     /// Its unique ID.
     pub uid: String,
-    /// The IDs of its owners. It is deleted if none of them exists.
-    pub owners: Vec<String>,
+    /// It is deleted if none of its owners exists.
+    pub owners: Vec<Owner>,
     /// Whether it has a `deletionTimestamp`.
     pub is_terminating: bool,
+}
+
+/// An entry of `ownerReferences`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Owner {
+    /// Its unique ID.
+    pub uid: String,
+    /// Such as `apps/v1`.
+    pub api_version: String,
+    /// Such as `Deployment`.
+    pub kind: String,
+    /// Its name, in the namespace of the dependent or in the cluster.
+    pub name: String,
+}
+
+/// Whether the API server has encrypted a value, which hides its metadata.
+pub fn is_encrypted(value: &[u8]) -> bool {
+    value.starts_with(ENCRYPTED)
 }
 
 /// The metadata of a stored value. None if it is not a Kubernetes object, or encrypted.
 pub fn metadata(value: &[u8]) -> Option<Metadata> {
     let Stored::Object(object) = Stored::parse(value)? else { return None };
     let metadata = object.get("metadata")?;
-    let uid = |of: &Value| of.get("uid")?.as_str().map(str::to_owned);
+    let text = |of: &Value, name: &str| of.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let owner = |of: &Value| {
+        let [uid, api_version, kind, name] = ["uid", "apiVersion", "kind", "name"].map(|name| text(of, name));
+        (!uid.is_empty()).then_some(Owner { uid, api_version, kind, name })
+    };
     let owners = metadata.get("ownerReferences").and_then(Value::as_array);
     Some(Metadata {
-        uid: uid(metadata).unwrap_or_default(),
-        owners: owners.into_iter().flatten().filter_map(uid).collect(),
+        uid: text(metadata, "uid"),
+        owners: owners.into_iter().flatten().filter_map(owner).collect(),
         is_terminating: metadata.get("deletionTimestamp").is_some_and(Value::is_string),
     })
 }

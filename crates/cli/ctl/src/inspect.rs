@@ -82,11 +82,12 @@ const KIND: Flag = flag(
     "kind",
     Kind::Words,
     "",
-    "only Kubernetes objects of these kinds, such as secrets or widgets.example.com",
+    "only Kubernetes objects of these kinds, such as secrets, pvc or widgets.example.com",
 );
+const EXACT: Flag = switch("exact", "only the key with this name, not all keys with this prefix");
 const EXCLUDE: Flag = text("exclude", "leave out the keys with this prefix; can be repeated");
 
-const AT: &str = "a revision, or a time such as \"10 minutes ago\", 14:05 or \"2026-12-20 14:05 UTC\"";
+const AT: &str = "a revision, or a time such as 10m, 14:05 or \"2026-12-20 14:05 UTC\"";
 
 const RAW: Flag = switch("raw", "show the bytes of Kubernetes objects instead of YAML");
 const SHOW_SECRETS: Flag = switch("show-secrets", "do not mask the data of Kubernetes Secrets");
@@ -144,11 +145,15 @@ const UNDO: &str = r#"Restores all keys under a prefix to their state at a revis
 
 With --namespace or --kind, the prefix is Kubernetes' --etcd-prefix, /registry/
 by default. --namespace without --to undoes the deletion of that namespace.
-Deleted objects come back as they were before their deletion began.
+Deleted objects come back as they were before their deletion began. If the
+namespace is still terminating, the command waits until Kubernetes has deleted
+nothing for 10 seconds, and also puts back what was deleted meanwhile.
 
 On a terminal it shows the plan and asks. Otherwise it needs --yes; without it,
 it prints the plan and the command that writes it. An interrupted undo prints
 the command that resumes it, and a finished one the command that reverses it.
+Paste these commands unchanged: --seen, --plan, --only and --written tie them
+to the plan that was shown.
 
 These keys are not written:
   - keys of locks and elections, unless --overwrite or --exact names them
@@ -287,7 +292,7 @@ static COMMANDS: &[Command] = &[
                     "limit",
                     Kind::Uint32,
                     "0",
-                    "the most entries, 0 for all (10 on a terminal without --since)",
+                    "maximum number of entries, or 0 for all (10 on a terminal without --since)",
                 ),
             ),
             short('f', switch("follow", "print the oldest first, and wait for new changes")),
@@ -296,7 +301,7 @@ static COMMANDS: &[Command] = &[
             KIND,
             EXCLUDE,
             switch("keys", "list the first ten keys of each entry"),
-            switch("exact", "only the key with this name, not all keys with this prefix"),
+            EXACT,
         ],
         run: Some(|call| Box::pin(log::log(call))),
         ..Command::NONE
@@ -306,7 +311,7 @@ static COMMANDS: &[Command] = &[
         short: "Shows when a key was created, changed and deleted",
         long: HISTORY,
         flags: &[
-            int("limit", "the most versions that are shown (all if 0)"),
+            int("limit", "maximum number of versions, or 0 for all"),
             switch("values", "show the values, too"),
             SHOW_SECRETS,
             RAW,
@@ -328,11 +333,11 @@ static COMMANDS: &[Command] = &[
         long: DIFF,
         flags: &[
             text("from", AT),
-            text("to", "the same; the present if it is not given"),
+            text("to", "the later revision or time (default: now)"),
             NAMESPACE,
             KIND,
             EXCLUDE,
-            switch("exact", "compare the one key of this name, and not all with this beginning"),
+            EXACT,
             switch("values", "show the values, too"),
             SHOW_SECRETS,
             RAW,
@@ -350,13 +355,15 @@ static COMMANDS: &[Command] = &[
             NAMESPACE,
             KIND,
             EXCLUDE,
-            switch("exact", "put back the one key of this name, and not all with this beginning"),
+            EXACT,
             switch("yes", "write without asking"),
             switch("dry-run", "only print the plan, also on a terminal"),
-            text("seen", "the revision or time at which the plan was made; later writes stay"),
-            text("plan", "the checksum of the plan in a printed command; refuses another history"),
-            text("only", "only undo these revisions, such as 5-9,12; keys that the others changed stay"),
-            text("written", "the revisions that earlier runs wrote, in a command that resumes an undo"),
+            text("seen", "the revision or time at which the plan was made; later writes stay").hidden(),
+            text("plan", "the checksum of the plan in a printed command; refuses another history").hidden(),
+            text("only", "only undo these revisions, such as 5-9,12; keys that the others changed stay")
+                .hidden(),
+            text("written", "the revisions that earlier runs wrote, in a command that resumes an undo")
+                .hidden(),
             text("overwrite", "a key to put back even if it was written later or is a lock; can be repeated"),
             switch(
                 "without-lease",
@@ -366,8 +373,8 @@ static COMMANDS: &[Command] = &[
                 "include-leased",
                 "also write keys that have or would get a live lease; they may be locks",
             ),
-            text("backup-url", "read that moment from the scheduled backups at this URL"),
-            switch("from-backup", "the same, with the URL in $ETCD_BACKUP_URL"),
+            text("backup-url", "read the keys from the scheduled backups at this URL"),
+            switch("from-backup", "read the keys from the scheduled backups at $ETCD_BACKUP_URL"),
             text("url", "").hidden(),
             text("key-file", "encryption key of the backups (default $ETCD_BACKUP_KEY_FILE)"),
             text("backup-cluster", "use the backups of the cluster with this ID instead of this cluster's"),
@@ -377,7 +384,7 @@ static COMMANDS: &[Command] = &[
                 "max-txn-ops",
                 Kind::Uint32,
                 "128",
-                "the most operations in a transaction; lowered if the members refuse it",
+                "maximum number of operations in a transaction; lowered if the members refuse it",
             ),
         ],
         run: Some(|call| Box::pin(undo::undo(call))),

@@ -17,7 +17,8 @@ pub(crate) static PATH: [&Command; 3] = [
     &Command {
         usage: "now",
         short: "Makes the leader write a full backup, and waits until it can be restored",
-        long: "Connect to any member. The command waits as long as the backup takes, unless --command-timeout is given.",
+        long: "Makes the leader write a full backup, and waits until it can be restored.\n\n\
+               Any member's endpoint works. There is no timeout unless --command-timeout is given.",
         run: Some(|call| Box::pin(now(call))),
         ..Command::NONE
     },

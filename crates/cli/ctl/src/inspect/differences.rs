@@ -72,6 +72,7 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     }
     let cluster = Cluster::connect(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "diff")?;
+    scope.check_names(&cluster).await;
     let typed = |flag| Typed { flag, text: call.flags.text(flag) };
     let from_revision = typed("from").revision(&cluster).await?;
     let to_revision = if typed("to").text.is_empty() { 0 } else { typed("to").revision(&cluster).await? };

@@ -42,6 +42,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     }
     let cluster = Cluster::connect(&mut call).await?;
     cluster.require_current()?;
+    scope.check_names(&cluster).await;
     let typed =
         |flag| Some(Typed { flag, text: call.flags.text(flag) }).filter(|typed| !typed.text.is_empty());
     let since = match typed("since") {

@@ -1,11 +1,13 @@
 //! The keys that `log`, `diff` and `undo` work on: a prefix, narrowed by `--namespace`, `--kind` and `--exclude`.
 
-use api::cairnpb::Difference;
+use api::cairnpb::{Difference, UsageRequest};
+use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use go::text;
 use kubernetes::{Path, ROOT, Selection};
 
-use super::{differences, shell};
+use super::cluster::Cluster;
+use super::{differences, sheet, shell, usage};
 use crate::command::Call;
 use crate::failure::Failure;
 
@@ -47,6 +49,35 @@ impl Scope {
         Ok(Some(Scope { prefix, is_exact: call.flags.is_set("exact"), selection }))
     }
 
+    /// Warns of a namespace or a kind that no stored object has, since a misspelled one would look as if nothing had changed. It is
+    /// no error, because a backup may have such objects.
+    pub(super) async fn check_names(&self, cluster: &Cluster) {
+        let Selection { root, namespace, kinds, .. } = &self.selection;
+        if !self.selection.is_of_objects() {
+            return;
+        }
+        let request = UsageRequest {
+            prefix: root.clone().into(),
+            depth: 3,
+            folders_only: true,
+            ..UsageRequest::default()
+        };
+        let ask = async |from| cluster.ask(UsageRequest { from, ..request.clone() }).await;
+        // The user may be allowed to read only the prefix.
+        let Ok(folders) = usage::pages(ask, |_| false).await else { return };
+        let all = Selection { root: root.clone(), ..Selection::default() };
+        let is_unknown = |one: Selection| !folders.parts.iter().any(|folder| one.contains(&folder.name));
+        if is_unknown(Selection { namespace: namespace.clone(), ..all.clone() }) && !namespace.is_empty() {
+            eprintln!("No stored object is in the namespace {}.", sheet::name(namespace));
+        }
+        for kind in
+            kinds.iter().filter(|kind| is_unknown(Selection { kinds: vec![(*kind).clone()], ..all.clone() }))
+        {
+            let (kind, root) = (sheet::name(kind), shell::word(root));
+            eprintln!("No stored object has the kind {kind}; `cairn du {root}` lists those that exist.");
+        }
+    }
+
     /// The key and the end of the range to read.
     pub(super) fn range(&self) -> (Bytes, Bytes) {
         differences::range(&self.prefix, self.is_exact)
@@ -58,14 +89,17 @@ impl Scope {
     }
 
     /// The parts of a key, if it is that of a Kubernetes object.
-    pub(super) fn path<'k>(&self, key: &'k [u8]) -> Option<Path<'k>> {
-        Path::parse(&self.selection.root, key)
+    pub(super) fn path<'k>(&self, pair: &'k KeyValue) -> Option<Path<'k>> {
+        Path::find(&self.selection.root, &pair.key, &pair.value)
     }
 
     /// Whether a selected key is a Lease or an Event that neither `--kind` nor the prefix names.
-    pub(super) fn spares(&self, key: &[u8]) -> bool {
-        let is_named = !self.selection.kinds.is_empty() || self.path(&self.prefix).is_some();
-        !is_named && self.path(key).is_some_and(|path| path.is_lease() || path.is_event())
+    pub(super) fn spares(&self, difference: &Difference) -> bool {
+        let mut paths = difference.before.iter().chain(&difference.after).filter_map(|pair| self.path(pair));
+        self.selection.kinds.is_empty()
+            && paths.any(|path| {
+                (path.is_lease() || path.is_event()) && Path::parse(path.root, &self.prefix).is_none()
+            })
     }
 
     /// The flags that give a printed command the same selection.

@@ -12,9 +12,10 @@ mod plan;
 mod report;
 mod reverse;
 mod revisions;
+mod sweep;
 mod write;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal as _};
 
 use api::KeyRange;
@@ -80,12 +81,13 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         sheet::name(&Vec::from_iter(names).join(", ")),
         cluster.link().endpoint
     );
+    scope.check_names(&cluster).await;
     let undo = Undo::plan(&call, &cluster, scope, is_json).await?;
     let has_writes = undo.steps.iter().any(|step| step.action.writes());
     let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
     if call.flags.is_set("yes") {
         undo.check_quota().await?;
-        undo.run(&[]).await
+        undo.run(&BTreeMap::new()).await
     } else if can_ask && has_writes && !call.flags.is_set("dry-run") {
         undo.check_quota().await?;
         undo.confirm()?;
@@ -96,7 +98,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         };
         cluster.verify().await.map_err(nothing_done)?;
         undo.check_quota().await?;
-        let shown: Vec<Action> = undo.steps.iter().map(|step| step.action).collect();
+        let shown = undo.steps.iter().map(|step| (step.key.clone(), step.action)).collect();
         undo.run(&shown).await
     } else {
         undo.show()?;
@@ -131,6 +133,8 @@ struct Undo<'a> {
     rules: Rules,
     /// The keys of `--overwrite`.
     overwritten: BTreeSet<Bytes>,
+    /// The terminating namespaces that the plan makes active again.
+    stopped: BTreeSet<String>,
     /// Sorted by key while the plan is made, and then in the order of writing.
     steps: Vec<Step>,
 }
@@ -193,7 +197,7 @@ impl<'a> Undo<'a> {
             named: BTreeSet::new(),
             is_exact: scope.is_exact,
         };
-        let (sum, overwritten, steps, written) = Default::default();
+        let (sum, overwritten, stopped, steps, written) = Default::default();
         let only = revisions("only", to, seen)?;
         let mut undo = Undo {
             call,
@@ -209,9 +213,10 @@ impl<'a> Undo<'a> {
             sum,
             rules,
             overwritten,
+            stopped,
             steps,
         };
-        undo.read_steps().await?;
+        undo.read_steps(|_, _| true).await?;
         if is_compacted && !undo.has_given_sum() {
             return Err(undo.outdated(given));
         }
@@ -228,6 +233,7 @@ impl<'a> Undo<'a> {
         if is_compacted && undo.steps.iter().any(revives) {
             return Err(undo.outdated(given));
         }
+        objects::mark_doomed(cluster, &undo.scope, &mut undo.steps).await;
         objects::order(&mut undo.steps, &undo.scope);
         Ok(undo)
     }
@@ -263,20 +269,24 @@ impl<'a> Undo<'a> {
         .await
     }
 
-    async fn read_steps(&mut self) -> Result<(), Failure> {
+    /// Plans the selected keys that pass the filter.
+    async fn read_steps(&mut self, filter: impl Fn(&Scope, &Difference) -> bool) -> Result<(), Failure> {
         let request = self.request(self.seen, self.to);
         // The landmark covers the whole range, and the plan only the selected keys.
-        let (mut whole, mut other_kinds) = (PlanSum::default(), BTreeSet::new());
+        let mut whole = PlanSum::default();
         let mut add = |difference: Difference| {
             landmark::add_difference(&mut whole, &difference);
             if !self.scope.has(&difference) {
-                let path = differences::key(&difference).and_then(|key| self.scope.path(key));
-                other_kinds.extend(path.map(|path| sheet::name(path.resource)));
                 return;
             }
             landmark::add_difference(&mut self.sum, &difference);
+            if !filter(&self.scope, &difference) {
+                return;
+            }
+            self.stopped.extend(sweep::stopped(&self.scope, &difference));
+            let is_spared = self.scope.spares(&difference);
             if let Some(step) = self.rules.step(difference) {
-                let action = if self.scope.spares(&step.key) { Action::Spared } else { step.action };
+                let action = if is_spared { Action::Spared } else { step.action };
                 self.steps.push(Step { action, ..step });
             }
         };
@@ -291,11 +301,6 @@ impl<'a> Undo<'a> {
             })
             .await?;
             self.cluster.remember(Landmark::Differences(request, whole));
-        }
-        // A misspelled kind would look as if nothing had changed.
-        if self.steps.is_empty() && !other_kinds.is_empty() {
-            let kinds = Vec::from_iter(other_kinds).join(", ");
-            eprintln!("No selected key has changed. Outside the selection, these kinds have: {kinds}.");
         }
         Ok(())
     }
@@ -503,20 +508,25 @@ impl<'a> Undo<'a> {
         UndoLine { prefix, is_exact, to, seen, plan: sum.value(), flags, is_confirmed }.text(self.cluster)
     }
 
+    /// The most steps in a request.
+    fn batch(&self) -> usize {
+        usize::try_from(self.call.flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX)
+    }
+
     /// Writes the plan, and reports what was done. A key is not listed if `shown` has its action.
-    async fn run(mut self, shown: &[Action]) -> Result<(), Failure> {
-        let batch = usize::try_from(self.call.flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX);
-        let (deletions, resume, before) = (self.deletions(), self.command(), self.written.clone());
+    async fn run(mut self, shown: &BTreeMap<Bytes, Action>) -> Result<(), Failure> {
+        let (deletions, batch, resume, before) =
+            (self.deletions(), self.batch(), self.command(), self.written.clone());
         let Undo { steps, rules, written, .. } = &mut self;
-        let progress = write::write(&deletions, steps, rules, batch, written, &resume).await?;
+        let progress = write::write(&deletions, steps, rules, batch, written, Some(&resume)).await?;
+        let outlasted = if progress.stop.is_none() { self.outlast_sweeps().await } else { Ok(()) };
         let has_written = self.written != before;
         // The undo has happened, even if there is no way to describe its reverse.
         let reverse = self.reverse().await.unwrap_or_else(|failure| {
             format!("There is no command to undo this undo: {}.\n", failure.message.unwrap_or_default())
         });
-        let done = &self.steps[..progress.steps];
-        let news = done.iter().enumerate().filter(|(at, step)| shown.get(*at) != Some(&step.action));
-        self.list(news.map(|(_, step)| step))?;
+        let done = if progress.stop.is_some() { &self.steps[..progress.steps] } else { &self.steps[..] };
+        self.list(done.iter().filter(|step| shown.get(&step.key) != Some(&step.action)))?;
         if progress.stop.is_none() || has_written {
             self.say(&report::summary(done, self.to, true))?;
         }
@@ -529,6 +539,7 @@ impl<'a> Undo<'a> {
                 format!("{why}; the undo stopped after {how_far}. To resume: {}", self.command()),
             ));
         }
+        outlasted?;
         let shortfall = report::shortfall(done, self.seen);
         shortfall
             .map_or(Ok(()), |keys| Err(Failure::new(ERROR, format!("not everything was undone: {keys}"))))

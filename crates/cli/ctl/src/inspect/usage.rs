@@ -136,7 +136,7 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
 }
 
 /// Joins the pages of a response. `is_enough` sees the parts after each page, and may drop some.
-async fn pages(
+pub(super) async fn pages(
     ask: impl AsyncFn(Bytes) -> Result<UsageResponse, Error>,
     is_enough: impl Fn(&mut Vec<Usage>) -> bool,
 ) -> Result<UsageResponse, Failure> {

@@ -165,7 +165,9 @@ impl Summary {
             1 => entry.created += 1,
             _ => entry.changed += 1,
         }
-        let is_lease = Path::parse(ROOT.as_bytes(), change.key).is_some_and(|path| path.is_lease());
+        let old = (change.version != 1 && !self.plan.is_large()).then(|| previous(store, change)).flatten();
+        let value = old.as_ref().map_or(change.value, |old| &old.value);
+        let is_lease = Path::find(ROOT.as_bytes(), change.key, value).is_some_and(|path| path.is_lease());
         entry.only_locks = entry.only_locks && (is_lease || is_lock(change.key, lease_of(store, change)));
         let common = entry.prefix.iter().zip(change.key).take_while(|(one, other)| one == other).count();
         entry.prefix.truncate(common);
@@ -173,7 +175,6 @@ impl Summary {
             self.key_bytes += change.key.len();
             entry.keys.push(LogKey { key: Bytes::copy_from_slice(change.key), version: change.version });
         }
-        let old = (change.version != 1 && !self.plan.is_large()).then(|| previous(store, change)).flatten();
         let seen = (change.version > 0).then_some((change.value, change.revision));
         self.plan.add(change.key, seen, old.as_ref().map(|old| (&old.value[..], old.mod_revision)));
         old.map_or(0, |old| old.value.len() + MIN_COST)

@@ -3,7 +3,7 @@
 //! A deletion takes several revisions. The first sets `deletionTimestamp`, and a version that has it is deleted again as soon as it
 //! is back. Controllers also act on each key at once, so the order of the writes matters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::cairnpb::{HistoryRequest, Version};
 use bytes::Bytes;
@@ -115,14 +115,65 @@ pub(super) async fn skip_terminating_versions(
     stream::iter(lookups).buffer_unordered(CONCURRENT).try_collect().await
 }
 
+/// Marks the objects that are put back into a terminating namespace, or whose owners are all deleted, unless the plan has these too.
+pub(super) async fn mark_doomed(cluster: &Cluster, scope: &Scope, steps: &mut [Step]) {
+    let written = steps.iter().filter(|step| step.action.writes() && step.wanted.is_some());
+    let planned: BTreeSet<Bytes> = written.map(|step| step.key.clone()).collect();
+    // The newest version of each key that was looked up; none if it never existed.
+    let mut newest: BTreeMap<Bytes, Option<Version>> = BTreeMap::new();
+    let mut look_up = async |key: &Bytes| {
+        if !newest.contains_key(key) {
+            let request = HistoryRequest { key: key.clone(), with_values: true, limit: 1, before: 0 };
+            // The user may be allowed to read only the prefix.
+            newest.insert(
+                key.clone(),
+                cluster.ask(request).await.ok().and_then(|mut page| page.versions.pop()),
+            );
+        }
+        newest[key].clone()
+    };
+    for step in steps.iter_mut().filter(|step| step.action.writes() && step.revives) {
+        let Some((wanted, path)) = step.wanted.as_ref().and_then(|pair| Some((pair, scope.path(pair)?)))
+        else {
+            continue;
+        };
+        let namespace = Bytes::from([path.root, b"namespaces/", path.namespace.as_bytes()].concat());
+        if !path.namespace.is_empty()
+            && !planned.contains(&namespace)
+            && look_up(&namespace).await.is_some_and(|version| is_terminating(&version.value))
+        {
+            step.doomed_by = Some(namespace);
+            continue;
+        }
+        let owners = kubernetes::metadata(&wanted.value).map_or(Vec::new(), |metadata| metadata.owners);
+        let mut deleted = Vec::new();
+        for owner in &owners {
+            let keys: Vec<Bytes> = path.keys_of(owner).into_iter().map(Bytes::from).collect();
+            if keys.iter().any(|key| planned.contains(key)) {
+                break;
+            }
+            for key in keys {
+                let Some(version) = look_up(&key).await else { continue };
+                let found = kubernetes::metadata(&version.value);
+                let is_gone = version.deleted
+                    || found.is_some_and(|found| found.is_terminating || found.uid != owner.uid);
+                deleted.extend(is_gone.then_some(key));
+                break;
+            }
+        }
+        step.doomed_by = deleted.first().filter(|_| deleted.len() == owners.len()).cloned();
+    }
+}
+
 /// Sorts the steps into the stages in which they are written. Other keys than Kubernetes' are all in one stage.
 ///
 /// 1. A Namespace that still exists, because its controller deletes the contents as long as it is terminating.
 /// 2. Owners before their dependents, which the garbage collector would delete.
-/// 3. A Namespace that is put back. Until then, controllers cannot create replacements for what is still missing in it.
+/// 3. Encrypted objects, whose owners are unknown.
+/// 4. A Namespace that is put back. Until then, controllers cannot create replacements for what is still missing in it.
 pub(super) fn order(steps: &mut [Step], scope: &Scope) {
     let metadata = |step: &Step| {
-        let wanted = step.wanted.as_ref().filter(|_| step.action.writes() && scope.path(&step.key).is_some());
+        let wanted = step.wanted.as_ref().filter(|_| step.action.writes());
         wanted.and_then(|wanted| kubernetes::metadata(&wanted.value))
     };
     let objects: Vec<Option<Metadata>> = steps.iter().map(metadata).collect();
@@ -134,15 +185,18 @@ pub(super) fn order(steps: &mut [Step], scope: &Scope) {
         while step.stage < MAX_DEPTH {
             let owners = generation.iter().flat_map(|one| &one.owners);
             let owners: BTreeMap<_, _> =
-                owners.filter_map(|uid| by_uid.get_key_value(uid.as_str())).collect();
+                owners.filter_map(|owner| by_uid.get_key_value(owner.uid.as_str())).collect();
             if owners.is_empty() {
                 break;
             }
             generation = owners.into_values().copied().collect();
             step.stage += 1;
         }
-        if scope.path(&step.key).is_some_and(|path| path.is_namespace()) {
-            step.stage = if step.action == Action::Change { 0 } else { MAX_DEPTH + 1 };
+        if step.wanted.as_ref().and_then(|wanted| scope.path(wanted)).is_some_and(|path| path.is_namespace())
+        {
+            step.stage = if step.action == Action::Change { 0 } else { MAX_DEPTH + 2 };
+        } else if step.wanted.as_ref().is_some_and(|wanted| kubernetes::is_encrypted(&wanted.value)) {
+            step.stage = MAX_DEPTH + 1;
         }
     }
     steps.sort_by_key(|step| step.stage);
@@ -161,6 +215,7 @@ mod tests {
         let step = |(name, owner): (&str, &str)| {
             let metadata = format!(r#"{{"uid":"{name}","ownerReferences":[{{"uid":"{owner}"}}]}}"#);
             let value = format!(r#"{{"apiVersion":"v1","kind":"A","metadata":{metadata}}}"#);
+            let value = if name.starts_with("secrets") { "k8s:enc:aescbc:v1:key:".to_owned() } else { value };
             let pair = KeyValue {
                 key: format!("/registry/{name}").into(),
                 value: value.into(),
@@ -175,6 +230,7 @@ mod tests {
             ("replicasets/a/web", "statefulsets/a/db"),
             ("pods/a/web", "replicasets/a/web"),
             ("pods/a/circle", "pods/a/circle"),
+            ("secrets/a/encrypted", ""),
             ("namespaces/a", ""),
         ];
         let mut steps: Vec<Step> = objects.into_iter().rev().filter_map(step).collect();

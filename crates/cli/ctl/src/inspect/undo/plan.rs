@@ -53,13 +53,25 @@ pub(super) struct Step {
     pub(super) revives: bool,
     /// The revision of the value in `wanted`, if that is from before the object's deletion began.
     pub(super) earlier: Option<i64>,
+    /// The deleted owner or the terminating Namespace because of which Kubernetes will delete it again.
+    pub(super) doomed_by: Option<Bytes>,
     /// Lower stages are written first, and no request has steps of two stages.
     pub(super) stage: usize,
 }
 
 impl Step {
     pub(super) fn new(key: Bytes, action: Action, wanted: Option<KeyValue>, seen: i64) -> Step {
-        Step { key, action, wanted, seen, loses_lease: false, revives: false, earlier: None, stage: 0 }
+        Step {
+            key,
+            action,
+            wanted,
+            seen,
+            loses_lease: false,
+            revives: false,
+            earlier: None,
+            doomed_by: None,
+            stage: 0,
+        }
     }
 
     /// Whether `found` is what this step writes.

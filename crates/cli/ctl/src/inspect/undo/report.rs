@@ -21,6 +21,9 @@ fn verb(action: Action) -> &'static str {
 
 /// Why a key is not written, or what to know before it is.
 fn reason(step: &Step) -> Option<String> {
+    if let Some(other) = step.doomed_by.as_ref().filter(|_| step.action.writes()) {
+        return Some(format!("will be deleted again with {}", sheet::key(other)));
+    }
     Some(match step.action {
         Action::PutBack | Action::Change if step.loses_lease => "will never expire; may be a lock".to_owned(),
         Action::PutBack | Action::Change => {
@@ -75,6 +78,14 @@ pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
     if let lasting @ 1.. = steps.iter().filter(|step| step.action.writes() && step.loses_lease).count() {
         let keys = sheet::count(lasting, "key", "keys");
         text += &format!("{keys} that had a lease will never expire. A lock among them stays locked.\n");
+    }
+    if let doomed @ 1.. = steps.iter().filter(|step| step.action.writes() && step.doomed_by.is_some()).count()
+    {
+        text += &format!(
+            "Kubernetes will delete {} again, because the owner or the namespace is deleted. Undo that deletion instead: \
+             --namespace with an earlier --to includes both.\n",
+            sheet::count(doomed, "object", "objects")
+        );
     }
     if let done @ 1.. = count(steps, Action::AlreadyDone) {
         text += &format!("{} already undone.\n", sheet::count(done, "key was", "keys were"));

@@ -58,14 +58,13 @@ pub(super) async fn write(
     rules: &mut Rules,
     mut batch: usize,
     written: &mut Revisions,
-    resume: &str,
+    mut resume: Option<&str>,
 ) -> Result<Progress, Failure> {
     let mut signals = Signals::catch()?;
     let mut progress = Progress::default();
     let total = steps.len();
     let mut is_interrupted = false;
     let mut writer = Writer { deletions, checked: deletions.cluster.revision, written };
-    let mut resume = Some(resume);
     while progress.steps < total && progress.stop.is_none() {
         if is_interrupted {
             progress.stop = Some(Failure::new(INTERRUPTED, "interrupted"));

@@ -1,0 +1,124 @@
+//! Outlasts the deletion of a namespace that is still under way.
+//!
+//! The namespace controller reads the Namespace once, and then deletes kind after kind. Making the Namespace active prevents the next
+//! such sweep, but does not stop the current one, and nothing in the store shows its end. So the undo waits until no more objects
+//! disappear, and then puts those back too.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::time::Duration;
+
+use api::cairnpb::Difference;
+use api::undo::PlanSum;
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use super::plan::Step;
+use super::{Undo, deletions, objects, write};
+use crate::failure::{ERROR, Failure, INTERRUPTED};
+use crate::inspect::scope::Scope;
+use crate::inspect::{sheet, shell};
+use crate::signals::Signals;
+
+/// How long no object must disappear. A sweep passes the kinds without objects within a few seconds.
+const QUIET: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_secs(2);
+
+/// The controller can update the Namespace before a round writes it, which then needs another round.
+const ROUNDS: usize = 5;
+
+/// The name of the Namespace whose deletion a step from `before` to `after` stops.
+pub(super) fn stopped(scope: &Scope, Difference { before, after }: &Difference) -> Option<String> {
+    let now = before.as_ref().filter(|_| after.is_some())?;
+    let path = scope.path(now).filter(|path| path.is_namespace() && objects::is_terminating(&now.value))?;
+    Some(path.name.to_owned())
+}
+
+/// Whether a wanted object in one of these namespaces is missing, terminating or replaced. The Namespace always counts, because
+/// the end of a sweep removes its finalizer.
+fn is_lost(scope: &Scope, namespaces: &BTreeSet<String>, Difference { before, after }: &Difference) -> bool {
+    let Some((wanted, path)) = after.as_ref().and_then(|pair| Some((pair, scope.path(pair)?))) else {
+        return false;
+    };
+    if path.is_namespace() {
+        return namespaces.contains(path.name);
+    }
+    namespaces.contains(path.namespace)
+        && before.as_ref().is_none_or(|now| {
+            let both = kubernetes::metadata(&now.value).zip(kubernetes::metadata(&wanted.value));
+            both.is_some_and(|(now, wanted)| now.is_terminating || now.uid != wanted.uid)
+        })
+}
+
+impl Undo<'_> {
+    /// Puts back what Kubernetes has deleted since the plan was made. These steps replace the earlier ones of their keys.
+    pub(super) async fn outlast_sweeps(&mut self) -> Result<(), Failure> {
+        if self.stopped.is_empty() {
+            return Ok(());
+        }
+        let backup = self.backup.iter().flat_map(|backup| backup.flags.clone());
+        let flags: Vec<String> = self.scope.flags().into_iter().chain(backup).collect();
+        let exact = if self.scope.is_exact { " --exact" } else { "" };
+        let (prefix, flags) = (shell::word(&self.scope.prefix), flags.join(" "));
+        let rest = format!("cairn undo {prefix}{exact} {flags} --to {} {}", self.to, self.cluster.flags);
+        let names = sheet::name(&Vec::from_iter(self.stopped.iter().cloned()).join(", "));
+        eprintln!(
+            "Kubernetes may still be deleting objects in {names}. Waiting until it has deleted none for {} s, to put those back too.\n\
+             If it is interrupted, this shows what is missing: {rest}",
+            QUIET.as_secs()
+        );
+        let (mut steps, plan) = (mem::take(&mut self.steps), (self.seen, self.sum));
+        let result = self.rounds(&mut steps).await;
+        (self.steps, (self.seen, self.sum)) = (steps, plan);
+        result.map_err(|Failure { message, code }| {
+            let why = message.unwrap_or_default();
+            Failure::new(code, format!("{why}; objects may still be missing. To see them: {rest}"))
+        })
+    }
+
+    async fn rounds(&mut self, done: &mut Vec<Step>) -> Result<(), Failure> {
+        for _ in 0..ROUNDS {
+            let namespaces = mem::take(&mut self.stopped);
+            let mut signals = Signals::catch()?;
+            tokio::select! {
+                planned = self.plan_when_quiet(&namespaces) => planned?,
+                () = signals.come() => return Err(Failure::new(INTERRUPTED, "interrupted")),
+            }
+            let (deletions, batch) = (self.deletions(), self.batch());
+            let Undo { steps, rules, written, .. } = self;
+            let progress = write::write(&deletions, steps, rules, batch, written, None).await?;
+            steps.truncate(progress.steps);
+            let again: BTreeSet<&Bytes> = steps.iter().map(|step| &step.key).collect();
+            done.retain(|step| !again.contains(&step.key));
+            done.append(steps);
+            if progress.stop.is_some() || self.stopped.is_empty() {
+                return progress.stop.map_or(Ok(()), Err);
+            }
+        }
+        Err(Failure::new(ERROR, "the namespace is still being deleted"))
+    }
+
+    /// Plans the lost objects, once no other has joined them for [`QUIET`]. Their number is finite, so that time comes.
+    async fn plan_when_quiet(&mut self, namespaces: &BTreeSet<String>) -> Result<(), Failure> {
+        let (mut lost, mut last_loss) = (BTreeSet::new(), Instant::now());
+        loop {
+            (self.seen, self.sum) = (deletions::revision(self.cluster).await?, PlanSum::default());
+            self.steps.clear();
+            self.stopped.clear();
+            self.read_steps(|scope, difference| is_lost(scope, namespaces, difference)).await?;
+            self.steps.retain(|step| step.action.writes());
+            let known = lost.len();
+            lost.extend(self.steps.iter().map(|step| step.key.clone()));
+            if lost.len() > known {
+                last_loss = Instant::now();
+            }
+            if last_loss.elapsed() >= QUIET {
+                break;
+            }
+            sleep(POLL).await;
+        }
+        objects::skip_terminating_versions(self.history(), &mut self.steps, &self.rules).await?;
+        objects::order(&mut self.steps, &self.scope);
+        self.check_quota().await
+    }
+}
