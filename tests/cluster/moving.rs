@@ -88,6 +88,7 @@ async fn migrate_cluster_replaces_members_by_new_ones() -> Result<()> {
 
     let (is_fit, said) = Migration::start(&cluster.endpoints(&[0]), &[])?.ends().await?;
     ensure!(is_fit && said.contains("The cluster can be migrated"), "{said}");
+    ensure!(said.contains("m0 is converted in place"), "{said}");
 
     for (leaving, system, flags) in [(0, Cairn, &[][..]), (1, LaterEtcd, &["--back"][..])] {
         let joining = cluster.expect(system)?;
@@ -120,7 +121,8 @@ async fn migrate_cluster_replaces_members_by_new_ones() -> Result<()> {
 #[ignore = "needs etcd"]
 async fn obstacles_to_a_migration_are_reported_before_it_starts() -> Result<()> {
     let mut cluster = start(plan(&[Etcd, Cairn])).await?;
-    let learner = cluster.add(Etcd, true).await?;
+    // It runs Cairn, but `--replace` does not name it, so the command must not promote it.
+    let learner = cluster.add(Cairn, true).await?;
     cluster.start_member(learner)?;
     cluster.ready().await?;
     for flags in [&[][..], &["--dry-run=false"][..]] {

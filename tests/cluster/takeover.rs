@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use etcd_client::{Client, CompactionOptions, DeleteOptions, GetOptions, PutOptions, Txn, TxnOp};
 use tests::{Cluster, Plan, Server, System, wait_for, wait_for_same_data};
 
+use crate::commands;
 use crate::load::Load;
 use crate::mixed::{joint_version, wait_for_same_members, wait_for_version};
 
@@ -155,14 +156,24 @@ async fn cairn_starts_on_a_directory_restored_by_etcdutl() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn members_of_a_running_cluster_change_server_in_place() -> Result<()> {
-    let version = joint_version();
+    change_server_in_place(System::Etcd, &joint_version()).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn members_of_the_latest_etcd_change_server_in_place() -> Result<()> {
+    change_server_in_place(System::LaterEtcd, "3.7.0").await
+}
+
+/// To Cairn and back under load, which loses no acknowledged write. `version` is that of a cluster of `etcd`.
+async fn change_server_in_place(etcd: System, version: &str) -> Result<()> {
     let all = [0, 1, 2];
-    let plan = Plan { systems: vec![System::Etcd; 3], ..Plan::of(0) }.flags(&["--snapshot-count", "1000"]);
+    let plan = Plan { systems: vec![etcd; 3], ..Plan::of(0) }.flags(&["--snapshot-count", "1000"]);
     let mut cluster = Cluster::start(plan).await?;
-    wait_for_version(&cluster, &all, &version).await?;
+    wait_for_version(&cluster, &all, version).await?;
     let load = Load::start(&cluster, &all);
     load.progress(WRITES).await?;
-    for (system, back) in [(System::Cairn, false), (System::Etcd, true)] {
+    for (system, back) in [(System::Cairn, false), (etcd, true)] {
         // The leader is the last one.
         for _ in all {
             let leader = cluster.leader().await?;
@@ -179,7 +190,7 @@ async fn members_of_a_running_cluster_change_server_in_place() -> Result<()> {
             wait_for_same_members(&cluster, &all).await?;
         }
         // Otherwise etcd could not be started again.
-        wait_for_version(&cluster, &all, &version).await?;
+        wait_for_version(&cluster, &all, version).await?;
     }
     load.finish(&cluster, &all).await?;
     Ok(())
@@ -199,8 +210,21 @@ async fn the_cluster_version_rises_when_the_migration_is_finished() -> Result<()
     wait_for_version(&cluster, &[0], &version).await?;
     let kept = cluster.data_directory(0).join("member").join("etcd-before-cairn");
     ensure!(kept.join("snap").join("db").exists(), "{}", kept.display());
-    run(tests::binary(), &["migrate", "finish", "--endpoints", &cluster.endpoint(0)])?;
+    let finish = format!("cairn migrate finish --endpoints {}", cluster.endpoint(0));
+    let shown = commands::run(&format!("{finish} --dry-run"))?.ok()?;
+    let minor = version.trim_end_matches(".0");
+    ensure!(shown.contains(&format!("m0 (Cairn)\nThe cluster version is {minor}.")), "{shown}");
+    let declined = commands::on_terminal(&finish, "\n")?;
+    ensure!(declined.code == 1 && declined.out.contains(&shown), "{declined:?}");
+    ensure!(!declined.out.contains("success") && !shown.contains("success"), "{declined:?}");
+    commands::run(&finish)?.ok()?;
     wait_for_version(&cluster, &[0], "3.7.0").await?;
+
+    let clean = format!("cairn migrate clean --data-dir {}", cluster.data_directory(0).display());
+    let name = kept.display().to_string();
+    ensure!(commands::run(&format!("{clean} --dry-run"))?.ok()?.contains(&name));
+    ensure!(commands::on_terminal(&clean, "\n")?.out.contains(&name) && kept.exists());
+    ensure!(commands::on_terminal(&clean, "y\n")?.code == 0 && !kept.exists());
     wait_for_same_data(&cluster.endpoints(&[0])).await?;
     Ok(())
 }

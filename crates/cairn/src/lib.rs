@@ -57,19 +57,7 @@ pub fn main() -> ExitCode {
     if let Some(line) = called_as(given, "etcdctl", "ctl") {
         return tool::moved_from_etcdctl(line).unwrap_or_else(|| ctl::main(line));
     }
-    if let [_, migrate, cluster, line @ ..] = given
-        && migrate == "migrate"
-        && cluster == "cluster"
-    {
-        return ctl::migrate_cluster(line);
-    }
-    if let [_, backup, now, line @ ..] = given
-        && backup == "backup"
-        && now == "now"
-    {
-        return ctl::backup_now(line);
-    }
-    if let Some(code) = given.get(1..).and_then(ctl::inspect) {
+    if let Some(code) = given.get(1..).and_then(|line| ctl::nested(line).or_else(|| ctl::inspect(line))) {
         return code;
     }
     let text = |args: &[OsString]| args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();

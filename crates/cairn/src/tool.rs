@@ -33,7 +33,7 @@ use failure::Failure;
 
 /// Runs the subcommand in the arguments, which begin with the program's name. None if there is no subcommand.
 pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
-    migration::finish(args).or_else(|| Some(perform(&CAIRN, &arranged(args.get(1..)?)?)))
+    Some(perform(&CAIRN, &arranged(args.get(1..)?)?))
 }
 
 /// The position of the first word that is not a flag or its value. None if there is none, or if a flag of the server comes first.

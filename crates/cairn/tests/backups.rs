@@ -118,6 +118,19 @@ fn a_backup_url_is_logged_without_secrets_and_a_comment_gets_a_warning() {
     }
 }
 
+/// Members have written backups with such a URL, so the commands that restore them must accept it too.
+#[test]
+fn a_command_names_a_setting_without_effect_and_goes_on() {
+    let backups = Backups::new();
+    let folder = backups.0.path().join("moved # nightly");
+    fs::rename(backups.0.path().join("backups"), &folder).unwrap();
+    let output =
+        backups.run(&["backup", "get", "greeting", "--raw", &format!("file://{}", folder.display())]);
+    let warning = String::from_utf8(output.stderr).unwrap();
+    assert!(warning.contains("the comment counts as part of the URL"), "{warning}");
+    assert_eq!((output.status.code(), &output.stdout[..]), (Some(0), &b"last"[..]));
+}
+
 #[test]
 fn get_prints_the_exact_bytes_of_a_value() {
     let (backups, get) = (Backups::new(), ["backup", "get", "greeting", "--at=3"]);

@@ -120,6 +120,15 @@ fn output_that_cannot_be_written_is_an_error() {
 }
 
 #[test]
+fn cert_names_the_files_that_force_replaces() {
+    let directory = tempfile::tempdir().unwrap();
+    let dir = directory.path().to_str().unwrap();
+    let shown = || text(&cairn(&["cert", "client", "ann", "--force", "--dir", dir]).stderr);
+    assert_eq!(shown(), "");
+    assert_eq!(shown(), format!("to replace: {dir}/ann.crt\nto replace: {dir}/ann.key\n"));
+}
+
+#[test]
 fn a_log_that_cannot_be_opened_stops_the_start() {
     let output = cairn(&["--log-outputs=/nonexistent/a.log"]);
     assert_eq!(output.status.code(), Some(1));

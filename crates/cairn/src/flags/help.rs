@@ -49,9 +49,15 @@ pub(crate) fn full() -> String {
             let _ = writeln!(text, "    {:<18} {line}", std::mem::take(&mut name));
         }
     }
-    text += "\nEach flag has an environment variable, such as ETCD_DATA_DIR for --data-dir.\n\
-             Flags marked with * are accepted but have no effect. Flags marked with - have\n\
-             been removed, as in etcd.\n";
+    let connection: Vec<String> = ctl::connection_flags().map(|name| format!("--{name}")).collect();
+    let connection = format!(
+        "A command that connects to a cluster accepts etcdctl's flags before or after its name, and its ETCDCTL_* variables: {}.",
+        connection.join(", ")
+    );
+    text.extend(["\n".to_owned(), wrap(&connection, WIDTH).join("\n"), "\n".to_owned()]);
+    text += "\nThe server's flags follow. Each has an environment variable, such as\n\
+             ETCD_DATA_DIR for --data-dir. Flags marked with * are accepted but have no\n\
+             effect. Flags marked with - have been removed, as in etcd.\n";
     let mut section = "";
     for flag in FLAGS.iter().filter(|flag| !flag.section.is_empty()) {
         if flag.section != section {
@@ -160,6 +166,7 @@ mod tests {
         for name in ["backup now", "migrate cluster", "replica promote", "undo", "gateway start", "dev"] {
             assert!(help.contains(&format!("\n    {name}  ")), "{name}");
         }
+        assert!(["--endpoints", "--cacert", "--user"].iter().all(|flag| help.contains(flag)));
     }
 
     #[test]

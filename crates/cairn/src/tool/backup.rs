@@ -41,7 +41,7 @@ const TIMELINE: Flag =
     text("timeline", "timeline ID, if several contain the moment; see `cairn backup list`");
 const AT: Flag = text(
     "at",
-    "a revision, or a time such as 10m, 14:05 or 2026-12-20T14:05:00Z (default: the newest state)",
+    "a revision, or a time such as 10m, 14:05 or \"2026-12-20 14:05 UTC\" (default: the newest state)",
 );
 
 const RELEASED_URL: Flag = text("url", "same as --backup-url").hidden();
@@ -129,12 +129,12 @@ pub(super) static RESTORE: [Flag; 18] = [
     AT,
     TIME,
     REVISION,
-    flag("index", Kind::Uint, "0", "log index of the state, as the first restore of a cluster prints it"),
+    flag("index", Kind::Uint, "0", "selects exactly the first member's state; only for the printed commands"),
     flag(
         "bump-revision",
         Kind::Uint,
         "1000000000",
-        "amount to add to the revision; by default more if the backups have higher revisions",
+        "amount to add to the revision, so that none is reused; raised as needed unless it is given",
     ),
     switch("dry-run", "only print what would be restored"),
 ];

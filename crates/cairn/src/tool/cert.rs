@@ -54,6 +54,12 @@ fn run(call: &Call) -> Result<String, Failure> {
         "peer" => Holder::Peer(&hosts),
         _ => Holder::Client(name),
     };
+    let [cert, key] = ["crt", "key"].map(|suffix| format!("{dir}/{name}.{suffix}"));
+    for file in
+        [&cert, &key].into_iter().filter(|file| call.flags.is_set("force") && Path::new(file).exists())
+    {
+        eprintln!("to replace: {file}");
+    }
     let made =
         tls::issue(Path::new(dir), name, holder, call.flags.is_set("force")).map_err(
             |error| match error {
@@ -64,8 +70,7 @@ fn run(call: &Call) -> Result<String, Failure> {
             },
         )?;
     let (authority, _) = holder.authority();
-    let [ca, cert, key] =
-        [format!("{dir}/{authority}.crt"), format!("{dir}/{name}.crt"), format!("{dir}/{name}.key")];
+    let ca = format!("{dir}/{authority}.crt");
     let flags = match holder {
         Holder::Server(_) => {
             format!("--cert-file {cert} --key-file {key} --trusted-ca-file {ca} --client-cert-auth")

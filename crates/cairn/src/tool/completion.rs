@@ -36,11 +36,11 @@ fn script(shell: &str, program: &str, mut command: Command) -> Option<String> {
 /// The subcommands of `cairn` that work on files, with their flags.
 pub(super) fn tools() -> Command {
     let shell = Arg::new("shell").value_parser(SHELLS);
-    described(&CAIRN)
-        .mut_subcommand("migrate", |migrate| {
-            migrate.mut_subcommand("cluster", |_| ctl::migrate_cluster_line())
-        })
-        .mut_subcommand("completion", |completion| completion.arg(shell))
+    let tools = described(&CAIRN).mut_subcommand("completion", |completion| completion.arg(shell));
+    ctl::nested_lines().fold(tools, |tools, (family, client)| {
+        let name = client.get_name().to_owned();
+        tools.mut_subcommand(family, |family| family.mut_subcommand(name, |_| client))
+    })
 }
 
 /// The whole command line of `cairn`, for completion alone: `flags` parses it with Go's rules.
@@ -96,6 +96,25 @@ mod tests {
     #[test]
     fn the_definition_of_the_command_line_is_consistent() {
         command().debug_assert();
+    }
+
+    /// Commands that read, that only create what does not exist, or that work on a throwaway cluster. `defrag` keeps all data, and
+    /// `migrate export` all old files.
+    const LOSE_NOTHING: &str = "backup get, backup list, backup now, backup retire, backup save, backup verify, check cluster, \
+        completion, defrag, dev, diff, du, find, gateway, get, grpc-proxy, hashkv, history, log, man, migrate export, restore, \
+        snapshot restore, snapshot status, status, top, version";
+
+    /// `ctl` is left out, since it behaves as etcdctl does.
+    #[test]
+    fn a_command_that_deletes_or_overwrites_has_a_dry_run_or_needs_force() {
+        let root = command();
+        for (name, _) in subcommands() {
+            let command = name.split(' ').fold(&root, |above, word| above.find_subcommand(word).unwrap());
+            let has = |flag: &str| command.get_arguments().any(|known| known.get_long() == Some(flag));
+            let loses_nothing =
+                LOSE_NOTHING.split(", ").any(|safe| format!("{name} ").starts_with(&format!("{safe} ")));
+            assert!(loses_nothing || has("dry-run") || name.starts_with("cert ") && has("force"), "{name}");
+        }
     }
 
     #[test]

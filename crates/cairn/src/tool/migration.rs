@@ -1,8 +1,6 @@
 //! `cairn migrate`: etcdutl's command of that name, and the subcommands that etcdutl does not have.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use datadir::DataDir;
 use migrate::Exported;
@@ -15,7 +13,7 @@ use super::required;
 use super::retry::retry_while_in_use;
 use crate::logging;
 use crate::note::{Level, Note};
-use crate::{offline, output};
+use crate::offline;
 
 /// etcdutl's `migrate`: checks the target version as etcdutl does, and changes nothing, since all versions use the same
 /// files.
@@ -40,30 +38,6 @@ pub(super) fn check_version(call: &Call) -> Result<String, Failure> {
     let _ = logging::start(&logging::Options { format, ..logging::Options::default() });
     logging::note(&Note::new(Level::Info, "storage version up-to-date").text("storage-version", version));
     Ok(String::new())
-}
-
-/// Runs `migrate finish`, if the command line is one: the cluster version rises to the highest that all members support.
-/// It is `etcdctl downgrade cancel` with that command's flags, since the way back to an older etcd is given up.
-pub(super) fn finish(args: &[String]) -> Option<ExitCode> {
-    let ["migrate", "finish", flags @ ..] = &args.iter().skip(1).map(String::as_str).collect::<Vec<_>>()[..]
-    else {
-        return None;
-    };
-    if flags.iter().any(|flag| ["-h", "--help"].contains(flag)) {
-        return Some(output::print(
-            "Finishes a migration from etcd by raising the cluster version to the highest one\n\
-             that all members support. Older etcd versions can then no longer join.\n\n\
-             Usage: cairn migrate finish [--endpoints URL,...] [etcdctl's flags]\n",
-        ));
-    }
-    let line: Vec<OsString> = ["downgrade", "cancel"].iter().chain(flags).map(OsString::from).collect();
-    let code = ctl::main(&line);
-    if code == ExitCode::SUCCESS {
-        return Some(output::print(
-            "It rises within seconds to what all members know; an older etcd cannot join any more.\n",
-        ));
-    }
-    Some(code)
 }
 
 fn member_dirs(call: &Call) -> Result<DataDir, Failure> {

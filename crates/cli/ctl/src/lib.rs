@@ -11,7 +11,7 @@
 //! | `command` | what a command is given |
 //! | `client/` | settings of the client |
 //! | `output/` | output formats, one file each |
-//! | `migrate/` | `cairn migrate cluster`, which etcdctl does not have |
+//! | `migrate/` | `cairn migrate cluster` and `finish`, which etcdctl does not have |
 //! | `inspect/` | `cairn status`, `log`, `undo` and the other commands for operators, likewise |
 //! | the others | the commands, a file for each family, such as `kv` or `member` |
 #![forbid(unsafe_code)]
@@ -70,16 +70,21 @@ pub fn main(line: &[OsString]) -> ExitCode {
     exit_code(run(&words(line)))
 }
 
-/// Runs `cairn migrate cluster` with these arguments, and returns the exit code.
-pub fn migrate_cluster(line: &[OsString]) -> ExitCode {
-    let line = words(line);
-    exit_code(perform(&migrate::PATH, &line, &line))
+/// The clients among the subcommands of `backup` and `migrate`, whose others work on files.
+static NESTED: [&[&Command; 3]; 3] = [&inspect::backup_now::PATH, &migrate::PATHS[0], &migrate::PATHS[1]];
+
+/// Runs one of these, such as `cairn backup now`. None if the line does not begin with one.
+pub fn nested(line: &[OsString]) -> Option<ExitCode> {
+    let [first, second, rest @ ..] = line else { return None };
+    let path =
+        NESTED.iter().find(|[_, family, command]| first == family.name() && second == command.name())?;
+    let rest = words(rest);
+    Some(exit_code(perform(*path, &rest, &rest)))
 }
 
-/// Runs `cairn backup now` with these arguments.
-pub fn backup_now(line: &[OsString]) -> ExitCode {
-    let line = words(line);
-    exit_code(perform(&inspect::backup_now::PATH, &line, &line))
+/// These commands, each with the name of its family, for shell completion and the man page.
+pub fn nested_lines() -> impl Iterator<Item = (&'static str, clap::Command)> {
+    NESTED.iter().map(|[root, family, command]| (family.name(), completion::with_flags_of(root, command)))
 }
 
 /// Runs a command of `cairn` that asks a cluster, such as `cairn status`. None if the line does not begin with one.
@@ -100,6 +105,11 @@ pub fn flag_needs_value(name: &str) -> Option<bool> {
     flag.map(|flag| !flag.is_switch())
 }
 
+/// The names of the flags that all these commands accept.
+pub fn connection_flags() -> impl Iterator<Item = &'static str> {
+    global_flags::GLOBAL.iter().filter(|flag| !flag.is_hidden).map(|flag| flag.name)
+}
+
 /// The names of these commands.
 pub fn inspect_commands() -> impl Iterator<Item = &'static str> {
     inspect::ROOT.below.iter().map(Command::name)
@@ -113,12 +123,6 @@ pub fn inspect_lines() -> impl Iterator<Item = clap::Command> {
 /// The commands of etcdctl, for shell completion.
 pub fn command_line() -> clap::Command {
     completion::described(&ROOT)
-}
-
-/// `cairn migrate cluster`, for shell completion.
-pub fn migrate_cluster_line() -> clap::Command {
-    let [root, .., cluster] = &migrate::PATH;
-    completion::with_flags_of(root, cluster)
 }
 
 fn words(line: &[OsString]) -> Vec<String> {

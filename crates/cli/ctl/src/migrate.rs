@@ -12,8 +12,10 @@
 //! | `members` | queries the members: server, version, data |
 //! | `checks` | checks whether the cluster can be moved |
 //! | `steps` | moves the members |
+//! | `finish` | `cairn migrate finish`: raises the cluster version |
 
 mod checks;
+mod finish;
 mod members;
 mod steps;
 
@@ -28,8 +30,9 @@ use go::flags::Kind as Holds;
 use members::{Kind, Members};
 use steps::Steps;
 
-/// The command and its parents, which are not in etcdctl.
-pub(crate) static PATH: [&Command; 3] = [&CAIRN, &MIGRATE, &CLUSTER];
+/// The commands, each behind its parents. They are not in etcdctl.
+pub(crate) static PATHS: [[&Command; 3]; 2] =
+    [[&CAIRN, &MIGRATE, &CLUSTER], [&CAIRN, &MIGRATE, &finish::FINISH]];
 
 static CAIRN: Command = Command { usage: "cairn", shared: &GLOBAL, ..Command::NONE };
 
@@ -57,8 +60,8 @@ static CLUSTER: Command = Command {
 
 const LONG: &str = r#"Migrates a running cluster from etcd to Cairn or back, one member at a time.
 
-By default this is a dry run: it checks the cluster, prints one line per check, and exits with 0 if the migration can
-proceed.
+By default this is a dry run: it checks the cluster, prints one line per check and what would happen to each member, and
+exits with 0 if the migration can proceed.
 
 With --dry-run=false it runs the checks and then handles each member, the leader last. It moves leadership away from
 the member, prints what to do on its machine, waits until the member is back and has caught up, and compares the data
@@ -95,7 +98,7 @@ async fn cluster(mut call: Call) -> Result<(), Failure> {
     if !is_dry {
         steps.finish_last().await?;
     }
-    if !checks::all(&mut steps.members, to).await? {
+    if !checks::all(&mut steps.members, to, &steps.replaced).await? {
         return Err(Failure::new(
             ERROR,
             "the cluster cannot be migrated, see the STOP lines above; nothing was changed",

@@ -1,6 +1,6 @@
 //! Checks whether a cluster can be moved. Each check prints a line.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::etcdserverpb::{AlarmType, RangeRequest};
 use futures_util::future::join_all;
@@ -24,7 +24,11 @@ use Finding::{Fail, Note, Pass};
 ///
 /// # Errors
 /// The member list is not available.
-pub(super) async fn all(members: &mut Members, to: Kind) -> Result<bool, Failure> {
+pub(super) async fn all(
+    members: &mut Members,
+    to: Kind,
+    replaced: &BTreeMap<String, String>,
+) -> Result<bool, Failure> {
     let all = members.query_all().await?;
     let mut is_fit = true;
     let mut print = |about: &str, found: Finding| {
@@ -51,6 +55,7 @@ pub(super) async fn all(members: &mut Members, to: Kind) -> Result<bool, Failure
     print("entries", entries(members, &all).await)?;
     print("gates", gates(members, &all).await)?;
     print("disk", disk(&all))?;
+    plan(&all, to, replaced).into_iter().try_for_each(|step| print("plan", step))?;
     Ok(is_fit)
 }
 
@@ -110,19 +115,12 @@ fn versions(all: &[Member]) -> Finding {
 
 /// The cluster version decides which etcd can join.
 async fn cluster_version(members: &Members, all: &[Member], to: Kind) -> Finding {
-    let downgrade = all.iter().find_map(|member| {
-        let info = member.info.as_ref().ok()?.status.downgrade_info.as_ref()?;
-        info.enabled.then(|| info.target_version.clone())
-    });
-    if let Some(version) = downgrade {
+    if let Some(version) = all.iter().find_map(Member::downgrade) {
         let message = "wait for it to finish, or run `etcdctl downgrade cancel`";
         return Fail(format!("a downgrade to {version} is in progress: {message}"));
     }
     for member in all {
-        let page = members.page(&member.listed, "/version").await.unwrap_or_default();
-        let Some((_, rest)) = page.split_once("\"etcdcluster\":\"") else { continue };
-        let version = rest.split('"').next().unwrap_or_default();
-        let minor = version.rsplit_once('.').map_or(version, |(minor, _)| minor);
+        let Some(minor) = members.cluster_version(&member.listed).await else { continue };
         return match to {
             Kind::Cairn if minor == "3.7" => Pass(format!("the cluster version is {minor}")),
             Kind::Cairn => {
@@ -223,6 +221,21 @@ fn disk(all: &[Member]) -> Finding {
     ))
 }
 
+/// What happens to each member, in that order. A misspelled name in `--replace` would convert that member in place.
+fn plan(all: &[Member], to: Kind, replaced: &BTreeMap<String, String>) -> Vec<Finding> {
+    let mut moving: Vec<&Member> = all.iter().filter(|member| member.is_to_move(to)).collect();
+    moving.sort_by_key(|member| member.leads());
+    let steps = moving.iter().map(|member| match replaced.get(&member.listed.name) {
+        Some(url) => Note(format!("{} is removed, once a new member at {url} has all data", member.name())),
+        None => Note(format!("{} is converted in place, and its old files are kept", member.name())),
+    });
+    // An earlier run may have replaced it.
+    let unknown = replaced.iter().filter(|(name, url)| {
+        !all.iter().any(|member| member.listed.name == **name || member.listed.peer_ur_ls.contains(url))
+    });
+    steps.chain(unknown.map(|(name, _)| Fail(format!("--replace: there is no member {name}")))).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use api::etcdserverpb::{Member as Listed, StatusResponse};
@@ -260,6 +273,22 @@ mod tests {
         assert_eq!(present(&all), Pass("m1 (etcd 3.5.29), m2 (etcd 3.5.29); m1 is the leader".to_owned()));
         all[1].info = Err("connection refused".to_owned());
         assert_eq!(present(&all), Fail("m2 does not respond: connection refused".to_owned()));
+    }
+
+    #[test]
+    fn the_plan_names_every_removal_and_refuses_an_unknown_member() {
+        let mut all = members(&["3.5.29", "3.5.29"]);
+        let plan = |all: &[Member], name: &str| {
+            plan(all, Kind::Cairn, &BTreeMap::from([(name.to_owned(), "http://new:2380".to_owned())]))
+        };
+        let in_place = |name| Note(format!("{name} is converted in place, and its old files are kept"));
+        let removal = Note("m1 is removed, once a new member at http://new:2380 has all data".to_owned());
+        assert_eq!(plan(&all, "m1"), [in_place("m2"), removal]);
+        assert_eq!(plan(&all, "m3").pop(), Some(Fail("--replace: there is no member m3".to_owned())));
+        // The same command, after it has replaced m3.
+        all[1].listed.peer_ur_ls = vec!["http://new:2380".to_owned()];
+        all[1].info.iter_mut().for_each(|info| info.kind = Kind::Cairn);
+        assert_eq!(plan(&all, "m3"), [in_place("m1")]);
     }
 
     #[test]

@@ -67,6 +67,17 @@ impl Member {
         self.info.as_ref().is_ok_and(|info| info.status.leader == self.listed.id)
     }
 
+    /// Whether it is a voter that runs another server.
+    pub(super) fn is_to_move(&self, to: Kind) -> bool {
+        !self.listed.is_learner && self.kind() != Some(to)
+    }
+
+    /// The target of the downgrade that is in progress.
+    pub(super) fn downgrade(&self) -> Option<&str> {
+        let info = self.info.as_ref().ok()?.status.downgrade_info.as_ref()?;
+        info.enabled.then_some(&info.target_version)
+    }
+
     /// The name, or the id of a member that was never started.
     pub(super) fn name(&self) -> String {
         match &self.listed.name[..] {
@@ -270,6 +281,13 @@ impl Members {
     pub(super) async fn page(&self, member: &Listed, path: &str) -> Option<String> {
         let endpoint = self.endpoint(member)?;
         web::get(&self.settings, &self.web, &endpoint, path, self.timeout).await.ok()
+    }
+
+    /// The cluster version that a member knows, such as `3.5`.
+    pub(super) async fn cluster_version(&self, member: &Listed) -> Option<String> {
+        let page = self.page(member, "/version").await?;
+        let version = page.split_once("\"etcdcluster\":\"")?.1.split('"').next()?;
+        Some(version.rsplit_once('.').map_or(version, |(minor, _)| minor).to_owned())
     }
 
     /// Compares the data of all voters. Returns the revision at which they are equal.

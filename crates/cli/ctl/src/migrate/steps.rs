@@ -48,8 +48,8 @@ impl Steps {
         let learners: Vec<&Member> = all.iter().filter(|member| member.listed.is_learner).collect();
         match (&failures[..], &learners[..]) {
             ([member], []) => self.swap(member, &all).await?,
-            // A learner that runs another server was not added by this command. The checks report it.
-            ([] | [_], [new]) if new.kind().is_none_or(|kind| kind == self.to) => {
+            // Any other learner was not added by this command. The checks report it.
+            ([] | [_], [new]) if self.is_new(new) && new.kind().is_none_or(|kind| kind == self.to) => {
                 let name = if new.listed.name.is_empty() { self.name_for("new") } else { new.name() };
                 self.join(&new.listed.peer_ur_ls, &name, &all).await?;
             }
@@ -60,14 +60,14 @@ impl Steps {
 
     /// Whether all members have moved.
     pub(super) async fn is_done(&mut self) -> Result<bool, Failure> {
-        Ok(!self.query_all().await?.iter().any(|member| self.is_to_move(member)))
+        Ok(!self.query_all().await?.iter().any(|member| member.is_to_move(self.to)))
     }
 
     /// Moves all members that run another server.
     pub(super) async fn run(mut self) -> Result<(), Failure> {
         loop {
             let all = self.query_all().await?;
-            let rest: Vec<&Member> = all.iter().filter(|member| self.is_to_move(member)).collect();
+            let rest: Vec<&Member> = all.iter().filter(|member| member.is_to_move(self.to)).collect();
             // The leader is last, so that leadership is transferred once, to a member that has moved.
             let Some(next) = rest.iter().min_by_key(|member| member.leads()) else { break };
             line(&format!("\n{} of {} members to go; next is {}", rest.len(), all.len(), next.described()))?;
@@ -89,8 +89,9 @@ impl Steps {
         line(&format!("\nEvery member runs {}. {back}", self.to))
     }
 
-    fn is_to_move(&self, member: &Member) -> bool {
-        !member.listed.is_learner && member.kind() != Some(self.to)
+    /// Whether `--replace` names this member as a new one.
+    fn is_new(&self, member: &Member) -> bool {
+        self.replaced.values().any(|url| member.listed.peer_ur_ls.contains(url))
     }
 
     /// Transfers leadership, if this member is the leader.
@@ -158,7 +159,7 @@ impl Steps {
             }
             let info = join_all(others.iter().map(|other| self.members.query(&other.listed))).await;
             let mut moved = others.iter().zip(&info).filter(|(other, info)| {
-                self.is_to_move(other) && info.as_ref().is_ok_and(|info| info.kind == self.to)
+                other.is_to_move(self.to) && info.as_ref().is_ok_and(|info| info.kind == self.to)
             });
             if let Some((other, _)) = moved.next() {
                 return line(&format!("  {} was switched instead, and now runs {}", other.name(), self.to));
