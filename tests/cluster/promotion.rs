@@ -5,10 +5,10 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use etcd_client::{GetOptions, PutOptions, WatchOptions};
-use tests::support::refusal;
-use tests::{Cluster, Plan, Server, System, wait_for};
+use tests::support::{refusal, retry};
+use tests::{Cluster, Link, Plan, Server, System, wait_for};
 
-use crate::replicas::{cairn, page, refuses_to_start, until_unready, value};
+use crate::replicas::{cairn, page, refuses_to_start, renew, until_unready, value};
 
 /// Runs `cairn replica promote` with flags, and checks its result and a part of its output.
 fn promote(cluster: &Cluster, at: usize, flags: &str, (succeeds, words): (bool, &str)) -> Result<()> {
@@ -73,7 +73,7 @@ async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
     );
     assert!(client.lease_time_to_live(lease, None).await?.ttl() > 300);
     assert_eq!(value(&cluster, standby, "key").await?.as_deref(), Some("1"));
-    until_unready(&cluster, lower, "another life").await?;
+    until_unready(&cluster, lower, "another incarnation").await?;
     promote(&cluster, lower, "", (false, "has been promoted from this one"))?;
 
     // Its old flags keep it a member; other sources must not look like a way back.
@@ -138,6 +138,10 @@ async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> 
     assert_eq!(value(&cluster, 0, "key/new").await?.as_deref(), Some("1"));
     let mut old = cluster.client(&[0]).await?;
     assert_eq!(old.lease_time_to_live(lease, None).await?.granted_ttl(), 600);
+    for at in cluster.indexes() {
+        let mut client = cluster.client(&[at]).await?;
+        assert_eq!(retry("the lease is renewed", async || renew(&mut client, lease).await).await?, 600);
+    }
     assert!(
         old.member_list().await?.members().iter().any(|one| one.client_urls() == [cluster.endpoint(standby)])
     );
@@ -174,6 +178,50 @@ async fn replicas_follow_and_join_their_promoted_sibling_without_a_snapshot() ->
     tests::wait_for_same_data(&[joiner.endpoint(), cluster.endpoint(standby)]).await?;
     assert!(!cluster.log(standby).contains("sent database snapshot"), "{}", cluster.log(standby));
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_member_accepts_no_connections_until_it_reaches_its_successor() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1).links()).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    let mut watch = cluster.client(&[0]).await?.watch("key", None).await?;
+    watch.message().await?;
+    promote(&cluster, standby, "--planned --fence-only", (true, "fenced at revision"))?;
+    // The peer URL of the standby leads nowhere from now on.
+    cluster.links().set(standby, standby, Link::Refused);
+    promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
+    let address = cluster.endpoint(0).replace("http://", "");
+    let is_closed = async || std::net::TcpStream::connect(&address).is_err().then_some(());
+    wait_for("the port is closed", is_closed).await?;
+    assert!(!matches!(watch.message().await, Ok(Some(_))), "open connections end");
+
+    cluster.kill(0)?;
+    let logged = cluster.log(0).len();
+    cluster.start_member(0)?;
+    wait_for("it has started", async || cluster.log(0)[logged..].contains("has handed over").then_some(()))
+        .await?;
+    wait_for("the port is closed after a restart", is_closed).await?;
+
+    cluster.client(&[standby]).await?.put("key", "1", None).await?;
+    cluster.links().heal();
+    assert_eq!(value(&cluster, 0, "key").await?.as_deref(), Some("1"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_to_the_notes_of_a_standby_is_reported() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    cluster.kill(0)?;
+    cluster.kill(standby)?;
+    for name in ["replica-current-at", "replica-rival"] {
+        std::fs::write(cluster.data_directory(standby).join("member").join(name), "1\n00000000\n")?;
+    }
+    cluster.start_member(standby)?;
+    until_unready(&cluster, standby, "this replica is not current").await?;
+    assert_eq!(cluster.log(standby).matches("is damaged").count(), 2, "{}", cluster.log(standby));
+    promote(&cluster, standby, "", (false, "replica-rival is damaged"))?;
+    promote(&cluster, standby, "--force", (true, "replica-current-at is damaged"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -390,7 +438,7 @@ async fn no_fence_is_raised_while_a_member_might_not_honour_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backups_continue_in_a_new_life_that_has_no_rival() -> Result<()> {
+async fn backups_continue_in_a_new_timeline_that_has_no_rival() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());
     let mut cluster =

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::{Client, GetOptions, LockOptions, Permission, PutOptions, WatchOptions};
 use tests::support::{get, refusal, retry};
-use tests::{Cluster, Plan, System, TIMEOUT, connect_as, wait_for};
+use tests::{Cluster, Link, Plan, System, TIMEOUT, connect_as, wait_for};
 
 use crate::members::{segments, wait_for_release};
 
@@ -69,7 +70,7 @@ pub(crate) async fn refuses_to_start(cluster: &mut Cluster, at: usize, words: &s
     Ok(())
 }
 
-async fn renew(client: &mut Client, lease: i64) -> Result<i64> {
+pub(crate) async fn renew(client: &mut Client, lease: i64) -> Result<i64> {
     let (mut keeper, mut renewed) = client.lease_keep_alive(lease).await?;
     keeper.keep_alive().await?;
     Ok(renewed.message().await?.context("a response")?.ttl())
@@ -245,7 +246,117 @@ async fn a_paused_replica_holds_back_no_more_log_than_data_and_catches_up_by_a_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_life_another_history_and_a_circle_are_refused() -> Result<()> {
+async fn a_source_keeps_the_log_for_a_silent_replica_while_that_is_smaller_than_the_data() -> Result<()> {
+    let flags = ["--snapshot-count=1", "--snapshot-catchup-entries=1", "--unsafe-no-fsync"];
+    let mut cluster = Cluster::start_with_secret(Plan::of(1).small_segments().flags(&flags)).await?;
+    let mut member = cluster.client(&[0]).await?;
+    let mut old_segments = Vec::new();
+    for key in 0..12 {
+        member.put(key.to_string(), vec![0; 1_000_000], None).await?;
+        old_segments = if key == 0 { segments(&cluster, &[0])? } else { old_segments };
+    }
+    wait_for_release(&cluster, &[0], &old_segments).await?;
+    let replica = cluster.add_replica(&[0]).await?;
+    cluster.kill(replica)?;
+
+    // More than the source has in memory.
+    for _ in 0..5 {
+        assert!(
+            member.put("large", vec![0; 1_000_000], Some(PutOptions::new().with_lease(1))).await.is_err()
+        );
+    }
+    // Each record of a snapshot lets the log drop segments.
+    let records = || -> Option<u64> {
+        let (_, metrics) = page(&cluster, 0, "/metrics")?;
+        let name = "etcd_debugging_snap_save_total_duration_seconds_count ";
+        metrics.lines().find_map(|line| line.strip_prefix(name))?.parse().ok()
+    };
+    let before = records().context("the metric is missing")?;
+    wait_for("the log could have dropped them", async || {
+        member.put("last", "1", None).await.ok().filter(|_| records() > Some(before + 1))
+    })
+    .await?;
+    cluster.restart(replica).await?;
+    assert_eq!(value(&cluster, replica, "last").await?.as_deref(), Some("1"));
+    assert!(!cluster.log(replica).contains("fetching a snapshot"), "{}", cluster.log(replica));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_at_a_replica_outlast_a_rolling_restart_of_the_members() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(3).flags(&["--replica-max-lag=60s"])).await?;
+    let replica = cluster.add_replica(&[0, 1, 2]).await?;
+    let (running, mut writers) = (tokio::sync::watch::Sender::new(()), tokio::task::JoinSet::new());
+    for _ in 0..4 {
+        let (mut client, running) = (cluster.client_within(&[replica], TIMEOUT).await?, running.subscribe());
+        writers.spawn(async move {
+            while running.has_changed().is_ok() {
+                client.put("key", "", None).await?;
+            }
+            anyhow::Ok(())
+        });
+    }
+    for member in 0..3 {
+        cluster.terminate(member).await?;
+        cluster.restart(member).await?;
+    }
+    drop(running);
+    writers.join_all().await.into_iter().collect::<Result<()>>().with_context(|| cluster.log_tails())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_is_not_current_forwards_writes_and_renewals() -> Result<()> {
+    let mut cluster =
+        Cluster::start_with_secret(Plan::of(1).links().flags(&["--replica-max-lag=500ms"])).await?;
+    let replica = cluster.add_replica(&[0]).await?;
+    let lease = cluster.client(&[0]).await?.lease_grant(600, None).await?.id();
+    // Each confirmation is too old when it arrives.
+    cluster.links().set_both(0, replica, Link::Slow(Duration::from_millis(300)));
+    until_unready(&cluster, replica, "this replica is not current").await?;
+    let mut client = cluster.client(&[replica]).await?;
+    retry("a write is forwarded", async || client.put("key", "1", None).await).await?;
+    assert_eq!(retry("a renewal is forwarded", async || renew(&mut client, lease).await).await?, 600);
+    assert_eq!(page(&cluster, replica, "/readyz").unwrap().0, 503);
+    Ok(())
+}
+
+/// The archive has the directories of a planned promotion by that release: the old member, the promoted replica, and another replica,
+/// which was killed before. `key` was written before and after. Most trailing zeros of the WALs are left out.
+#[tokio::test(flavor = "multi_thread")]
+async fn directories_of_5b93d97e_open_also_in_the_middle_of_a_handover() -> Result<()> {
+    let mut cluster = Cluster::prepare(Plan::of(0))?;
+    let secret = cluster.directory().join("secret");
+    std::fs::write(&secret, "the-secret-of-this-cluster")?;
+    cluster.flags_mut().push(format!("--cluster-secret-file={}", secret.display()));
+    // That release fetches into `member.fetching`, moves a separate WAL aside, then `member`, and renames the new directory.
+    let fetching = "mkdir member.fetching; touch member.fetching/fetched";
+    for (name, interruption) in [
+        ("promoted", String::new()),
+        ("following", String::new()),
+        ("handed-over", fetching.to_owned()),
+        ("handed-over", format!("{fetching}; cd member/wal; mkdir handed-over-1; mv *.wal handed-over-1")),
+        ("handed-over", format!("{fetching}; mv member member.handed-over-0000000000000001")),
+    ] {
+        let at = cluster.expect_replica(if name == "promoted" { &[] } else { &[0] })?;
+        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/5b93d97e/replicas.tar.gz");
+        std::fs::create_dir_all(cluster.data_directory(at))?;
+        let script = format!("tar -xzf \"$0\" --strip-components=1 {name}; {interruption}");
+        let mut unpack = Command::new("sh");
+        ensure!(
+            unpack
+                .args(["-ec", &script, archive])
+                .current_dir(cluster.data_directory(at))
+                .status()?
+                .success()
+        );
+        cluster.start_member(at)?;
+        assert_eq!(value(&cluster, at, "key").await?.as_deref(), Some("after"), "{name}: {interruption}");
+    }
+    cluster.wait_for_same_data(&cluster.indexes().collect::<Vec<_>>()).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_incarnation_another_history_and_a_circle_are_refused() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1).flags(&["--replica-max-lag=1s"])).await?;
     let replica = cluster.add_replica(&[0]).await?;
     let (data, image) = (cluster.data_directory(0).to_owned(), cluster.directory().join("image"));
@@ -260,7 +371,7 @@ async fn another_life_another_history_and_a_circle_are_refused() -> Result<()> {
     assert!(cairn(&cluster, 0, &format!("ctl snapshot save {}", backup.display()))?.0);
 
     for (words, change) in
-        [("another history", "image"), ("another life", "force"), ("another life", "restore")]
+        [("another history", "image"), ("another incarnation", "force"), ("another incarnation", "restore")]
     {
         cluster.kill(0)?;
         cluster.kill(replica)?;
@@ -278,7 +389,7 @@ async fn another_life_another_history_and_a_circle_are_refused() -> Result<()> {
         cluster.start_member(replica)?;
         wait_for(words, async || cluster.log(replica)[logged..].contains(words).then_some(())).await?;
     }
-    until_unready(&cluster, replica, "another life").await?;
+    until_unready(&cluster, replica, "another incarnation").await?;
     let read =
         cluster.client(&[replica]).await?.get("key", Some(GetOptions::new().with_serializable())).await?;
     assert_eq!(read.kvs()[0].value(), b"kept");
@@ -428,4 +539,29 @@ async fn a_tree_of_two_releases_follows_a_move_and_its_directories_open_in_both(
         cluster.restart(old).await?;
     }
     cluster.wait_for_same_data(&[standby, old, new]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+async fn a_cluster_and_a_standby_of_two_releases_move_in_both_directions() -> Result<()> {
+    let released = std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let old = cluster.expect_replica(&[0])?;
+    cluster.set_binary(old, Some(released.into()));
+    cluster.restart(old).await?;
+    let reader = cluster.add_replica(&[0, old]).await?;
+    for (round, (from, to)) in [(0, old), (old, 0)].into_iter().enumerate() {
+        let (is_ok, text) = cairn(&cluster, to, "replica promote --planned")?;
+        assert!(is_ok, "{text}");
+        cluster.client(&[to]).await?.put("key", round.to_string(), None).await?;
+        // The earlier release neither names its URL in a handover, nor becomes a replica by itself.
+        cluster.terminate(from).await?;
+        // A promoted replica ignores sources that it had before.
+        cluster.set_sources(from, &[to, reader]);
+        cluster.start_member(from)?;
+        for at in [from, reader] {
+            assert_eq!(value(&cluster, at, "key").await?, Some(round.to_string()));
+        }
+    }
+    cluster.wait_for_same_data(&[0, old, reader]).await.map(drop)
 }

@@ -104,7 +104,10 @@ pub async fn hand_over(host: &impl FenceHost, claim: Claim) -> Result<u64, Fence
     let (_, successor) =
         claim.filter(|(claimed, _)| *claimed == number).unwrap_or((number, host.draw_incarnation()));
     let claim = Some((number, successor));
-    host.store_claim(claim).await.map_err(FenceError::Disk)?;
+    // Planted: claim-stored-late.
+    if !planted::is("claim-stored-late") {
+        host.store_claim(claim).await.map_err(FenceError::Disk)?;
+    }
     let ((replica, _, peer_urls), action) = (host.identity(), FenceAction::HandOver.into());
     let change = ChangeFence { action, number, replica, successor, peer_urls, ..ChangeFence::default() };
     let changed = host.change_fence(change).await;
@@ -133,7 +136,9 @@ pub async fn revert(
     host.catch_up().await.map_err(FenceError::Unknown)?;
     let number = host.applied_lineage().fence_number;
     let was_fenced = fenced_for()?.is_some();
-    if !was_fenced && !knows_fences.await? && fenced_for()?.is_none() {
+    // Planted: revert-needs-a-fence.
+    if !was_fenced && (!knows_fences.await? || planted::is("revert-needs-a-fence")) && fenced_for()?.is_none()
+    {
         return Ok(false);
     }
     let change = ChangeFence { action: FenceAction::Lift.into(), number, ..ChangeFence::default() };

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use apply::Succession;
+use bytes::Bytes;
 use raft::Entry;
 
 use crate::feed::REPORT_INTERVAL;
 use crate::host::{Error, ReplicaHost};
 use crate::sources::prefer;
-use crate::upstream::{Forwarded, LONGEST_LIMIT, SHORTEST_LIMIT, Upstream, Url, call};
+use crate::upstream::{Forwarded, LONGEST_LIMIT, SHORTEST_LIMIT, Upstream, Url};
 use crate::wire::{Call, Commands, Position, Reason, Refusal, Reports, Request, Response};
 
 /// The pause after all sources have failed, and the longest one, for sources that refuse.
@@ -53,14 +54,29 @@ async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
             host.sleep(RETRY_DISK).await;
         } else if failures >= upstream.urls().len() {
             if std::mem::take(&mut was_slow) {
-                let limit = &mut upstream.state.lock().limit;
-                *limit = (2 * *limit).min(LONGEST_LIMIT);
+                raise_limit(upstream);
             }
             failures = 0;
             let is_lasting = matches!(error.reason(), Some(Reason::Incompatible | Reason::Diverged));
             host.sleep(if is_lasting { RETRY_REFUSED } else { RETRY }).await;
         }
     }
+}
+
+/// Doubles the time limit of requests. Returns false if it is the longest already.
+fn raise_limit(upstream: &Upstream) -> bool {
+    let limit = &mut upstream.state.lock().limit;
+    std::mem::replace(limit, (2 * *limit).min(LONGEST_LIMIT)) < LONGEST_LIMIT
+}
+
+/// Whether a request for entries has timed out only because the link is slow. The replica then stays with its source, since no
+/// other one keeps the log for it.
+async fn is_only_slow(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) -> bool {
+    // Planted: slow-source-left.
+    !planted::is("slow-source-left")
+        && upstream.is_catching_up()
+        && *upstream.wanted.borrow() == *url
+        && host.send(url, Request::default(), SHORTEST_LIMIT).await.is_ok()
 }
 
 /// Follows the source `url` until it fails, or hands over.
@@ -85,6 +101,9 @@ async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) 
                     }
                     Err(error) => return error,
                 }
+            }
+            Err(Error::TimedOut) if is_only_slow(host, upstream, url).await && raise_limit(upstream) => {
+                continue;
             }
             Err(error) => return error,
         };
@@ -118,7 +137,7 @@ async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) 
 /// The entries of a response, if they continue the log after `position`.
 fn decode(response: &Response, position: Position) -> Option<Vec<Entry>> {
     let (mut index, mut term) = (position.index, position.term);
-    let next = |bytes: &bytes::Bytes| {
+    let next = |bytes: &Bytes| {
         let entry =
             Entry::decode(bytes).ok().filter(|entry| entry.index.0 == index + 1 && entry.term.0 >= term)?;
         (index, term) = (entry.index.0, entry.term.0);
@@ -163,7 +182,8 @@ async fn catch_up(
         let text = format!("has shown another history. {}", crate::source::CHOICE);
         return Err(Error::Refused(Refusal::new(Reason::Diverged, text)));
     }
-    // Leases must be renewed meanwhile.
+    // Renewals and writes are forwarded meanwhile.
+    upstream.state.lock().source = None;
     use_source(upstream, url);
     let last = upstream.position().index;
     host.feed().wait_for(last).await;
@@ -180,6 +200,8 @@ async fn catch_up(
                 host.install(url, Request { report, ..upstream.request(host, None) }).await?
             }
         };
+    // This source has kept the entries that follow.
+    upstream.wanted.send_replace(Url::clone(url));
     let mut state = upstream.state.lock();
     (state.position, state.term) = (position, state.term.max(position.term));
     Ok(())
@@ -198,6 +220,7 @@ async fn forward_reads(host: &impl ReplicaHost, upstream: &Upstream) {
             match upstream.send(host, &url, upstream.request(host, Some(Call::ReadIndex(())))).await {
                 Ok(response) => index = Some(response.read_index),
                 Err(error) if error.reason() == Some(Reason::NeedsSnapshot) => {}
+                Err(Error::TimedOut) if upstream.is_catching_up() => {}
                 Err(error) => upstream.give_up(&url, &error),
             }
         }
@@ -229,7 +252,7 @@ async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
             upstream.has_writers.notified().await;
             continue;
         }
-        let result = call(host, upstream, Call::Propose(Commands { data })).await;
+        let result = propose(host, upstream, data).await;
         for (at, writer) in (0..).zip(writers) {
             writer(match &result {
                 Ok(response) if response.too_large.contains(&at) => Forwarded::TooLarge,
@@ -244,6 +267,17 @@ async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
             });
         }
     }
+}
+
+/// Sends commands. If the source is gone or stops, the replica turns to the next one at once.
+async fn propose(host: &impl ReplicaHost, upstream: &Upstream, data: Vec<Bytes>) -> Result<Response, Error> {
+    let url = upstream.source(host).await?;
+    let request = upstream.request(host, Some(Call::Propose(Commands { data })));
+    upstream.send(host, &url, request).await.inspect_err(|error| {
+        if matches!(error, Error::Unreachable(_)) || error.reason() == Some(Reason::Unavailable) {
+            upstream.give_up(&url, error);
+        }
+    })
 }
 
 /// Makes a linearizable read at each interval. Only a round trip to a quorum shows that no entries are missing.

@@ -121,8 +121,8 @@ fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal
         Err(Refusal::new(Reason::Unavailable, "has no leader"))
     } else {
         incompatible(format!(
-            "belongs to another life of the cluster: one of the two sides was restored, recreated, promoted or started with \
-             --force-new-cluster. {CHOICE}"
+            "belongs to another incarnation of the cluster: one of the two sides was restored, recreated, promoted or started \
+             with --force-new-cluster. {CHOICE}"
         ))
     }
 }

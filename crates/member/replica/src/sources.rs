@@ -3,6 +3,7 @@
 //! Its sources are those in `--replica-of`. If one of them is a member, all other members come after them, so the replica outlasts
 //! the replacement of members. A replica of replicas learns none, or the failure of its source would bring it down on the members.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
@@ -20,9 +21,9 @@ const SEARCH_PAUSES: (Duration, Duration) = (Duration::from_millis(25), Duration
 impl Upstream {
     /// The peer URLs of all sources, best first.
     pub fn urls(&self) -> Vec<std::sync::Arc<str>> {
-        let state = self.state.lock();
-        let learned = state.learned.iter().filter(|url| !self.named.contains(url));
-        self.named.iter().chain(learned).map(|url| Url::from(url.as_str())).collect()
+        let (state, mut seen) = (self.state.lock(), BTreeSet::new());
+        let distinct = self.named.iter().chain(&state.learned).filter(|url| seen.insert(*url));
+        distinct.map(|url| Url::from(url.as_str())).collect()
     }
 
     /// The sources that the replica has found in its data. It needs them at its next start, when the named ones may be gone.
@@ -88,7 +89,9 @@ pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
     loop {
         host.sleep(REPORT_INTERVAL).await;
         upstream.learn(host);
-        let Some(used) = upstream.source_url().filter(|_| host.now() >= tried + RETURN_INTERVAL) else {
+        // Another source may lack the entries that a replica needs while it is behind.
+        let is_due = host.now() >= tried + RETURN_INTERVAL && upstream.is_current(host.now());
+        let Some(used) = upstream.source_url().filter(|_| is_due) else {
             continue;
         };
         tried = host.now();

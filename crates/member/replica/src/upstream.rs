@@ -13,7 +13,7 @@ use crate::host::{Error, Host, ReplicaHost};
 use crate::source::describe;
 use crate::wire::{Call, Position, Reason, Refusal, Request, Response, Source};
 
-/// The first time limit of a request, and the longest. It doubles whenever all sources have been too slow.
+/// The first time limit of a request, and the longest. It doubles whenever the link has been too slow.
 pub(crate) const SHORTEST_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) const LONGEST_LIMIT: Duration = Duration::from_secs(32);
 /// The bytes of commands that may wait for the source.
@@ -65,7 +65,7 @@ pub(crate) struct State {
     pub(crate) position: Position,
     /// The peer URLs of the members, if this replica follows members.
     pub(crate) learned: Vec<String>,
-    /// The last response of the source in use.
+    /// The last response of the source in use. None during a snapshot.
     pub(crate) source: Option<Source>,
     pub(crate) term: u64,
     pub(crate) leader: u64,
@@ -130,6 +130,19 @@ impl Upstream {
     /// Whether that was within `--replica-max-lag`.
     pub fn is_current(&self, now: Duration) -> bool {
         self.current_at().is_some_and(|at| now.saturating_sub(at) < self.max_lag)
+    }
+
+    /// Whether commands can reach the log. They need no current replica, only a source that has not reported the loss of its leader.
+    pub fn can_forward(&self, now: Duration) -> bool {
+        let has_leader = self.state.lock().source.as_ref().is_none_or(|source| source.leader != 0);
+        self.is_current(now) || has_leader && self.attached.borrow().is_some()
+    }
+
+    /// Whether the source in use is sending a snapshot, or has more entries. The link is then busy, and requests are slow.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        let is_attached = self.attached.borrow().is_some();
+        let state = self.state.lock();
+        is_attached && state.source.as_ref().is_none_or(|source| source.applied > state.position.index)
     }
 
     /// The interval of the reads that show the replica to be current.
@@ -231,26 +244,41 @@ impl Upstream {
         self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, Url::clone(next)) != *next);
     }
 
-    /// Waits for a source, for the time limit of a request at most.
+    /// Waits briefly for a source. After a handover it waits for the successor, so that clients see a pause and no error.
     pub(crate) async fn source(&self, host: &impl Host) -> Result<Url, Error> {
         let mut attached = self.attached.subscribe();
         let waiting = async { attached.wait_for(Option::is_some).await.ok().and_then(|url| url.clone()) };
-        let at = clock::timeout(host, SHORTEST_LIMIT / 2, waiting).await.flatten();
+        let patience = async {
+            host.sleep(SHORTEST_LIMIT / 2).await;
+            if host.lineage().successor().is_some() {
+                host.sleep(self.max_lag.saturating_sub(SHORTEST_LIMIT / 2)).await;
+            }
+            None
+        };
+        let at = clock::race(waiting, patience).await;
         at.ok_or_else(|| Error::Unreachable("this replica has no source".to_owned()))
     }
 
-    /// Sends a request to the source `url`, and ends it if the replica turns to another one.
+    /// Sends a request to the source `url`, and ends it if the replica turns to another one. Commands are never abandoned, since
+    /// they cannot be repeated without a response.
     pub(crate) async fn send(
         &self,
         host: &impl Host,
         url: &Url,
         request: Request,
     ) -> Result<Response, Error> {
-        let (limit, mut wanted) = (self.state.lock().limit, self.wanted.subscribe());
+        let (mut wanted, mut attached) = (self.wanted.subscribe(), self.attached.subscribe());
+        let is_feed = matches!(request.call, Some(Call::Feed(_)));
+        let has_commands = matches!(request.call, Some(Call::Propose(_)));
         let abandoned = async {
-            let _ = wanted.wait_for(|wanted| wanted != url).await;
+            match (is_feed, has_commands) {
+                (true, _) => drop(wanted.wait_for(|wanted| wanted != url).await),
+                (_, true) => std::future::pending().await,
+                _ => drop(attached.wait_for(|attached| attached.as_ref() != Some(url)).await),
+            }
             Err(Error::TimedOut)
         };
+        let limit = self.state.lock().limit;
         let mut response = clock::race(host.send(url, request, limit), abandoned).await?;
         // Such a source cannot tell its successor from a rival, and would advise accordingly.
         if response.refusal.is_some() && describe(host).continues(response.source.incarnation) {

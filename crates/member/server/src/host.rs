@@ -59,8 +59,11 @@ impl Host for Member {
     }
 
     fn is_connected(&self, id: NodeId) -> bool {
-        // A former leader may still pass on what a replica has forwarded.
-        self.replication.is_replica() || self.active_since(id.0).is_some()
+        match self.replication.is_replica() {
+            // A former leader may still pass on what a replica has forwarded, unless its cluster has handed over.
+            true => self.cluster().members.contains_key(&id.0),
+            false => self.active_since(id.0).is_some(),
+        }
     }
 
     fn keeps_quorum(&self, change: &raft::ConfChange) -> bool {

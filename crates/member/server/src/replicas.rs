@@ -41,6 +41,9 @@ use self::transfers::Transfers;
 use crate::member::Member;
 use crate::spawn;
 
+/// The time for the last responses of a process, such as that to `cairn replica promote`.
+const LAST_RESPONSES: Duration = Duration::from_millis(200);
+
 /// What a process needs as a source of replicas, and as a replica.
 pub struct Replication {
     pub(crate) feed: Feed,
@@ -58,6 +61,10 @@ pub struct Replication {
     handed_over: Mutex<Option<Duration>>,
     /// Held while the [`Record`] changes.
     record_turn: Mutex<()>,
+    /// When a replica last sent commands.
+    commands_at: Mutex<Option<Duration>>,
+    /// Replicas must turn to other sources.
+    leaving: Latch,
     /// Clients must turn to other endpoints.
     closing: Latch,
     /// The next start changes the role or the data of this process.
@@ -80,6 +87,8 @@ impl Replication {
             handed_over: Mutex::new(None),
             cluster_hash: ClusterHash::default(),
             record_turn: Mutex::default(),
+            commands_at: Mutex::default(),
+            leaving: Latch::default(),
             closing: Latch::default(),
             restart: Latch::default(),
         }
@@ -140,6 +149,24 @@ pub fn is_superseded(member: &Member) -> bool {
 /// connection.
 pub async fn ports_closing(member: &Member) {
     clock::race(member.stopping(), member.replication.closing.wait()).await;
+}
+
+/// Sends the replicas of a stopping process to other sources. Those that write get a moment for that, since a command whose
+/// connection breaks cannot be repeated.
+pub(crate) async fn dismiss(member: &Member) {
+    let Replication { commands_at, leaving, restart, .. } = &member.replication;
+    leaving.set();
+    let is_recent = |at: Duration| member.now().saturating_sub(at) < Duration::from_secs(1);
+    if commands_at.lock().is_some_and(is_recent) && !restart.is_set() {
+        tokio::time::sleep(LAST_RESPONSES).await;
+    }
+}
+
+/// Waits until open requests must not delay a change of role any longer. Those that wait for the old cluster would never end.
+pub async fn requests_abandoned(member: &Member) {
+    member.replication.restart.wait().await;
+    member.stopping().await;
+    tokio::time::sleep(LAST_RESPONSES).await;
 }
 
 /// Changes the record of this replica, durably.

@@ -264,6 +264,7 @@ impl Server {
     pub fn stop(mut self) -> Closing {
         let member = Arc::clone(&self.member);
         scheduled::flush(&member);
+        wait(replicas::dismiss(&member));
         // After a handover the other members are leaving too.
         if !crate::is_superseded(&member) {
             wait(duties::leadership::hand_over(&*member));

@@ -115,7 +115,11 @@ impl MemberPorts {
             sent: metrics.client_sent.clone(),
             open: metrics.client_connections.clone(),
         };
-        Connections::new(self.0.http2.clone(), counters).serve(queue).await;
+        tokio::select! {
+            biased;
+            () = Connections::new(self.0.http2.clone(), counters).serve(queue) => {}
+            () = server::requests_abandoned(&self.0.member) => {}
+        }
     }
 
     /// Accepts clients once the member is ready. The queues of all threads end with the member.

@@ -14,7 +14,7 @@ use mvcc::{Committed, CompactError};
 use prost::Message;
 
 use crate::check;
-use crate::command::Command;
+use crate::command::{Authentication, Command};
 use crate::machine::Machine;
 use crate::quota::{LEASE_COST, counts, put_cost, txn_cost};
 use crate::rejection::{ReadFailure, Rejection};
@@ -68,6 +68,11 @@ impl Machine {
     /// need space.
     pub(crate) fn forbidden(&self, command: &Command) -> Option<Rejection> {
         if self.cluster.lineage.fence.is_some() && command.is_stopped_by_fence() {
+            return Some(Rejection::Fenced);
+        }
+        // The successor would not know the token, and etcd's client gives up a watch whose token is refused.
+        let is_login = matches!(command, Command::Authentication(Authentication::Authenticate(_)));
+        if is_login && self.cluster.lineage.successor().is_some() {
             return Some(Rejection::Fenced);
         }
         let touches_data = matches!(

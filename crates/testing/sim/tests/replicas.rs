@@ -18,6 +18,16 @@ fn a_tree_of_four_levels_follows_three_members() {
 }
 
 #[test]
+fn a_replica_behind_a_slow_link_catches_up_with_one_snapshot() {
+    testkit::seeds::each(0..10, |seed| _ = sim::replicas::slow_link(seed).unwrap());
+}
+
+#[test]
+fn a_return_to_the_preferred_source_loses_no_write() {
+    testkit::seeds::each(0..10, |seed| _ = sim::replicas::change_of_source(seed).unwrap());
+}
+
+#[test]
 fn the_same_seed_is_the_same_run() {
     assert_eq!(run(3, 10).unwrap(), run(3, 10).unwrap());
 }

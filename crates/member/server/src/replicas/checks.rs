@@ -144,8 +144,16 @@ async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
     if let Ok(Some(_)) = read_index {
         return Some(two_sides("the source's cluster has a quorum"));
     }
-    if let Some(rival) = Rival::read(member.config(), lineage.incarnation) {
-        return Some(two_sides(&format!("replica {} has announced its promotion", rival.name)));
+    match Rival::read(member.config(), lineage.incarnation) {
+        Ok(None) => {}
+        Ok(Some(rival)) => {
+            return Some(two_sides(&format!("replica {} has announced its promotion", rival.name)));
+        }
+        Err(error) => {
+            return Some(format!(
+                "another replica has announced its promotion, and {error}. If none was promoted, use --force"
+            ));
+        }
     }
     urls.iter().zip(greetings).find_map(|(url, greeting)| match greeting.map(|response| response.source) {
         Err(error @ replica::Error::Refused(_)) => {
@@ -171,15 +179,18 @@ async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
 pub(super) fn age(member: &Member, follower: &Follower) -> i64 {
     let current_at = follower.upstream.current_at();
     let running = current_at.and_then(|at| i64::try_from(member.now().saturating_sub(at).as_secs()).ok());
-    running.or_else(|| record::read_age(member.config())).unwrap_or(-1)
+    running.or_else(|| record::read_age(member.config()).ok()?).unwrap_or(-1)
 }
 
 fn freshness(member: &Member, follower: &Follower) -> Finding {
     let revision = member.store().current_revision();
-    ok(match age(member, follower) {
-        ..0 => format!("revision {revision}, of unknown age"),
-        age => format!("revision {revision}, current {age} s ago"),
-    })
+    match (age(member, follower), record::read_age(member.config())) {
+        (..0, Err(error)) => {
+            (Verdict::Warning, format!("revision {revision}, of unknown age, since {error}"))
+        }
+        (..0, Ok(_)) => ok(format!("revision {revision}, of unknown age")),
+        (age, _) => ok(format!("revision {revision}, current {age} s ago")),
+    }
 }
 
 fn alarms(member: &Member, is_planned: bool) -> Finding {

@@ -392,9 +392,9 @@ async fn create_from(
 ) -> Result<Result<(), Error>, StartError> {
     let dir = config.dir();
     let _new = (!dir.root().exists()).then(|| NewDataDir(dir.root()));
+    let repair = || Replacement::Repair(backup::time_text(backup::unix_time()).replace(':', ""));
     let _lock = known.map(|_| dir.lock()).transpose()?;
-    let staged = dir
-        .stage(known.map_or(Replacement::Create, |_| Replacement::Repair(backup::unix_time().to_string())))?;
+    let staged = dir.stage(known.map_or(Replacement::Create, |_| repair()))?;
 
     let file = staged.dir().member().join("fetched");
     let report = Replica {

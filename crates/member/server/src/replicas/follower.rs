@@ -60,7 +60,11 @@ impl Follower {
         position: Position,
         (quota, as_member): (apply::Quota, BTreeMap<String, String>),
     ) -> Follower {
-        let age = Duration::from_secs(record::read_age(config).unwrap_or(0).unsigned_abs());
+        let age = record::read_age(config);
+        for damage in [age.as_ref().err(), Rival::read(config, 0).as_ref().err()].into_iter().flatten() {
+            tracing::warn!(%damage, "check the disk; the replica replaces this file once it is current");
+        }
+        let age = Duration::from_secs(age.ok().flatten().unwrap_or(0).unsigned_abs());
         Follower {
             upstream: Upstream::new(config.replica_of.clone(), learned, config.replica_max_lag, position)
                 .aged(age),
@@ -110,7 +114,7 @@ impl Follower {
             });
         }
         for Proposal { id, kind, data, .. } in inputs.proposals {
-            if kind != EntryKind::Normal || !self.upstream.is_current(member.now()) {
+            if kind != EntryKind::Normal || !self.upstream.can_forward(member.now()) {
                 member.engine().post_answer(RequestId(id), Answer::Failed(engine::Error::NoLeader));
                 continue;
             }

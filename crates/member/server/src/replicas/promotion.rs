@@ -264,7 +264,7 @@ pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Resul
     let objection = |text: String| Refusal::new(Reason::Incompatible, text);
     let promoting = follower.promoting.try_lock().ok().filter(|_| !member.replication.restart.is_set());
     let _promoting = promoting.ok_or_else(|| objection("is busy with a promotion".to_owned()))?;
-    match Rival::read(member.config(), request.incarnation) {
+    match Rival::read(member.config(), request.incarnation).unwrap_or(None) {
         Some(rival) if rival.id == request.replica => return Ok(()),
         Some(rival) => {
             return Err(objection(format!("knows that replica {} has announced its promotion", rival.name)));

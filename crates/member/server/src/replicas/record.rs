@@ -60,9 +60,9 @@ pub(super) struct Rival {
 
 impl Rival {
     /// The rival in this incarnation, if one is noted.
-    pub(super) fn read(config: &Config, incarnation: u64) -> Option<Rival> {
-        let rival = config.dir().read::<Rival>(StateFile::ReplicaRival).ok()?;
-        rival.filter(|rival| rival.incarnation == incarnation)
+    pub(super) fn read(config: &Config, incarnation: u64) -> Result<Option<Rival>, Error> {
+        let rival = config.dir().read::<Rival>(StateFile::ReplicaRival)?;
+        Ok(rival.filter(|rival| rival.incarnation == incarnation))
     }
 
     pub(super) fn write(&self, config: &Config) -> Result<(), Error> {
@@ -108,10 +108,9 @@ pub(super) fn write_successor(config: &Config, incarnation: u64) -> Result<(), E
 }
 
 /// The seconds since the noted time at which the replica was current.
-pub(super) fn read_age(config: &Config) -> Option<i64> {
-    backup::unix_time()
-        .checked_sub(config.dir().read(StateFile::ReplicaCurrentAt).ok()??)
-        .filter(|age| *age >= 0)
+pub(super) fn read_age(config: &Config) -> Result<Option<i64>, Error> {
+    let noted = config.dir().read(StateFile::ReplicaCurrentAt)?;
+    Ok(noted.and_then(|time| backup::unix_time().checked_sub(time)).filter(|age| *age >= 0))
 }
 
 /// `time` is in seconds since 1970.

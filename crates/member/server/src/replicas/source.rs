@@ -40,6 +40,9 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
     let Some(request) = wire::decode::<Request>(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
+    if matches!(request.call, Some(Call::Propose(_))) {
+        *member.replication.commands_at.lock() = Some(member.now());
+    }
     let refusal = match request.call {
         Some(_) => obstacle(member),
         None => super::promotion::note_rival(member, &request).await.err(),
@@ -71,6 +74,9 @@ fn obstacle(member: &Member) -> Option<Refusal> {
         if member.replication.is_replica() { &member.phases.checked } else { &member.phases.published };
     if !phase.is_set() {
         return Some(unavailable("is starting, or has no leader"));
+    }
+    if member.replication.leaving.is_set() {
+        return Some(unavailable("is stopping"));
     }
     let is_corrupt =
         member.alarms().get(AlarmType::Corrupt.into()).any(|alarm| alarm.member_id == member.id());

@@ -240,7 +240,7 @@ impl Source for ThisMember {
         upto: Index,
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
-        // A later increment would make this life look like a rival of the promoted replica's.
+        // A later increment would make this timeline look like a rival of the promoted replica's.
         if crate::is_superseded(&self.member) {
             return Err(
                 "the cluster has handed over to a promoted replica, which writes the backups now".to_owned()

@@ -123,9 +123,11 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 18] = [
+const SCENARIOS: [(&str, Scenario); 20] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("replicas", |seed| crate::replicas::run(seed, 20).map(drop).map_err(checks::Violation)),
+    ("slow-link", |seed| crate::replicas::slow_link(seed).map(drop).map_err(checks::Violation)),
+    ("promotion", |seed| crate::replicas::promotion::run(seed).map(drop).map_err(checks::Violation)),
     ("identity", |seed| crate::identity::run(seed).map(drop).map_err(checks::Violation)),
     ("lease-expiry", leader_changes::expire_a_lease),
     ("short-pauses", leader_changes::pause_an_idle_leader),
@@ -156,7 +158,7 @@ pub fn scenarios() -> impl Iterator<Item = &'static str> {
 pub fn run(seed: u64) -> Result<Report, String> {
     let report = storm(seed)?;
     // The clusters of the replicas and of the identities are models.
-    let others = &SCENARIOS[3..];
+    let others = &SCENARIOS[5..];
     run_scenario(others[(seed % others.len() as u64) as usize].0, seed).map(|()| report)
 }
 

@@ -10,7 +10,9 @@
 //! | a replica has the cluster's entries, in order, and never goes back | `source-behind` |
 //! | a replica that counts as current has all that was committed `--replica-max-lag` ago | |
 //! | a write enters the log at most once, and not at all if it was reported as not sent | |
+//! | a [`change_of_source`] without a fault loses no write | |
 //! | after the faults, all replicas are current and have the whole log | |
+//! | over a [`slow_link`] that is faster than the writes, one snapshot is enough | `slow-source-left` |
 
 mod executor;
 mod process;
@@ -25,7 +27,7 @@ use bytes::Bytes;
 use clock::Clock as _;
 use duties::Latch;
 use raft::{Entry, EntryKind, Index, Term};
-use replica::wire::Position;
+use replica::wire::{Position, Response};
 use replica::{Feed, Forwarded, Upstream};
 use testkit::Random;
 use tokio::sync::oneshot;
@@ -69,6 +71,8 @@ struct World {
     settled: RefCell<BTreeSet<Bytes>>,
     report: RefCell<Report>,
     failure: RefCell<Option<String>>,
+    /// The one link that all responses share, if it is slow. It is locked while it carries one.
+    slow_link: Option<tokio::sync::Mutex<()>>,
 }
 
 /// Runs one seed with so many replicas.
@@ -102,6 +106,67 @@ pub fn run(seed: u64, replicas: usize) -> Result<Report, String> {
     world.failure.take().map_or(Ok(report), Err)
 }
 
+/// Runs one replica under steady writes, which returns to its preferred source when that comes up. Nothing fails, so each write
+/// must enter the log. Returns their number.
+///
+/// # Errors
+/// The first invariant that was broken.
+pub fn change_of_source(seed: u64) -> Result<u64, String> {
+    let world = Rc::new(World::new(seed, 1));
+    world.commit(&Bytes::from_static(b"first"));
+    [1, 2, IMPOSTOR + 1].into_iter().for_each(|number| world.start(number));
+    world.executor.run_until(Duration::from_secs(2));
+    world.start(0);
+    let process = world.process(IMPOSTOR + 1).ok_or("the replica does not run")?;
+    let upstream = process.upstream.as_ref().ok_or("the replica has no source")?;
+    let mut count = 0u64;
+    while world.executor.now() < FAULTS {
+        count += 1;
+        process.spawn(async move |process| write(&process, Bytes::from(count.to_string())).await);
+        world.executor.run_until(world.executor.now() + world.between(1_000, 20_000));
+    }
+    world.executor.run_until(FAULTS + MAX_LAG);
+    world.require(upstream.source_url().as_deref() == Some("0"), || "it has not returned".to_owned());
+    let writes = world.report.borrow().writes;
+    world.require(writes == count, || format!("{writes} of {count} writes are confirmed and in the log"));
+    world.executor.clear();
+    world.processes.take();
+    world.failure.take().map_or(Ok(writes), Err)
+}
+
+/// Runs one replica that needs a snapshot, behind a link that carries entries only a few times as fast as clients write them. Its
+/// preferred source is down at first. Returns the time until it is current.
+///
+/// # Errors
+/// The first invariant that was broken.
+pub fn slow_link(seed: u64) -> Result<Duration, String> {
+    let world = Rc::new(World { slow_link: Some(tokio::sync::Mutex::default()), ..World::new(seed, 1) });
+    let (replica, mut written) = (IMPOSTOR + 1, 0);
+    let mut write = || {
+        written += 1;
+        world.commit(&Bytes::from(format!("steady {written}")));
+    };
+    (0..100).for_each(|_| write());
+    (1..MEMBERS).for_each(|number| world.start(number));
+    world.executor.run_until(Duration::from_secs(1));
+    world.start(replica);
+    let process = world.process(replica).ok_or("the replica does not run")?;
+    let upstream = process.upstream.as_ref().ok_or("the replica has no source")?;
+    while !upstream.is_current(world.executor.now()) && world.failure.borrow().is_none() {
+        write();
+        world.executor.run_until(world.executor.now() + world.between(40_000, 120_000));
+        if world.process(0).is_none() && upstream.source_url().is_some() {
+            world.start(0);
+        }
+        world.require(world.report.borrow().snapshots <= 1, || "one snapshot is not enough".to_owned());
+        world.require(world.executor.now() < RECOVERY, || "the replica does not catch up".to_owned());
+    }
+    world.require(world.report.borrow().snapshots == 1, || "no snapshot was needed".to_owned());
+    world.executor.clear();
+    world.processes.take();
+    world.failure.take().map_or(Ok(world.executor.now()), Err)
+}
+
 impl World {
     fn new(seed: u64, replicas: usize) -> World {
         let (mut random, count) = (Random::new(seed), IMPOSTOR + 1 + replicas);
@@ -130,6 +195,7 @@ impl World {
             settled: RefCell::default(),
             report: RefCell::default(),
             failure: RefCell::default(),
+            slow_link: None,
         }
     }
 
@@ -180,6 +246,14 @@ impl World {
         if self.machines[from].is_isolated.get() || self.machines[to].is_isolated.get() {
             std::future::pending::<()>().await;
         }
+    }
+
+    /// Waits while a slow link carries a response.
+    async fn carry(&self, response: &Response) {
+        let Some(link) = &self.slow_link else { return };
+        let _busy = link.lock().await;
+        let entries = response.entries.len() as u32 + if response.piece.is_some() { 400 } else { 0 };
+        self.executor.sleep(entries * Duration::from_millis(20)).await;
     }
 
     fn start(self: &Rc<Self>, number: usize) {

@@ -61,7 +61,9 @@ impl Process {
     pub(super) fn store(&self, last: u64) {
         let machine = self.machine();
         machine.last.set(last);
-        machine.begin.set(machine.begin.get().max(last.saturating_sub(KEPT)));
+        // In a tree the log exceeds its bound at once, so that replicas need many snapshots.
+        let needed = self.feed.needed_after(self.now()).filter(|_| self.world.slow_link.is_some());
+        machine.begin.set(machine.begin.get().max(last.saturating_sub(KEPT).min(needed.unwrap_or(last))));
         for index in self.applied.replace(last) + 1..=last {
             self.feed.push(&self.entry(index), || self.now());
         }
@@ -101,6 +103,9 @@ impl Link for Process {
             let (sender, response) = oneshot::channel();
             source.spawn(async move |source| drop(sender.send(replica::respond(&*source, request).await)));
             let response = response.await.map_err(|_| Error::Failed("connection reset".to_owned()));
+            if let Ok(response) = &response {
+                world.carry(response).await;
+            }
             world.travel(to, from).await;
             response
         };

@@ -3,13 +3,13 @@
 //! Two replicas and a copy of the first one's disk are promoted again and again, while an operator reverts and clients write.
 //! Proposals are delayed, reordered and lost. A process can crash wherever it waits, and keeps only its log and its claim.
 //!
-//! | invariant |
-//! |---|
-//! | at most one replica is promoted, and the old cluster accepts no write after that |
-//! | the promoted replica has every write that the old cluster has accepted |
-//! | so has every process that the [`Succession`] fits, however far behind it is |
-//! | after a successful revert, no promotion that began before it succeeds |
-//! | a cluster that has handed over has a replica that finishes the promotion from its disk |
+//! | invariant | planted bug that breaks it |
+//! |---|---|
+//! | at most one replica is promoted, and the old cluster accepts no write after that | |
+//! | the promoted replica has every write that the old cluster has accepted | |
+//! | so has every process that the [`Succession`] fits, however far behind it is | |
+//! | after a successful revert, no promotion that began before it succeeds | `revert-needs-a-fence` |
+//! | a cluster that has handed over has a replica that finishes the promotion from its disk | `claim-stored-late` |
 
 use std::cell::{Cell, RefCell};
 use std::io;
