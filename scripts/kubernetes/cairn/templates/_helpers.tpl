@@ -141,6 +141,12 @@ containers:
     image: {{ include "cairn.image" $root }}
     imagePullPolicy: {{ $root.Values.image.pullPolicy }}
     securityContext: {{ toYaml $root.Values.containerSecurityContext | nindent 6 }}
+    {{- if $root.Values.resources }}
+    # A ResourceQuota admits only pods with resources, and may have no room for those of another member.
+    resources:
+      requests: {cpu: 100m, memory: 128Mi}
+      limits: {cpu: 100m, memory: 128Mi}
+    {{- end }}
     command: [etcdctl]
     args: {{ toYaml $command | nindent 6 }}
     env:

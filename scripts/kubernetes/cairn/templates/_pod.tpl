@@ -41,9 +41,11 @@ image: {{ include "cairn.image" . }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext: {{ toYaml .Values.containerSecurityContext | nindent 2 }}
 command: [cairn]
+{{- if ne (toString .Values.readinessProbe.enabled) "false" }}
 readinessProbe:
   httpGet: {path: /readyz, port: metrics}
-  {{- toYaml .Values.readinessProbe | nindent 2 }}
+  {{- toYaml (omit .Values.readinessProbe "enabled") | nindent 2 }}
+{{- end }}
 {{- with .Values.resources }}
 resources: {{ toYaml . | nindent 2 }}
 {{- end }}
@@ -69,7 +71,10 @@ resources: {{ toYaml . | nindent 2 }}
 
 {{- define "cairn.podSettings" -}}
 {{- with .Values.image.pullSecrets }}
-imagePullSecrets: {{ toYaml . | nindent 2 }}
+imagePullSecrets:
+  {{- range . }}
+  - {{ toJson (ternary . (dict "name" (toString .)) (kindIs "map" .)) }}
+  {{- end }}
 {{- end }}
 {{- with .Values.serviceAccount.name }}
 serviceAccountName: {{ include "cairn.text" . }}

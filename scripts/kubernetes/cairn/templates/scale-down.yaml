@@ -18,19 +18,22 @@ was not known yet, so this hook removes every surplus member that exists, up to 
 {{- $member := printf "%s-%d" (include "cairn.fullname" $) . }}
 {{- $commands = append $commands (concat (list "member" "remove" $member "--if-exists") $login) }}
 {{- end }}
+{{- $pod := include "cairn.commands" (dict "root" $ "commands" $commands) }}
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "cairn.fullname" $ }}-{{ $job.name }}
+  # `helm template | kubectl apply` creates hooks too, and the pod of an existing Job cannot be changed.
+  name: {{ include "cairn.fullname" $ | trunc 43 | trimSuffix "-" }}-{{ $job.name }}-{{ sha256sum $pod | trunc 8 }}
   labels: {{ include "cairn.labels" $ | nindent 4 }}
   annotations:
     helm.sh/hook: {{ $job.hook }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 20
+  ttlSecondsAfterFinished: 86400
   template:
     spec:
-      {{- include "cairn.commands" (dict "root" $ "commands" $commands) | nindent 6 }}
+      {{- $pod | nindent 6 }}
 {{- end }}
 {{- end }}

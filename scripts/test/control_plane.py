@@ -1,0 +1,84 @@
+"""A real Kubernetes API server, with a member of Cairn as its etcd. Both use default ports, so they need a network namespace."""
+
+import pathlib
+import subprocess
+import sys
+from collections.abc import Sequence
+from types import TracebackType
+from typing import Self
+
+from pods import PATIENCE, eventually
+
+KUBECONFIG = """
+apiVersion: v1
+kind: Config
+current-context: test
+clusters: [{name: test, cluster: {server: "https://127.0.0.1:6443", certificate-authority: certs/apiserver.crt}}]
+contexts: [{name: test, context: {cluster: test, user: admin}}]
+users: [{name: admin, user: {token: made-up}}]
+"""
+API_SERVER = """--cert-dir=certs --token-auth-file=tokens.csv
+    --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none
+    --service-cluster-ip-range=10.96.0.0/24 --service-account-issuer=https://127.0.0.1:6443
+    --service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key"""
+
+
+class ControlPlane:
+    """All its processes run in `folder`, with `inside` before their command lines. `programs` has those of Kubernetes."""
+
+    def __init__(
+        self,
+        folder: pathlib.Path,
+        programs: pathlib.Path,
+        cairn: pathlib.Path,
+        inside: Sequence[str] = (),
+        endpoints: Sequence[str] = (),
+    ) -> None:
+        """With `endpoints`, it uses those and starts no member."""
+        self.endpoints = endpoints
+        self.folder, self.programs, self.cairn, self.inside = folder, programs.resolve(), cairn.resolve(), inside
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def __enter__(self) -> Self:
+        self.folder.mkdir(exist_ok=True)
+        self.run("openssl", "genrsa", "-out", "accounts.key", "2048")
+        (self.folder / "tokens.csv").write_text("made-up,admin,1,system:masters\n")
+        (self.folder / "kubeconfig").write_text(KUBECONFIG)
+        try:
+            if not self.endpoints:
+                self.start("cairn", self.cairn)
+            servers = f"--etcd-servers={','.join(self.endpoints) or 'http://127.0.0.1:2379'}"
+            self.start("api-server", self.programs / "kube-apiserver", servers, *API_SERVER.split())
+            eventually(lambda: self.kubectl("get", "--raw=/readyz"))
+        except BaseException as error:
+            self.__exit__(type(error), error, None)
+            raise
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
+        for name, process in self.processes.items():
+            process.kill()
+            process.wait()
+            if kind is RuntimeError:
+                print(f"--- {name}", *self.log(name).splitlines()[-10:], sep="\n", file=sys.stderr)
+
+    def start(self, name: str, *command: str | pathlib.Path) -> subprocess.Popen[bytes]:
+        with (self.folder / f"{name}.log").open("w") as log:
+            self.processes[name] = subprocess.Popen([*self.inside, *command], cwd=self.folder, stdout=log, stderr=log)
+        return self.processes[name]
+
+    def log(self, name: str) -> str:
+        return (self.folder / f"{name}.log").read_text()
+
+    def run(self, *command: str | pathlib.Path, stdin: str = "") -> str:
+        line = [*self.inside, *map(str, command)]
+        ran = subprocess.run(
+            line, cwd=self.folder, input=stdin, capture_output=True, text=True, timeout=4 * PATIENCE, check=False
+        )
+        if ran.returncode != 0:
+            raise RuntimeError(f"{' '.join(line)}: {ran.stdout}{ran.stderr}")
+        return ran.stdout
+
+    def kubectl(self, *arguments: str, stdin: str = "") -> str:
+        line = ["--kubeconfig=kubeconfig", "--cache-dir=cache", *arguments]
+        return self.run(self.programs / "kubectl", *line, stdin=stdin)
