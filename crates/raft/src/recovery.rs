@@ -12,11 +12,17 @@
 //!
 //! To etcd and to earlier versions the request is an ordinary read. They respond, but do not send the entries again.
 //!
+//! If so many members recover that the rest are no quorum, no leader can be confirmed. So a member also *surveys* the other
+//! voters, each of which reports the end of its log while it has no leader. Once all have reported, the newest of these logs
+//! has every committed entry that any disk still has. The member then votes as if that log were its own, until it is.
+//!
 //! If such a member votes before it learns of its loss, a leader can be elected that lacks committed entries. So can a
 //! member with the disk of another cluster. A conflict with committed entries does not show which side is wrong, so the
 //! majority decides. The member *disputes* that leader: it does not follow it or vote for it, goes on with the other
 //! members, and sends it the same request. Only a leader whose log a quorum shares can respond. The member then cannot
 //! recover, because it may have applied its entries: see [`Recovery::Diverged`].
+
+use std::collections::BTreeMap;
 
 use crate::history::History;
 use crate::message::{Body, Context, Message};
@@ -25,10 +31,14 @@ use crate::raft::Raft;
 use crate::refusal::{Refusal, TERM_LEAP};
 use crate::role::{Leader, Role};
 use crate::state::State;
-use crate::types::{Entry, Index, NodeId, Term};
+use crate::types::{ConfState, Entry, Index, NodeId, Term};
 
 /// The prefix of the context. A number follows, so it is longer than the context of any read.
 const REQUEST: &[u8] = b"lost entries";
+
+/// The prefix of the context of a survey. The voters follow, and then the context of the request to the leader. A report
+/// appends the term of its last entry.
+const SURVEY: &[u8] = b"end of log";
 
 /// The number of confirmed requests after which the leader is assumed not to understand them.
 const MAX_ATTEMPTS: u32 = 10;
@@ -40,7 +50,7 @@ const DISPUTE_TIMEOUTS: u64 = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Recovery {
-    /// It waits for a leader that a quorum of the other members confirms, or is catching up with one.
+    /// It waits for a leader that a quorum of the other members confirms, or for all voters, or is catching up.
     InProgress,
     /// The leader does not send the entries again: it is an etcd member or of an earlier version. Stop this member,
     /// and either replace it, or start it again once another member leads.
@@ -54,7 +64,18 @@ pub enum Recovery {
 pub(crate) struct Recovering {
     step: Step,
     attempts: u32,
+    /// By voter: its term, and the end of its log.
+    reports: BTreeMap<NodeId, (Term, End)>,
 }
+
+impl Recovering {
+    fn new(step: Step, attempts: u32) -> Recovering {
+        Recovering { step, attempts, reports: BTreeMap::new() }
+    }
+}
+
+/// The last entry of a log. A newer log has a greater one.
+type End = (Term, Index);
 
 #[derive(Debug)]
 enum Step {
@@ -62,6 +83,8 @@ enum Step {
     Confirm(Context),
     /// It needs the log up to this index.
     CatchUp(Index),
+    /// All voters have reported. It needs a log that is as new as this, and votes only for such a log.
+    Reach(End),
     /// No recovery is possible.
     Diverged,
 }
@@ -83,10 +106,18 @@ pub(crate) fn is_recovery_request(context: &[u8]) -> bool {
     context.len() == REQUEST.len() + size_of::<u64>() && context.starts_with(REQUEST)
 }
 
+/// A member that lacks a change of the voters would survey the wrong ones. So only those with the same voters report.
+fn survey_prefix(membership: &ConfState) -> Vec<u8> {
+    let mut sides = [membership.voters.clone(), membership.voters_outgoing.clone()];
+    sides.iter_mut().for_each(|side| side.sort_unstable());
+    let ids = sides.into_iter().flat_map(|side| side.into_iter().chain([NodeId(0)]));
+    SURVEY.iter().copied().chain(ids.flat_map(|id| id.0.to_be_bytes())).collect()
+}
+
 impl Raft {
     /// `Some` from the moment at which this member learns that it has lost entries ([`crate::Refusal::LostEntries`])
-    /// until it has received them again. Meanwhile it does not vote, and counts for no quorum that decides about its
-    /// recovery. Record this on disk, and call [`Raft::begin_recovery`] after a restart.
+    /// until it has received them again. Meanwhile it counts for no quorum that decides about its recovery, and votes only for
+    /// the newest log of all voters. Record this on disk, and call [`Raft::begin_recovery`] after a restart.
     pub fn recovery(&self) -> Option<Recovery> {
         let state = |recovering: &Recovering| match recovering.attempts > MAX_ATTEMPTS {
             _ if matches!(recovering.step, Step::Diverged) => Recovery::Diverged,
@@ -97,7 +128,7 @@ impl Raft {
     }
 
     /// Declares that this member may have lost entries: an earlier process did not finish its [`Raft::recovery`], or the
-    /// disk was restored from an image. It needs a quorum of the other members to recover.
+    /// disk was restored from an image. It needs a quorum of the other members to recover, or else all voters.
     pub fn begin_recovery(&mut self) {
         // Planted: vote-after-loss.
         if matches!(self.state.recovering, Some(Recovering { step: Step::Confirm(_) | Step::Diverged, .. }))
@@ -109,7 +140,7 @@ impl Raft {
         self.role.step_down(&mut self.state);
         let attempts = self.state.recovering.as_ref().map_or(0, |recovering| recovering.attempts);
         self.state.recovering =
-            Some(Recovering { step: Step::Confirm(self.state.new_recovery_context()), attempts });
+            Some(Recovering::new(Step::Confirm(self.state.new_recovery_context()), attempts));
     }
 
     /// Makes this member compare its log with each leader's by more than indexes and terms, which detects that a term had
@@ -153,7 +184,7 @@ impl Role {
             _ if message.term > dispute.term || message.term < state.term => false,
             Body::ReadIndexResponse { context, .. } if *context == dispute.request => {
                 self.step_down(state);
-                state.recovering = Some(Recovering { step: Step::Diverged, attempts: 0 });
+                state.recovering = Some(Recovering::new(Step::Diverged, 0));
                 true
             }
             Body::Heartbeat { .. } => {
@@ -167,9 +198,16 @@ impl Role {
 
     /// Handles a message during a recovery. Returns false if it is to be processed as usual.
     pub(crate) fn step_recovering(&mut self, state: &mut State, message: &Message) -> bool {
-        let Some(Recovering { step, attempts }) = &mut state.recovering else { return false };
+        if let Body::ReadIndexResponse { index, context } = &message.body
+            && context.starts_with(SURVEY)
+        {
+            state.note_report(message, *index, context);
+            return true;
+        }
+        let Some(Recovering { step, attempts, .. }) = &mut state.recovering else { return false };
         let Step::Confirm(request) = step else {
-            return matches!(message.body, Body::Vote(_) | Body::PreVote(_));
+            let (Body::Vote(asked) | Body::PreVote(asked)) = &message.body else { return false };
+            return !matches!(step, Step::Reach(end) if (asked.last_term, asked.last_index) >= *end);
         };
         match &message.body {
             _ if message.term < state.term => {}
@@ -202,9 +240,57 @@ impl Role {
         }
         let complete = state.log.commit().min(state.log.stable());
         let has_leader = self.leader(state).is_some();
-        state.recovering.take_if(|recovering| {
-            matches!(recovering.step, Step::CatchUp(index) if index <= complete) && has_leader
+        let own_end = state.durable_end().filter(|_| state.log.writes.durable().term == state.term);
+        state.recovering.take_if(|recovering| match recovering.step {
+            Step::CatchUp(index) => index <= complete && has_leader,
+            Step::Reach(end) => own_end >= Some(end),
+            Step::Confirm(_) | Step::Diverged => false,
         });
+        self.survey(state);
+    }
+
+    /// Asks the voters that have not reported yet. Once all have, this member may vote.
+    fn survey(&mut self, state: &mut State) {
+        let Some(Recovering { step, reports, .. }) = &mut state.recovering else { return };
+        let Step::Confirm(request) = step else { return };
+        let ConfState { voters, voters_outgoing, .. } = &state.membership;
+        // A member that has just joined knows no voters yet.
+        if voters.is_empty() || state.log.conf_changes_to(state.log.last()) > 0 {
+            return;
+        }
+        let context = Context::from([&survey_prefix(&state.membership)[..], request].concat());
+        let mut missing: Vec<NodeId> = voters.iter().chain(voters_outgoing).copied().collect();
+        missing.retain(|id| *id != state.config.id && !reports.contains_key(id));
+        state.dirty = true;
+        if !missing.is_empty() {
+            return missing
+                .into_iter()
+                .for_each(|id| state.send_recovery_request(id, Context::clone(&context)));
+        }
+        *step = Step::Reach(reports.values().map(|(_, end)| *end).max().unwrap_or_default());
+        // It may have voted in any term that another member knows.
+        let term = reports.values().map(|(term, _)| *term).fold(state.term, Term::max);
+        self.become_follower(state, term.min(Term(state.term.0 + TERM_LEAP)).next(), None);
+    }
+
+    /// Reports the end of this log in a survey. Returns false if the request is none.
+    pub(crate) fn step_survey(&self, state: &mut State, from: NodeId, request: &Context) -> bool {
+        let has_same_voters = || {
+            request.starts_with(&survey_prefix(&state.membership))
+                && state.log.conf_changes_to(state.log.last()) == 0
+        };
+        if !request.starts_with(SURVEY) {
+            return false;
+        }
+        if self.leader(state).is_none()
+            && from != state.config.id
+            && has_same_voters()
+            && let Some((term, index)) = state.durable_end()
+        {
+            let context = [request, &term.0.to_be_bytes()[..]].concat().into();
+            state.send(from, Body::ReadIndexResponse { index, context });
+        }
+        true
     }
 }
 
@@ -264,6 +350,22 @@ impl State {
     pub(crate) fn request_probe(&mut self, leader: NodeId) {
         let context = self.new_recovery_context();
         self.send_recovery_request(leader, context);
+    }
+
+    fn durable_end(&self) -> Option<End> {
+        let index = self.log.stable();
+        Some((self.log.term(index).filter(|_| !self.log.is_installing())?, index))
+    }
+
+    fn note_report(&mut self, message: &Message, index: Index, context: &[u8]) {
+        if let Some(Recovering { step: Step::Confirm(request), reports, .. }) = &mut self.recovering
+            && let Some((asked, term)) = context.split_last_chunk()
+            && asked.strip_prefix(&survey_prefix(&self.membership)[..]) == Some(request)
+            && self.membership.is_voter(message.from)
+        {
+            let term = Term(u64::from_be_bytes(*term)).min(message.term);
+            reports.insert(message.from, (message.term, (term, index)));
+        }
     }
 
     fn new_recovery_context(&mut self) -> Context {

@@ -2,7 +2,8 @@
 
 use crate::support::{Cluster, Disk};
 use raft::{
-    Body, History, Index, Message, NodeId, Raft, ReadId, ReadOutcome, Recovery, RoleKind, Status, Term,
+    Body, Change, ChangeKind, ConfState, History, Index, Message, NodeId, Raft, ReadId, ReadOutcome,
+    Recovery, RoleKind, Status, Term,
 };
 
 fn run(cluster: &mut Cluster, ids: &[u64], ticks: u64) {
@@ -108,6 +109,68 @@ fn a_leader_that_does_not_resend_is_reported() {
         cluster.receive(1, 2, 1, Body::ReadIndexResponse { index: Index(2), context: context.clone() });
     }
     assert_eq!(cluster.raft(2).recovery(), Some(Recovery::Unsupported));
+}
+
+/// Each member has an image of another time, so some have entries that the rest lack, and any subset knows that it may have lost some.
+#[test]
+fn all_voters_together_elect_the_newest_log_however_many_have_lost_entries() {
+    for voters in 1..=5_u64 {
+        let all: Vec<u64> = (1..=voters).collect();
+        for (newest, marked) in
+            (0..voters).flat_map(|at| (1..1_u64 << voters).map(move |marked| (at, marked)))
+        {
+            let is_marked = |id: u64| marked >> (id - 1) & 1 == 1;
+            let mut cluster = Cluster::voters(voters);
+            cluster.elect(1);
+            let mut images = Vec::new();
+            for id in (1..=voters).map(|step| (newest + step) % voters + 1) {
+                cluster.propose(1, "a");
+                run(&mut cluster, &all, 2);
+                images.push((id, image(&cluster, id)));
+            }
+            for (id, image) in images {
+                if is_marked(id) {
+                    restore(&mut cluster, id, image);
+                    cluster.with(id, Raft::begin_recovery);
+                } else {
+                    cluster.restart(id);
+                }
+            }
+            run(&mut cluster, &all, 150);
+            for id in &all {
+                let case = format!("member {id} of {voters}, newest {newest}, marked {marked:b}");
+                assert_eq!(
+                    (cluster.texts(*id).len(), cluster.raft(*id).recovery()),
+                    (all.len(), None),
+                    "{case}"
+                );
+                assert!(cluster.raft(*id).leader().is_some(), "{case}");
+            }
+        }
+    }
+}
+
+/// Member 2 has an image from before member 4 was added. Members 1, 2 and 4 have committed "a", and 1 has lost it too.
+#[test]
+fn a_member_that_lacks_a_change_of_the_voters_does_not_rely_on_the_former_ones() {
+    let mut cluster = Cluster::new(&ConfState::of([1, 2, 3].map(NodeId)), &[4], |_| {});
+    cluster.elect(1);
+    let before = image(&cluster, 2);
+    cluster.change(1, &Change { kind: ChangeKind::AddNode, node: NodeId(4) }.into());
+    run(&mut cluster, &[1, 2, 3, 4], 5);
+    let later = image(&cluster, 1);
+    cluster.isolate(3);
+    cluster.propose(1, "a");
+    run(&mut cluster, &[1], 2);
+    assert_eq!(cluster.texts(4), ["a"]);
+    cluster.crash(4);
+    cluster.heal();
+    for (id, image) in [(1, later), (2, before)] {
+        restore(&mut cluster, id, image);
+    }
+    cluster.with(2, Raft::begin_recovery);
+    run(&mut cluster, &[1, 2, 3], 150);
+    assert_eq!([1, 2, 3].map(|id| cluster.raft(id).leader()), [None; 3]);
 }
 
 /// The old log is long enough for the heartbeat's commit index, but has entries that were since replaced.

@@ -79,6 +79,29 @@ fn a_recorded_loss_keeps_a_member_from_voting_until_the_others_have_a_quorum() {
 }
 
 #[test]
+fn members_that_have_all_recorded_a_loss_elect_the_one_with_the_newest_log() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = start_cluster_with_elections(directory.path(), &["a", "b", "c"], |config| config);
+    let setups = [members.remove(2).stop(), members.remove(1).stop()];
+    let image = directory.path().join("image");
+    copy_directory(&setups[0].data_dir, &image);
+    members.push(restart(&setups[0]));
+    wait_until("a and c write", || members[0].put("k", "v").is_ok());
+    // Only a has the write: b has missed it, and c returns with its image.
+    let [c, b] = setups;
+    let setups = [stop_all(members).remove(0), b, c];
+    std::fs::remove_dir_all(&setups[2].data_dir).unwrap();
+    std::fs::rename(&image, &setups[2].data_dir).unwrap();
+    let records = setups.each_ref().map(|setup| setup.data_dir.join("member/lost-entries"));
+    records.iter().for_each(|record| std::fs::write(record, "").unwrap());
+
+    let members: Vec<RunningMember> = setups.iter().rev().map(restart).collect();
+    wait_until("all have the write", || members.iter().all(|running| find(running.member(), "k").is_some()));
+    wait_until("all vote again", || !records.iter().any(|record| record.exists()));
+    stop_all(members);
+}
+
+#[test]
 fn leases_are_renewed_although_a_member_with_a_stale_peer_url_is_elected() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_cluster_with_elections(directory.path(), &["a", "b", "c"], |config| config);

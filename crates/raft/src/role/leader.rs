@@ -112,6 +112,9 @@ impl Role {
     /// Takes a read of another member. Only a leader answers; the follower drops the read after an election timeout.
     pub(crate) fn step_read_index(&mut self, state: &mut State, from: NodeId, context: Context) {
         state.dirty = true;
+        if self.step_survey(state, from, &context) {
+            return;
+        }
         let Role::Leader(leader) = self else { return };
         if is_recovery_request(&context) && leader.step_recovery_request(state, from, &context) {
             return;

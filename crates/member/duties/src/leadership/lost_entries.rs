@@ -15,9 +15,8 @@ use super::LeaderState;
 const LOST: &str = "this member lacks log entries that the leader believes it has: its disk was rolled back, or a copy of it \
                     has run";
 
-const ADVICE: &str = "it catches up by itself once a quorum of the other members runs; if a majority logs this, \
-                      delete member/lost-entries on these and restart them; if the others are lost for good, start the \
-                      member with the newest data with --force-new-cluster";
+const ADVICE: &str = "it catches up by itself once a quorum of the other members runs, or all members do; if the others \
+                      are lost for good, start the member with the newest data with --force-new-cluster";
 
 const DIVERGED: &str = "this member has committed log entries that conflict with the leader's log, which a quorum shares: \
                         this disk is from another cluster with the same IDs, or the others have lost these entries. This data \

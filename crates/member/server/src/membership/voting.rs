@@ -8,8 +8,8 @@ pub fn voting_obstacle(member: &Member) -> Option<String> {
     if raft.is_recovering() {
         return Some(
             "This member has lost log entries, and does not vote until it has caught up. That needs a quorum of the other \
-             members: start them. If a majority reports this, delete member/lost-entries on these and restart them. That, \
-             like --force-new-cluster on another member than the last leader, can lose acknowledged writes."
+             members that have lost none, or else all members: start them. If that is not possible or does not help, delete \
+             member/lost-entries and restart this one. That can lose acknowledged writes."
                 .to_owned(),
         );
     }
