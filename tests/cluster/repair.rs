@@ -552,9 +552,8 @@ async fn a_member_restored_from_another_backup_than_the_majority_is_repaired() -
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_runs_while_the_majority_is_restored_is_repaired() -> Result<()> {
-    let mut cluster = cluster(3).await?;
+/// Restores two of the three members of a running cluster from its present state. Returns the snapshot.
+fn restore_a_majority(cluster: &mut Cluster) -> Result<PathBuf> {
     let saved = cluster.directory().join("saved");
     let mut save = Command::new(tests::binary());
     save.args(["ctl", "snapshot", "save", "--endpoints", &cluster.endpoint(0)]).arg(&saved);
@@ -567,7 +566,30 @@ async fn a_member_that_runs_while_the_majority_is_restored_is_repaired() -> Resu
         cluster.restore(index, &saved, &[])?;
         cluster.start_member(index)?;
     }
-    repaired(&cluster, 2).await
+    Ok(saved)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_runs_while_the_majority_is_restored_is_repaired() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    restore_a_majority(&mut cluster)?;
+    repaired(&cluster, 2).await?;
+    ensure!(!cluster.log(2).contains("the member cannot go on"), "a planned repair logs an urgent line");
+    Ok(())
+}
+
+/// It may have writes that the backup lacks, and the operator is about to restore it under its present ID.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_with_data_waits_for_its_own_restore() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    cluster.client(&[2]).await?.put("k", "v", None).await?;
+    let saved = restore_a_majority(&mut cluster)?;
+    logs(&cluster, 2, "its data may be the only copy").await?;
+    cluster.terminate(2).await?;
+    ensure!(fs::read_dir(cluster.data_directory(2))?.count() == 1, "a repair has begun");
+    cluster.wipe(2)?;
+    cluster.restore(2, &saved, &[])?;
+    cluster.restart(2).await
 }
 
 /// One emptied member has nothing to lose, and is repaired. Two are a majority, and the third has the only copy of the data.
@@ -612,6 +634,26 @@ async fn an_emptied_member_is_repaired_and_the_only_copy_of_the_data_is_not() ->
         let read = async || cluster.client(&[2]).await.ok()?.get("0", None).await.ok();
         ensure!(wait_for("it serves", read).await?.count() == 1, "the advice brings the data back");
     }
+    Ok(())
+}
+
+/// It cannot learn that the others have another history, so their leader must.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_cannot_start_is_not_repaired_by_an_emptied_majority() -> Result<()> {
+    let mut cluster = cluster(3).await?;
+    cluster.indexes().try_for_each(|index| cluster.kill(index))?;
+    let data = cluster.data_directory(2).to_owned();
+    // A volume that is not mounted.
+    fs::rename(data.join("member/wal"), cluster.directory().join("wal"))?;
+    for index in [0, 1] {
+        cluster.wipe(index)?;
+        cluster.start_member(index)?;
+    }
+    cluster.leader_of(&[0, 1]).await?;
+    cluster.start_member(2)?;
+    logs(&cluster, 2, "its data may be the only copy").await?;
+    ensure!(evidence(&data)?.is_empty() && data.join("member/cairn.redb").exists());
+    ensure!(roles(&cluster, 0).await? == (3, 0), "it is still a member");
     Ok(())
 }
 

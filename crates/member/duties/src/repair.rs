@@ -15,7 +15,8 @@
 //! without the flag. If the damage stops it, the process restarts, asks for some seconds, and tries to start again.
 //!
 //! A repair relies on the others having what the member loses. If they have another history, such as a majority that was emptied,
-//! they may not: a member with data then exits, and the operator decides ([`keep_only_copy`]).
+//! they may not: a member with data then exits, and the operator decides ([`keep_only_copy`]). One that cannot start does not
+//! learn that, so the leader refuses it.
 //!
 //! The alarm `CORRUPT` stops the writes of all clients, so the leader raises none for a member whose repair is under way
 //! ([`is_expected`]).
@@ -161,11 +162,11 @@ pub fn is_requested(host: &impl RepairHost) -> bool {
 /// before the damage is noted.
 pub fn keep_only_copy(host: &impl RepairHost) {
     let state = host.engine().shared();
-    if state.store.current_revision() > 1 || state.auth.is_enabled() {
-        host.repairs().may_be_only_copy.store(true, Ordering::Release);
-        if host.settings().auto_repair {
-            log_refusal("the other members have another history", "its data may be the only copy");
-        }
+    if (state.store.current_revision() > 1 || state.auth.is_enabled())
+        && !host.repairs().may_be_only_copy.swap(true, Ordering::AcqRel)
+        && host.settings().auto_repair
+    {
+        log_refusal("the other members have another history", "its data may be the only copy");
     }
 }
 

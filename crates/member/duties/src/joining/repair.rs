@@ -15,6 +15,8 @@
 //! - One repair runs at a time, until its member has the role that it had.
 //! - A voter is removed only if the other voters are a quorum. If it still runs, these must also be undamaged and up to date,
 //!   because the cluster loses a working vote.
+//! - A voter is removed only by a cluster in which it has served, or that was restored. A majority that was emptied founds the
+//!   cluster again under the same IDs, and the member that it has never seen has the only copy of the data.
 //! - Only the process that listens at a member's peer URL can ask for its repair. A copy of its directory cannot.
 //! - A member that was removed in any other way stays out, and so does an old copy of one that was repaired.
 //! - A repair that cannot go on raises the alarm [`apply::REPAIR_BLOCKED`], which ends with its cause.
@@ -217,6 +219,8 @@ struct View {
     /// A recent commit index. A member that has it is up to date.
     committed: Index,
     learner_limit: usize,
+    /// The log began with an empty cluster.
+    began_empty: bool,
 }
 
 impl View {
@@ -290,6 +294,13 @@ fn may_remove(cluster: &Cluster, member: &Member, view: &View) -> Result<(), Str
     }
     if member.is_learner {
         return Ok(());
+    }
+    if view.began_empty && member.client_urls.is_empty() {
+        return Err(format!(
+            "member {:x} has never served in the cluster of the others, which may have been emptied: its data may be the only \
+             copy. If they are not needed, replace the member",
+            member.id
+        ));
     }
     let voters = cluster.voters();
     if voters.len() < MIN_VOTERS {
@@ -432,6 +443,7 @@ fn observe(
         requester_at: requester.map(|(url, _)| url.clone()).collect(),
         committed: status.hard_state.commit,
         learner_limit: learner_limit(leader),
+        began_empty: leader.first_state().is_some_and(|origin| origin == crate::identity::EMPTY),
     }
 }
 

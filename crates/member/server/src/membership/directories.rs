@@ -54,11 +54,17 @@ pub(crate) async fn monitor(member: &Arc<Member>) -> String {
                     member.id()
                 );
             }
-            // Without the flag it waits for the operator's restore, refused by all.
+            // Unless it is repaired it waits for the operator's restore, refused by all.
             Verdict::Stop(Stop::OtherOrigin) if member.config().auto_repair => {
-                member
-                    .repairs
-                    .note_damage("a majority of the members was restored from another state".to_owned());
+                // The backup has the data of a member that was restored and has not written since.
+                let origin = member.identity.lock().origin().clone();
+                if origin.state.is_none() || member.shared().store.current_revision() > origin.revision {
+                    duties::repair::keep_only_copy(&**member);
+                }
+                if !member.repairs.may_be_only_copy() {
+                    let damage = "a majority of the members was restored from another state";
+                    member.repairs.note_damage(damage.to_owned());
+                }
             }
             _ => {}
         }

@@ -84,6 +84,17 @@ fn a_voter_is_removed_exactly_if_the_other_voters_can_do_without_it() {
 }
 
 #[test]
+fn a_cluster_that_began_empty_does_not_remove_a_voter_that_it_has_never_seen_serve() {
+    let (mut cluster, view) = cluster("VV-L");
+    assert!(matches!(decided(&cluster, &view, 3), Decision::Remove(3, _)), "a restored cluster");
+    let view = View { began_empty: true, ..view };
+    assert!(waits(&decided(&cluster, &view, 3), "may be the only copy"));
+    assert!(matches!(decided(&cluster, &view, 4), Decision::Remove(4, _)), "a learner that catches up");
+    cluster.members.entry(3).or_default().client_urls = vec!["http://m3:2379".to_owned()];
+    assert!(matches!(decided(&cluster, &view, 3), Decision::Remove(3, _)));
+}
+
+#[test]
 fn the_next_repair_waits_until_the_member_has_its_vote_again() {
     let (mut cluster, view) = cluster("VVV--");
     let repair = begin(&mut cluster, &view, 4);
