@@ -360,6 +360,15 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     let plan = wait_for("the increment", async || run(&undo).ok()?.ok().ok()).await?;
     ensure!(plan.contains("200 would be put back, 1 changed, 1 deleted"), "{plan}");
     run(&format!("{undo} --backup-cluster 123 --yes"))?.fails_with("nothing was done")?;
+    let elsewhere = tempfile::tempdir()?;
+    let link = elsewhere.path().join("ann:hidden@proxy");
+    std::os::unix::fs::symlink(url.trim_start_matches("file://"), &link)?;
+    let with_password = |line: &str| run(&format!("ETCD_BACKUP_URL=file://{} {line}", link.display()));
+    let shown = with_password(&undo.replace(&url, ""))?;
+    ensure!(!format!("{shown:?}").contains("hidden"), "{shown:?}");
+    let again =
+        with_password(printed_after(&shown.ok()?, "To write it: ")?.trim_end_matches(" --yes"))?.ok()?;
+    ensure!(again.contains("200 would be put back"), "{again}");
     // A compaction hides whether a missing key was created and deleted again.
     let line = printed_after(&plan, "To write it: ")?;
     put(client, "/shop/0-0", "new").await?;
@@ -704,6 +713,8 @@ async fn an_undo_outlasts_a_deletion_that_is_under_way() -> Result<()> {
     let mut wanted = before.clone();
     wanted.extend([NAMESPACE, &early, &marked, &late].map(|key| (key.to_owned(), object(false))));
     assert_eq!(registry(client).await?, wanted);
+    cairn("undo --namespace shop")?.fails_with(&format!("before its last deletion, add --to {good}"))?;
+    ensure!(cairn(&format!("get {NAMESPACE} --yaml"))?.ok()?.contains("\nkind: Any\n"));
     run(&printed_after(&done, "To undo this undo: ")?)?.ok()?;
     assert_eq!(registry(client).await?, before);
     Ok(())

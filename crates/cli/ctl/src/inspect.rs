@@ -56,13 +56,14 @@ static SHARED: [Flag; GLOBAL.len() + 2] = prepended(
     &prepended::<{ GLOBAL.len() + 1 }>(text("cluster-id", "").hidden(), &GLOBAL),
 );
 
-static GET_FLAGS: [Flag; kv::GET_FLAGS.len() + 3] = {
-    let mut flags = [RAW; kv::GET_FLAGS.len() + 3];
+static GET_FLAGS: [Flag; kv::GET_FLAGS.len() + 4] = {
+    let mut flags = [RAW; kv::GET_FLAGS.len() + 4];
     (flags[0], flags[1]) = (text("at", AT), SHOW_SECRETS);
+    flags[2] = switch("yaml", "show Kubernetes objects as YAML in a pipe too, as on a terminal");
     let mut at = 0;
     while at < kv::GET_FLAGS.len() {
         let flag = kv::GET_FLAGS[at];
-        flags[at + 3] = if matches!(flag.name.as_bytes(), b"rev") { flag.hidden() } else { flag };
+        flags[at + 4] = if matches!(flag.name.as_bytes(), b"rev") { flag.hidden() } else { flag };
         at += 1;
     }
     flags

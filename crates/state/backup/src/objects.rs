@@ -416,6 +416,12 @@ async fn delete_paths(store: &dyn ObjectStore, paths: Vec<Path>) -> (BTreeSet<Pa
             Err(error) => drop(refused.get_or_insert(error)),
         }
     }
+    // The library lists all paths of a refused request, up to a thousand.
+    if let Some(StoreError::PermissionDenied { path, .. } | StoreError::Unauthenticated { path, .. }) =
+        &mut refused
+    {
+        path.truncate(path.find(',').unwrap_or(path.len()));
+    }
     (removed, refused)
 }
 

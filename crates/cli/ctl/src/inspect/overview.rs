@@ -1,5 +1,7 @@
 //! `status`: all members of a cluster on one screen.
 
+use std::collections::BTreeSet;
+
 use api::cairnpb::{Backup, OverviewResponse};
 use api::etcdserverpb::{AlarmRequest, AlarmType};
 use futures_util::future::{join, join_all};
@@ -37,13 +39,15 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     }
     // A missing permission is an error of the command, not the silence of every member.
     let first = cluster.link().overview().await.map_err(failure)?;
-    let asked = ask_all(&cluster).await?;
+    let mut asked = ask_all(&cluster).await?;
     let outage = outage(&cluster, &first, &asked).await;
     if cluster.output.format == Format::Json {
         output::line(&json(&asked))?;
     } else {
+        let width = terminal::width().filter(|_| cluster.output.format == Format::Simple);
+        width.inspect(|width| shorten_names(&mut asked, *width));
         text(&head(&asked))?;
-        match terminal::width().filter(|_| cluster.output.format == Format::Simple) {
+        match width {
             Some(width) => text(&fitted_table(&asked, width))?,
             None => table(&asked).show(&cluster.output, String::new)?,
         }
@@ -181,11 +185,31 @@ fn table(asked: &[Asked]) -> Sheet {
     sheet
 }
 
-/// The table for a terminal. The addresses come last, where they can be shortened.
+/// Shortens the members' names if the table would need more than two parts, unless they could no longer be told apart. Host
+/// names lose their domain first.
+fn shorten_names(asked: &mut [Asked], width: usize) {
+    // The width that the other columns need in each part.
+    const BESIDE: usize = 65;
+    let most = width.max(80) - BESIDE;
+    let short = |Asked { name, .. }: &Asked| match name.split_once('.') {
+        Some((host, _)) if terminal::columns(name) > most => sheet::shortened(host, most),
+        _ => sheet::shortened(name, most),
+    };
+    if asked.iter().map(short).collect::<BTreeSet<_>>().len() == asked.len() {
+        asked.iter_mut().for_each(|one| one.name = short(one));
+    }
+}
+
+/// The table for a terminal. The addresses come last, where they can be shortened, and Cairn's version stands alone.
 fn fitted_table(asked: &[Asked], width: usize) -> String {
     let mut sheet = table(asked);
     sheet.heads[1..].rotate_left(1);
-    sheet.rows.iter_mut().for_each(|row| row[1..].rotate_left(1));
+    for row in &mut sheet.rows {
+        if let Some(version) = row.last_mut() {
+            version.truncate(version.find(" (").unwrap_or(version.len()));
+        }
+        row[1..].rotate_left(1);
+    }
     sheet.fitted(width)
 }
 
@@ -369,7 +393,7 @@ mod tests {
             ..Backup::default()
         };
         let member = |id: u64| Asked {
-            name: format!("cairn-{id}"),
+            name: format!("ip-10-0-12-10{id}.eu-west-1.compute.internal"),
             endpoint: format!("https://cairn-{id}.cairn-headless.default.svc.cluster.local:2379"),
             said: Ok(OverviewResponse {
                 header: Some(api::etcdserverpb::ResponseHeader { member_id: id, ..Default::default() }),
@@ -386,7 +410,12 @@ mod tests {
             }),
             detour: None,
         };
-        let asked = [1, 2, 3, 4, 5].map(member);
+        let mut twins = [1, 2].map(|id| Asked { name: format!("etcd.zone-{id}.example.com"), ..member(id) });
+        shorten_names(&mut twins, 80);
+        assert_eq!(twins[1].name, "etcd.zone-2.example.com");
+        let mut asked = [1, 2, 3, 4, 5].map(member);
+        shorten_names(&mut asked, 80);
+        assert_eq!(asked[4].name, "ip-10-0-12-105");
         let budget = Budgets(vec![Default::default()]).summary();
         let page =
             head(&asked) + &fitted_table(&asked, 80) + &backups(&asked) + &budget + &problems(&asked, None);

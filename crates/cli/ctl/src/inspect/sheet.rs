@@ -96,7 +96,7 @@ impl Sheet {
 }
 
 /// Replaces the middle of a text by `…`, so that it occupies at most `width` columns.
-fn shortened(text: &str, width: usize) -> String {
+pub(super) fn shortened(text: &str, width: usize) -> String {
     if terminal::columns(text) <= width {
         return text.to_owned();
     }

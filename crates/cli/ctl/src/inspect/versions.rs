@@ -172,8 +172,9 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
     let (client, until) = (cluster.link().client, Some(Instant::now() + cluster.timeout));
     let connected = Connected { client, output: cluster.output, settings: cluster.settings.clone(), until };
     let mut response = kv::read(&call, &connected, request).await?;
-    // A pipe gets the bytes as they are.
-    if io::stdout().is_terminal() && cluster.output.format == Format::Simple && !call.flags.is_set("hex") {
+    // A pipe gets the bytes as they are, unless it asks for YAML.
+    let is_readable = io::stdout().is_terminal() || call.flags.is_set("yaml");
+    if is_readable && cluster.output.format == Format::Simple && !call.flags.is_set("hex") {
         for pair in &mut response.kvs {
             let value = match call.flags.is_set("raw") {
                 true => sheet::printable(&pair.value),

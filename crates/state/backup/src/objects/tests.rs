@@ -375,6 +375,14 @@ async fn a_download_is_resumed_while_it_makes_progress() {
 }
 
 #[tokio::test]
+async fn a_refused_deletion_names_only_its_first_object() {
+    let server = Server::start(|_, _| Some(403)).await;
+    let (removed, refused) = server.open().delete_all(&["first", "second"].map(str::to_owned)).await;
+    let message = refused.unwrap().to_string();
+    assert!(removed.is_empty() && message.contains("403") && !message.contains("second"), "{message}");
+}
+
+#[tokio::test]
 async fn azure_deletes_single_blobs_if_it_may_not_send_batches() {
     let server = Server::start(|seen, _| {
         (seen.uri.contains("comp=batch") || seen.method == Method::DELETE && seen.uri.ends_with("locked"))

@@ -62,7 +62,11 @@ impl Backup {
             Moment::Revision(revision) => Until::Revision(revision),
             Moment::Time(time) => Until::Time(time.seconds),
         };
-        eprintln!("Reading the backups of cluster {id:x} at {url}");
+        // The URL of a proxy can have a password, and printed commands end up in logs.
+        let is_secret =
+            url.splitn(3, ':').nth(2).is_some_and(|rest| rest.contains('@')) || url.contains("%40");
+        let place = if is_secret { String::new() } else { format!(" at {url}") };
+        eprintln!("Reading the backups of cluster {id:x}{place}");
         let source = Source { url: url.clone(), key_file: key_file.clone(), cluster: id };
         let (found, pairs) = source.read_on_thread(Wanted { timeline: life, until }, range).await?;
         let (revision, life) = (found.moment.revision, found.timeline.to_string());
@@ -76,7 +80,7 @@ impl Backup {
             }
         }
         let given = [
-            ("backup-url", url.as_str()),
+            ("backup-url", if is_secret { "" } else { url.as_str() }),
             ("key-file", &key_file),
             ("backup-cluster", named),
             ("timeline", &life),
@@ -86,7 +90,7 @@ impl Backup {
         let backup = Backup {
             revision,
             pairs: pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect(),
-            flags: given.collect(),
+            flags: is_secret.then(|| "--from-backup".to_owned()).into_iter().chain(given).collect(),
         };
         if id == cluster.id && backup.is_of_other_history(cluster, keys).await? {
             let what = format!(

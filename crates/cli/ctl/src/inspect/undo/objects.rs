@@ -57,6 +57,16 @@ async fn deletion(cluster: &Cluster, key: &Bytes, at: i64) -> Result<Deletion, F
     }
 }
 
+/// Finds the beginning of the newest deletion of a key, even if the key exists again.
+async fn last_deletion(cluster: &Cluster, key: &Bytes) -> Result<Deletion, Failure> {
+    let request = HistoryRequest { key: key.clone(), with_values: true, limit: 0, before: 0 };
+    let versions = cluster.ask(request).await.map_err(failure)?.versions;
+    match versions.iter().find(|version| version.deleted || is_terminating(&version.value)) {
+        Some(version) => deletion(cluster, key, version.revision).await,
+        None => Ok(Deletion::None),
+    }
+}
+
 /// The revision to go back to for `--namespace`: `to`, or the one before the deletion if the namespace was being deleted then.
 /// Without `to`, the namespace must be deleted or terminating now, so that repeating the command changes nothing.
 pub(super) async fn namespace_target(
@@ -75,11 +85,16 @@ pub(super) async fn namespace_target(
             return Ok(revision - 1);
         }
         (_, Some(to)) => return Ok(to),
-        (Deletion::None, None) if exists => {
-            format!(
+        (Deletion::None, None) if exists => match last_deletion(cluster, &key).await? {
+            // It was created again, or an undo was interrupted.
+            Deletion::Began(revision, _) => format!(
+                "namespace {name} is not deleted now. To go back to before its last deletion, add --to {}",
+                revision - 1
+            ),
+            _ => format!(
                 "namespace {name} is not deleted. To undo changes in it, add --to with a revision or a time"
-            )
-        }
+            ),
+        },
         (_, None) => format!(
             "the history has no deletion of namespace {name} from its beginning. If it is compacted, add --backup-url, and --to with a time before the deletion"
         ),
