@@ -315,6 +315,89 @@ async fn a_restored_machine_and_one_with_old_data_never_serve_together() -> Resu
     has_the_data(&a).await
 }
 
+/// Restores a snapshot of a cluster with the key `k` on each of these machines.
+async fn restore_on(directory: &Path, names: &[&str]) -> Result<()> {
+    let source = Server::start(&directory.join("source"), &[])?;
+    let mut client = source.client().await?;
+    client.put("k", "v", None).await?;
+    let snapshot = crate::backup::save(&mut client, directory.join("snapshot")).await?;
+    for name in names {
+        let mut restore = Command::new(tests::binary());
+        let done = restore
+            .args(["snapshot", "restore", "--data-dir"])
+            .arg(directory.join(name))
+            .arg(&snapshot)
+            .output()?;
+        ensure!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_on_every_machine_gives_one_cluster_or_a_refusal_with_the_way_to_one() -> Result<()> {
+    let directory = TempDir::new()?;
+    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?, Port::reserve()?]);
+    let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
+    let is_refused = |name, at: usize| {
+        let mut refused = Waiting::start(&path.join(name), name, &ports[at], &join, "")?;
+        refused.says(
+            "only one machine is restored: keep the data directory of one, move those of the others away",
+        )?;
+        ensure!(!refused.child.wait()?.success());
+        Ok(())
+    };
+    restore_on(path, &["a", "b", "c"]).await?;
+    // Each serves while the other one is down, and has the same IDs and the same origin.
+    drop(machine(path, "b", &ports[1], &join).await?);
+    let a = machine(path, "a", &ports[0], &join).await?;
+    // The question of a member that has served has a short time limit, which a busy machine can exceed.
+    is_refused("b", 1).or_else(|_| is_refused("b", 1))?;
+    is_refused("c", 2)?;
+    // A supervisor starts them again while the first one restarts.
+    let a = a.kill()?;
+    is_refused("b", 1)?;
+    is_refused("c", 2)?;
+    let a = a.start()?;
+    ["b", "c"].into_iter().try_for_each(|name| std::fs::remove_dir_all(path.join(name)))?;
+    let b = machine(path, "b", &ports[1], &join).await?;
+    has_the_data(&b).await?;
+    has_the_data(&a).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_with_old_data_stops_once_a_majority_of_the_restored_cluster_runs() -> Result<()> {
+    let directory = TempDir::new()?;
+    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?]);
+    let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
+    let (a, b) = tokio::join!(machine(path, "a", &ports[0], &join), machine(path, "b", &ports[1], &join));
+    drop((a?, b?));
+    std::fs::remove_dir_all(path.join("a"))?;
+    restore_on(path, &["a"]).await?;
+    let a = machine(path, "a", &ports[0], &join).await?.kill()?;
+
+    // It comes late, while the restored cluster is down. Alone it has no quorum, and cannot keep that from starting.
+    let mut late = Waiting::start(&path.join("b"), "b", &ports[1], &join, "")?;
+    wait_for("it responds to peers", async || get(ports[1].number(), "/members").ok()).await?;
+    let a = spawn_blocking(|| a.start()).await??;
+    late.says("has its data from before")?;
+    ensure!(!late.child.wait()?.success());
+    has_the_data(&a).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_stranger_at_an_address_of_join_stops_no_member() -> Result<()> {
+    let directory = TempDir::new()?;
+    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?]);
+    let alone =
+        async |name, at: &Port| machine_with(path, name, at, &at.url(), &["--cluster-size=1"], "").await;
+    drop(alone("a", &ports[0]).await?);
+    restore_on(path, &["stranger"]).await?;
+    let _stranger = alone("stranger", &ports[1]).await?;
+    let a = machine(path, "a", &ports[0], &format!("{},{}", ports[0].url(), ports[1].url())).await?;
+    a.client().await?.put("k", "v", None).await?;
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_name_of_a_running_member_is_refused() -> Result<()> {
     let directory = TempDir::new()?;

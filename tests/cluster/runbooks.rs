@@ -1,4 +1,10 @@
 //! The procedures that etcd, kubeadm and OpenShift publish, step by step, with etcd's own tools on members of Cairn.
+//!
+//! | project | source |
+//! |---|---|
+//! | etcd | the operations guide: "Disaster recovery" and "Runtime reconfiguration" |
+//! | kubeadm | "Operating etcd clusters for Kubernetes" |
+//! | OpenShift | `cluster-restore.sh` and `restore-pod.yaml` of its cluster-etcd-operator |
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +12,9 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::GetOptions;
-use tests::{Cluster, Plan, System, wait_for};
+use futures_util::future::try_join_all;
+use tests::{Cluster, Plan, Server, System, wait_for};
+use tokio::task::spawn_blocking;
 
 const ALL: [usize; 3] = [0, 1, 2];
 
@@ -41,12 +49,6 @@ async fn cluster_with_snapshot(size: usize, flags: &[&str]) -> Result<(Cluster, 
     Ok((cluster, snapshot))
 }
 
-fn restore(cluster: &Cluster, index: usize, snapshot: &Path, flags: &[&str]) -> Result<()> {
-    cluster
-        .restore_by(index, tool("etcdutl")?.args(["snapshot", "restore"]).arg(snapshot).args(flags))
-        .map(drop)
-}
-
 /// Checks that each of these members accepts a write, and has the same data with so many keys.
 async fn expect_keys(cluster: &mut Cluster, members: &[usize], keys: i64) -> Result<()> {
     cluster.leader_of(members).await?;
@@ -60,19 +62,92 @@ async fn expect_keys(cluster: &mut Cluster, members: &[usize], keys: i64) -> Res
     cluster.wait_for_same_data(members).await.map(drop)
 }
 
-/// etcd's disaster recovery: every member is restored to a new directory, with raised revisions.
+/// Adds a member with `etcdctl`, and starts it with the members that this prints. Returns its ID.
+fn add_and_start(cluster: &mut Cluster, through: usize, index: usize, flags: &[&str]) -> Result<String> {
+    let (name, url) = (format!("m{index}"), cluster.advertised_peer(index));
+    let added = etcdctl(cluster, through, &[&["member", "add", &name, "--peer-urls", &url], flags].concat())?;
+    let members =
+        added.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).context("no members")?;
+    cluster.set_joining(index, members.trim_matches('"').to_owned());
+    cluster.start_member(index)?;
+    Ok(added.split_whitespace().nth(1).context("no ID")?.to_owned())
+}
+
+/// kubeadm and OpenShift add a learner, and promote it once it has caught up.
+async fn add_as_learner(cluster: &mut Cluster, through: usize, index: usize) -> Result<()> {
+    let id = add_and_start(cluster, through, index, &["--learner"])?;
+    let promote = async || etcdctl(cluster, through, &["member", "promote", &id]).ok();
+    wait_for("its promotion", promote).await.with_context(|| cluster.log_tails()).map(drop)
+}
+
+/// etcd's disaster recovery: every member is restored to `NAME.etcd` with a new token and raised revisions. They then start
+/// without any of the `--initial-` flags.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn etcd_restore_a_cluster() -> Result<()> {
     let (mut cluster, snapshot) = cluster_with_snapshot(3, &[]).await?;
+    let members = ALL.map(|index| format!("n{index}={}", cluster.advertised_peer(index))).join(",");
+    let mut starts = Vec::new();
     for index in ALL {
         cluster.kill(index)?;
-        cluster.set_data_directory(index, &cluster.directory().join(format!("m{index}.etcd")));
-        restore(&cluster, index, &snapshot, &["--bump-revision=1000000000", "--mark-compacted"])?;
+        let (name, peer) = (format!("n{index}"), cluster.advertised_peer(index));
+        run(tool("etcdutl")?
+            .current_dir(cluster.directory())
+            .args(["snapshot", "restore"])
+            .arg(&snapshot)
+            .args(["--name", &name, "--initial-cluster", &members, "--initial-cluster-token", "another"])
+            .args([
+                "--initial-advertise-peer-urls",
+                &peer,
+                "--bump-revision=1000000000",
+                "--mark-compacted",
+            ]))?;
+        let data = cluster.directory().join(format!("{name}.etcd"));
+        starts.push(move || {
+            Server::start_configured(&data, |client, _| {
+                let Plan { mut flags, environment, .. } = Plan::of(0);
+                flags.extend([
+                    format!("--name={name}"),
+                    format!("--data-dir={}", data.display()),
+                    format!("--listen-client-urls={client}"),
+                    format!("--advertise-client-urls={client}"),
+                    format!("--listen-peer-urls={peer}"),
+                ]);
+                (flags, environment)
+            })
+        });
     }
-    ALL.into_iter().try_for_each(|index| cluster.start_member(index))?;
-    expect_keys(&mut cluster, &ALL, KEYS).await?;
-    ensure!(cluster.wait_for_same_data(&ALL).await? > 1_000_000_000);
+    let servers = try_join_all(starts.into_iter().map(spawn_blocking)).await?;
+    for server in &servers.into_iter().collect::<Result<Vec<Server>>>()? {
+        let mut client = server.client().await?;
+        let written =
+            wait_for("it accepts a write", async || client.put("probe", "", None).await.ok()).await?;
+        ensure!(written.header().is_some_and(|header| header.revision() > 1_000_000_000));
+        ensure!(client.get("key", Some(GetOptions::new().with_prefix())).await?.count() == KEYS);
+    }
+    Ok(())
+}
+
+/// The same with the tool that each machine happens to have, and one machine comes late.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn etcd_restore_a_cluster_with_different_tools() -> Result<()> {
+    let (mut cluster, snapshot) = cluster_with_snapshot(3, &[]).await?;
+    let older = Command::new(System::Etcd.binary()?.with_file_name("etcdutl"));
+    ALL.into_iter().try_for_each(|index| cluster.kill(index))?;
+    for (index, mut tool) in [Command::new(tests::binary()), tool("etcdutl")?, older].into_iter().enumerate()
+    {
+        cluster.wipe(index)?;
+        cluster.restore_by(index, tool.args(["snapshot", "restore"]).arg(&snapshot))?;
+        cluster.start_member(index)?;
+        if index > 0 {
+            expect_keys(&mut cluster, &ALL[..=index], KEYS).await?;
+            ensure!(
+                cluster.data_directory(index).join("member/origin").exists(),
+                "it passes for an old disk"
+            );
+        }
+    }
     Ok(())
 }
 
@@ -89,11 +164,13 @@ async fn kubeadm_restore_to_another_directory() -> Result<()> {
     expect_keys(&mut cluster, &[0], KEYS).await
 }
 
-/// OpenShift's restore moves only `member` away, since the data directory is a volume, and requires that to be empty then.
+/// OpenShift's restore moves only `member` away, since the data directory is a volume, and requires that to be empty then. It
+/// restores one host as a new cluster, through a subdirectory. The other hosts lose `member` too, and are added one by one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn openshift_restore_after_member_is_moved_away() -> Result<()> {
-    let (mut cluster, snapshot) = cluster_with_snapshot(3, &["--auto-repair"]).await?;
+    let flags = ["--auto-repair", "--strict-reconfig-check=false"];
+    let (mut cluster, snapshot) = cluster_with_snapshot(3, &flags).await?;
     for index in ALL {
         let data = cluster.data_directory(index).to_owned();
         wait_for("it has recorded its cluster", async || {
@@ -103,28 +180,44 @@ async fn openshift_restore_after_member_is_moved_away() -> Result<()> {
         cluster.kill(index)?;
         fs::rename(data.join("member"), cluster.directory().join(format!("backup-of-m{index}")))?;
         ensure!(fs::read_dir(&data)?.count() == 0, "something stands beside `member`");
-        restore(&cluster, index, &snapshot, &[])?;
     }
-    ALL.into_iter().try_for_each(|index| cluster.start_member(index))?;
+    let (data, url) = (cluster.data_directory(0).to_owned(), cluster.advertised_peer(0));
+    run(tool("etcdutl")?
+        .args(["snapshot", "restore"])
+        .arg(&snapshot)
+        .args(["--name=m0", &format!("--initial-cluster=m0={url}"), "--initial-cluster-token=another"])
+        .args(["--initial-advertise-peer-urls", &url, "--data-dir"])
+        .arg(data.join("restore")))?;
+    fs::rename(data.join("restore/member"), data.join("member"))?;
+    fs::remove_dir(data.join("restore"))?;
+    cluster.start_member(0)?;
+    expect_keys(&mut cluster, &[0], KEYS).await?;
+    for index in [1, 2] {
+        add_as_learner(&mut cluster, 0, index).await?;
+    }
     expect_keys(&mut cluster, &ALL, KEYS).await
 }
 
-/// All three replace a failed member alike: remove it, add one, and start that with an empty directory. Here it has the name and
-/// the address of the failed one.
+/// All three replace a failed member alike: remove it, add one, and start that with an empty directory. In the guides of etcd and
+/// Kubernetes it is a voter with another name and address. kubeadm and OpenShift add a learner, which may have the old ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn replace_a_failed_member() -> Result<()> {
     let (mut cluster, _) = cluster_with_snapshot(3, &["--strict-reconfig-check=false"]).await?;
     cluster.make_leader(0).await?;
-    cluster.kill(2)?;
-    etcdctl(&cluster, 0, &["member", "remove", &format!("{:x}", cluster.id(2))])?;
-    fs::rename(cluster.data_directory(2).join("member"), cluster.directory().join("failed"))?;
-    let added = etcdctl(&cluster, 0, &["member", "add", "m2", "--peer-urls", &cluster.advertised_peer(2)])?;
-    let members =
-        added.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).context("no members")?;
-    cluster.set_joining(2, members.trim_matches('"').to_owned());
-    cluster.start_member(2)?;
-    expect_keys(&mut cluster, &ALL, KEYS + 1).await
+    let new = cluster.expect(System::under_test())?;
+    for (failed, members) in [(1, [0, 2, new]), (2, [0, new, 2])] {
+        cluster.kill(failed)?;
+        etcdctl(&cluster, 0, &["member", "remove", &format!("{:x}", cluster.id(failed))])?;
+        if members.contains(&failed) {
+            fs::rename(cluster.data_directory(failed).join("member"), cluster.directory().join("failed"))?;
+            add_as_learner(&mut cluster, 0, failed).await?;
+        } else {
+            add_and_start(&mut cluster, 0, new, &[])?;
+        }
+        expect_keys(&mut cluster, &members, KEYS + 1).await?;
+    }
+    Ok(())
 }
 
 /// etcd's migration of a member: stop it, copy its data directory, update its peer URL, and start it at the new place.
@@ -176,4 +269,23 @@ async fn cairn_restore_a_cluster_with_the_printed_commands() -> Result<()> {
     let (_, after) = cluster.leader_and_term_of(&ALL).await?;
     ensure!(after > before, "the term fell from {before} to {after}");
     Ok(())
+}
+
+/// The same command on every machine, without the members' flags, restores as many clusters of one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cairn_refuses_a_second_member_that_was_restored_without_its_flags() -> Result<()> {
+    let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 2], ..Plan::of(0) }).await?;
+    let snapshot =
+        crate::backup::save(&mut cluster.client(&[0]).await?, cluster.directory().join("saved")).await?;
+    for index in cluster.indexes() {
+        cluster.kill(index)?;
+        cluster.wipe(index)?;
+        let restore = ["snapshot", "restore", "--data-dir"];
+        run(Command::new(tests::binary()).args(restore).arg(cluster.data_directory(index)).arg(&snapshot))?;
+    }
+    cluster.start_member(0)?;
+    expect_keys(&mut cluster, &[0], 0).await?;
+    cluster.start_member(1)?;
+    ensure!(!cluster.ended(1).await?.success() && cluster.log(1).contains("restore each with its --name"));
+    expect_keys(&mut cluster, &[0], 0).await
 }

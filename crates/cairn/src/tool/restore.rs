@@ -95,7 +95,10 @@ const SHARED_FLAGS: [&str; 6] =
 /// What to do on the other machines after the restore `call`. `state` has the flags that select exactly the restored state.
 pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String {
     if options.members.len() == 1 {
-        return "if other machines share --join with this one, restore nothing there: start them with empty data directories\n".to_owned();
+        return "if other machines share --join with this one, restore nothing there: start them with empty data directories\n\
+                if --initial-cluster names several members, restore again with this member's --name, --initial-cluster and \
+                --initial-advertise-peer-urls: that prints the commands for the others\n"
+            .to_owned();
     }
     let is_given =
         |name: &&str| call.flags.known().iter().any(|flag| flag.name == *name) && call.flags.is_given(name);

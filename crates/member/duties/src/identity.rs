@@ -33,7 +33,7 @@ pub use self::decision::{Evidence, Probed, Stop, Verdict, decide};
 pub const RECENT: Duration = Duration::from_secs(5);
 
 /// The origin of a member that has created its cluster together with others. Restored origins are hexadecimal digests.
-const EMPTY: &str = "empty";
+pub(crate) const EMPTY: &str = "empty";
 
 /// The most directory IDs of unknown peers that are kept: any request can add one.
 const MAX_PRESENTED: usize = 64;
@@ -133,7 +133,7 @@ impl Identity {
         let members = &view.cluster.members;
         self.origin.state.is_some()
             && members.len() == 1
-            && members.values().all(|own| own.client_urls.is_empty())
+            && members.get(&view.id).is_some_and(|own| own.client_urls.is_empty())
     }
 
     /// Judges a request, and notes what it shows.
@@ -153,7 +153,7 @@ impl Identity {
                 }
                 Err(refusal)
             }
-            Verdict::Admit | Verdict::Stop(_) => {
+            Verdict::Admit | Verdict::Stop(_) | Verdict::RefuseRestore => {
                 self.objections.remove(&from);
                 self.confirm(from, origin);
                 // A member that joins meets its peers before it knows them as members.

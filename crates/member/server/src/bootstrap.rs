@@ -20,6 +20,7 @@ pub(crate) mod first_start;
 pub(crate) mod first_state;
 pub(crate) mod force_new_cluster;
 pub(crate) mod log_id;
+pub(crate) mod machines;
 mod missing_files;
 pub(crate) mod takeover;
 pub(crate) mod urls;
@@ -128,6 +129,11 @@ impl From<datadir::Error> for StartError {
             datadir::Error::Damaged(path) => Self::Damaged(path, DAMAGED_FILE.to_owned()),
         }
     }
+}
+
+/// The contents of a file without which a member can run. If it is damaged or unreadable, that is logged.
+pub(crate) fn or_warn<T>(read: Result<Option<T>, datadir::Error>) -> Option<T> {
+    read.inspect_err(|error| tracing::warn!(%error, "ignoring a file; check the disk")).ok().flatten()
 }
 
 /// Where a process gets the order of its entries from.

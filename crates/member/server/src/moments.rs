@@ -1,6 +1,6 @@
 //! Keeps on disk when revisions were written, so that a member knows it after a restart too.
 //!
-//! The file is not synced while it grows. Damage makes times unknown, and never prevents a start.
+//! The file is not synced while it grows. Damage is logged and makes times unknown, but never prevents a start.
 //! Each note has its own checksum, so a torn end is left out. A note of an entry that the log does not have
 //! is left out too: a directory may have been put back to an earlier state, or a disk may have lost what was not synced. At each
 //! start the file is written anew, with what is left.
@@ -13,6 +13,7 @@ use std::time::Duration;
 use backup::{KEPT, Moment, Note, time_text, unix_time};
 use datadir::StateFile;
 
+use crate::bootstrap::or_warn;
 use crate::member::Member;
 use crate::spawn;
 
@@ -46,12 +47,27 @@ fn head(member: &Member) -> [u8; HEAD] {
 pub(crate) fn resume(member: &Member, last: u64) {
     let moments = member.moments();
     moments.fall_behind();
-    if let Ok(Some(bytes)) = member.config().dir().read_bytes(StateFile::Moments)
-        && let Some(notes) = bytes.strip_prefix(&head(member))
-    {
-        moments.restore(read(notes, last));
+    let (dir, head) = (member.config().dir(), head(member));
+    if let Some(bytes) = or_warn(dir.read_bytes(StateFile::Moments)) {
+        if is_damaged(&bytes, &head) {
+            or_warn::<()>(Err(datadir::Error::Damaged(dir.path(StateFile::Moments))));
+        }
+        if let Some(notes) = bytes.strip_prefix(&head) {
+            moments.restore(read(notes, last));
+        }
     }
     begin(member);
+}
+
+/// True unless a crash explains the contents: it may cut the file, or leave zeros at its end.
+fn is_damaged(bytes: &[u8], head: &[u8; HEAD]) -> bool {
+    let Some((found, notes)) = bytes.split_at_checked(HEAD) else { return true };
+    // The IDs have no checksum. Those of another member differ in nearly all bytes of one.
+    let differences = found.iter().zip(head).filter(|(found, expected)| found != expected).count();
+    let written = notes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    !found.starts_with(FORMAT)
+        || (1..=4).contains(&differences)
+        || notes[..written].chunks_exact(NOTE).any(|note| decode(note).is_none())
 }
 
 /// The notes up to the first that is damaged, out of order, or of an entry after `last`. Their times may be in any order, since
@@ -214,6 +230,24 @@ mod tests {
 
     fn note(time: i64, index: u64) -> Note {
         Note { moment: Moment { time, index, revision: time * 2 }, since: time - 1 }
+    }
+
+    #[test]
+    fn flipped_bits_are_damage_and_what_a_crash_leaves_is_not() {
+        let mut head = [7; HEAD];
+        head[..8].copy_from_slice(FORMAT);
+        let bytes = [&head[..], &encode(&note(100, 1)), &encode(&note(101, 2))].concat();
+        for bit in 0..8 * bytes.len() {
+            let mut flipped = bytes.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(is_damaged(&flipped, &head), "bit {bit}");
+        }
+        for cut in HEAD..=bytes.len() {
+            assert!(!is_damaged(&bytes[..cut], &head), "cut at {cut}");
+            assert!(!is_damaged(&[&bytes[..cut], &[0; 100]].concat(), &head), "zeros from {cut}");
+        }
+        head[16..].fill(9);
+        assert!(!is_damaged(&bytes, &head), "the file of another member");
     }
 
     #[test]

@@ -13,6 +13,7 @@ use duties::repair::rejoin::{self, RejoinError};
 use parking_lot::Mutex;
 use tls::Listener;
 
+use crate::bootstrap::or_warn;
 use crate::calls::members;
 use crate::config::{ClusterState, Config};
 use crate::duty_host::PeerClient;
@@ -22,10 +23,7 @@ use crate::member::Member;
 impl RepairFiles for Config {
     fn read_record(&self) -> RepairRecord {
         let dir = self.dir();
-        let read = |file| {
-            let read = dir.read(file);
-            read.inspect_err(|error| tracing::warn!(%error, "ignoring a file; check the disk")).ok().flatten()
-        };
+        let read = |file| or_warn(dir.read(file));
         // Earlier releases always keep it beside `member`.
         read(StateFile::RepairInProgress).or_else(|| read(StateFile::Repair)).unwrap_or_default()
     }
@@ -229,14 +227,27 @@ mod tests {
     }
 
     #[test]
+    fn the_files_of_5b93d97e_keep_their_contents_and_move_into_member_unless_a_repair_runs() {
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/repair-5b93d97e");
+        for (name, stays) in [("idle", false), ("leaving", true), ("joining", true), ("done", false)] {
+            let directory = tempfile::tempdir().unwrap();
+            let (config, beside) =
+                (Config::new(directory.path().to_owned()), directory.path().join("repair.json"));
+            let old = std::fs::read(fixtures.join(name).join("repair.json")).unwrap();
+            config.dir().create().unwrap();
+            std::fs::write(&beside, &old).unwrap();
+            move_record(&config);
+            let old: serde_json::Value = serde_json::from_slice(&old).unwrap();
+            assert_eq!((serde_json::to_value(config.read_record()).unwrap(), beside.exists()), (old, stays));
+        }
+    }
+
+    #[test]
     fn the_record_is_beside_member_only_during_a_repair() {
         let directory = tempfile::tempdir().unwrap();
         let config = Config::new(directory.path().to_owned());
         let is_beside = || directory.path().read_dir().unwrap().count() > 1;
         config.dir().create().unwrap();
-        std::fs::write(directory.path().join("repair.json"), r#"{"member": 2}"#).unwrap();
-        move_record(&config);
-        assert!(!is_beside() && config.read_record().member == 2, "the file of an earlier release");
         for stage in [Stage::Leaving, Stage::Joining, Stage::Done] {
             let last = LastRepair { since: 1, damage: "x".to_owned(), former: 2, stage, gets_vote: None };
             config.update_record(|record| record.last = Some(last.clone())).unwrap();

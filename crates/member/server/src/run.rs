@@ -19,7 +19,7 @@ use engine::{Engine, Error, LogWriter, RequestId};
 use tokio::sync::mpsc;
 use wal::{Guard, LogReader, WalError};
 
-use crate::bootstrap::{self, Parts, StartError, first_state};
+use crate::bootstrap::{self, Parts, StartError, first_state, machines};
 use crate::calls::members::wait;
 use crate::clock_thread;
 use crate::compaction::{self, free_space};
@@ -388,11 +388,9 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
         // The receiver is gone once the process is ending.
         let _ = failures.send(ThreadFailure { thread: thread.to_owned(), cause: failure.to_string() });
     };
-    let may_serve = async {
-        let Err(cause) = first_state::check_other_machines(member).await else { return true };
-        let _ = failures.send(ThreadFailure { thread: "startup".to_owned(), cause });
-        false
-    };
+    // This is no damage, so no repair follows.
+    let stop = |cause| drop(failures.send(ThreadFailure { thread: "startup".to_owned(), cause }));
+    let may_serve = async { machines::check(member, true).await.map_err(stop).is_ok() };
     let once_published = async {
         member.phases.published.wait().await;
         tokio::join!(
@@ -416,6 +414,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
     tokio::select! {
         () = duties::run(&**member, hooks, fail) => {}
         () = first_state::monitor(member) => {}
+        cause = machines::monitor(member) => stop(cause),
         () = once_published => {}
         () = replicas::retirement::follow_successor(member) => {}
         () = member.memory().monitor(&**member) => {}

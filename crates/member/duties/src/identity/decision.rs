@@ -48,8 +48,17 @@ pub enum Evidence<'a> {
         /// All such peers that have responded.
         responding: &'a [u64],
     },
-    /// Before this member serves, another process has responded at an address of `--join`.
-    Machine(Probed<'a>),
+    /// Another process has responded at the address of one of the cluster's machines.
+    Machine {
+        /// Its response.
+        theirs: Probed<'a>,
+        /// The responses of all such processes.
+        responding: &'a [Probed<'a>],
+        /// It was started for the same machines. A stranger may have got the address of one.
+        is_related: bool,
+        /// This member has just started, and waits for the verdict.
+        is_starting: bool,
+    },
 }
 
 /// The result of [`decide`].
@@ -61,6 +70,8 @@ pub enum Verdict {
     Refuse(Refusal),
     /// This member must not serve with its data.
     Stop(Stop),
+    /// This directory was restored alone, and would begin a second cluster on the same machines.
+    RefuseRestore,
 }
 
 /// The reason why a member must not serve with its data.
@@ -72,16 +83,14 @@ pub enum Stop {
     OtherDirectory,
     /// The cluster has committed the addition of members that this member does not know.
     Outdated,
-    /// It was restored alone, and another machine of `--join` runs a cluster too.
-    Rival,
-    /// Another machine of `--join` runs a restored cluster without it.
-    LeftBehind,
+    /// A restore has left two clusters on the same machines, and a majority of the other one runs.
+    OtherCluster,
 }
 
 /// Judges evidence. The first matching row wins.
 ///
-/// One peer's word only refuses that peer. A member that runs stops only on evidence about itself that a majority confirms: by
-/// its refusals, or by having committed a member's addition. The rows of `--join` only keep a member from beginning to serve.
+/// One peer's word only refuses that peer, or a restore that has not become a cluster yet. A member stops only on evidence about
+/// itself that a majority confirms: by its refusals, by having committed a member's addition, or by running without it.
 #[rustfmt::skip]
 pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> Verdict {
     use Evidence::{Machine, Probe, Refusals, Request, Response, Stranger};
@@ -100,8 +109,10 @@ pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> Verdict
         Refusals if own.is_outvoted_by_one_origin()                   => Verdict::Stop(Stop::OtherOrigin),
         Stranger { theirs, has_met, responding }
             if own.is_older_than(theirs, has_met, responding)         => Verdict::Stop(Stop::Outdated),
-        Machine(_) if own.own.is_newly_restored(view)                 => Verdict::Stop(Stop::Rival),
-        Machine(theirs) if own.is_left_behind_by(theirs)              => Verdict::Stop(Stop::LeftBehind),
+        Machine { is_related: false, .. }                             => Admit,
+        Machine { .. } if own.would_begin_a_second_cluster()          => Verdict::RefuseRestore,
+        Machine { theirs, responding, is_starting, .. }
+            if own.is_outvoted_at(theirs, responding, is_starting)    => Verdict::Stop(Stop::OtherCluster),
         _                                                             => Admit,
     }
 }
@@ -197,10 +208,42 @@ impl Judge<'_> {
         has_met || running >= majority(voters.count()) && running > ours.voters().len()
     }
 
-    fn is_left_behind_by(&self, theirs: Probed<'_>) -> bool {
+    fn would_begin_a_second_cluster(&self) -> bool {
+        self.own.is_newly_restored(self.view) && !planted::is("every-restore-serves")
+    }
+
+    /// A restore that has not served yet counts only against a member that starts at the same time, which it may have missed.
+    fn is_outvoted_at(&self, theirs: Probed<'_>, responding: &[Probed<'_>], is_starting: bool) -> bool {
+        let is_with_them = |other: &&Probed<'_>| {
+            (other.known.cluster_id, &other.origin.state) == (theirs.known.cluster_id, &theirs.origin.state)
+                && self.is_other_cluster(**other)
+        };
+        let voters = theirs.known.members.iter().filter(|other| !other.is_learner).count();
+        let needed = if planted::is("one-machine-stops-a-member") { 1 } else { majority(voters) };
+        voters > 0
+            && self.is_other_cluster(theirs)
+            && responding.iter().filter(is_with_them).count() >= needed
+            && (is_starting || !self.view.has_leader && theirs.known.has_served())
+    }
+
+    /// All restores without member flags have the same cluster ID and the same member ID. Those of one state differ only by
+    /// the address of that member. A directory that etcd has run has lost its origin.
+    fn is_other_cluster(&self, theirs: Probed<'_>) -> bool {
         let Judge { own, view } = self;
-        let is_ours = theirs.known.cluster_id == view.cluster_id && theirs.origin.state == own.origin.state;
-        let mut urls = theirs.known.members.iter().flat_map(|other| &other.peer_urls);
-        theirs.origin.state.is_some() && !is_ours && !urls.any(|url| view.urls.contains(url))
+        let lists = |id: u64, urls: &[String]| {
+            let mut members = theirs.known.members.iter();
+            members.any(|other| other.id == id && other.peer_urls.iter().any(|url| urls.contains(url)))
+        };
+        let ours = || view.cluster.members.values();
+        let have_served_apart = theirs.known.has_served()
+            && ours().any(|one| !one.client_urls.is_empty())
+            && !ours().any(|one| lists(one.id, if one.id == view.id { view.urls } else { &one.peer_urls }))
+            && !planted::is("equal-restores-both-serve");
+        match (&own.origin.state, &theirs.origin.state) {
+            (None, None) => false,
+            _ if theirs.known.cluster_id != view.cluster_id => true,
+            (Some(ours), Some(other)) => ours != other || have_served_apart,
+            _ => !lists(view.id, view.urls),
+        }
     }
 }

@@ -143,25 +143,43 @@ fn a_member_gives_way_to_its_own_cluster_or_to_a_majority_only() {
 
 #[test]
 fn machines_of_join_do_not_run_as_several_clusters() {
-    let (new, grown) = (cluster(1, false), cluster(3, true));
-    let verdict = |own: Identity, view: View<'_>, theirs: &Cluster| {
-        decide(&own, view, Evidence::Machine(Probed { known: &known(theirs), origin: restored().origin() }))
-    };
+    let (new, alone, grown) = (cluster(1, false), cluster(1, true), cluster(3, true));
+    let mut twin = alone.clone();
+    twin.members.values_mut().for_each(|own| own.peer_urls = vec!["http://elsewhere:2380".to_owned()]);
+    let (old, stop) = (Identity::default, Verdict::Stop(Stop::OtherCluster));
+    // The states and member lists of both sides, how many of the other side respond, and whether this member is starting.
+    for (own, ours, other, theirs, running, is_starting, expected, case) in [
+        (restored(), &new, restored(), &new, 1, true, Verdict::RefuseRestore, "restored on every machine"),
+        (restored(), &new, old(), &grown, 1, true, Verdict::RefuseRestore, "one old machine runs"),
+        (restored(), &alone, restored(), &twin, 1, true, stop, "each has served while the other was down"),
+        (restored(), &alone, restored(), &new, 1, true, Verdict::Admit, "the other restore is refused"),
+        (restored(), &grown, restored(), &grown, 2, true, Verdict::Admit, "a restart"),
+        (restored(), &alone, old(), &grown, 2, true, stop, "the old cluster has started meanwhile"),
+        (restored(), &grown, old(), &grown, 1, true, Verdict::Admit, "one old machine has started"),
+        (old(), &grown, restored(), &new, 1, true, stop, "both start at once"),
+        (old(), &grown, restored(), &new, 1, false, Verdict::Admit, "an election beside a refused restore"),
+        (old(), &grown, restored(), &grown, 1, false, Verdict::Admit, "a minority of the restored cluster"),
+        (old(), &grown, restored(), &grown, 2, false, stop, "a late member"),
+        (old(), &grown, old(), &grown, 2, true, Verdict::Admit, "nothing was restored"),
+    ] {
+        let cluster_id = |side: &Identity| 7 + u64::from(side.origin.state.is_some());
+        let known = Known { cluster_id: cluster_id(&other), ..known(theirs) };
+        let responding = &vec![Probed { known: &known, origin: other.origin() }; running];
+        let view = View { cluster_id: cluster_id(&own), urls: &ours.members[&1].peer_urls, ..view(ours) };
+        let evidence =
+            |is_related| Evidence::Machine { theirs: responding[0], responding, is_related, is_starting };
+        assert_eq!(decide(&own, view, evidence(true)), expected, "{case}");
+        assert_eq!(decide(&own, view, evidence(false)), Verdict::Admit, "a stranger: {case}");
+    }
+    let (known, restored) = (known(&grown), restored());
+    let theirs = Probed { known: &known, origin: restored.origin() };
     assert_eq!(
-        verdict(restored(), view(&new), &new),
-        Verdict::Stop(Stop::Rival),
-        "restored on every machine"
-    );
-    assert_eq!(
-        verdict(restored(), view(&grown), &grown),
+        decide(
+            &old(),
+            View { urls: &grown.members[&1].peer_urls, ..view(&grown) },
+            Evidence::Machine { theirs, responding: &[theirs; 2], is_related: true, is_starting: true }
+        ),
         Verdict::Admit,
-        "a restart after the others have joined"
-    );
-    assert_eq!(verdict(founder(), view(&grown), &new), Verdict::Stop(Stop::LeftBehind));
-    let listed = View { urls: &grown.members[&1].peer_urls, ..view(&grown) };
-    assert_eq!(
-        verdict(founder(), listed, &grown),
-        Verdict::Admit,
-        "its peers refuse it, and it can be repaired"
+        "it has run etcd meanwhile; or its peers refuse it, and it can be repaired"
     );
 }

@@ -30,7 +30,7 @@ pub struct Known {
 
 impl Known {
     /// Members tell the cluster their client URLs when they begin to serve.
-    fn has_served(&self) -> bool {
+    pub fn has_served(&self) -> bool {
         self.members.iter().any(|member| !member.client_urls.is_empty())
     }
 }

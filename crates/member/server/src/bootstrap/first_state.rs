@@ -7,12 +7,13 @@ use datadir::StateFile;
 use duties::calls::hashes::{self, HashError};
 use duties::calls::members::{MEMBERS, decode};
 use duties::corruption::hash_at;
-use duties::identity::{Evidence, Probed, Stop, Verdict};
+use duties::identity::{Evidence, Probed, Verdict};
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use peer::client;
 
 use crate::bootstrap::first_start::FirstStart;
+use crate::bootstrap::machines;
 use crate::calls::members::{self, Known};
 use crate::config::Config;
 use crate::member::Member;
@@ -25,35 +26,42 @@ const ORIGIN: HeaderName = HeaderName::from_static("x-cairn-origin");
 /// Ours: the random number of the process that responds, by which it recognizes its own address.
 const PROCESS: HeaderName = HeaderName::from_static("x-cairn-process");
 
+/// Ours: the addresses of [`machines::addresses`], with commas between them.
+const MACHINES: HeaderName = HeaderName::from_static("x-cairn-machines");
+
 /// How often a restored member asks its peers while it may be refusing one by mistake, and the time limit of each request.
 const INTERVAL: Duration = Duration::from_millis(500);
-const TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often it checks otherwise whether that has changed.
-const IDLE: Duration = Duration::from_secs(1);
+pub(super) const IDLE: Duration = Duration::from_secs(1);
 
 /// The response of a member to a request for its member list.
-struct Response {
-    known: Known,
-    origin: Origin,
-    process: Option<HeaderValue>,
+pub(super) struct Response {
+    pub(super) known: Known,
+    pub(super) origin: Origin,
+    pub(super) process: Option<HeaderValue>,
+    /// None from etcd and earlier releases.
+    pub(super) machines: Option<Vec<String>>,
 }
 
 impl Response {
-    fn probed(&self) -> Probed<'_> {
+    pub(super) fn probed(&self) -> Probed<'_> {
         Probed { known: &self.known, origin: &self.origin }
     }
 }
 
-/// Adds this process, and the origin of a restored cluster, to a response.
+/// Adds this process, its machines, and the origin of a restored cluster, to a response.
 pub(crate) fn describe(member: &Member, headers: &mut HeaderMap) {
     headers.insert(PROCESS, duties::calls::hex(member.peers().process()));
+    let machines = HeaderValue::try_from(machines::addresses(member).join(","));
+    headers.extend(machines.ok().map(|machines| (MACHINES, machines)));
     let origin = Some(origin(member)).filter(|origin| origin.state.is_some());
     let value = origin.and_then(|origin| HeaderValue::from_bytes(&serde_json::to_vec(&origin).ok()?).ok());
     headers.extend(value.map(|value| (ORIGIN, value)));
 }
 
-fn origin(member: &Member) -> Origin {
+pub(super) fn origin(member: &Member) -> Origin {
     member.identity.lock().origin().clone()
 }
 
@@ -75,11 +83,13 @@ pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir:
 }
 
 /// The cluster of the member at `url`, and its origin.
-async fn ask(tls: &tls::Client, url: &str, limit: Duration) -> Option<Response> {
+pub(super) async fn ask(tls: &tls::Client, url: &str, limit: Duration) -> Option<Response> {
     let response = client::send(tls, url, client::get(MEMBERS), limit).await.ok()?;
     let origin = response.headers().get(ORIGIN).and_then(|json| serde_json::from_slice(json.as_bytes()).ok());
     let process = response.headers().get(PROCESS).cloned();
-    Some(Response { known: decode(&response).ok()?, origin: origin.unwrap_or_default(), process })
+    let machines = response.headers().get(MACHINES).and_then(|urls| urls.to_str().ok());
+    let machines = machines.map(|urls| urls.split(',').map(str::to_owned).collect());
+    Some(Response { known: decode(&response).ok()?, origin: origin.unwrap_or_default(), process, machines })
 }
 
 /// In a restored cluster, finds out which peers have its log, and keeps that on disk. Never ends.
@@ -134,45 +144,4 @@ async fn has_restored_data(member: &Member, id: u64, url: &str, revision: i64) -
         }),
         Err(error) => matches!(error, HashError::Compacted),
     }
-}
-
-/// Keeps the machines of `--join` from running as two clusters: one that was restored on one machine, and the old one on the
-/// others. Whichever starts while the other one runs does not serve. Both answer peers before they ask, so one sees the other.
-///
-/// # Errors
-/// This member must stop, for this reason.
-pub(crate) async fn check_other_machines(member: &Member) -> Result<(), String> {
-    let config = member.config();
-    let is_new = identity::with(member, |own, view| own.is_newly_restored(view));
-    // A machine that is switched off delays each start by this.
-    let limit = if is_new { 5 * TIMEOUT } else { TIMEOUT };
-    let responses = join_all(config.join.iter().map(|url| ask(&config.peer_tls, url, limit))).await;
-    let own = Some(duties::calls::hex(member.peers().process()));
-    for (url, response) in config.join.iter().zip(responses) {
-        let Some(response) = response.filter(|response| response.process != own) else { continue };
-        match identity::judge(member, Evidence::Machine(response.probed())) {
-            Verdict::Stop(Stop::Rival) if response.origin.state == origin(member).state => {
-                return Err(format!(
-                    "this member was restored, and so was {url}. With --join, only one machine is restored: keep the data \
-                     directory of one, move those of the others away, and start all machines. The others then join that one"
-                ));
-            }
-            Verdict::Stop(Stop::Rival) => {
-                return Err(format!(
-                    "this member was restored, but {url} still runs cluster {:x}. To use the restored data, stop all other machines of \
-                     --join and move their data directories away. To keep that cluster, move this machine's data directory away",
-                    response.known.cluster_id
-                ));
-            }
-            Verdict::Stop(_) => {
-                return Err(format!(
-                    "{url} runs a cluster that was restored from a backup, and this machine has its data from before. Move {} away, \
-                     and it joins the restored cluster",
-                    config.data_dir.display()
-                ));
-            }
-            Verdict::Admit | Verdict::Refuse(_) => {}
-        }
-    }
-    Ok(())
 }

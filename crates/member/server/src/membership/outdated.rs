@@ -73,12 +73,27 @@ fn reason(config: &Config) -> String {
     )
 }
 
+/// Marks the directory as outdated for a reason that no repair can help. Returns that with the way to undo it.
+pub(crate) fn refuse_starts(config: &Config, reason: &str) -> String {
+    let path = config.dir().path(StateFile::Outdated);
+    let reason = format!(
+        "{reason}. To keep this data instead, stop that cluster for good and delete {}",
+        path.display()
+    );
+    if let Err(error) = config.dir().write_bytes(StateFile::Outdated, reason.as_bytes()) {
+        tracing::warn!(%error, "cannot create or remove the file");
+    }
+    reason
+}
+
 /// Refuses a directory that an earlier process has found outdated. `--force-new-cluster` accepts it.
 pub(crate) fn check_start(config: &Config) -> Result<(), StartError> {
-    match config.dir().has(StateFile::Outdated)? {
-        false => Ok(()),
-        true if config.force_new_cluster => Ok(config.dir().remove(StateFile::Outdated)?),
-        true => Err(StartError::Damaged(config.data_dir.clone(), reason(config))),
+    let dir = config.data_dir.clone();
+    match config.dir().read_bytes(StateFile::Outdated)? {
+        None => Ok(()),
+        Some(_) if config.force_new_cluster => Ok(config.dir().remove(StateFile::Outdated)?),
+        Some(text) if text.is_empty() => Err(StartError::Damaged(dir, reason(config))),
+        Some(text) => Err(StartError::NotOurs(dir, String::from_utf8_lossy(&text).into_owned())),
     }
 }
 

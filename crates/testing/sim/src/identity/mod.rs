@@ -9,9 +9,11 @@
 //! | a member exchanges nothing with a new disk of a member that it has worked with | `emptied-disk-admitted` |
 //! | a member hears no clone beside the original | `clone-heard` |
 //! | an image of the first member stops when a later member reaches it | `old-image-serves` |
-//! | a member stops only if a majority has another history | `one-peer-stops-a-member`, `addressee-ignored` |
+//! | a member stops only if a majority has another history | `one-peer-stops-a-member`, `addressee-ignored`, `one-machine-stops-a-member` |
 //! | a majority with one history elects a leader, and all of it takes part | `late-member-refused` |
+//! | the machines of `--join` serve as one cluster at most | `every-restore-serves`, `equal-restores-both-serve` |
 
+mod join;
 mod operator;
 mod world;
 
@@ -36,5 +38,5 @@ pub fn run(seed: u64) -> Result<u64, String> {
             steps.push(operator::act(&mut world, &mut random));
         }
     }
-    Ok(world.stops)
+    Ok(world.stops + join::run(&mut random)?)
 }
