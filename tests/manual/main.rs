@@ -25,7 +25,7 @@ use shell::Shell;
 const NOT_REPLAYED: &[(&str, &str)] = &[
     ("cargo run ", "builds; the member that it starts runs here already"),
     ("cargo install ", "builds, and changes the machine"),
-    ("kubectl ", "needs Kubernetes"),
+    ("kubectl ", "needs Kubernetes; scripts/test/kubernetes-restore runs those of the restore"),
     ("cargo sim ", "builds, and takes its time"),
     ("scripts/test/simulate ", "the same"),
     ("scripts/test/histories ", "the same"),
