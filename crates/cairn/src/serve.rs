@@ -205,6 +205,10 @@ fn member_config(
         settings.auto_promote |= !config.is_auto_promote_given;
         settings.auto_replace |= !config.is_auto_replace_given;
     }
+    if server::is_promoting(&settings) {
+        // Clients wait.
+        settings.lone_start_delay = Duration::ZERO;
+    }
     if rejoined.is_some() {
         // It was promoted before its repair.
         settings.replica_of.clear();

@@ -112,6 +112,11 @@ impl Feed {
         positions.values().map(|(_, index)| *index).min()
     }
 
+    /// Whether a follower has asked just now.
+    pub fn has_followers(&self, now: Duration) -> bool {
+        self.positions.lock().values().any(|(at, _)| *at + DRAIN > now)
+    }
+
     /// Gives the active followers a moment to fetch all entries up to `index`, which spares them a snapshot after a handover.
     pub async fn drain(&self, clock: &impl Clock, index: u64) {
         let began = clock.now();

@@ -101,9 +101,11 @@ pub use metrics::{ETCD_VERSION, Metrics};
 pub use moments::revision_at;
 pub use peer::Secret;
 pub use repair::{begin_repair, begin_repair_of, is_repairing, rejoin, repair_advice};
-pub use replicas::directory::{Role, is_promoted, is_replica, join_with_data, prepare_role};
+pub use replicas::directory::{Role, is_promoted, is_promoting, is_replica, join_with_data, prepare_role};
 pub use replicas::promotion::{PromotionError, promote};
-pub use replicas::{Replication, is_superseded, ports_closing, replica_obstacle, replicas, requests_abandoned};
+pub use replicas::{
+    Replication, is_superseded, ports_closing, replica_obstacle, replicas, requests_abandoned,
+};
 pub use run::{Server, Serving, ThreadFailure};
 pub use service::AuthToken;
 pub use service::operations::{KeyOperation, OperationKind};

@@ -61,8 +61,6 @@ pub struct Replication {
     handed_over: Mutex<Option<Duration>>,
     /// Held while the [`Record`] changes.
     record_turn: Mutex<()>,
-    /// When a replica last sent commands.
-    commands_at: Mutex<Option<Duration>>,
     /// Replicas must turn to other sources.
     leaving: Latch,
     /// Clients must turn to other endpoints.
@@ -87,7 +85,6 @@ impl Replication {
             handed_over: Mutex::new(None),
             cluster_hash: ClusterHash::default(),
             record_turn: Mutex::default(),
-            commands_at: Mutex::default(),
             leaving: Latch::default(),
             closing: Latch::default(),
             restart: Latch::default(),
@@ -151,13 +148,12 @@ pub async fn ports_closing(member: &Member) {
     clock::race(member.stopping(), member.replication.closing.wait()).await;
 }
 
-/// Sends the replicas of a stopping process to other sources. Those that write get a moment for that, since a command whose
-/// connection breaks cannot be repeated.
+/// Sends the replicas of a stopping process to other sources. They get a moment for that, since a command whose connection breaks
+/// cannot be repeated.
 pub(crate) async fn dismiss(member: &Member) {
-    let Replication { commands_at, leaving, restart, .. } = &member.replication;
+    let Replication { feed, leaving, restart, .. } = &member.replication;
     leaving.set();
-    let is_recent = |at: Duration| member.now().saturating_sub(at) < Duration::from_secs(1);
-    if commands_at.lock().is_some_and(is_recent) && !restart.is_set() {
+    if feed.has_followers(member.now()) && !restart.is_set() {
         tokio::time::sleep(LAST_RESPONSES).await;
     }
 }

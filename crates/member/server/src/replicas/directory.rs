@@ -140,6 +140,11 @@ pub fn is_promoted(config: &Config) -> bool {
     has_left_its_source(config) == Some(true)
 }
 
+/// Whether this start finishes a promotion, so that the cluster has never had another member.
+pub fn is_promoting(config: &Config) -> bool {
+    matches!(Record::read(config), Ok(Some(Record { stage: Stage::Promoting { .. }, .. })))
+}
+
 /// Whether the data directory is a replica's, or becomes one with these settings.
 pub fn is_replica(config: &Config) -> bool {
     has_left_its_source(config).map_or(!config.replica_of.is_empty(), |has_left| !has_left)

@@ -40,18 +40,22 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
     let Some(request) = wire::decode::<Request>(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
-    if matches!(request.call, Some(Call::Propose(_))) {
-        *member.replication.commands_at.lock() = Some(member.now());
-    }
     let refusal = match request.call {
         Some(_) => obstacle(member),
         None => super::promotion::note_rival(member, &request).await.err(),
     };
+    let refuse = |refusal| Response {
+        source: replica::describe(&**member),
+        refusal: Some(refusal),
+        ..Response::default()
+    };
+    let is_held = matches!(request.call, Some(Call::Feed(_)));
     let response = match refusal {
-        Some(refusal) => {
-            Response { source: replica::describe(&**member), refusal: Some(refusal), ..Response::default() }
-        }
-        None => replica::respond(&**member, request).await,
+        Some(refusal) => refuse(refusal),
+        None => tokio::select! {
+            response = replica::respond(&**member, request) => response,
+            () = member.replication.leaving.wait(), if is_held => refuse(unavailable("is stopping")),
+        },
     };
     let body = match response.encoded_len() {
         ..SHORT => Ok(wire::encode(&response)),
