@@ -1,4 +1,5 @@
 # Prometheus rules for replicas. The members and the standbys of a cluster must be in one `job`.
+# If some replicas come and go on purpose, select the standbys by the label `replica`.
 groups:
 - name: replicas
   rules:
