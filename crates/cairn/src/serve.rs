@@ -313,8 +313,11 @@ fn wait(config: &Config, started: Started) -> ExitCode {
     });
     if let Some(error) = failure {
         // An orderly stop would acknowledge writes that may not be durable.
-        tracing::error!(error, "the member cannot go on");
         let repairs = server::begin_repair_of(member);
+        match repairs {
+            true => tracing::warn!(error, "the member restarts for its repair"),
+            false => tracing::error!(error, "the member cannot go on"),
+        }
         handle.detach();
         return if repairs { repair::start_anew() } else { ExitCode::FAILURE };
     }
