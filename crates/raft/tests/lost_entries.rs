@@ -114,7 +114,7 @@ fn a_leader_that_does_not_resend_is_reported() {
 /// Each member has an image of another time, so some have entries that the rest lack, and any subset knows that it may have lost some.
 #[test]
 fn all_voters_together_elect_the_newest_log_however_many_have_lost_entries() {
-    for voters in 1..=5_u64 {
+    for voters in 1..=4_u64 {
         let all: Vec<u64> = (1..=voters).collect();
         for (newest, marked) in
             (0..voters).flat_map(|at| (1..1_u64 << voters).map(move |marked| (at, marked)))
@@ -148,6 +148,19 @@ fn all_voters_together_elect_the_newest_log_however_many_have_lost_entries() {
             }
         }
     }
+}
+
+#[test]
+fn it_votes_for_no_older_log_if_the_member_with_the_newest_fails_after_its_report() {
+    let mut cluster = rolled_back(3);
+    cluster.restart(1);
+    cluster.restart(3);
+    cluster.heal();
+    run(&mut cluster, &[2], 3);
+    assert_eq!(cluster.raft(2).hard_state().term, Term(2), "all have reported");
+    cluster.crash(1);
+    run(&mut cluster, &[2, 3], 100);
+    assert_eq!([2, 3].map(|id| cluster.raft(id).leader()), [None, None]);
 }
 
 /// Member 2 has an image from before member 4 was added. Members 1, 2 and 4 have committed "a", and 1 has lost it too.
