@@ -55,8 +55,9 @@ impl Backup {
             named => u64::from_str_radix(named, 16)
                 .map_err(|_| Failure::args(format!("--backup-cluster: {named:?} is not a cluster ID")))?,
         };
-        let life = Some(call.flags.text(spelled(&call.flags, "timeline"))).filter(|life| !life.is_empty());
-        let life: Option<Id> = life.map(str::parse).transpose().map_err(Failure::args)?;
+        let timeline =
+            Some(call.flags.text(spelled(&call.flags, "timeline"))).filter(|timeline| !timeline.is_empty());
+        let timeline: Option<Id> = timeline.map(str::parse).transpose().map_err(Failure::args)?;
         let moment = to.parse(cluster).await?;
         let until = match moment {
             Moment::Revision(revision) => Until::Revision(revision),
@@ -68,8 +69,8 @@ impl Backup {
         let place = if is_secret { String::new() } else { format!(" at {url}") };
         eprintln!("Reading the backups of cluster {id:x}{place}");
         let source = Source { url: url.clone(), key_file: key_file.clone(), cluster: id };
-        let (found, pairs) = source.read_on_thread(Wanted { timeline: life, until }, range).await?;
-        let (revision, life) = (found.moment.revision, found.timeline.to_string());
+        let (found, pairs) = source.read_on_thread(Wanted { timeline, until }, range).await?;
+        let (revision, timeline) = (found.moment.revision, found.timeline.to_string());
         match moment {
             Moment::Time(time) => to.echo(time, &format!("revision {revision}")),
             Moment::Revision(wanted) if wanted == revision => {}
@@ -83,7 +84,7 @@ impl Backup {
             ("backup-url", if is_secret { "" } else { url.as_str() }),
             ("key-file", &key_file),
             ("backup-cluster", named),
-            ("timeline", &life),
+            ("timeline", &timeline),
         ];
         let given = given.into_iter().filter(|(_, value)| !value.is_empty());
         let given = given.map(|(flag, value)| format!("--{flag} {}", shell::word(&text::bytes(value))));
@@ -98,7 +99,7 @@ impl Backup {
             );
             if !call.flags.is_given(spelled(&call.flags, "timeline")) {
                 let advice = format!(
-                    "Leave out the backups for the cluster's own history, or add --timeline {life} for that of the backups"
+                    "Leave out the backups for the cluster's own history, or add --timeline {timeline} for that of the backups"
                 );
                 return Err(Failure::new(ERROR, format!("nothing was done: {what}. {advice}")));
             }
