@@ -15,6 +15,7 @@ mod reference;
 mod shell;
 
 use std::path::Path;
+use std::sync::Mutex;
 use std::time::Instant;
 
 use matching::Ids;
@@ -181,7 +182,14 @@ fn code_on_the_pages_about_tests_is_that_of_the_examples() {
 #[test]
 #[ignore = "needs root"]
 fn every_block_of_the_pages_gives_the_shown_output() {
-    let results: Vec<_> = SESSIONS.iter().map(|session| type_session(session)).collect();
+    // A session mostly waits, so two run at a time.
+    let waiting = Mutex::new(SESSIONS.iter());
+    let next = || waiting.lock().unwrap().next();
+    let work = || std::iter::from_fn(next).map(|session| type_session(session)).collect::<Vec<_>>();
+    let results = std::thread::scope(|scope| {
+        let other = scope.spawn(work);
+        [work(), other.join().unwrap()].concat()
+    });
     let wrong: Vec<&str> =
         results.iter().filter_map(|result| Some(result.as_ref().err()?.as_str())).collect();
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n\n"));
