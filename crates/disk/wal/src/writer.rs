@@ -405,6 +405,12 @@ impl Wal {
         self.segments.len() as u64 * self.options.segment_bytes
     }
 
+    /// The size of the segments that the entries after `index` need, in bytes.
+    pub fn size_after(&self, index: Index) -> u64 {
+        let older = recovery::first_needed(&self.segments, index).unwrap_or(0);
+        self.size() - older as u64 * self.options.segment_bytes
+    }
+
     /// The number of segments.
     pub fn segment_count(&self) -> usize {
         self.segments.len()

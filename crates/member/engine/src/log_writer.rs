@@ -23,7 +23,7 @@ pub enum LogJob {
         meta: SnapshotMeta,
         /// Followers may still need the entries after this one.
         release_to: Index,
-        /// An active follower does need the entries after this one. They are kept unless the log is larger than the
+        /// An active follower does need the entries after this one. They are kept unless they are larger than the
         /// store: then another snapshot costs less.
         needed_after: Option<Index>,
     },
@@ -136,7 +136,8 @@ impl LogWriter {
                 wal.append_snapshot(&meta)?;
                 *batch.encoding_record.get_or_insert(Duration::ZERO) += host.now() - began;
                 batch.must_sync = true;
-                let needed = needed_after.filter(|_| wal.size() <= host.engine().backend.size());
+                let needed =
+                    needed_after.filter(|index| wal.size_after(*index) <= host.engine().backend.size());
                 batch.release_to = Some(needed.map_or(release_to, |needed| needed.min(release_to)));
             }
         }
