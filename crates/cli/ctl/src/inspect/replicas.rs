@@ -27,14 +27,16 @@ impl<'a> Tree<'a> {
                 *known = if replica.silence < known.silence { replica } else { known };
             }
         }
-        // A replica that has become a member, or has returned without its data, has its name and another ID.
-        let reporting = tree
-            .replicas
-            .values()
-            .filter(|replica| replica.silence < SILENT)
-            .map(|replica| replica.name.as_str());
-        let names: Vec<&str> = reporting.chain(tree.members.values().copied()).collect();
-        tree.replicas.retain(|(_, name), replica| replica.silence < SILENT || !names.contains(name));
+        // A replica that has become a member, or has returned without its data, has its name and another ID. One that a
+        // Deployment has replaced has left its client URL to others.
+        let reporting: Vec<&Replica> =
+            tree.replicas.values().copied().filter(|one| one.silence < SILENT).collect();
+        let is_replaced = |gone: &Replica| {
+            let is_shared = |url: &String| !url.contains("//localhost:") && gone.client_urls.contains(url);
+            tree.members.values().any(|name| *name == gone.name)
+                || reporting.iter().any(|one| one.name == gone.name || one.client_urls.iter().any(is_shared))
+        };
+        tree.replicas.retain(|_, replica| replica.silence < SILENT || !is_replaced(replica));
         tree
     }
 
@@ -106,10 +108,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_that_is_gone_is_a_problem_unless_its_name_has_returned() {
+    fn a_replica_that_is_gone_is_a_problem_unless_it_was_replaced() {
         let replica = |id: u64, name: &str, silence: f64| Replica {
             id,
             name: name.to_owned(),
+            client_urls: vec![format!(
+                "http://{}:2379",
+                if name.starts_with("pod") { "service" } else { "localhost" }
+            )],
             silence,
             is_current: silence == 0.0,
             ..Replica::default()
@@ -119,6 +125,8 @@ mod tests {
             replica(2, "pod", 900.0),
             replica(3, "pod", 0.0),
             replica(4, "joined", 900.0),
+            replica(5, "pod-of-the-last-rollout", 900.0),
+            replica(6, "other", 0.0),
         ];
         let overview =
             OverviewResponse { name: "joined".to_owned(), replicas, ..OverviewResponse::default() };
