@@ -165,12 +165,13 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     }
     let scratch = Staging::scratch(&options.data_dir)?;
     options.snapshot = scratch.path().join("snapshot.db");
-    let found = block_on(async || {
+    let (source, found) = block_on(async || {
         let archive = store.settled(call, wanted).await?;
         let found = save_to(&store, &archive, wanted, scratch.path(), &options.snapshot).await?;
         eprintln!("restoring cluster {:x} from {}", archive.cluster, objects(&found.route));
-        Ok(found)
+        Ok((archive.cluster, found))
     })?;
+    options.token = restore::token(call, &options, source);
     let Moment { index, revision: reached, .. } = found.moment;
     if revision != 0 && reached != revision {
         return Err(Failure::from(format!("entry {index} has revision {reached}, not {revision}")));

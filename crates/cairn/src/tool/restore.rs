@@ -88,6 +88,18 @@ pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
     })
 }
 
+/// The token for a restore of the cluster `source`. The default flags give one cluster ID, which all clusters that are restored
+/// without flags would share, and with it their backups. So only the cluster that has this ID gets it.
+pub(super) fn token(call: &Call, options: &Restore, source: u64) -> String {
+    let has_flags = ["initial-cluster", "initial-cluster-token"].iter().any(|flag| call.flags.is_given(flag));
+    let ids = server::founders(&options.members, &options.token)
+        .map(|founders| Vec::from_iter(founders.into_keys()));
+    match has_flags || ids.is_ok_and(|ids| server::cluster_id(&ids) == source) {
+        true => options.token.clone(),
+        false => format!("{}-{source:x}", options.token),
+    }
+}
+
 /// The flags of `cairn restore` that are the same for all members. The others name one member, or select the state.
 const SHARED_FLAGS: [&str; 6] =
     ["url", "backup-url", "key-file", "cluster", "initial-cluster", "initial-cluster-token"];
@@ -160,6 +172,25 @@ mod tests {
         assert_eq!(commands, [second]);
         assert_eq!(steps(&format!("{first} --index 5")), "");
         assert!(steps("restore s3://b").contains("start them with empty data directories"));
+    }
+
+    #[test]
+    fn clusters_that_are_restored_without_flags_keep_different_ids() {
+        const DEFAULT: u64 = 0xcdf8_1819_4e3a_8c32;
+        let id = |line: &str, source| {
+            let line: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+            let (_, call) = crate::tool::parse(&CAIRN, &line).unwrap();
+            let options = new_member(&call).unwrap();
+            let founders = server::founders(&options.members, &token(&call, &options, source)).unwrap();
+            server::cluster_id(&Vec::from_iter(founders.into_keys()))
+        };
+        let [one, other, default] = [1, 2, DEFAULT].map(|source| id("restore s3://b", source));
+        assert!(one != other && one != DEFAULT && default == DEFAULT);
+        assert_eq!(
+            id("restore s3://b --initial-cluster default=http://localhost:2380", 1),
+            DEFAULT,
+            "as etcdutl"
+        );
     }
 
     #[test]
