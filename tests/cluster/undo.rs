@@ -634,6 +634,10 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
         Ok::<_, anyhow::Error>(cairn(&format!("log {flags}"))?.ok()?.matches(" revision ").count())
     };
     assert_eq!(entries("--deletions")?, 4);
+    ensure!(
+        cairn(&format!("undo --kind pvc --to {good}"))?.err.contains("shop is deleted, and is not selected")
+    );
+    ensure!(cairn(&format!("undo --namespace shop --to {}", marked + 4))?.err.contains("already deleted"));
     assert_eq!(entries("--namespace shop --kind Service,widgets.example.com")?, 4);
     assert_eq!(entries("--namespace shop --exclude /registry/p --exclude /registry/n")?, 5);
     assert_eq!(cairn(&format!("diff --kind secrets --from {good}"))?.ok()?, format!("+ {OTHER}\n"));
@@ -750,5 +754,36 @@ async fn a_deleted_owner_and_misspelled_names_get_a_warning() -> Result<()> {
             "{warnings}"
         );
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_namespace_comes_back_from_a_backup_of_any_moment_of_its_deletion() -> Result<()> {
+    const NAMESPACE: &str = "/registry/namespaces/shop";
+    const SECRET: &str = "/registry/secrets/shop/db";
+    let (directory, backups) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let url = format!("--backup-url=file://{}", backups.path().display());
+    let server = Server::start(directory.path(), &[&url])?;
+    let client = &mut server.client().await?;
+    let cairn = |line: &str| run(&format!("cairn {line} --endpoints {}", server.endpoint()));
+    for key in [NAMESPACE, SECRET] {
+        put(client, key, &object(false)).await?;
+    }
+    let wanted = registry(client).await?;
+    cairn("backup now")?.ok()?;
+    put(client, NAMESPACE, &object(true)).await?;
+    client.delete(SECRET, None).await?;
+    // The controller updates the status.
+    let during = put(client, NAMESPACE, &object(true)).await?;
+    client.delete(NAMESPACE, None).await?;
+    let after = put(client, "other", "v").await?;
+    cairn("backup now")?.ok()?;
+    client.compact(after, None).await?;
+
+    let undo = |to: i64| cairn(&format!("undo --namespace shop --to {to} {url}"));
+    ensure!(undo(after)?.err.contains("choose an earlier --to"));
+    let plan = wait_for("the increment", async || undo(during).ok()?.ok().ok()).await?;
+    run(&printed_after(&plan, "To write it: ")?)?.ok()?;
+    assert_eq!(registry(client).await?, wanted);
     Ok(())
 }

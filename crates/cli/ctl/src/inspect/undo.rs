@@ -148,14 +148,7 @@ impl<'a> Undo<'a> {
     ) -> Result<Self, Failure> {
         let typed = Typed { flag: "to", text: call.flags.text("to") };
         let (to, backup) = if reads_backup(call) {
-            let (key, range_end) = scope.range();
-            let backup = Backup::read(
-                call,
-                cluster,
-                typed,
-                RangeRequest { key, range_end, ..RangeRequest::default() },
-            )
-            .await?;
+            let backup = objects::read_backup(call, cluster, &scope, typed).await?;
             (backup.revision, Some(backup))
         } else if typed.text.is_empty() {
             (objects::namespace_target(cluster, &scope, None).await?, None)

@@ -5,14 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::KeyRange;
 use api::cairnpb::{HistoryRequest, Version};
+use api::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kubernetes::Metadata;
 
+use super::backup::Backup;
 use super::plan::{Action, Rules, Step};
+use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::inspect::cluster::{Cluster, failure};
+use crate::inspect::moment::Typed;
 use crate::inspect::scope::Scope;
 use crate::inspect::sheet;
 
@@ -27,6 +32,10 @@ const MAX_DEPTH: usize = 16;
 
 pub(super) fn is_terminating(value: &[u8]) -> bool {
     kubernetes::metadata(value).is_some_and(|metadata| metadata.is_terminating)
+}
+
+fn namespace_key(root: &[u8], name: &str) -> Bytes {
+    [root, b"namespaces/", name.as_bytes()].concat().into()
 }
 
 /// What a key's history says about a deletion.
@@ -75,7 +84,7 @@ pub(super) async fn namespace_target(
     to: Option<i64>,
 ) -> Result<i64, Failure> {
     let namespace = &scope.selection.namespace;
-    let key = Bytes::from([&scope.selection.root[..], b"namespaces/", namespace.as_bytes()].concat());
+    let key = namespace_key(&scope.selection.root, namespace);
     let (name, at) = (sheet::name(namespace), to.unwrap_or(cluster.revision));
     let newest = HistoryRequest { key: key.clone(), with_values: false, limit: 1, before: at + 1 };
     let exists = cluster.ask(newest).await.map_err(failure)?.versions.first().is_some_and(|one| !one.deleted);
@@ -83,6 +92,12 @@ pub(super) async fn namespace_target(
         (Deletion::Began(revision, _), _) if exists || to.is_none() => {
             eprintln!("The deletion of namespace {name} began at revision {revision}.");
             return Ok(revision - 1);
+        }
+        (Deletion::Began(..), Some(to)) => {
+            eprintln!(
+                "Namespace {name} was already deleted at revision {to}. To undo that deletion, leave out --to."
+            );
+            return Ok(to);
         }
         (_, Some(to)) => return Ok(to),
         (Deletion::None, None) if exists => match last_deletion(cluster, &key).await? {
@@ -100,6 +115,42 @@ pub(super) async fn namespace_target(
         ),
     };
     Err(Failure::new(ERROR, format!("nothing was done: {why}")))
+}
+
+/// Reads the backups at `to`. As [`namespace_target`] does, it goes further back while the Namespace of `--namespace` is
+/// terminating there, one version for each reading.
+pub(super) async fn read_backup(
+    call: &Call,
+    cluster: &Cluster,
+    scope: &Scope,
+    to: Typed<'_>,
+) -> Result<Backup, Failure> {
+    let (key, range_end) = scope.range();
+    let namespace = namespace_key(&scope.selection.root, &scope.selection.namespace);
+    // A printed command keeps its revisions.
+    let can_move = !scope.selection.namespace.is_empty()
+        && !call.flags.is_given("seen")
+        && KeyRange::from_request(&key, &range_end).contains(&namespace);
+    let keys = RangeRequest { key, range_end, ..RangeRequest::default() };
+    let (mut backup, name) =
+        (Backup::read(call, cluster, to, keys.clone()).await?, sheet::name(&scope.selection.namespace));
+    while let Some(pair) = backup.pairs.get(&namespace).filter(|pair| can_move && is_terminating(&pair.value))
+    {
+        let earlier = (pair.mod_revision - 1).to_string();
+        eprintln!(
+            "Namespace {name} was being deleted at revision {}; going back to {earlier}.",
+            backup.revision
+        );
+        drop(backup);
+        backup = Backup::read(call, cluster, Typed { flag: "to", text: &earlier }, keys.clone()).await?;
+    }
+    if can_move && !backup.pairs.contains_key(&namespace) {
+        eprintln!(
+            "Namespace {name} did not exist at revision {}. If it was deleted by then, choose an earlier --to.",
+            backup.revision
+        );
+    }
+    Ok(backup)
 }
 
 /// Makes the steps that would bring back a terminating object write the version from before its deletion began. Without that
@@ -131,6 +182,7 @@ pub(super) async fn skip_terminating_versions(
 }
 
 /// Marks the objects that are put back into a terminating namespace, or whose owners are all deleted, unless the plan has these too.
+/// Warns of namespaces that stay deleted.
 pub(super) async fn mark_doomed(cluster: &Cluster, scope: &Scope, steps: &mut [Step]) {
     let written = steps.iter().filter(|step| step.action.writes() && step.wanted.is_some());
     let planned: BTreeSet<Bytes> = written.map(|step| step.key.clone()).collect();
@@ -147,18 +199,22 @@ pub(super) async fn mark_doomed(cluster: &Cluster, scope: &Scope, steps: &mut [S
         }
         newest[key].clone()
     };
+    let mut missing = BTreeSet::new();
     for step in steps.iter_mut().filter(|step| step.action.writes() && step.revives) {
         let Some((wanted, path)) = step.wanted.as_ref().and_then(|pair| Some((pair, scope.path(pair)?)))
         else {
             continue;
         };
-        let namespace = Bytes::from([path.root, b"namespaces/", path.namespace.as_bytes()].concat());
+        let namespace = namespace_key(path.root, path.namespace);
         if !path.namespace.is_empty()
             && !planned.contains(&namespace)
-            && look_up(&namespace).await.is_some_and(|version| is_terminating(&version.value))
+            && let Some(version) = look_up(&namespace).await
         {
-            step.doomed_by = Some(namespace);
-            continue;
+            missing.extend(version.deleted.then(|| sheet::name(path.namespace)));
+            if is_terminating(&version.value) {
+                step.doomed_by = Some(namespace);
+                continue;
+            }
         }
         let owners = kubernetes::metadata(&wanted.value).map_or(Vec::new(), |metadata| metadata.owners);
         let mut deleted = Vec::new();
@@ -177,6 +233,11 @@ pub(super) async fn mark_doomed(cluster: &Cluster, scope: &Scope, steps: &mut [S
             }
         }
         step.doomed_by = deleted.first().filter(|_| deleted.len() == owners.len()).cloned();
+    }
+    for name in missing {
+        eprintln!(
+            "Namespace {name} is deleted, and is not selected. `cairn undo --namespace {name}` puts it back with its objects."
+        );
     }
 }
 
