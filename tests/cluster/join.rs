@@ -385,16 +385,14 @@ async fn a_machine_with_old_data_stops_once_a_majority_of_the_restored_cluster_r
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_stranger_at_an_address_of_join_stops_no_member() -> Result<()> {
+async fn a_restore_on_a_machine_of_join_that_is_no_member_stops_no_member() -> Result<()> {
     let directory = TempDir::new()?;
     let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?]);
-    let alone =
-        async |name, at: &Port| machine_with(path, name, at, &at.url(), &["--cluster-size=1"], "").await;
-    drop(alone("a", &ports[0]).await?);
-    restore_on(path, &["stranger"]).await?;
-    let _stranger = alone("stranger", &ports[1]).await?;
-    let a = machine(path, "a", &ports[0], &format!("{},{}", ports[0].url(), ports[1].url())).await?;
-    a.client().await?.put("k", "v", None).await?;
+    let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
+    drop(machine_with(path, "a", &ports[0], &ports[0].url(), &["--cluster-size=1"], "").await?);
+    restore_on(path, &["drill"]).await?;
+    let _drill = machine(path, "drill", &ports[1], &join).await?;
+    machine(path, "a", &ports[0], &join).await?.client().await?.put("k", "v", None).await?;
     Ok(())
 }
 

@@ -7,7 +7,7 @@
 //! | OpenShift | `cluster-restore.sh` and `restore-pod.yaml` of its cluster-etcd-operator |
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};

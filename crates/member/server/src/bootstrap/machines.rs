@@ -13,8 +13,7 @@ use crate::membership::{identity, outdated};
 /// The addresses of `--join`. Without that flag, those of `--initial-cluster` if the member was restored without the others.
 pub(super) fn addresses(member: &Member) -> Vec<String> {
     let config = member.config();
-    let is_restored_alone = || origin(member).state.is_some() && member.cluster().members.len() == 1;
-    match config.join.is_empty() && config.initial_cluster.len() > 1 && is_restored_alone() {
+    match config.join.is_empty() && config.initial_cluster.len() > 1 && is_restored_alone(member) {
         true => config.initial_cluster.values().flatten().cloned().collect(),
         false => config.join.clone(),
     }
@@ -22,8 +21,21 @@ pub(super) fn addresses(member: &Member) -> Vec<String> {
 
 /// True if the process at `url`, which has the addresses `theirs`, was started for the same machines. Lists change when a
 /// cluster grows or shrinks.
-fn is_related(ours: &[String], url: &str, theirs: &[String]) -> bool {
+fn shares_machines(ours: &[String], url: &str, theirs: &[String]) -> bool {
     ours == theirs || theirs.iter().any(|address| address != url && ours.contains(address))
+}
+
+/// True if neither cluster has a member on a machine of the other. Flags go on naming machines that were removed, and may be in
+/// use for something else. A member that was restored alone has no list that could tell.
+fn is_retired(member: &Member, url: &str, theirs: &Response) -> bool {
+    let cluster = member.cluster();
+    let is_theirs =
+        |ours: &String| ours == url || theirs.known.members.iter().any(|one| one.peer_urls.contains(ours));
+    !is_restored_alone(member) && !cluster.members.values().flat_map(|one| &one.peer_urls).any(is_theirs)
+}
+
+fn is_restored_alone(member: &Member) -> bool {
+    origin(member).state.is_some() && member.cluster().members.len() == 1
 }
 
 /// Asks the other machines once. Call it before the member serves: both sides respond before they ask, so one sees the other.
@@ -31,6 +43,9 @@ fn is_related(ours: &[String], url: &str, theirs: &[String]) -> bool {
 /// # Errors
 /// This member must stop, for this reason.
 pub(crate) async fn check(member: &Member, is_starting: bool) -> Result<(), String> {
+    if crate::replicas::has_left_its_machines(member.config()) {
+        return Ok(());
+    }
     let (config, addresses) = (member.config(), addresses(member));
     let is_new = identity::with(member, |own, view| own.is_newly_restored(view));
     // A machine that is switched off delays each start by this.
@@ -49,7 +64,7 @@ pub(crate) async fn check(member: &Member, is_starting: bool) -> Result<(), Stri
     let responding: &[Probed<'_>] = &others.iter().map(|(_, other)| other.probed()).collect::<Vec<_>>();
     for (url, response) in &others {
         let is_related = match &response.machines {
-            Some(theirs) => is_related(&addresses, url, theirs),
+            Some(theirs) => shares_machines(&addresses, url, theirs) && !is_retired(member, url, response),
             None => is_new && !config.join.is_empty(),
         };
         let evidence = Evidence::Machine { theirs: response.probed(), responding, is_related, is_starting };
@@ -121,7 +136,7 @@ mod tests {
             ("abc", "", false),
             ("abc", "cxy", false),
         ] {
-            assert_eq!(is_related(&list(ours), "c", &list(theirs)), expected, "{ours} and {theirs}");
+            assert_eq!(shares_machines(&list(ours), "c", &list(theirs)), expected, "{ours} and {theirs}");
         }
     }
 }

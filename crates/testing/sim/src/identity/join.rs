@@ -1,4 +1,6 @@
 //! The machines of `--join`, any of which are restored, emptied, stopped and started in any order.
+//!
+//! All of them count as related. `server` decides that by their flags and member lists.
 
 use apply::{Cluster, Member};
 use backup::Origin;
