@@ -141,6 +141,7 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     write_log(&log_dir, &metadata, &meta, term)?;
     if is_there {
         own_as(&options.data_dir, new.member())?;
+        own_as(&options.data_dir, &log_dir)?;
     }
     let above_log = log_dir.ancestors().skip(1).take_while(|dir| dir.starts_with(data.path()));
     for dir in [log_dir.as_path(), new.member()].into_iter().chain(above_log).chain([data.path()]) {
