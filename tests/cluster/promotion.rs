@@ -145,6 +145,11 @@ async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> 
     assert!(
         old.member_list().await?.members().iter().any(|one| one.client_urls() == [cluster.endpoint(standby)])
     );
+    let (_, status) = cairn(&cluster, 0, "status")?;
+    assert!(
+        status.contains(&format!("its cluster: m{standby} at {}", cluster.endpoint(standby))),
+        "{status}"
+    );
     cluster.wait_for_same_data(&[standby, lower, 0, 1, 2]).await?;
 
     // And back again.

@@ -17,6 +17,8 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/peer"
 )
 
 // The limit of one request, and of the wait for the last event.
@@ -53,6 +55,7 @@ func main() {
 	flag.StringVar(&tls.KeyFile, "key", "", "")
 	flag.Parse()
 	config.Endpoints, config.Logger = flag.Args(), zap.NewNop()
+	config.DialOptions = []grpc.DialOption{grpc.WithChainUnaryInterceptor(logSlow)}
 	if !tls.Empty() {
 		config.TLS = must(tls.ClientConfig())
 	}
@@ -124,6 +127,17 @@ func timed(call func(context.Context) error) {
 	mutex.Lock()
 	defer mutex.Unlock()
 	result.Requests = append(result.Requests, done)
+}
+
+// logSlow names the server of an attempt that has hung.
+func logSlow(ctx context.Context, method string, in, out any, conn *grpc.ClientConn, call grpc.UnaryInvoker, options ...grpc.CallOption) error {
+	var server peer.Peer
+	began := time.Now()
+	err := call(ctx, method, in, out, conn, append(options, grpc.Peer(&server))...)
+	if took := time.Since(began); took > 10*time.Second {
+		log.Println(method, "at", server.Addr, "took", took, err)
+	}
+	return err
 }
 
 func keepAlive(renewals <-chan *clientv3.LeaseKeepAliveResponse) {

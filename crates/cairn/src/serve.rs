@@ -247,6 +247,7 @@ fn member_config(
             .text("token", &token),
     );
     settings.cluster_token = token;
+    settings.joins_with_data = has_replica_data;
     if has_replica_data {
         let joining = server::Config { peer_tls: peer_tls.clone(), ..settings.clone() };
         server::join_with_data(&joining).map_err(|error| error.to_string())?;

@@ -109,6 +109,9 @@ pub struct Config {
     /// since connect meanwhile.
     #[serde(skip)]
     pub lone_start_delay: Duration,
+    /// It was a replica until this start, so it has clients that would not accept a learner's refusals.
+    #[serde(skip)]
+    pub joins_with_data: bool,
     /// `--heartbeat-interval`: one tick of the raft clock.
     #[serde(rename = "heartbeat-interval")]
     #[default(Duration::from_millis(100))]

@@ -271,6 +271,12 @@ impl Member {
         if tokio::time::timeout(self.config.ready_timeout, self.phases.published.wait()).await.is_err() {
             tracing::warn!("timed out waiting for the ready notification");
         }
+        let votes = async {
+            while self.config.joins_with_data && self.is_learner() {
+                tokio::time::sleep(self.config.heartbeat).await;
+            }
+        };
+        let _ = tokio::time::timeout(self.config.ready_timeout, votes).await;
     }
 
     /// Waits until the member's name and URLs are published, without a time limit.

@@ -38,6 +38,7 @@ use self::follower::Follower;
 use self::hashes::ClusterHash;
 use self::record::Record;
 use self::transfers::Transfers;
+use crate::config::Config;
 use crate::member::Member;
 use crate::spawn;
 
@@ -197,11 +198,26 @@ pub(crate) fn follow_lineage(member: &Member) {
         tracing::warn!(
             "the cluster has handed over; this member serves no clients until it can follow the promoted replica"
         );
+        if member.cluster().lineage.fence.as_ref().is_some_and(|fence| fence.peer_urls.is_empty()) {
+            tracing::warn!(
+                "the promoted replica runs an earlier release; restart this member with --replica-of and its peer URL"
+            );
+        }
         member.replication.closing.set();
         if let Err(error) = record::write_successor(member.config(), successor) {
             tracing::warn!(%error, "cannot note the handover; as a replica, this member will need an empty data directory");
         }
     }
+}
+
+/// Whether `--join` names this process. A standby with the settings of its members names only them.
+fn is_named_by_join(config: &Config) -> bool {
+    config.peer_urls.iter().any(|url| config.join.contains(url))
+}
+
+/// Whether this is a promoted standby whose `--join` still names the machines of its former cluster.
+pub(crate) fn has_left_its_machines(config: &Config) -> bool {
+    !is_named_by_join(config) && directory::is_promoted(config)
 }
 
 /// A random number that is not 0.

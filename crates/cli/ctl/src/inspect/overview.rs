@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use api::cairnpb::{Backup, OverviewResponse};
-use api::etcdserverpb::{AlarmRequest, AlarmType};
+use api::etcdserverpb::{AlarmRequest, AlarmType, MemberListRequest};
 use futures_util::future::{join, join_all};
 use go::json_string;
 use when::Time;
@@ -55,6 +55,9 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
             text("\n")?;
             replicas.show(&cluster.output, String::new)?;
         }
+        if first.is_replica {
+            text(&members_behind(&cluster).await)?;
+        }
         let budget = |one: &Asked| Some((one.name.clone(), one.said.as_ref().ok()?.budget.clone()?));
         let budgets = Budgets(asked.iter().filter_map(budget).collect());
         // A terminal has no room for a table of zeros.
@@ -65,6 +68,21 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
         text(&(table + &backups(&asked) + &line + &problems(&asked, outage.as_deref())))?;
     }
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
+}
+
+/// A line with the members of the cluster that a replica follows. After a move they are not those that the operator knows.
+async fn members_behind(cluster: &Cluster) -> String {
+    let Ok(list) = cluster.ask(MemberListRequest { linearizable: false }).await else { return String::new() };
+    // The replica lists itself first. An earlier release lists only itself.
+    let named = list.members.iter().skip(1);
+    let named: Vec<String> = named
+        .map(|one| format!("{} at {}", sheet::name(&one.name), sheet::name(&one.client_ur_ls.join(","))))
+        .collect();
+    if named.is_empty() {
+        String::new()
+    } else {
+        format!("\nThe members of its cluster: {}.\n", named.join("; "))
+    }
 }
 
 /// Asks each member directly. Through a tunnel only one can be reached, and that one fetches the overviews of the others.

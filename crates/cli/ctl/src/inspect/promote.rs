@@ -54,8 +54,7 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::new(BAD_CONNECTION, trouble));
     }
     let client = Client::connect(&settings).await.map_err(failure)?;
-    let before =
-        client.ask(request(Action::Get), Some(Instant::now() + call.timeout())).await.map_err(failure)?;
+    let before = client.ask(request(Action::Get), Some(Instant::now() + patience)).await.map_err(failure)?;
     let header = before.header.unwrap_or_default();
     if let Some(wanted) = wanted.filter(|wanted| *wanted != header.cluster_id) {
         let found = header.cluster_id;
@@ -170,7 +169,8 @@ fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
     let result = match is_planned {
         true => format!(
             "The last revision of the source is {last_revision}, {age}. Nothing was lost, and revisions continue.\n\
-             The old members become replicas of it by themselves. Restart those of an earlier release with --replica-of {urls}"
+             The old members become replicas of it by themselves. If either side runs an earlier release, restart them with \
+             --replica-of {urls}"
         ),
         false => format!(
             "The last revision from the source is {last_revision}, {age}. Later writes of the source are lost.\n\

@@ -270,8 +270,11 @@ fn replicas(member: &Member, to: &Readings) {
         flag(is_fenced),
     );
     let mut replicas = crate::replicas(member);
-    // It may have turned to another source.
-    replicas.retain(|one| !replica::is_gone(one));
+    // It may have turned to another source, or have become a member.
+    let cluster = member.cluster();
+    let has_joined =
+        |one: &Replica| !one.is_current && cluster.members.values().any(|it| it.name == one.name);
+    replicas.retain(|one| !replica::is_gone(one) && (one.id == member.id() || !has_joined(one)));
     let gauge = |name: &str, help: &str, value: fn(&Replica) -> f64| {
         let gauge = GaugeVec::new(Opts::new(name, help), &["replica", "replica_id", "source_id"])
             .expect("a valid metric name");

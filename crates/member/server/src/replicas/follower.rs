@@ -227,10 +227,11 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
     }
 }
 
-/// Restarts a former member as one that joins, once its `--join` names a member again.
+/// Restarts a former member as one that joins, once its `--join` names itself and a member again.
 async fn rejoin(member: &Member, upstream: &Upstream) -> io::Result<()> {
     let config = member.config();
     if config.replica_of.is_empty()
+        && super::is_named_by_join(config)
         && upstream.is_current(member.now())
         && member.cluster().lineage.fence.is_none()
         && member.member_urls().iter().any(|url| config.join.contains(url))
