@@ -390,9 +390,12 @@ async fn a_restore_on_a_machine_of_join_that_is_no_member_stops_no_member() -> R
     let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?]);
     let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
     drop(machine_with(path, "a", &ports[0], &ports[0].url(), &["--cluster-size=1"], "").await?);
-    restore_on(path, &["drill"]).await?;
+    restore_on(path, &["drill", "elsewhere"]).await?;
     let _drill = machine(path, "drill", &ports[1], &join).await?;
-    machine(path, "a", &ports[0], &join).await?.client().await?.put("k", "v", None).await?;
+    let a = machine(path, "a", &ports[0], &join).await?;
+    a.client().await?.put("k", "v", None).await?;
+    // Like a promoted standby, it has the flags of these machines, and is none of them.
+    has_the_data(&machine(path, "elsewhere", &Port::reserve()?, &join).await?).await?;
     Ok(())
 }
 

@@ -25,13 +25,13 @@ fn shares_machines(ours: &[String], url: &str, theirs: &[String]) -> bool {
     ours == theirs || theirs.iter().any(|address| address != url && ours.contains(address))
 }
 
-/// True if neither cluster has a member on a machine of the other. Flags go on naming machines that were removed, and may be in
-/// use for something else. A member that was restored alone has no list that could tell.
-fn is_retired(member: &Member, url: &str, theirs: &Response) -> bool {
+/// True if one of the two clusters has a member on a machine of the other. Flags go on naming machines that were removed, or
+/// that a promoted standby has left.
+fn shares_a_member(member: &Member, url: &str, theirs: &Response) -> bool {
     let cluster = member.cluster();
     let is_theirs =
         |ours: &String| ours == url || theirs.known.members.iter().any(|one| one.peer_urls.contains(ours));
-    !is_restored_alone(member) && !cluster.members.values().flat_map(|one| &one.peer_urls).any(is_theirs)
+    cluster.members.values().flat_map(|one| &one.peer_urls).chain(&member.config().peer_urls).any(is_theirs)
 }
 
 fn is_restored_alone(member: &Member) -> bool {
@@ -51,8 +51,13 @@ pub(crate) async fn check(member: &Member, is_starting: bool) -> Result<(), Stri
     // A machine that is switched off delays each start by this.
     let limit = if is_new { 5 * TIMEOUT } else { TIMEOUT };
     let responses = join_all(addresses.iter().map(|url| ask(&config.peer_tls, url, limit))).await;
+    let own = duties::calls::hex(member.peers().process());
+    let is_named = addresses.iter().any(|url| config.peer_urls.contains(url))
+        || responses.iter().flatten().any(|response| response.process.as_ref() == Some(&own));
+    // The other machines of a member that was restored alone are no members yet.
+    let awaits_the_others = is_named && is_restored_alone(member);
     // Several addresses may lead to one process.
-    let mut processes = vec![duties::calls::hex(member.peers().process())];
+    let mut processes = vec![own];
     let mut others = Vec::new();
     for (url, response) in addresses.iter().zip(responses) {
         let Some(response) = response else { continue };
@@ -64,7 +69,10 @@ pub(crate) async fn check(member: &Member, is_starting: bool) -> Result<(), Stri
     let responding: &[Probed<'_>] = &others.iter().map(|(_, other)| other.probed()).collect::<Vec<_>>();
     for (url, response) in &others {
         let is_related = match &response.machines {
-            Some(theirs) => shares_machines(&addresses, url, theirs) && !is_retired(member, url, response),
+            Some(theirs) => {
+                shares_machines(&addresses, url, theirs)
+                    && (awaits_the_others || shares_a_member(member, url, response))
+            }
             None => is_new && !config.join.is_empty(),
         };
         let evidence = Evidence::Machine { theirs: response.probed(), responding, is_related, is_starting };
