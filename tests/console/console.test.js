@@ -398,7 +398,7 @@ test('the memory budget names a client that was refused', async (t) => {
   const page = await visit(t);
   await page.goto(`${member.url}/console/#cluster`);
   await page.getByText('Memory budget', { exact: true }).click();
-  await page.getByRole('table', { name: 'Memory budget' }).getByText('48 MiB').waitFor();
+  await page.getByRole('table', { name: 'Memory budget' }).getByText('43 MiB').waitFor();
   await sees(page, 'No request waits');
   const session = connect(member.url).on('error', () => {});
   t.after(() => session.destroy());

@@ -63,7 +63,7 @@ fn listed_clients(server: &Server) -> Result<Vec<(usize, usize)>> {
         let flags = ["--endpoints", &server.endpoint(), "--command-timeout", "1m", "--dial-timeout", "1m"];
         let output = std::process::Command::new(tests::binary()).args(command).args(flags).output()?;
         let page = String::from_utf8(output.stdout)?;
-        anyhow::ensure!(page.contains("48.0 MiB") && page.contains("REFUSED  CLIENT\n"), "{page}");
+        anyhow::ensure!(page.contains("42.7 MiB") && page.contains("REFUSED  CLIENT\n"), "{page}");
         let table = page.lines().skip_while(|line| !line.ends_with("CLIENT")).skip(1);
         let counts = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
             [_, waiting, refused, client] if client.starts_with("127.0.0.1:") => {

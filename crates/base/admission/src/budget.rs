@@ -222,7 +222,7 @@ impl Budget {
         });
         gauge.free.store(self.mark() as isize - used as isize, Relaxed);
         gauge.is_critical.store(used > self.mark().midpoint(limit), Relaxed);
-        memory.for_each(|pool| pool.update(|usage| usage.capacity = (limit / 64).min(64 << 20)));
+        memory.for_each(|pool| pool.update(|usage| usage.capacity = (limit / 64).clamp(2 << 20, 64 << 20)));
     }
 
     /// The use from which memory is short. The margin is for the floors, the allowances, and the buffers and caches of
@@ -254,9 +254,9 @@ impl Budget {
     }
 
     /// The bytes that a client may send on a stream before they are read, which is what a request occupies while it waits.
-    /// A thousand such requests take a quarter of a small limit. etcd's streams begin with the minimum.
+    /// Five hundred such requests take a quarter of a small limit. etcd's streams begin with the minimum.
     pub fn stream_window(&self) -> usize {
-        (self.0.limit.load(Relaxed) / 4096).clamp(64 << 10, MAX_STREAM_WINDOW)
+        (self.0.limit.load(Relaxed) / 2048).clamp(64 << 10, MAX_STREAM_WINDOW)
     }
 
     /// The most memory that one decoded request may occupy.

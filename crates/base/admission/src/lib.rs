@@ -19,11 +19,11 @@
 //! | `Snapshots`, `Hashes` | threads | a snapshot for a client, a hash of the whole store |
 //!
 //! 1. **All may use the memory that is free.** The first three are promised before they are allocated, and wait for room. The next
-//!    three exist already, and are refused if memory is short. Promises never cause a refusal. A connection that waits leaves a
-//!    quarter of what it holds free, so that one slow link does not stop the others.
+//!    three exist already, and are refused if memory is short. Promises never cause a refusal. A connection that holds some leaves
+//!    room for those that hold none, so that slow links do not stop other clients.
 //! 2. **Each resource has a floor, and each connection an allowance**, which are granted even if memory is short. A call takes the
 //!    first three in their order, and never waits for one that it holds. So the floors let every call finish.
-//! 3. **Nothing overtakes the request whose turn is next**, unless its connection holds more than the floor. Turns go by user
+//! 3. **Nothing overtakes the request whose turn is next**, unless it waits for its own connection. Turns go by user
 //!    and then by connection, weighted by cost (weighted fair queueing). Work that is too short for another thread takes turns
 //!    on its own ([`Budget::pace`]).
 //! 4. **Only a client without progress loses a call**, and only if it holds what others lack ([`Budget::gives_up_reader`]).

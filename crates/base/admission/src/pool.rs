@@ -14,9 +14,6 @@ use crate::gauge::Gauge;
 /// [`Class::Priority`] takes turns like a user with so many times the share of another.
 const PRIORITY_WEIGHT: u128 = 3;
 
-/// A connection that waits for memory leaves this fraction of what it holds free for others.
-const LEFT_FREE: usize = 4;
-
 /// The state of a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -113,14 +110,29 @@ impl Pool {
         self.state.lock().usage
     }
 
-    /// The free memory that the request needs whose turn is next.
+    /// The memory that must be free for the request whose turn is next. An upload that is held back shows no shortage.
     pub(crate) fn next_need(&self) -> Option<usize> {
-        self.state.lock().first_waiters().next().map(|(_, next)| self.need(&next.client, next.amount))
+        let state = self.state.lock();
+        let (_, next) = state.first_waiters().next()?;
+        let left =
+            if self.resource == Resource::Requests { 0 } else { self.left_free(&state.usage, &next.client) };
+        Some(next.amount.max(left))
     }
 
-    /// What a connection holds may stay for as long as its link is slow. So it takes more only if that leaves room for others.
-    fn need(&self, client: &Client, amount: usize) -> usize {
-        amount + client.connection.held(self.resource) / LEFT_FREE
+    /// Memory stays held for as long as a link is slow. So a connection that holds some takes more only while this much is free for
+    /// those that hold none. Uploads gain little by running at once, and their memory is not in use yet, so they leave most.
+    fn left_free(&self, usage: &Usage, client: &Client) -> usize {
+        match self.resource {
+            _ if client.connection.held(self.resource) == 0 => 0,
+            Resource::Requests => usage.used.saturating_mul(10),
+            _ => usage.used / 4,
+        }
+    }
+
+    /// Whether a request waits for its own connection.
+    fn is_held_back(&self, usage: &Usage, client: &Client) -> bool {
+        let left = self.left_free(usage, client);
+        left > 0 && usage.used >= usage.capacity && self.gauge.as_ref().is_some_and(|gauge| !gauge.has(left))
     }
 
     pub(crate) fn waiting(&self) -> Vec<Waiting> {
@@ -135,7 +147,7 @@ impl Pool {
     /// The rule of all pools: a request fits below the floor, and in memory that is free.
     pub(crate) fn fits(&self, usage: &Usage, client: &Client, amount: usize) -> bool {
         let is_free = |gauge: &Arc<Gauge>| match self.resource.waits() {
-            true => gauge.can_promise(self.need(client, amount)),
+            true => gauge.can_promise(amount) && !self.is_held_back(usage, client),
             false => gauge.has(amount),
         };
         usage.used < usage.capacity || self.gauge.as_ref().is_some_and(is_free)
@@ -169,15 +181,11 @@ impl Pool {
         grant
     }
 
-    /// The flow that can be served now. Nothing overtakes a request that does not fit, unless its connection holds more memory
-    /// than the floor: that one waits for itself.
+    /// The flow that can be served now. Nothing overtakes a request that does not fit, unless it is held back.
     fn next_to_serve(&self, state: &State) -> Option<FlowId> {
-        let fits = |waiter: &Waiter| self.fits(&state.usage, &waiter.client, waiter.amount);
-        let holds_much = |waiter: &Waiter| {
-            self.gauge.is_some() && waiter.client.connection.held(self.resource) > state.usage.capacity
-        };
-        let (flow, next) = state.first_waiters().find(|(_, waiter)| fits(waiter) || !holds_much(waiter))?;
-        fits(next).then_some(flow)
+        let (flow, next) =
+            state.first_waiters().find(|(_, next)| !self.is_held_back(&state.usage, &next.client))?;
+        self.fits(&state.usage, &next.client, next.amount).then_some(flow)
     }
 
     /// Changes the state, and then serves the queue as far as it can.

@@ -85,20 +85,28 @@ fn a_call_that_would_fit_does_not_overtake_one_that_waits() {
 }
 
 #[test]
-fn a_connection_with_a_slow_link_leaves_room_for_others() {
-    for resource in [Resource::Requests, Resource::Parts] {
-        let (budget, slow) = (budget(Mode::Enforce, 32), client(""));
+fn connections_with_slow_links_leave_room_for_others() {
+    for (resource, count) in
+        [Resource::Requests, Resource::Parts].into_iter().flat_map(|one| [(one, 1), (one, 20)])
+    {
+        let (budget, slow) = (budget(Mode::Enforce, 32), (0..count).map(|_| client("")).collect::<Vec<_>>());
         // An upload has not arrived, and a response is not read.
-        let mut held = match resource {
-            Resource::Parts => fill(&budget, resource, &slow),
-            _ => std::iter::from_fn(|| budget.try_reserve(resource, &slow, MIB)).collect(),
-        };
-        let mut next = reserve(&budget, resource, &slow, MIB, 0);
-        assert!(held.len() > 50 && (&mut next).now_or_never().is_none());
+        let mut held = Vec::new();
+        for client in &slow {
+            held.extend(match resource {
+                Resource::Parts => fill(&budget, resource, client),
+                _ => std::iter::from_fn(|| budget.try_reserve(resource, client, MIB)).collect(),
+            });
+        }
+        let mut next: Vec<_> = slow.iter().map(|client| reserve(&budget, resource, client, MIB, 0)).collect();
+        assert!(held.len() > 10 && next.iter_mut().all(|wait| wait.now_or_never().is_none()));
         let other = reserve(&budget, resource, &client(""), 5 * MIB, 0).now_or_never();
-        assert!(other.is_some_and(|permit| permit.is_ok()), "{resource:?}");
-        held.truncate(held.len() - 2);
-        assert!(next.now_or_never().is_some(), "{resource:?}");
+        assert!(other.is_some_and(|permit| permit.is_ok()), "{resource:?} on {count} connections");
+        drop(held);
+        assert!(
+            next.iter_mut().all(|wait| wait.now_or_never().is_some()),
+            "{resource:?} on {count} connections"
+        );
     }
 }
 

@@ -17,7 +17,7 @@ const STREAMS: usize = 200;
 
 fn with_small_budget(work: impl AsyncFnOnce(SocketAddr)) {
     let change = |config: &mut server::Config, _| {
-        (config.memory_limit, config.max_request_bytes) = (admission::MemoryLimit::Bytes(128 << 20), 1 << 20);
+        (config.memory_limit, config.max_request_bytes) = (admission::MemoryLimit::Bytes(64 << 20), 1 << 20);
     };
     with_config(Access::default(), true, change, async |client, _, _stop| work(client).await);
 }
