@@ -37,8 +37,9 @@ const MANY: u64 = 100;
 /// A member has flushed all changes to its database after this time.
 const FLUSHED: Duration = Duration::from_secs(7);
 
-/// Under valgrind every call is slow, and must not be logged for that.
-const FLAGS: [&str; 2] = ["--warning-apply-duration=1h", "--warning-unary-request-duration=1h"];
+/// Under valgrind every call is slow, and must not be logged for that. Scrubs would fall into one load by chance.
+const FLAGS: [&str; 3] =
+    ["--warning-apply-duration=1h", "--warning-unary-request-duration=1h", "--scrub-interval=0"];
 
 /// The functions of mimalloc through which Rust allocates.
 const ALLOCATORS: [&str; 3] = ["mi_malloc_aligned", "mi_zalloc_aligned", "mi_realloc_aligned"];
