@@ -22,7 +22,7 @@ use crate::{GrpcRequest, Reply, TrafficCounters};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The bytes for short calls in the budget, which is short of memory.
-const CALL_BYTES: usize = 1 << 20;
+const CALL_BYTES: usize = 2 << 20;
 
 /// Serves calls by their path: `/stream` returns the request piece by piece, `/4k` returns 4,000 bytes, and others never end.
 #[derive(Clone)]
@@ -51,8 +51,8 @@ impl RequestHandler for Handler {
 }
 
 fn budget() -> Budget {
-    let budget = Budget::new(Mode::Enforce, Some(32 * CALL_BYTES), 1);
-    budget.measured(Some(32 * CALL_BYTES), Some(25 * CALL_BYTES));
+    let budget = Budget::new(Mode::Enforce, Some(64 * CALL_BYTES), 1);
+    budget.measured(Some(64 * CALL_BYTES), Some(50 * CALL_BYTES));
     budget
 }
 
@@ -106,10 +106,10 @@ async fn unread_responses_are_counted_bounded_and_dropped_while_streams_continue
     for _ in 0..10 {
         let (mut client, connection) = connect(&budget, 100).await;
         tokio::spawn(connection);
-        let calls: Vec<_> = (0..300).map(|_| call(&mut client, request("/4k"))).collect();
+        let calls: Vec<_> = (0..600).map(|_| call(&mut client, request("/4k"))).collect();
         let mut responses = futures_util::future::try_join_all(calls).await.unwrap();
         responses.retain(|response| !response.headers().contains_key("grpc-status"));
-        assert!((20..250).contains(&responses.len()), "{} calls were not refused", responses.len());
+        assert!((20..500).contains(&responses.len()), "{} calls were not refused", responses.len());
         clients.push((client, responses));
     }
     assert!((CALL_BYTES / 2..CALL_BYTES + 10 * (134 << 10)).contains(&used()), "{} bytes", used());
@@ -131,14 +131,14 @@ async fn unread_responses_are_counted_bounded_and_dropped_while_streams_continue
 
 #[tokio::test(start_paused = true)]
 async fn a_blocked_connection_is_closed_only_once_memory_is_short() {
-    let budget = Budget::new(Mode::Enforce, Some(32 * CALL_BYTES), 1);
+    let budget = Budget::new(Mode::Enforce, Some(64 * CALL_BYTES), 1);
     let (mut client, connection) = connect(&budget, 1 << 20).await;
     let _calls: Vec<_> = (0..100).map(|_| call(&mut client, request("/4k"))).collect();
     let mut connection = Box::pin(connection);
     assert!(tokio::task::unconstrained(connection.as_mut()).now_or_never().is_none());
     sleep(1_000 * SECOND).await;
     assert!(budget.usage(Resource::Calls).used > 100_000);
-    budget.measured(Some(32 * CALL_BYTES), Some(25 * CALL_BYTES));
+    budget.measured(Some(64 * CALL_BYTES), Some(50 * CALL_BYTES));
     sleep(2 * SECOND).await;
     assert_eq!((budget.usage(Resource::Calls).used, budget.stalled_readers()), (0, 1));
 }
