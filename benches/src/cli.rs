@@ -202,9 +202,6 @@ fn command() -> Command {
 }
 
 fn overload_command() -> Command {
-    let path = |name: &'static str, value: &'static str| {
-        Arg::new(name).long(name).value_name(value).value_parser(value_parser!(PathBuf))
-    };
     let loads: Vec<String> =
         overload::LOADS.iter().map(|load| format!("  {:<16} {}\n", load.name, load.title)).collect();
     Command::new("overload")
@@ -233,9 +230,6 @@ fn overload_command() -> Command {
 }
 
 fn saturate_command() -> Command {
-    let path = |name: &'static str, value: &'static str| {
-        Arg::new(name).long(name).value_name(value).value_parser(value_parser!(PathBuf))
-    };
     let loads = Arg::new("loads").long("loads").value_name("A,B").value_delimiter(',');
     let names = saturate::LOADS.each_ref().map(|load| load.name);
     Command::new("saturate")
@@ -249,9 +243,6 @@ fn saturate_command() -> Command {
 }
 
 fn count_command() -> Command {
-    let path = |name: &'static str, value: &'static str| {
-        Arg::new(name).long(name).value_name(value).value_parser(value_parser!(PathBuf))
-    };
     let loads = Arg::new("loads").long("loads").value_name("A,B").value_delimiter(',');
     let names = count::LOADS.each_ref().map(|load| load.name);
     Command::new("count")
@@ -344,6 +335,10 @@ fn size(text: &str) -> Result<f64> {
     let gigabytes: f64 = text.parse()?;
     ensure!((0.001..=10_000.0).contains(&gigabytes), "must be between 0.001 and 10000");
     Ok(gigabytes)
+}
+
+fn path(name: &'static str, value: &'static str) -> Arg {
+    Arg::new(name).long(name).value_name(value).value_parser(value_parser!(PathBuf))
 }
 
 fn flag(name: &'static str, help: &'static str) -> Arg {
