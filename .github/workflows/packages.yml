@@ -19,7 +19,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: rustup toolchain install stable --profile minimal
+      - run: rustup toolchain install stable --profile minimal --component llvm-tools
       - run: scripts/dev/advisories --update
       - run: scripts/package
       - uses: actions/upload-artifact@v4
