@@ -289,7 +289,7 @@ impl Budget {
         };
         let grant = pool.grant_if(client, amount, |usage| {
             // A request that waits to be received fills its window only later, unseen by measurements.
-            let is_full = resource == Queue && usage.used > self.0.limit.load(Relaxed) / 2;
+            let is_full = resource == Queue && usage.used > self.0.limit.load(Relaxed) / 3;
             let fits = usage.waiting == 0 && !is_full && pool.fits(usage, client, amount) || is_modest();
             usage.delayed += u64::from(!fits && self.0.mode == Mode::Report);
             fits || self.0.mode == Mode::Report
