@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use api::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use apply::{Body, LongBody};
-use bytes::BufMut as _;
 use mvcc::Selected;
 use prost::Message as _;
 use server::Member;
@@ -42,15 +41,14 @@ pub(crate) async fn range(
     let output = if bytes > SHORT_RESPONSE {
         Box::pin(long_range(member, call, &request, selection, header)).await
     } else {
-        let records = selection.selected.records.into_records().map_err(status::store)?;
+        let records = &selection.selected.records;
         RpcOutput::written(length, |buffer| {
             write_delimited(1, header.encoded_len(), buffer);
             header.encode_raw(buffer);
-            for record in &records {
-                write_delimited(KVS, record.0.len(), buffer);
-                buffer.put_slice(&record.0);
-            }
+            let prefix = |length, buffer: &mut _| write_delimited(KVS, length, buffer);
+            records.write(0..records.len(), buffer, prefix).map_err(status::store)?;
             tail.encode_raw(buffer);
+            Ok(())
         })
     };
     record.set_stats(|| Some(stats::of_range(&request, Some((count, length)))));

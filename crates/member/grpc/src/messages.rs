@@ -88,17 +88,23 @@ pub(crate) enum RpcOutput {
 
 impl RpcOutput {
     /// A response of exactly `length` bytes, which `write` appends.
-    pub(crate) fn written(length: usize, write: impl FnOnce(&mut BytesMut)) -> Result<Self, Status> {
+    pub(crate) fn written(
+        length: usize,
+        write: impl FnOnce(&mut BytesMut) -> Result<(), Status>,
+    ) -> Result<Self, Status> {
         let prefix = prefix(length)?;
         let mut framed = BytesMut::with_capacity(PREFIX + length);
         framed.put_slice(&prefix);
-        write(&mut framed);
+        write(&mut framed)?;
         assert_eq!(framed.len(), PREFIX + length, "a response has the length that it announces");
         Ok(Self::Message(framed.freeze()))
     }
 
     pub(crate) fn message(message: &impl Message) -> Result<Self, Status> {
-        Self::written(message.encoded_len(), |buffer| message.encode_raw(buffer))
+        Self::written(message.encoded_len(), |buffer| {
+            message.encode_raw(buffer);
+            Ok(())
+        })
     }
 
     /// A response with its metadata.

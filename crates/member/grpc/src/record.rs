@@ -258,8 +258,8 @@ impl Observer for CallRecord {
 impl Drop for CallRecord {
     /// Writes the line of the access log.
     fn drop(&mut self) {
-        let details = std::mem::take(self.details.get_mut());
         let (Some(log), Some(end)) = (&self.observers().log, self.end.get()) else { return };
+        let details = self.details.lock();
         if self.is_wanted(log.level, &details) {
             (log.write)(&AccessEntry {
                 took: end.took,

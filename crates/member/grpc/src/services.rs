@@ -317,3 +317,27 @@ fn success(mut headers: HeaderMap, body: Body) -> http::Response<Body> {
     *response.headers_mut() = headers;
     response
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each call copies these, some of them several times. Box what only rare calls need.
+    #[test]
+    fn what_every_call_moves_stays_small() {
+        fn future_size<F>(_: fn(GrpcRequest) -> F) -> usize {
+            size_of::<F>()
+        }
+        let sizes = [
+            ("the future", future_size(serve_grpc), 3072),
+            ("GrpcRequest", size_of::<GrpcRequest>(), 128),
+            ("Call", size_of::<Call>(), 160),
+            ("CallRecord", size_of::<CallRecord>(), 288),
+            ("the output", size_of::<Result<RpcOutput, Status>>(), 64),
+            ("Reply", size_of::<Reply>(), 32),
+            ("Outcome", size_of::<Result<apply::Reply, apply::Rejection>>(), 160),
+        ];
+        let grown: Vec<_> = sizes.iter().filter(|(_, bytes, most)| bytes > most).collect();
+        assert!(grown.is_empty(), "{grown:?}");
+    }
+}

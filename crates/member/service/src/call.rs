@@ -9,6 +9,7 @@ use admission::Connection;
 use api::Method;
 use auth::Identity;
 use parking_lot::MutexGuard;
+use smallvec::SmallVec;
 
 use crate::RequestEvent;
 use crate::flow::RequestMemory;
@@ -77,7 +78,7 @@ pub struct CallDetails {
     /// The authenticated user.
     pub user: String,
     /// The operations on keys, in order.
-    pub operations: Vec<KeyOperation>,
+    pub operations: SmallVec<[KeyOperation; 1]>,
     /// The bytes of keys and values that were sent or returned.
     pub bytes: usize,
     /// The lease that was granted or revoked.
@@ -120,7 +121,7 @@ impl Call {
 
     /// Records the call's only operation on keys.
     pub(crate) fn record_operation(&self, operation: impl FnOnce() -> KeyOperation) {
-        self.record(|details| details.operations = vec![operation()]);
+        self.record(|details| details.operations = [operation()].into());
     }
 
     pub(crate) fn observe(&self, event: &RequestEvent<'_>) {

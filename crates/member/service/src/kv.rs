@@ -187,7 +187,7 @@ async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Resul
     if let Some(operations) = operations {
         let operations = operations.of_body(reply.as_ref().ok().map(|reply| &reply.body));
         // Each operation has its own bytes.
-        call.record(|details| (details.operations, details.bytes) = (operations, 0));
+        call.record(|details| (details.operations, details.bytes) = (operations.into(), 0));
     }
     reply
 }

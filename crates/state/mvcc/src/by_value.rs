@@ -80,7 +80,7 @@ impl Fetch<'_> {
         let sorted: Vec<Stored> = items.iter().take(query.most()).map(|item| item.1).collect();
         drop(items);
         if !query.keys_only {
-            return Ok((Pick::Stored(sorted), more));
+            return Ok((Pick::Stored(sorted.into()), more));
         }
         let (mut headers, mut chunks) = (vec![Record(Bytes::new()); sorted.len()], Chunks::default());
         self.visit_stored(&sorted, |at, record| {

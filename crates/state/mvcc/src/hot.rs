@@ -18,7 +18,7 @@ const SHARDS: usize = 64;
 const BYTES_PER_SLOT: usize = 256;
 
 /// Longer records are not cached, since their copy costs more than their lookup.
-const MAX_RECORD: usize = 4 << 10;
+pub(crate) const MAX_RECORD: usize = 4 << 10;
 
 #[derive(Default)]
 pub(crate) struct HotRecords {
@@ -62,25 +62,34 @@ impl HotRecords {
         at: Revision,
         read: impl FnOnce() -> Result<Bytes, E>,
     ) -> Result<Bytes, E> {
-        let (main, sub) = (at.main, at.sub as u32);
-        // The factor spreads the changes of one transaction over the table.
-        let number = (main as usize).wrapping_add((sub as usize).wrapping_mul(0x9e37_79b1));
-        let Some(shard) = self.shards.get(number % SHARDS) else { return read() };
-        let budget = self.capacity / SHARDS;
-        let position = number / SHARDS % (budget / BYTES_PER_SLOT);
-        if let Some(slot) = shard.lock().slots.get_mut(position)
-            && (slot.main, slot.sub) == (main, sub)
-            && !slot.record.is_empty()
-        {
-            slot.was_read = true;
-            return Ok(Bytes::copy_from_slice(&slot.record));
+        if let Some(record) = self.visit(at, Bytes::copy_from_slice) {
+            return Ok(record);
         }
         let record = read()?;
-        if record.len() <= MAX_RECORD {
-            let slot = Slot { main, sub, was_read: false, record: record[..].into() };
-            shard.lock().insert(position, slot, budget);
+        if let Some((shard, position)) = self.place(at).filter(|_| record.len() <= MAX_RECORD) {
+            let slot = Slot { main: at.main, sub: at.sub as u32, was_read: false, record: record[..].into() };
+            shard.lock().insert(position, slot, self.capacity / SHARDS);
         }
         Ok(record)
+    }
+
+    /// Shows the record at a revision to `take`, under a lock. None if it is not cached.
+    pub(crate) fn visit<T>(&self, at: Revision, take: impl FnOnce(&[u8]) -> T) -> Option<T> {
+        let (shard, position) = self.place(at)?;
+        let mut shard = shard.lock();
+        let slot = shard.slots.get_mut(position)?;
+        ((slot.main, slot.sub) == (at.main, at.sub as u32) && !slot.record.is_empty()).then(|| {
+            slot.was_read = true;
+            take(&slot.record)
+        })
+    }
+
+    /// The shard of a revision, and its slot there. None if the cache is disabled.
+    fn place(&self, at: Revision) -> Option<(&Mutex<Shard>, usize)> {
+        // The factor spreads the changes of one transaction over the table.
+        let number = (at.main as usize).wrapping_add((at.sub as usize).wrapping_mul(0x9e37_79b1));
+        let shard = self.shards.get(number % SHARDS)?;
+        Some((shard, number / SHARDS % (self.capacity / SHARDS / BYTES_PER_SLOT)))
     }
 }
 

@@ -15,11 +15,11 @@ use bytes::BytesMut;
 
 use crate::error::{ReadError, missing_row};
 use crate::fetch::{FEW, Fetch, is_dense};
-use crate::hot::HotRecords;
+use crate::hot::{self, HotRecords};
 use crate::key_list::KeyList;
 use crate::overlay::Overlay;
 use crate::query::Records;
-use crate::select::Stored;
+use crate::select::{Stored, StoredList};
 use crate::store::Shared;
 
 /// The rows as they were before the next compaction or snapshot. Empty until that happens.
@@ -64,7 +64,7 @@ pub struct RecordList(List);
 
 enum List {
     InMemory(Records),
-    Stored(Vec<Stored>, Rows),
+    Stored(StoredList, Rows),
     Keys(Box<KeyList>),
 }
 
@@ -81,7 +81,7 @@ impl fmt::Debug for RecordList {
 }
 
 impl RecordList {
-    pub(crate) fn stored(stored: Vec<Stored>, rows: Rows) -> RecordList {
+    pub(crate) fn stored(stored: StoredList, rows: Rows) -> RecordList {
         RecordList(List::Stored(stored, rows))
     }
 
@@ -171,18 +171,6 @@ impl RecordList {
         }
     }
 
-    /// Reads all records.
-    ///
-    /// # Errors
-    /// When the backend fails.
-    pub fn into_records(self) -> Result<Records, ReadError> {
-        match self.0 {
-            List::InMemory(records) => Ok(records),
-            List::Stored(stored, rows) => rows.fetch(None)?.fetch(&stored),
-            List::Keys(keys) => Ok(keys.read(0..keys.lengths.len())),
-        }
-    }
-
     /// Appends the records at these positions to `out`. `prefix` writes what precedes a record of the given length.
     ///
     /// # Errors
@@ -193,20 +181,35 @@ impl RecordList {
         out: &mut BytesMut,
         mut prefix: impl FnMut(usize, &mut BytesMut),
     ) -> Result<(), ReadError> {
+        let mut append = |record: &[u8]| {
+            prefix(record.len(), out);
+            out.extend_from_slice(record);
+        };
         let (stored, rows) = match &self.0 {
             List::Stored(stored, rows) => (&stored[part], rows),
             List::InMemory(_) | List::Keys(_) => {
-                for record in self.read(part)? {
-                    prefix(record.0.len(), out);
-                    out.extend_from_slice(&record.0);
-                }
+                self.read(part)?.iter().for_each(|record| append(&record.0));
                 return Ok(());
             }
         };
+        let fetch = rows.fetch(None)?;
+        // Only reads of a single key use the cache of records.
+        if let ([one], 1) = (stored, self.len())
+            && one.length as usize <= hot::MAX_RECORD
+        {
+            if rows.hot.visit(one.revision(), &mut append).is_none() {
+                let record = fetch.fetch(stored)?.remove(0).0;
+                if record.len() != one.length as usize {
+                    return Err(missing_row(one.revision()));
+                }
+                append(&record);
+            }
+            return Ok(());
+        }
         let mut begins: Vec<usize> = Vec::with_capacity(stored.len());
         let mut changed = None;
         let places = stored.iter().map(Stored::revision).zip(0..).collect();
-        rows.fetch(None)?.visit(places, |place, bytes| {
+        fetch.visit(places, |place, bytes| {
             if bytes.len() != stored[place].length as usize {
                 changed = Some(stored[place].revision());
             } else if let Some(&begin) = begins.get(place) {

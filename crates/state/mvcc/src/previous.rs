@@ -114,7 +114,7 @@ fn find(index: &Index, oldest: i64, events: &Events, positions: Range<usize>, ro
             }
         }
     }
-    Part { list: RecordList::stored(stored, rows), offsets }
+    Part { list: RecordList::stored(stored.into(), rows), offsets }
 }
 
 impl PreviousRecords {

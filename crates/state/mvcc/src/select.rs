@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use api::key_range::KeyRange;
 use bytes::Bytes;
+use smallvec::{SmallVec, smallvec};
 
 use crate::best::Best;
 use crate::chunks::Chunks;
@@ -45,10 +46,13 @@ pub(crate) enum Pick {
     /// Records that need nothing from the backend.
     Records(Records),
     /// Records to be read from the backend, in this order.
-    Stored(Vec<Stored>),
+    Stored(StoredList),
     /// Records without values, to be read from the index.
     Keys(Box<KeyList>),
 }
+
+/// The list of a single key needs no allocation.
+pub(crate) type StoredList = SmallVec<[Stored; 1]>;
 
 /// The revision and the length of a stored record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,7 +210,7 @@ impl<'a> Source<'a> {
         let pick = match found {
             Some(version) if !query.count_only && passes(query, &version) => match query.keys_only {
                 true => Pick::Records(vec![key_record(&mut Chunks::default(), key, &version)]),
-                false => Pick::Stored(vec![Stored::of(&version)]),
+                false => Pick::Stored(smallvec![Stored::of(&version)]),
             },
             _ => Pick::Records(Vec::new()),
         };
@@ -300,7 +304,7 @@ impl KeyOrder {
 
     fn finish(self, source: &Source<'_>, query: &RangeQuery) -> (Pick, bool) {
         let pick = if !self.keys_only {
-            Pick::Stored(self.stored)
+            Pick::Stored(self.stored.into())
         } else if self.bytes <= self.room {
             Pick::Records(self.records)
         } else {

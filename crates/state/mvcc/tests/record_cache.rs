@@ -40,6 +40,6 @@ fn a_snapshot_replaces_cached_records_of_the_same_revision() {
     let target = Target::Custom { medium: Box::new(Disk::default()), install: Box::new(|| Ok(())) };
     let incoming = backend.receive(body, export.consistent().clone(), target).unwrap();
     writer.install(Prepared::new(incoming).unwrap()).unwrap();
-    assert_eq!(begun.records.into_records().unwrap()[0].decode().value, "diverged");
+    assert_eq!(begun.records.read(0..1).unwrap()[0].decode().value, "diverged");
     assert_eq!([value(), value()], ["repaired"; 2]);
 }
