@@ -12,6 +12,9 @@ groups:
     for: 5m
     annotations: { summary: "Replica {{ $labels.replica }} is not current. `cairn status` names the reason." }
   - alert: CairnReplicaGone
-    expr: count by (job, replica) (max_over_time(cairn_replica_current[1d])) unless count by (job, replica) (cairn_replica_current)
+    expr: >-
+      count by (job, replica) (max_over_time(cairn_replica_current[1d]))
+      unless on (job, replica) cairn_replica_current
+      unless on (job, replica) label_replace(cairn_server_member, "replica", "$1", "name", "(.*)")
     for: 5m
     annotations: { summary: "Replica {{ $labels.replica }} has stopped following. If that was intended, the alert ends after a day." }

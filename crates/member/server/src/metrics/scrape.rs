@@ -269,6 +269,14 @@ fn replicas(member: &Member, to: &Readings) {
         "Whether the promotion of a replica keeps the cluster from writing.",
         flag(is_fenced),
     );
+    if !is_replica {
+        to.labelled(
+            "cairn_server_member",
+            "Is 1 on a member, and has its name in the label `name`.",
+            "name",
+            &member.config().name,
+        );
+    }
     let mut replicas = crate::replicas(member);
     // It may have turned to another source, or have become a member.
     let cluster = member.cluster();
