@@ -23,6 +23,11 @@ fn promote(cluster: &Cluster, at: usize, flags: &str, (succeeds, words): (bool, 
 
 /// Starts a process with `--join` on a data directory, which may be relative to the cluster's directory.
 fn join(cluster: &mut Cluster, member: usize, directory: &Path) -> Result<Server> {
+    join_as(cluster, member, directory, "127.0.0.1")
+}
+
+/// The same, with `host` in `--join`.
+fn join_as(cluster: &mut Cluster, member: usize, directory: &Path, host: &str) -> Result<Server> {
     let (directory, secret) =
         (cluster.directory().join(directory), cluster.flags_mut().last().unwrap().clone());
     Server::start_configured(&directory, |client, peer| {
@@ -30,7 +35,7 @@ fn join(cluster: &mut Cluster, member: usize, directory: &Path) -> Result<Server
             format!("--name=joiner --data-dir={} {secret}", directory.display()),
             format!("--listen-client-urls={client} --advertise-client-urls={client}"),
             format!("--listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"),
-            format!("--join={},{peer}", cluster.advertised_peer(member)),
+            format!("--join={},{peer}", cluster.advertised_peer(member)).replace("127.0.0.1", host),
         ];
         (flags.join(" ").split(' ').map(str::to_owned).collect(), Vec::new())
     })
@@ -353,12 +358,100 @@ async fn the_source_and_the_sibling_of_a_promoted_replica_refuse_a_second_promot
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let upper = cluster.add_replica(&[0]).await?;
     let (lower, sibling) = (cluster.add_replica(&[upper]).await?, cluster.add_replica(&[upper]).await?);
+    until_it_knows(&cluster, lower, sibling).await?;
     cluster.kill(0)?;
     promote(&cluster, lower, "", (true, "The last revision from the source"))?;
     for at in [upper, sibling] {
         promote(&cluster, at, "", (false, &format!("replica m{lower} has announced its promotion")))?;
     }
     promote(&cluster, upper, "--force", (true, "The last revision from the source"))
+}
+
+/// Waits until the replica `at` has the peer URL of `other` on its disk.
+async fn until_it_knows(cluster: &Cluster, at: usize, other: usize) -> Result<()> {
+    let (record, url) = (cluster.data_directory(at).join("member/replica"), cluster.advertised_peer(other));
+    let knows = async || std::fs::read_to_string(&record).ok()?.contains(&format!("\"{url}\"")).then_some(());
+    wait_for("it has learned its sibling", knows).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_the_siblings_of_a_lost_cluster_only_one_is_promoted() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(2)).await?;
+    let (running, down) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
+    let standby = cluster.add_replica(&[1]).await?;
+    for (at, other) in [(standby, running), (standby, down), (down, standby)] {
+        until_it_knows(&cluster, at, other).await?;
+    }
+    [0, 1, down].into_iter().try_for_each(|at| cluster.kill(at))?;
+    // Neither an ordinary sibling nor one that is down is an obstacle.
+    promote(&cluster, standby, "", (true, "The last revision from the source"))?;
+    promote(&cluster, running, "", (false, &format!("replica m{standby} has announced its promotion")))?;
+    // This one has missed the announcement.
+    cluster.start_member(down)?;
+    until_unready(&cluster, down, "this replica is not current").await?;
+    promote(&cluster, down, "", (false, "has been promoted from this one"))?;
+    promote(&cluster, down, "--force", (true, "The last revision from the source"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_move_replicas_of_the_old_members_follow_the_new_ones_and_a_tree_stays() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let (standby, upper) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
+    let lower = cluster.add_replica(&[upper, 0]).await?;
+    until_it_knows(&cluster, upper, standby).await?;
+    until_it_knows(&cluster, lower, standby).await?;
+    let follows = async |cluster: &Cluster, at: usize, source: usize| {
+        let is_shown = async || {
+            let id = cluster.client(&[source]).await.ok()?.status().await.ok()?.header()?.member_id();
+            let (own, ending) = (format!("{{replica=\"m{at}\""), format!("source_id=\"{id:x}\"}} 1"));
+            let is_current =
+                |line: &str| line.starts_with("cairn_replica_current") && line.ends_with(&ending);
+            page(cluster, at, "/metrics")?
+                .1
+                .lines()
+                .any(|line| is_current(line) && line.contains(&own))
+                .then_some(())
+        };
+        wait_for(&format!("m{at} follows m{source}"), is_shown).await
+    };
+    // It finds the successor through the old member.
+    cluster.kill(upper)?;
+    promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
+    follows(&cluster, 0, standby).await?;
+    cluster.start_member(upper)?;
+    follows(&cluster, upper, standby).await?;
+    follows(&cluster, lower, upper).await?;
+
+    let is_member = |at| {
+        page(&cluster, at, "/metrics")
+            .unwrap()
+            .1
+            .contains(&format!("cairn_server_member{{name=\"m{at}\"}} 1"))
+    };
+    assert_eq!([standby, 0, upper].map(is_member), [true, false, false]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_member_joins_again_if_its_join_has_host_names() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let joiner = join_as(&mut cluster, 0, "joiner".as_ref(), "localhost")?;
+    let has_two_voters = async |cluster: &Cluster| {
+        let list = cluster.client(&[0]).await.ok()?.member_list().await.ok()?;
+        let voters = list.members().iter().filter(|one| !one.is_learner() && !one.client_urls().is_empty());
+        (voters.count() == 2).then_some(())
+    };
+    wait_for("it votes", async || has_two_voters(&cluster).await).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
+    cluster.client(&[standby]).await?.put("key", "1", None).await?;
+    for endpoint in [cluster.endpoint(0), joiner.endpoint()] {
+        let read =
+            async || etcd_client::Client::connect([&endpoint], None).await.ok()?.get("key", None).await.ok();
+        wait_for("it follows", async || read().await.filter(|read| read.count() == 1)).await?;
+    }
+    promote(&cluster, 0, "--planned", (true, "Nothing was lost"))?;
+    wait_for("it votes again", async || has_two_voters(&cluster).await).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -543,6 +543,21 @@ async fn a_tree_of_two_releases_follows_a_move_and_its_directories_open_in_both(
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+async fn siblings_of_two_releases_do_not_block_a_promotion() -> Result<()> {
+    let released = std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let old = cluster.expect_replica(&[0])?;
+    cluster.set_binary(old, Some(released.into()));
+    cluster.restart(old).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    cluster.kill(0)?;
+    let (is_ok, text) = cairn(&cluster, standby, "replica promote")?;
+    assert!(is_ok, "{text}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
 async fn a_cluster_and_a_standby_of_two_releases_move_in_both_directions() -> Result<()> {
     let released = std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;

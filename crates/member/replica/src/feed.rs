@@ -38,6 +38,8 @@ pub struct Feed {
     reports: Mutex<BTreeMap<Identity, (Duration, Vec<Replica>)>>,
     /// By the ID of each direct follower: when it last asked, and the entry after which it needs the log.
     positions: Mutex<BTreeMap<u64, (Duration, u64)>>,
+    /// The peer URLs of the direct followers, and when each was last reported.
+    follower_urls: Mutex<BTreeMap<String, Duration>>,
 }
 
 /// The ID and the name of a replica. Copies of a data directory share an ID.
@@ -166,6 +168,21 @@ impl Feed {
         reports.retain(|id, (at, _)| *id != from && is_kept(id, now.saturating_sub(*at)));
         replicas.truncate(MAX_REPORTS.saturating_sub(reports.values().map(|(_, known)| known.len()).sum()));
         reports.insert(from, (now, replicas));
+    }
+
+    pub(crate) fn note_follower_urls(&self, urls: Vec<String>, now: Duration) {
+        if !urls.is_empty() {
+            let mut known = self.follower_urls.lock();
+            known.retain(|_, at| now.saturating_sub(*at) < GONE);
+            let room = MAX_REPORTS.saturating_sub(known.len());
+            known.extend(urls.into_iter().take(room).map(|url| (url, now)));
+        }
+    }
+
+    /// The peer URLs of the direct followers that are not gone.
+    pub(crate) fn follower_urls(&self, now: Duration) -> Vec<String> {
+        let known = self.follower_urls.lock();
+        known.iter().filter(|(_, at)| now.saturating_sub(**at) < GONE).map(|(url, _)| url.clone()).collect()
     }
 
     /// The replicas that follow this process, directly or not, by ID. One that has changed its source is listed once. One that

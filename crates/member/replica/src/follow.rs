@@ -86,9 +86,12 @@ async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) 
         let began = host.now();
         let is_due = reported.is_none_or(|reported| began >= reported + REPORT_INTERVAL);
         reported = if is_due { Some(began) } else { reported };
-        let replicas = if is_due { upstream.reports(host) } else { Vec::new() };
+        let reports = match is_due {
+            true => Reports { replicas: upstream.reports(host), peer_urls: host.peer_urls() },
+            false => Reports::default(),
+        };
         let needed = upstream.state.lock().read_index;
-        let request = upstream.request(host, Some(Call::Feed(Reports { replicas })));
+        let request = upstream.request(host, Some(Call::Feed(reports)));
         let before = request.position;
 
         let response = match upstream.send(host, url, request).await {

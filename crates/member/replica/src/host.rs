@@ -94,6 +94,9 @@ pub trait ReplicaHost: Host {
     /// Makes the first state of the next incarnation of this replica's data, durably, and calls [`Feed::skip_to`].
     fn succeed(&self, succession: Succession) -> impl Future<Output = Result<(), Error>>;
 
+    /// The peer URLs of this replica.
+    fn peer_urls(&self) -> Vec<String>;
+
     /// The peer URLs of the members, as they are applied here.
     fn member_urls(&self) -> Vec<String>;
 

@@ -36,7 +36,7 @@
 //! | `feed`, `source` | the recent entries and the known replicas of a source, and its responses |
 //! | `upstream` | what a replica knows about its sources, and the requests that wait for one |
 //! | `follow` | the tasks of a replica |
-//! | `sources` | which sources a replica knows, and which one it prefers |
+//! | `sources` | which sources and siblings a replica knows, and which source it prefers |
 //! | `download` | fetches a snapshot |
 //! | [`fence`] | the steps of a planned promotion |
 
@@ -55,5 +55,5 @@ pub use feed::{Feed, is_gone};
 pub use follow::run;
 pub use host::{Error, Host, Link, ReplicaHost};
 pub use source::{describe, respond};
-pub use sources::find_successor;
+pub use sources::{Learned, find_successor};
 pub use upstream::{Forwarded, Upstream, call};

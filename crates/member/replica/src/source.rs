@@ -51,7 +51,11 @@ fn applied(host: &impl Host) -> u64 {
 }
 
 async fn serve(host: &impl Host, mut request: Request) -> Result<Response, Refusal> {
-    let Some(call) = request.call.take() else { return Ok(Response::default()) };
+    let Some(call) = request.call.take() else {
+        let is_ours = (request.cluster_id, request.incarnation) == (host.ids().0, host.lineage().incarnation);
+        let followers = if is_ours { host.feed().follower_urls(host.now()) } else { Vec::new() };
+        return Ok(Response { followers, ..Response::default() });
+    };
     check(host, &request, &call)?;
     match (call, host.upstream()) {
         (Call::Feed(reports), _) => feed(host, &request, reports).await,
@@ -147,7 +151,7 @@ fn note_reports(host: &impl Host, from: u64, mut replicas: Vec<Replica>) {
 async fn feed(
     host: &impl Host,
     request: &Request,
-    Reports { replicas }: Reports,
+    Reports { replicas, peer_urls }: Reports,
 ) -> Result<Response, Refusal> {
     let (feed, position) = (host.feed(), request.position);
     feed.activate(host.now());
@@ -192,6 +196,7 @@ async fn feed(
         }
     };
     note_reports(host, request.replica, replicas);
+    feed.note_follower_urls(peer_urls, host.now());
     Ok(Response {
         entries: entries.iter().map(|entry| entry.encode().into()).collect(),
         ..Response::default()

@@ -1,43 +1,102 @@
-//! Which sources a replica knows, and which one it prefers.
+//! Which sources and siblings a replica knows, and which source it prefers.
 //!
 //! Its sources are those in `--replica-of`. If one of them is a member, all other members come after them, so the replica outlasts
 //! the replacement of members. A replica of replicas learns none, or the failure of its source would bring it down on the members.
+//! A source that was named as a member comes last while it is none, so the replica moves with its cluster.
+//!
+//! Its *siblings* are the other direct followers of its sources. An unplanned promotion asks them, since the sources may be lost.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
+use serde::{Deserialize, Serialize};
 
 use crate::feed::REPORT_INTERVAL;
 use crate::host::{Error, Host, ReplicaHost};
 use crate::upstream::{SHORTEST_LIMIT, Upstream, Url};
 use crate::wire::{Reason, Refusal, Request, Response};
 
-/// The interval at which a replica tries to return to a source that comes earlier in its list.
-const RETURN_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval at which a replica asks its sources for its siblings, and tries to return to a better source.
+const GREETING_INTERVAL: Duration = Duration::from_secs(10);
 /// The first pause between two searches for a successor, which clients wait for, and the longest.
 const SEARCH_PAUSES: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
+
+/// What a replica has found out about other processes. It needs that at its next start, when its sources may be gone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Learned {
+    /// The peer URLs of the members, if this replica follows members.
+    #[serde(rename = "learned", skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<String>,
+    /// Whether each source in `--replica-of` was a member when the replica was first current with it in that flag.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub named_as_member: BTreeMap<String, bool>,
+    /// The peer URLs of the siblings, by the source that has listed them. The list of a source that is down stays.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub siblings: BTreeMap<String, Vec<String>>,
+}
+
+impl Learned {
+    /// A replica that knows only these members.
+    pub fn of_members(members: Vec<String>) -> Learned {
+        Learned { members, ..Learned::default() }
+    }
+
+    fn is_former_member(&self, url: &str) -> bool {
+        self.named_as_member.get(url) == Some(&true) && !self.members.iter().any(|member| member == url)
+    }
+
+    /// All sources, best first.
+    fn rank<'a>(&'a self, named: &'a [String]) -> impl Iterator<Item = &'a String> {
+        let mut seen = BTreeSet::new();
+        let preferred = named.iter().filter(|url| !self.is_former_member(url));
+        preferred.chain(&self.members).chain(named).filter(move |url| seen.insert(*url))
+    }
+
+    /// Whether the replica should leave the source `used` for `url`, which ranks higher. Members that are not named are all alike.
+    fn is_worth_a_change(&self, named: &[String], used: &str, url: &str) -> bool {
+        !self.is_former_member(url) && (self.is_former_member(used) || named.iter().any(|one| one == url))
+    }
+
+    fn note_named(&mut self, named: &[String], members: &[String]) {
+        self.named_as_member.retain(|url, _| named.contains(url));
+        for url in named {
+            self.named_as_member.entry(url.clone()).or_insert_with(|| members.contains(url));
+        }
+    }
+}
 
 impl Upstream {
     /// The peer URLs of all sources, best first.
     pub fn urls(&self) -> Vec<std::sync::Arc<str>> {
-        let (state, mut seen) = (self.state.lock(), BTreeSet::new());
-        let distinct = self.named.iter().chain(&state.learned).filter(|url| seen.insert(*url));
-        distinct.map(|url| Url::from(url.as_str())).collect()
+        self.state.lock().learned.rank(&self.named).map(|url| Url::from(url.as_str())).collect()
     }
 
-    /// The sources that the replica has found in its data. It needs them at its next start, when the named ones may be gone.
-    pub fn learned(&self) -> Vec<String> {
+    /// The peer URLs of the siblings that are no sources.
+    pub fn siblings(&self) -> BTreeSet<String> {
+        let learned = &self.state.lock().learned;
+        let is_source = |url: &String| self.named.contains(url) || learned.members.contains(url);
+        learned.siblings.values().flatten().filter(|url| !is_source(url)).cloned().collect()
+    }
+
+    /// What the replica must keep for its next start.
+    pub fn learned(&self) -> Learned {
         self.state.lock().learned.clone()
     }
 
     fn learn(&self, host: &impl ReplicaHost) {
-        let mut members = host.member_urls();
-        members.extend(host.lineage().fence.into_iter().flat_map(|fence| fence.peer_urls));
+        let (mut members, is_current) = (host.member_urls(), self.is_current(host.now()));
+        let successor = host.lineage().fence.into_iter().flat_map(|fence| fence.peer_urls);
         let learned = &mut self.state.lock().learned;
-        let follows_members = !learned.is_empty() || self.named.iter().any(|url| members.contains(url));
+        if is_current {
+            learned.note_named(&self.named, &members);
+        }
+        members.extend(successor);
+        let follows_members =
+            !learned.members.is_empty() || self.named.iter().any(|url| members.contains(url));
         if follows_members && !members.is_empty() {
-            *learned = members;
+            learned.members = members;
         }
     }
 
@@ -83,34 +142,77 @@ pub async fn find_successor(
 
 const NO_SUCCESSOR: &str = "does not yet serve the cluster to which the fenced one has handed over";
 
-/// Returns to a better source once it works again, so that failures do not flatten the tree for good.
+/// Greets all sources regularly. Learns the siblings, and returns to a better source once it works again, so that failures do not
+/// flatten the tree for good.
 pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
-    let mut tried = host.now();
+    let mut greeted: Option<(Duration, Vec<Url>)> = None;
     loop {
         host.sleep(REPORT_INTERVAL).await;
         upstream.learn(host);
+        let (urls, now) = (upstream.urls(), host.now());
+        let is_due =
+            greeted.as_ref().is_none_or(|(at, known)| now >= *at + GREETING_INTERVAL || *known != urls);
         // Another source may lack the entries that a replica needs while it is behind.
-        let is_due = host.now() >= tried + RETURN_INTERVAL && upstream.is_current(host.now());
-        let Some(used) = upstream.source_url().filter(|_| is_due) else {
+        let Some(used) = upstream.source_url().filter(|_| is_due && upstream.is_current(now)) else {
             continue;
         };
-        tried = host.now();
-        let candidates: Vec<&String> = upstream.named.iter().take_while(|url| **url != *used).collect();
         let mut greetings = Vec::new();
-        for url in &candidates {
+        for url in &urls {
             greetings.push(host.send(url, upstream.request(host, None), SHORTEST_LIMIT));
         }
-        let (cluster_id, id) = host.ids();
-        let is_better = |response: &Result<Response, Error>| {
-            let Ok(Response { source, refusal: None, .. }) = response else { return false };
-            (source.cluster_id, source.incarnation) == (cluster_id, host.lineage().incarnation)
-                && source.leader != 0
-                && !source.path.contains(&id)
-        };
-        let better =
-            join_all(greetings).await.iter().position(is_better).map(|at| Url::from(candidates[at].as_str()));
-        if let Some(better) = better.filter(|better| !upstream.state.lock().diverged.contains(better)) {
+        let responses = join_all(greetings).await;
+        let ((cluster_id, id), incarnation, own) = (host.ids(), host.lineage().incarnation, host.peer_urls());
+        let mut state = upstream.state.lock();
+        state.learned.siblings.retain(|source, _| urls.iter().any(|url| **url == **source));
+        let (mut better, mut ranks_higher) = (None, true);
+        for (url, response) in urls.iter().zip(responses) {
+            ranks_higher &= *url != used;
+            let Ok(Response { source, mut followers, refusal: None, .. }) = response else { continue };
+            if (source.cluster_id, source.incarnation) != (cluster_id, incarnation) || source.leader == 0 {
+                continue;
+            }
+            followers.retain(|follower| !own.contains(follower));
+            state.learned.siblings.insert(url.to_string(), followers);
+            let is_usable = !source.path.contains(&id) && !state.diverged.contains(url);
+            if ranks_higher && is_usable && state.learned.is_worth_a_change(&upstream.named, &used, url) {
+                better.get_or_insert(Url::clone(url));
+            }
+        }
+        drop(state);
+        if let Some(better) = better {
             upstream.wanted.send_replace(better);
+        }
+        greeted = Some((now, urls));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn urls(letters: &str) -> Vec<String> {
+        letters.chars().map(String::from).collect()
+    }
+
+    #[test]
+    fn only_a_source_that_was_named_as_a_member_loses_its_rank_in_a_move() {
+        // `--replica-of`, the members over time, and the order of the sources at the end.
+        for (named, history, expected) in [
+            ("ba", ["abc", "abc", "abc"], "bac"),
+            ("ba", ["abc", "x", "xy"], "xyba"),
+            ("ba", ["abc", "x", "abc"], "bac"),
+            ("ay", ["abc", "x", "xy"], "yxa"),
+            ("ra", ["abc", "x", "xy"], "rxya"),
+            ("ra", ["abc", "r", "abc"], "rabc"),
+            ("ax", ["xy", "xy", "xy"], "axy"),
+        ] {
+            let (named, mut learned) = (urls(named), Learned::default());
+            for members in history {
+                learned.members = urls(members);
+                learned.note_named(&named, &urls(members));
+            }
+            let ranked: String = learned.rank(&named).map(String::as_str).collect();
+            assert_eq!(ranked, expected, "{named:?} after {history:?}");
         }
     }
 }

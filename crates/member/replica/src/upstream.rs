@@ -11,6 +11,7 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use crate::host::{Error, Host, ReplicaHost};
 use crate::source::describe;
+use crate::sources::Learned;
 use crate::wire::{Call, Position, Reason, Refusal, Request, Response, Source};
 
 /// The first time limit of a request, and the longest. It doubles whenever the link has been too slow.
@@ -63,8 +64,7 @@ pub struct Upstream {
 pub(crate) struct State {
     /// The last entry on this replica's disk.
     pub(crate) position: Position,
-    /// The peer URLs of the members, if this replica follows members.
-    pub(crate) learned: Vec<String>,
+    pub(crate) learned: Learned,
     /// The last response of the source in use. None during a snapshot.
     pub(crate) source: Option<Source>,
     pub(crate) term: u64,
@@ -83,8 +83,9 @@ pub(crate) struct State {
 impl Upstream {
     /// A replica whose last entry is `position`. `named` are the peer URLs of its sources, best first, and `learned` is
     /// the last result of [`Upstream::learned`].
-    pub fn new(named: Vec<String>, learned: Vec<String>, max_lag: Duration, position: Position) -> Upstream {
-        let first = Url::from(named.iter().chain(&learned).next().expect("a replica has a source").as_str());
+    pub fn new(named: Vec<String>, learned: Learned, max_lag: Duration, position: Position) -> Upstream {
+        let first =
+            Url::from(named.iter().chain(&learned.members).next().expect("a replica has a source").as_str());
         let state = State {
             position,
             learned,

@@ -62,7 +62,7 @@ pub struct Request {
     /// Its last entry.
     #[prost(message, required, tag = "4")]
     pub position: Position,
-    /// The number of replicas that have relayed the request.
+    /// The number of replicas that have relayed the request. With `promoted`: 1 if the receiver must not pass it on.
     #[prost(uint32, tag = "5")]
     pub hops: u32,
     /// Without a call: the name of the replica, which is about to be promoted without a fence.
@@ -71,7 +71,7 @@ pub struct Request {
     /// With a request for a snapshot: the report of the replica.
     #[prost(message, optional, tag = "7")]
     pub report: Option<Replica>,
-    /// None only asks for [`Response::source`].
+    /// None only asks for [`Response::source`] and [`Response::followers`].
     #[prost(oneof = "Call", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18")]
     pub call: Option<Call>,
 }
@@ -173,6 +173,9 @@ pub struct Reports {
     /// The sender comes first.
     #[prost(message, repeated, tag = "1")]
     pub replicas: Vec<Replica>,
+    /// The peer URLs of the sender. Release 5b93d97e names none.
+    #[prost(string, repeated, tag = "2")]
+    pub peer_urls: Vec<String>,
 }
 
 /// A place in a snapshot.
@@ -241,6 +244,9 @@ pub struct Response {
     /// The survey.
     #[prost(message, optional, tag = "11")]
     pub survey: Option<Survey>,
+    /// Without a call, for a replica of the source's incarnation: the peer URLs of the source's direct followers.
+    #[prost(string, repeated, tag = "12")]
+    pub followers: Vec<String>,
 }
 
 /// A member or a replica, as it describes itself.

@@ -38,7 +38,6 @@ use self::follower::Follower;
 use self::hashes::ClusterHash;
 use self::record::Record;
 use self::transfers::Transfers;
-use crate::config::Config;
 use crate::member::Member;
 use crate::spawn;
 
@@ -208,16 +207,6 @@ pub(crate) fn follow_lineage(member: &Member) {
             tracing::warn!(%error, "cannot note the handover; as a replica, this member will need an empty data directory");
         }
     }
-}
-
-/// Whether `--join` names this process. A standby with the settings of its members names only them.
-fn is_named_by_join(config: &Config) -> bool {
-    config.peer_urls.iter().any(|url| config.join.contains(url))
-}
-
-/// Whether this is a promoted standby whose `--join` still names the machines of its former cluster.
-pub(crate) fn has_left_its_machines(config: &Config) -> bool {
-    !is_named_by_join(config) && directory::is_promoted(config)
 }
 
 /// A random number that is not 0.

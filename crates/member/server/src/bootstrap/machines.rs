@@ -43,9 +43,6 @@ fn is_restored_alone(member: &Member) -> bool {
 /// # Errors
 /// This member must stop, for this reason.
 pub(crate) async fn check(member: &Member, is_starting: bool) -> Result<(), String> {
-    if crate::replicas::has_left_its_machines(member.config()) {
-        return Ok(());
-    }
     let (config, addresses) = (member.config(), addresses(member));
     let is_new = identity::with(member, |own, view| own.is_newly_restored(view));
     // A machine that is switched off delays each start by this.

@@ -121,10 +121,12 @@ pub(super) fn two_sides(what: &str) -> String {
     )
 }
 
-/// Another side that accepts writes, or is about to. All sources are asked, and all members in this replica's data.
+/// Another side that accepts writes, or is about to. All sources and siblings are asked, and all members in this replica's data.
 async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
     let mut urls: BTreeSet<String> = follower.upstream.urls().iter().map(ToString::to_string).collect();
     urls.extend(member.member_urls());
+    let siblings = &follower.upstream.siblings() - &urls;
+    urls.extend(siblings.iter().cloned());
     let mut greetings = Vec::new();
     for url in &urls {
         greetings.push(member.send(url, Request::default(), SEARCH));
@@ -156,7 +158,8 @@ async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
         }
     }
     urls.iter().zip(greetings).find_map(|(url, greeting)| match greeting.map(|response| response.source) {
-        Err(error @ replica::Error::Refused(_)) => {
+        // The peer URL of a sibling may be a local one, which leads to an unrelated process here.
+        Err(error @ replica::Error::Refused(_)) if !siblings.contains(url) => {
             Some(format!("a source is running, and may accept writes. {url} {error}. Correct that, or use --force"))
         }
         Err(_) => None,

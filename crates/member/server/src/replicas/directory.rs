@@ -28,7 +28,7 @@ use futures_util::stream::FuturesUnordered;
 use prost::Message as _;
 use raft::{HardState, SnapshotMeta};
 use replica::wire::{Call, Position, Reason, Reports, Request, Response, Source};
-use replica::{Error, Link as _};
+use replica::{Error, Learned, Link as _};
 use wal::Wal;
 
 use super::record::{Record, Stage, UNREADABLE};
@@ -60,8 +60,8 @@ const MEMBER_FILES: [StateFile; 8] = [
 pub enum Role {
     /// A member, with the promotion that has made it one.
     Member(Option<Promotion>),
-    /// A replica, with the sources that it has learned.
-    Replica(Vec<String>),
+    /// A replica, with what it has learned about other processes.
+    Replica(Learned),
     /// A replica whose data continue in the cluster of `--join`. It must be admitted there, and then [`join_with_data`].
     Joining,
 }
@@ -302,7 +302,7 @@ async fn fetch_data(config: &Config, known: Option<&Record>) -> Result<(), Start
     config.secret.demand();
     let (id, mut last_problems) = (known.map_or_else(random_id, |known| known.id), Vec::new());
     let learned =
-        known.iter().flat_map(|known| &known.learned).filter(|url| !config.replica_of.contains(url));
+        known.iter().flat_map(|known| &known.learned.members).filter(|url| !config.replica_of.contains(url));
     let urls: Vec<&str> = config.replica_of.iter().chain(learned).map(String::as_str).collect();
     let mut attempt = 0;
     loop {

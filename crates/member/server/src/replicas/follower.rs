@@ -15,10 +15,11 @@ use backend::Target;
 use bytes::Bytes;
 use duties::Latch;
 use engine::{Answer, Leadership, LogJob, RequestId};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use raft::{Entry, EntryKind, HardState, Index, Persist, PersistId, Proposal, Snapshot, SnapshotMeta, Term};
 use replica::wire::{Call, Leases, Position, Request};
-use replica::{Error, Forwarded, Link, ReplicaHost, Upstream};
+use replica::{Error, Forwarded, Learned, Link, ReplicaHost, Upstream};
 use service::leases::LeaseError;
 use service::renewals::Renewed;
 use tokio::sync::watch;
@@ -32,6 +33,9 @@ use crate::spawn;
 
 /// The interval at which a replica updates its files, and checks for damage.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The time limit of a greeting of the machines of `--join`, and its interval while the members stay the same.
+const JOIN_GREETING: Duration = Duration::from_secs(2);
+const JOIN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of a replica.
 pub(crate) struct Follower {
@@ -43,6 +47,8 @@ pub(crate) struct Follower {
     moving: Mutex<()>,
     /// Held during the steps of a promotion.
     pub(super) promoting: tokio::sync::Mutex<()>,
+    /// Held while an announcement of a promotion is handled. One arrives from several sides at once.
+    pub(super) announcements: tokio::sync::Mutex<()>,
     /// When this process last noted a rival. Held while the file of the rival changes.
     rival_noted_at: Mutex<Duration>,
     /// The quota that applies after a promotion.
@@ -56,7 +62,7 @@ impl Follower {
     /// A replica whose last entry is `position`.
     pub(crate) fn new(
         config: &Config,
-        learned: Vec<String>,
+        learned: Learned,
         position: Position,
         (quota, as_member): (apply::Quota, BTreeMap<String, String>),
     ) -> Follower {
@@ -72,6 +78,7 @@ impl Follower {
             persisted: watch::Sender::new(0),
             moving: Mutex::new(()),
             promoting: tokio::sync::Mutex::new(()),
+            announcements: tokio::sync::Mutex::new(()),
             rival_noted_at: Mutex::default(),
             quota,
             as_member,
@@ -195,6 +202,7 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
             () = stop.wait() => Ok(()),
             () = follow => Ok(()),
             () = hashes::monitor(member, upstream) => Ok(()),
+            () = rejoin(member, upstream) => Ok(()),
             damage = monitor(member, upstream) => {
                 Err(format!("the replica's data are damaged; start it with an empty data directory: {damage}"))
             }
@@ -204,7 +212,7 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
     ended
 }
 
-/// Notes what the replica needs after a restart: its sources, and when it was current. Ends with the damage, if there is some.
+/// Notes what the replica needs after a restart: what it has learned, and when it was current. Ends with the damage, if there is some.
 async fn monitor(member: &Member, upstream: &Upstream) -> String {
     let (mut noted, mut learned) = (None, upstream.learned());
     loop {
@@ -218,7 +226,6 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
         if now != learned && change_record(member, |record| record.learned = stored).await.is_ok() {
             learned = now;
         }
-        let _ = rejoin(member, upstream).await;
         let at = upstream.current_at().filter(|at| noted.replace(*at) != Some(*at));
         if let Some((at, member)) = at.zip(member.this()) {
             // Without the note, the age is reported as older or as unknown.
@@ -227,20 +234,43 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
     }
 }
 
-/// Restarts a former member as one that joins, once its `--join` names itself and a member again.
-async fn rejoin(member: &Member, upstream: &Upstream) -> io::Result<()> {
+/// Restarts a former member as one that joins, once its `--join` leads to itself and to a member again. Never returns.
+async fn rejoin(member: &Member, upstream: &Upstream) {
     let config = member.config();
-    if config.replica_of.is_empty()
-        && super::is_named_by_join(config)
-        && upstream.is_current(member.now())
-        && member.cluster().lineage.fence.is_none()
-        && member.member_urls().iter().any(|url| config.join.contains(url))
-        && let Ok(_promoting) = of(member).promoting.try_lock()
-    {
-        change_record(member, |record| record.was_member = false).await?;
-        member.replication.restart.set();
+    let mut greeted: Option<(Duration, Vec<String>)> = None;
+    while config.replica_of.is_empty() && !config.join.is_empty() {
+        duties::sleep_until_aligned_tick(member, INTERVAL).await;
+        let may_join = || upstream.is_current(member.now()) && member.cluster().lineage.fence.is_none();
+        let members = member.member_urls();
+        let is_due = greeted
+            .as_ref()
+            .is_none_or(|(at, known)| member.now() >= *at + JOIN_INTERVAL || *known != members);
+        if !is_due || !may_join() {
+            continue;
+        }
+        greeted = Some((member.now(), members));
+        if is_among_its_machines(member).await
+            && may_join()
+            && let Ok(_promoting) = of(member).promoting.try_lock()
+            && change_record(member, |record| record.was_member = false).await.is_ok()
+        {
+            member.replication.restart.set();
+            break;
+        }
     }
-    Ok(())
+    std::future::pending().await
+}
+
+/// Whether this process and a member respond at the addresses of `--join`, which need not be spelled as their peer URLs are. A
+/// standby with the settings of its members names only them.
+async fn is_among_its_machines(member: &Member) -> bool {
+    let greet = |url| member.send(url, Request::default(), JOIN_GREETING);
+    let responses = join_all(member.config().join.iter().map(String::as_str).map(greet)).await;
+    let cluster = member.cluster();
+    let sources = responses.iter().flatten().map(|response| &response.source);
+    let mut ours = sources.filter(|source| source.incarnation == cluster.lineage.incarnation);
+    ours.clone().any(|source| source.id == member.id())
+        && ours.any(|source| cluster.members.contains_key(&source.id))
 }
 
 /// Fetches a snapshot into the file `path`, which is durable and verified afterwards, or removed.
@@ -335,6 +365,10 @@ impl ReplicaHost for Member {
             "following the promoted replica with the present data"
         );
         Ok(())
+    }
+
+    fn peer_urls(&self) -> Vec<String> {
+        self.config().peer_urls.clone()
     }
 
     fn member_urls(&self) -> Vec<String> {

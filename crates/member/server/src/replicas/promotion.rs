@@ -125,7 +125,7 @@ async fn take_step(
         let (incarnation, promoted) =
             (member.cluster().lineage.incarnation, Some(member.config().name.clone()));
         let notice = Request { incarnation, replica: member.id(), promoted, ..Request::default() };
-        if let Some(objection) = announce(member, &notice).await.filter(|_| !force) {
+        if let Some(objection) = announce(member, follower, &notice).await.filter(|_| !force) {
             return Err(PromotionError::Refused(checks::two_sides(&objection)));
         }
         decide(member, random_id(), checks::age(member, follower)).await.map_err(unwritable)?;
@@ -243,14 +243,20 @@ impl FenceHost for Member {
     }
 }
 
-/// Tells the sources of an unplanned promotion, since they do not know the URLs of their followers. Returns an objection, if any.
-async fn announce(member: &Member, notice: &Request) -> Option<String> {
-    let (urls, mut sent) = (&member.config().replica_of, Vec::new());
-    for url in urls {
-        sent.push(member.send(url, notice.clone(), SEARCH));
+/// Announces an unplanned promotion to the sources and the siblings, which may not know this replica. Returns an objection, if any.
+async fn announce(member: &Member, follower: &Follower, notice: &Request) -> Option<String> {
+    let (sources, siblings) = (&member.config().replica_of, follower.upstream.siblings());
+    let mut sent = Vec::new();
+    for url in sources.iter().chain(&siblings) {
+        sent.push(member.send(
+            url,
+            Request { hops: u32::from(siblings.contains(url)), ..notice.clone() },
+            SEARCH,
+        ));
     }
-    let refusals = urls.iter().zip(join_all(sent).await);
-    refusals.into_iter().find_map(|(url, response)| Some(format!("{url} {}", response.ok()?.refusal?.text)))
+    let responses = join_all(sent).await;
+    let mut refusals = sources.iter().chain(&siblings).zip(responses);
+    refusals.find_map(|(url, response)| Some(format!("{url} {}", response.ok()?.refusal?.text)))
 }
 
 /// Notes the announcement of another replica, if `request` is one, and passes it on. A replica agrees to one in each incarnation.
@@ -262,6 +268,7 @@ pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Resul
         return Ok(());
     }
     let objection = |text: String| Refusal::new(Reason::Incompatible, text);
+    let _turn = follower.announcements.lock().await;
     let promoting = follower.promoting.try_lock().ok().filter(|_| !member.replication.restart.is_set());
     let _promoting = promoting.ok_or_else(|| objection("is busy with a promotion".to_owned()))?;
     match Rival::read(member.config(), request.incarnation).unwrap_or(None) {
@@ -279,8 +286,11 @@ pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Resul
     if let Ok(Err(error)) = spawn::blocking(move || follower::of(&on).note_rival(&on, &rival)).await {
         tracing::warn!(%error, replica = name, "cannot note the promotion of another replica; do not promote this one");
     }
-    let (on, notice) = (Arc::clone(member), request.clone());
-    tokio::spawn(async move { announce(&on, &notice).await });
+    // The announcement of a sibling ends here, or it could go round in a circle.
+    if request.hops == 0 {
+        let (on, notice) = (Arc::clone(member), request.clone());
+        tokio::spawn(async move { announce(&on, follower::of(&on), &notice).await });
+    }
     Ok(())
 }
 

@@ -8,6 +8,7 @@
 //! | `handed-over` | the cluster of this member has handed over to this incarnation, which therefore has all of its data |
 
 use datadir::{DataDir, Error, StateFile};
+use replica::Learned;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
@@ -21,9 +22,8 @@ pub(super) struct Record {
     pub(super) id: u64,
     pub(super) cluster_id: u64,
     pub(super) stage: Stage,
-    /// [`replica::Upstream::learned`].
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) learned: Vec<String>,
+    #[serde(flatten)]
+    pub(super) learned: Learned,
     /// It was a member until its cluster handed over, so it needs no `--replica-of`.
     #[serde(default)]
     pub(super) was_member: bool,
@@ -82,15 +82,19 @@ impl Record {
             id,
             cluster_id,
             stage: Stage::Fetched,
-            learned: Vec::new(),
+            learned: Learned::default(),
             was_member: false,
             differs_from: None,
         }
     }
 
     /// The record that makes a replica of a member.
-    pub(super) fn of_former_member(cluster_id: u64, learned: Vec<String>) -> Record {
-        Record { learned, was_member: true, ..Record::new(super::random_id(), cluster_id) }
+    pub(super) fn of_former_member(cluster_id: u64, sources: Vec<String>) -> Record {
+        Record {
+            learned: Learned::of_members(sources),
+            was_member: true,
+            ..Record::new(super::random_id(), cluster_id)
+        }
     }
 
     /// None if there is none.

@@ -28,7 +28,7 @@ use clock::Clock as _;
 use duties::Latch;
 use raft::{Entry, EntryKind, Index, Term};
 use replica::wire::{Position, Response};
-use replica::{Feed, Forwarded, Upstream};
+use replica::{Feed, Forwarded, Learned, Upstream};
 use testkit::Random;
 use tokio::sync::oneshot;
 
@@ -264,7 +264,7 @@ impl World {
             number,
             feed: Feed::default(),
             upstream: (number > IMPOSTOR)
-                .then(|| Upstream::new(urls, Vec::new(), MAX_LAG, Position::of(&self.entry(last)))),
+                .then(|| Upstream::new(urls, Learned::default(), MAX_LAG, Position::of(&self.entry(last)))),
             applied: Cell::new(last),
             leader: Cell::new(0),
             killed: Latch::default(),

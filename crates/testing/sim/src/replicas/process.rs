@@ -218,6 +218,10 @@ impl ReplicaHost for Process {
         unreachable!("this cluster never hands over")
     }
 
+    fn peer_urls(&self) -> Vec<String> {
+        vec![self.number.to_string()]
+    }
+
     fn member_urls(&self) -> Vec<String> {
         (0..MEMBERS).map(|number| number.to_string()).collect()
     }
