@@ -129,7 +129,8 @@ impl Outcome {
         let etcd = self.of(ETCD).filter(|result| whole(result));
         // etcd has no replicas, so their rows keep their own targets.
         let is_compared = !self.row.shares_store && !self.row.name.starts_with("replica-");
-        let for_any = self.row.members == Members::Any && is_compared;
+        let is_for_memory = self.row.targets.iter().any(|target| target.metric == Metric::PeakRss);
+        let for_any = self.row.members == Members::Any && is_compared && !is_for_memory;
         let targets = if self.several && for_any { OF_SEVERAL } else { self.row.targets };
         targets
             .iter()

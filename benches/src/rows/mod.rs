@@ -132,8 +132,7 @@ pub(crate) static ROWS: [Row; 54] = [
     },
     Row {
         name: "put-rate-1000",
-        title: "put, 5,000/s offered by 1,000 clients on as many connections",
-        members: Members::One,
+        title: "put, 2,000/s offered (of several members 1,000/s) by 1,000 clients on as many connections",
         targets: &[P99, SMALLER],
         run: kv::put_from_many,
         ..PLAIN
@@ -217,7 +216,6 @@ pub(crate) static ROWS: [Row; 54] = [
     Row {
         name: "watch-10000",
         title: "10,000 watchers of as many keys, 50 streams, 1,000 puts/s offered",
-        members: Members::One,
         targets: &[P99, SMALLER],
         run: watch::many_watchers,
         ..PLAIN
