@@ -56,6 +56,8 @@ pub(crate) enum Task {
     Saturate(saturate::Task),
     /// Count the instructions and allocations of calls.
     Count(count::Task),
+    /// Run the load for profile-guided optimisation.
+    Train(Program),
     /// Put a steady load on data that stay.
     Endure(endure::Task),
     /// Print the names of the rows.
@@ -197,6 +199,7 @@ fn command() -> Command {
         .subcommand(overload_command())
         .subcommand(saturate_command())
         .subcommand(count_command())
+        .subcommand(train_command())
         .subcommand(endure)
         .subcommand(Command::new("rows").about("list the rows"))
 }
@@ -258,6 +261,12 @@ fn count_command() -> Command {
         )
         .arg(loads.value_parser(names).default_values(names))
         .arg(path("profiles", "DIR").help("keep the profiles there, for callgrind_annotate"))
+}
+
+fn train_command() -> Command {
+    Command::new("train")
+        .about("the mixed load on which scripts/package trains profile-guided optimisation; measures nothing")
+        .args([path("cairn", "PATH"), path("scratch", "DIR")])
 }
 
 fn count_task(matches: &ArgMatches) -> Result<count::Task> {
@@ -400,6 +409,10 @@ fn task(matches: &ArgMatches) -> Result<Task> {
             }))
         }
         Some(("count", matches)) => count_task(matches).map(Task::Count),
+        Some(("train", matches)) => match started(CAIRN, matches, "cairn")?.source {
+            Source::Start(program) => Ok(Task::Train(program)),
+            Source::Running(..) => bail!("cairn has to be started here"),
+        },
         Some(("endure", matches)) => {
             let Source::Start(program) = started(CAIRN, matches, "cairn")?.source else {
                 bail!("cairn has to be started here");

@@ -53,6 +53,7 @@ mod report;
 mod rows;
 mod saturate;
 mod takeover;
+mod train;
 mod wire;
 
 use std::path::Path;
@@ -95,6 +96,10 @@ fn main() -> ExitCode {
         Task::Count(task) => {
             interrupt::watch()?;
             count::run(&task).map(|()| true)
+        }
+        Task::Train(program) => {
+            interrupt::watch()?;
+            train::run(&program).map(|()| true)
         }
         Task::Endure(task) => {
             interrupt::watch()?;

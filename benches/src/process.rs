@@ -55,17 +55,22 @@ pub(crate) struct Member {
     process: Option<Process>,
     /// The id of a member that was added to a running cluster.
     added: Option<u64>,
+    /// The port for HTTP, if the client ports serve only gRPC.
+    http: Option<Port>,
 }
 
 impl Member {
     pub(crate) fn new(settings: testkit::Member) -> Member {
-        Member { settings, process: None, added: None }
+        Member { settings, process: None, added: None, http: None }
     }
 
     /// Starts its process. If the driver is interrupted, it removes the directory `removed`.
     pub(crate) fn spawn(&mut self, program: &Program, removed: Option<&Path>) -> Result<()> {
         self.kill();
         let mut launch = self.settings.launch(&program.binary, &program.flags);
+        launch
+            .arguments
+            .extend(self.http.iter().map(|port| format!("--listen-client-http-urls={}", port.url())));
         if let Some((wrapper, arguments)) = program.wrapper.split_first() {
             launch = launch.through(wrapper, &arguments.iter().map(String::as_str).collect::<Vec<_>>());
         }
@@ -177,9 +182,11 @@ impl Server {
     }
 
     /// Starts again with a TLS port for each member, and with these further flags, which name its certificates.
-    pub(crate) fn add_tls_ports(&mut self, flags: Vec<String>) -> Result<()> {
+    /// With `http_apart`, HTTP gets a port of its own.
+    pub(crate) fn add_tls_ports(&mut self, flags: Vec<String>, http_apart: bool) -> Result<()> {
         for member in &mut self.members {
             member.settings.secure = Some(Port::reserve()?);
+            member.http = http_apart.then(Port::reserve).transpose()?;
         }
         self.program.flags.extend(flags);
         self.start_again(First::Read).map(drop)
@@ -327,6 +334,21 @@ impl Server {
         self.signal(member, Signal::TERM)?;
         self.members[member].process()?.wait()?;
         self.kill_member(member);
+        Ok(())
+    }
+
+    /// Ends all members with SIGTERM.
+    ///
+    /// # Errors
+    /// One does not exit with 0 within a minute.
+    pub(crate) fn stop(&mut self) -> Result<()> {
+        for member in &mut self.members {
+            let process = member.process()?;
+            process.signal(Signal::TERM)?;
+            let status = process.wait()?;
+            ensure!(status.success(), "the server exited with {status}:\n{}", process.log_tail());
+            member.kill();
+        }
         Ok(())
     }
 

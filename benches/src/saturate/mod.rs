@@ -26,6 +26,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::PrivateKeyDer;
 use testkit::Random;
 
+use crate::compare::ETCD;
 use crate::keys::{key, value};
 use crate::process::{Program, Server};
 use crate::procfs::Probe;
@@ -81,7 +82,8 @@ pub(crate) fn run(task: &Task) -> Result<()> {
         for (name, program) in &task.systems {
             let wrapper = ["taskset", "-c", "0"].map(String::from).into();
             let mut server = Server::start(&Program { wrapper, ..program.clone() })?;
-            let tls = task.tls.then(|| require_tls(&mut server)).transpose()?;
+            // On a TLS port that also serves HTTP, etcd passes gRPC through Go's HTTP server, which is much slower.
+            let tls = task.tls.then(|| require_tls(&mut server, *name == ETCD)).transpose()?;
             let addresses = if task.tls { server.tls_addresses() } else { server.addresses()? };
             let probe = server.probe();
             let (rate, per_cpu) = measure(load, &addresses, tls.as_ref(), &probe, task.window)
@@ -114,7 +116,9 @@ fn use_core(core: usize) -> Result<()> {
 }
 
 /// Restarts the server with ports that require a client certificate, and returns the settings of such a client.
-fn require_tls(server: &mut Server) -> Result<Arc<ClientConfig>> {
+///
+/// With `http_apart`, HTTP gets a port of its own.
+pub(crate) fn require_tls(server: &mut Server, http_apart: bool) -> Result<Arc<ClientConfig>> {
     let named = |name: &str| {
         let mut parameters = CertificateParams::new([Ipv4Addr::LOCALHOST.to_string()])?;
         parameters.distinguished_name.push(DnType::CommonName, name);
@@ -135,7 +139,7 @@ fn require_tls(server: &mut Server) -> Result<Arc<ClientConfig>> {
         std::fs::write(&path, pem)?;
         flags.push(format!("--{flag}={}", path.display()));
     }
-    server.add_tls_ports(flags)?;
+    server.add_tls_ports(flags, http_apart)?;
     let mut roots = rustls::RootCertStore::empty();
     roots.add(authority.der().clone())?;
     let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
