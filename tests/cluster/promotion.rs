@@ -434,7 +434,8 @@ async fn after_a_move_replicas_of_the_old_members_follow_the_new_ones_and_a_tree
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_member_joins_again_if_its_join_has_host_names() -> Result<()> {
-    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let mut cluster =
+        Cluster::start_with_secret(Plan::of(1).flags(&["--auto-replace", "--auto-promote"])).await?;
     let joiner = join_as(&mut cluster, 0, "joiner".as_ref(), "localhost")?;
     let has_two_voters = async |cluster: &Cluster| {
         let list = cluster.client(&[0]).await.ok()?.member_list().await.ok()?;
