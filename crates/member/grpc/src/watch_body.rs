@@ -30,6 +30,9 @@ const STEP_SHARE: usize = 2;
 /// which is much cheaper, and clients with h2 close a connection on which thousands of small frames wait.
 const MAX_SEPARATE: usize = 16;
 
+/// A piece that fills an HTTP/2 frame takes no further response, since growing it would copy it.
+const FULL_PIECE: usize = 16 << 10;
+
 /// The longest piece while memory is short. It fits into the allowance, and a stream that waits holds no more.
 const SHORT_PIECE: usize = 8 << 10;
 
@@ -202,7 +205,7 @@ impl Encoder {
     /// The next piece, which is empty only before a pause.
     fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Vec<u8>> {
         let (mut piece, limit) = (Vec::new(), if self.flow.is_tight() { SHORT_PIECE } else { PIECE });
-        while piece.len() < limit / 2 && self.pause.is_none() {
+        while piece.len() < FULL_PIECE.min(limit / 2) && self.pause.is_none() {
             match self.poll_append(context, &mut piece, limit) {
                 Poll::Ready(Ok(())) => {}
                 Poll::Ready(Err(status)) => self.pause = Some(Pause::End(status)),
