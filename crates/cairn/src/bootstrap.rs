@@ -229,6 +229,7 @@ mod tests {
             read: &|_| Err(io::Error::from_raw_os_error(2)),
             exists: &|_| false,
             default_host: &|_| None,
+            is_own_host: &|_| false,
         };
         match load(&args, &[], &system).verdict {
             Verdict::Serve(config) => *config,

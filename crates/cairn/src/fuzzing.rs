@@ -34,7 +34,12 @@ pub fn start(input: &[u8]) {
     let loaded = load(
         &args,
         &env,
-        &System { read: &read, exists: &|_| false, default_host: &|_| Some([10, 0, 0, 7].into()) },
+        &System {
+            read: &read,
+            exists: &|_| false,
+            default_host: &|_| Some([10, 0, 0, 7].into()),
+            is_own_host: &|host| host.starts_with('a'),
+        },
     );
     match loaded.verdict {
         Verdict::Serve(config) => {

@@ -75,8 +75,12 @@ pub fn main() -> ExitCode {
     let env: Vec<(String, String)> = std::env::vars_os()
         .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
         .collect();
-    let system =
-        System { read: &repair::read_settings, exists: &|path| path.exists(), default_host: &default_host };
+    let system = System {
+        read: &repair::read_settings,
+        exists: &|path| path.exists(),
+        default_host: &default_host,
+        is_own_host: &|host| UdpSocket::bind((host, 0)).is_ok(),
+    };
     let Loaded { notes, verdict } = load(&args, &env, &system);
     match verdict {
         Verdict::Serve(config) => match logging::start(&config.log) {

@@ -95,6 +95,7 @@ mod tests {
         read: &|_| Err(io::Error::from_raw_os_error(2)),
         exists: &|path| path == Path::new("old\r"),
         default_host: &|_| None,
+        is_own_host: &|_| false,
     };
 
     /// A file of Windows, as `docker run --env-file` hands it over.

@@ -24,6 +24,8 @@ pub(crate) struct System<'a> {
     pub exists: &'a dyn Fn(&Path) -> bool,
     /// The address of this machine as others see it, if it has one. The hosts are those of the cluster's members.
     pub default_host: &'a dyn Fn(&[&str]) -> Option<IpAddr>,
+    /// True if this host name or address is one of this machine.
+    pub is_own_host: &'a dyn Fn(&str) -> bool,
 }
 
 /// The result of loading.

@@ -91,6 +91,7 @@ mod tests {
                 read: &|_| Err(io::ErrorKind::NotFound.into()),
                 exists: &|path| path == Path::new(existing),
                 default_host: &|_| None,
+                is_own_host: &|_| false,
             };
             let (flag, mut given, mut notes) = (Given::flag(name), Given::default(), Vec::new());
             let value = |text| flag.kind.parse(text).expect("a valid value");

@@ -186,6 +186,13 @@ fn addresses(settled: &mut Given, system: &System, join: &Join, notes: &mut Vec<
             Note::new(Level::Info, "detected default host for advertise").text("host", &host.to_string()),
         );
     }
+    // Certificates and other machines know it by its entry in --join. A member also finds that by asking, but a replica cannot.
+    if let Some((port, scheme)) = peer {
+        let is_own = |url: &&Url| (url.port, url.scheme) == (port, scheme) && (system.is_own_host)(&url.host);
+        if let [own] = join.addresses.iter().filter(is_own).collect::<Vec<_>>()[..] {
+            settled.put("initial-advertise-peer-urls", Value::Urls(vec![own.clone()]));
+        }
+    }
     // With --join, the other machines reach a member at the one address at which it listens.
     let is_default =
         settled.urls("initial-advertise-peer-urls").iter().map(Url::as_str).eq([DEFAULT_PEER_URL]);

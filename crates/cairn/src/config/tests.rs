@@ -34,6 +34,7 @@ fn run(case: &str) -> String {
         read: &read,
         exists: &|path| path == Path::new("\"there\""),
         default_host: &|_| Some([10, 0, 0, 7].into()),
+        is_own_host: &|host| host.starts_with("own"),
     };
     let Loaded { notes, verdict } = load(&args.unwrap(), &env, &system);
     let mut out: String = notes.iter().filter(|note| !is_always_there(note)).map(show).collect();
@@ -70,6 +71,7 @@ fn defaults() -> super::Config {
         read: &|_| Err(io::Error::from_raw_os_error(2)),
         exists: &|_| false,
         default_host: &|_| None,
+        is_own_host: &|_| false,
     };
     match load(&["cairn".to_owned()], &[], &system).verdict {
         Verdict::Serve(config) => *config,
@@ -184,6 +186,7 @@ fn passwords_are_not_logged() {
             read: &|_| Err(io::Error::from_raw_os_error(2)),
             exists: &|_| false,
             default_host: &|_| None,
+            is_own_host: &|_| false,
         };
         let Loaded { notes, verdict } = load(&args, &[], &system);
         assert!(matches!(verdict, Verdict::Serve(_)), "{flags}");
@@ -202,6 +205,7 @@ fn a_key_in_the_place_of_its_path_is_not_logged() {
         read: &|_| Err(io::Error::from_raw_os_error(2)),
         exists: &|_| false,
         default_host: &|_| None,
+        is_own_host: &|_| false,
     };
     for (args, env) in [
         (vec!["--key-file".to_owned(), KEY.to_owned()], vec![]),
