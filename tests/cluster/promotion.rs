@@ -398,8 +398,13 @@ async fn after_a_move_replicas_of_the_old_members_follow_the_new_ones_and_a_tree
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let (standby, upper) = (cluster.add_replica(&[0]).await?, cluster.add_replica(&[0]).await?);
     let lower = cluster.add_replica(&[upper, 0]).await?;
-    until_it_knows(&cluster, upper, standby).await?;
-    until_it_knows(&cluster, lower, standby).await?;
+    // This one knows the member by another name than its peer URL.
+    let aliased = cluster.expect_replica(&[0])?;
+    cluster.set_source_urls(aliased, &[cluster.advertised_peer(0).replace("127.0.0.1", "localhost")]);
+    cluster.restart(aliased).await?;
+    for replica in [upper, lower, aliased] {
+        until_it_knows(&cluster, replica, standby).await?;
+    }
     let follows = async |cluster: &Cluster, at: usize, source: usize| {
         let is_shown = async || {
             let id = cluster.client(&[source]).await.ok()?.status().await.ok()?.header()?.member_id();
@@ -414,12 +419,15 @@ async fn after_a_move_replicas_of_the_old_members_follow_the_new_ones_and_a_tree
         };
         wait_for(&format!("m{at} follows m{source}"), is_shown).await
     };
-    // It finds the successor through the old member.
+    // They find the successor through the old member.
     cluster.kill(upper)?;
+    cluster.kill(aliased)?;
     promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
     follows(&cluster, 0, standby).await?;
-    cluster.start_member(upper)?;
-    follows(&cluster, upper, standby).await?;
+    for replica in [upper, aliased] {
+        cluster.start_member(replica)?;
+        follows(&cluster, replica, standby).await?;
+    }
     follows(&cluster, lower, upper).await?;
 
     let is_member = |at| {

@@ -43,6 +43,11 @@ impl Cluster {
     /// Sets `--replica-of` for the next start; without sources, the flag is left out.
     pub fn set_sources(&mut self, index: usize, sources: &[usize]) {
         let urls: Vec<String> = sources.iter().map(|source| self.advertised_peer(*source)).collect();
+        self.set_source_urls(index, &urls);
+    }
+
+    /// The same, by peer URLs.
+    pub fn set_source_urls(&mut self, index: usize, urls: &[String]) {
         self.members[index].sources = urls.join(",");
     }
 }

@@ -157,6 +157,7 @@ fn attach(upstream: &Upstream, url: &Url, Response { source, .. }: Response, too
     }
     if source.leader != 0 {
         state.problems.remove(url);
+        state.learned.note_role(&upstream.named, url, source.path.is_empty());
     }
     if took < state.limit / 8 {
         state.limit = (state.limit / 2).max(SHORTEST_LIMIT);

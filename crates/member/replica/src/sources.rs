@@ -29,12 +29,22 @@ pub struct Learned {
     /// The peer URLs of the members, if this replica follows members.
     #[serde(rename = "learned", skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<String>,
-    /// Whether each source in `--replica-of` was a member when the replica was first current with it in that flag.
+    /// The roles of the sources in `--replica-of`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub named_as_member: BTreeMap<String, bool>,
+    roles: BTreeMap<String, Role>,
     /// The peer URLs of the siblings, by the source that has listed them. The list of a source that is down stays.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub siblings: BTreeMap<String, Vec<String>>,
+}
+
+/// What a source in `--replica-of` is to this replica. Its URL does not tell, since a machine has several names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Role {
+    Member,
+    FormerMember,
+    /// It was a replica when it was first seen, whatever it is now.
+    Replica,
 }
 
 impl Learned {
@@ -44,7 +54,7 @@ impl Learned {
     }
 
     fn is_former_member(&self, url: &str) -> bool {
-        self.named_as_member.get(url) == Some(&true) && !self.members.iter().any(|member| member == url)
+        self.roles.get(url) == Some(&Role::FormerMember)
     }
 
     /// All sources, best first.
@@ -59,10 +69,16 @@ impl Learned {
         !self.is_former_member(url) && (self.is_former_member(used) || named.iter().any(|one| one == url))
     }
 
-    fn note_named(&mut self, named: &[String], members: &[String]) {
-        self.named_as_member.retain(|url, _| named.contains(url));
-        for url in named {
-            self.named_as_member.entry(url.clone()).or_insert_with(|| members.contains(url));
+    /// Notes whether the source `url` is a member now.
+    pub(crate) fn note_role(&mut self, named: &[String], url: &str, is_member: bool) {
+        self.roles.retain(|url, _| named.contains(url));
+        let role = match (self.roles.get(url), is_member) {
+            (None, false) | (Some(Role::Replica), _) => Role::Replica,
+            (_, true) => Role::Member,
+            (_, false) => Role::FormerMember,
+        };
+        if named.iter().any(|one| one == url) && self.roles.get(url) != Some(&role) {
+            self.roles.insert(url.to_owned(), role);
         }
     }
 }
@@ -89,12 +105,14 @@ impl Upstream {
         let (mut members, is_current) = (host.member_urls(), self.is_current(host.now()));
         let successor = host.lineage().fence.into_iter().flat_map(|fence| fence.peer_urls);
         let learned = &mut self.state.lock().learned;
-        if is_current {
-            learned.note_named(&self.named, &members);
+        // A member that is down does not say what it is.
+        for url in members.iter().filter(|_| is_current) {
+            learned.note_role(&self.named, url, true);
         }
         members.extend(successor);
-        let follows_members =
-            !learned.members.is_empty() || self.named.iter().any(|url| members.contains(url));
+        // Another name of a member may be a tunnel, and the only way to the cluster. It holds until the cluster has moved.
+        let follows_members = !learned.members.is_empty()
+            || self.named.iter().any(|url| members.contains(url) || learned.is_former_member(url));
         if follows_members && !members.is_empty() {
             learned.members = members;
         }
@@ -171,6 +189,7 @@ pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
             if (source.cluster_id, source.incarnation) != (cluster_id, incarnation) || source.leader == 0 {
                 continue;
             }
+            state.learned.note_role(&upstream.named, url, source.path.is_empty());
             followers.retain(|follower| !own.contains(follower));
             state.learned.siblings.insert(url.to_string(), followers);
             let is_usable = !source.path.contains(&id) && !state.diverged.contains(url);
@@ -209,7 +228,9 @@ mod tests {
             let (named, mut learned) = (urls(named), Learned::default());
             for members in history {
                 learned.members = urls(members);
-                learned.note_named(&named, &urls(members));
+                for url in &named {
+                    learned.note_role(&named, url, members.contains(url));
+                }
             }
             let ranked: String = learned.rank(&named).map(String::as_str).collect();
             assert_eq!(ranked, expected, "{named:?} after {history:?}");
