@@ -283,9 +283,13 @@ impl Budget {
         let pool = self.pool(resource);
         let is_modest = || {
             let held = client.connection.account(resource, client.class).load(Relaxed);
-            !resource.waits()
-                && held + amount <= ALLOWANCE
-                && (!self.is_critical() || client.class == Class::Priority)
+            let allowance = match resource {
+                _ if !self.is_critical() || client.class == Class::Priority => ALLOWANCE,
+                // One short call costs less than its connection, which is never refused.
+                Calls => CALL_BYTES,
+                _ => 0,
+            };
+            !resource.waits() && held + amount <= allowance
         };
         let grant = pool.grant_if(client, amount, |usage| {
             // A request that waits to be received fills its window only later, unseen by measurements.

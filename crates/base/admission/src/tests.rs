@@ -68,6 +68,17 @@ fn modest_clients_and_renewals_are_served_while_memory_is_short() {
 }
 
 #[test]
+fn a_flood_close_to_the_limit_leaves_each_other_connection_one_short_call() {
+    let (budget, heavy, modest) = (budget(Mode::Enforce, 230), client(""), client(""));
+    let _held = fill(&budget, Resource::Calls, &heavy);
+    let call = |client| budget.charge(Resource::Calls, client, 5_000);
+    let first = call(&modest);
+    assert!(first.is_ok() && call(&modest).is_err() && call(&heavy).is_err());
+    drop(first);
+    assert!(call(&modest).is_ok());
+}
+
+#[test]
 fn a_call_that_would_fit_does_not_overtake_one_that_waits() {
     let budget = budget(Mode::Enforce, 32);
     let _above_the_floor = budget.try_reserve(Resource::Parts, &client(""), 9 * MIB).map(|mut permit| {
