@@ -102,12 +102,14 @@ async fn writes_on_their_way_to_a_dead_leader_are_told_once_there_is_another() -
     Ok(())
 }
 
+/// The watch waits for one election timeout of its member, and a failed election is repeated after one of the candidate. So the
+/// others return with a shorter one, and as a majority.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_that_requires_a_leader_waits_for_the_election() -> Result<()> {
-    let mut cluster = Cluster::start(Plan::of(3)).await?;
+    let mut cluster = Cluster::start(Plan::of(3).flags(&["--election-timeout=50000"])).await?;
     let leader = cluster.leader().await?;
     let [asked, other] = cluster.others(leader)[..] else { anyhow::bail!("two others") };
-    cluster.pause(other)?;
+    cluster.kill(other)?;
     cluster.kill(leader)?;
     wait_for("the leader is missed", async || {
         cluster.status(asked).await.filter(|status| status.leader() == 0).map(drop)
@@ -126,7 +128,9 @@ async fn a_watch_that_requires_a_leader_waits_for_the_election() -> Result<()> {
     if let Ok(early) = tokio::time::timeout(Duration::from_millis(300), &mut watch).await {
         anyhow::bail!("it was answered without a leader: {early:?}");
     }
-    cluster.resume(other)?;
+    cluster.flags_mut().push("--election-timeout=1000".to_owned());
+    cluster.start_member(leader)?;
+    cluster.start_member(other)?;
     let answer = watch.await??;
     assert!(answer.created && !answer.canceled, "{answer:?}");
     Ok(())
