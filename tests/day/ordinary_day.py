@@ -6,7 +6,8 @@ event, returns a wrong result, or returns an error that etcd does not return.
   scripts/test/day bursts,go,gzip,proxy,slow,256MiB  one case
 
 etcd has no replicas and no memory limit, so its clients then connect to members with default flags. The proxy for JSON is the
-gateway. An error counts if it recurs in a second run, since a stalled machine causes timeouts in any server.
+gateway. An error counts if it recurs in a second run, since a stalled machine causes timeouts in any server. Each run also
+prints the CPU time and the peak memory of its servers, which decide nothing.
 """
 
 import argparse
@@ -58,6 +59,7 @@ class Case(NamedTuple):
 class Outcome(NamedTuple):
     errors: dict[str, int]
     wrong: list[str]
+    usage: str
 
 
 CASES = {
@@ -107,7 +109,7 @@ def run(case: Case, is_cairn: bool, options: argparse.Namespace) -> Outcome:
         day = Day(clients, restarts, case.link == "slow", options.seed, options.patience)
         day.attempt(lambda: WORKLOADS[case.workload](day))
         # Calls that still wait fail once the clients are closed, which is not the server's fault.
-        return Outcome(dict(day.errors), list(day.wrong))
+        return Outcome(dict(day.errors), list(day.wrong), servers.usage())
 
 
 def connect(case: Case, endpoints: list[str], ca: pathlib.Path, options: argparse.Namespace) -> Client:
@@ -122,7 +124,8 @@ def connect(case: Case, endpoints: list[str], ca: pathlib.Path, options: argpars
 def faults(case: Case, options: argparse.Namespace) -> list[str]:
     def logged(name: str) -> Outcome:
         began, outcome = time.monotonic(), run(case, name == "cairn", options)
-        print(f"  {name:5} {time.monotonic() - began:5.1f} s", *outcome.wrong[:3], outcome.errors or "", flush=True)
+        figures = f"  {name:5} {time.monotonic() - began:5.1f} s, {outcome.usage}"
+        print(figures, *outcome.wrong[:3], outcome.errors or "", flush=True)
         return outcome
 
     cairn = logged("cairn")

@@ -2,7 +2,9 @@
 
 import contextlib
 import http.client
+import os
 import pathlib
+import re
 import socket
 import subprocess
 import threading
@@ -37,6 +39,7 @@ def is_listening(at: str) -> bool:
 class Process:
     def __init__(self, command: list[str], log: pathlib.Path, is_ready: Callable[[], bool]) -> None:
         self.command, self.log, self.is_ready = command, log, is_ready
+        self.cpu_seconds = self.peak_megabytes = 0.0
         self.start()
 
     def start(self) -> None:
@@ -52,11 +55,22 @@ class Process:
             time.sleep(0.05)
         raise RuntimeError(f"{self.log.stem} does not start: {self.log.read_text(errors='replace')[-2_000:]}")
 
+    def account(self) -> None:
+        """Adds the use of the running process. Call it once, before that ends."""
+        proc = pathlib.Path(f"/proc/{self.child.pid}")
+        # A process that has crashed has none, and its clients report that.
+        with contextlib.suppress(OSError):
+            ticks = (proc / "stat").read_text().rpartition(")")[2].split()[11:13]
+            self.cpu_seconds += sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+            if peak := re.search(r"^VmHWM:\s*(\d+) kB", (proc / "status").read_text(), re.MULTILINE):
+                self.peak_megabytes = max(self.peak_megabytes, int(peak[1]) * 1024 / 1e6)
+
     def kill(self) -> None:
         self.child.kill()
         self.child.wait()
 
     def restart(self) -> None:
+        self.account()
         self.child.terminate()
         self.child.wait(HUNG)
         self.start()
@@ -69,6 +83,7 @@ class Servers:
     def __init__(self, stack: contextlib.ExitStack, binary: str, directory: pathlib.Path, tls: list[str]) -> None:
         """`tls` has the flags for a certificate, if clients use TLS."""
         self.stack, self.binary, self.directory, self.tls = stack, binary, directory, tls
+        self.processes: list[Process] = []
         self.members: list[Process] = []
         # The addresses of the members for peers and for a proxy, and those that the clients use.
         self.peers: list[str] = []
@@ -78,7 +93,15 @@ class Servers:
     def run(self, name: str, arguments: list[str], is_ready: Callable[[], bool]) -> Process:
         process = Process([self.binary, *arguments], self.directory / f"{name}.log", is_ready)
         self.stack.callback(process.kill)
+        self.processes.append(process)
         return process
+
+    def usage(self) -> str:
+        """The CPU time and the peak memory of all processes together. Call it once, at the end."""
+        for process in self.processes:
+            process.account()
+        cpu = sum(process.cpu_seconds for process in self.processes)
+        return f"CPU {cpu:5.2f} s, {sum(process.peak_megabytes for process in self.processes):4.0f} MB"
 
     def serve(self, name: str, peer: str, flags: list[str]) -> Process:
         plain, secure = address(), address()
