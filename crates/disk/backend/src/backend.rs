@@ -259,11 +259,16 @@ impl Backend {
 
     // For the flushing thread.
 
-    /// Waits until [`Options::flush_bytes`] are buffered, a flush was requested or `timeout` has passed.
+    /// Whether [`Options::flush_bytes`] are buffered, and a flush has something to write.
+    pub fn is_flush_due(&self) -> bool {
+        self.buffered_bytes() >= self.shared.options.flush_bytes && !self.shared.queue.lock().is_empty()
+    }
+
+    /// Waits until a flush is due or was requested, or `timeout` has passed.
     /// Returns whether there is anything to flush.
     pub fn wait_for_work(&self, timeout: Duration) -> bool {
         let mut asked = self.shared.flush_signal.asked.lock();
-        if !*asked && !self.shared.is_due() {
+        if !*asked && !self.is_flush_due() {
             self.shared.flush_signal.work.wait_for(&mut asked, timeout);
         }
         *asked = false;
@@ -390,7 +395,7 @@ impl Backend {
     }
 
     fn request_flush_if_due(&self) {
-        if self.shared.is_due() {
+        if self.is_flush_due() {
             self.ask_for_flush();
         }
     }
@@ -558,10 +563,6 @@ impl Shared {
             generations.extend(snapshot.generations.iter().cloned());
             *snapshot = Arc::new(Snapshot { generations, durable: snapshot.durable.clone() });
         }
-    }
-
-    fn is_due(&self) -> bool {
-        self.buffered.load(Ordering::Relaxed) >= self.options.flush_bytes
     }
 
     fn snapshot(&self) -> Arc<Snapshot> {

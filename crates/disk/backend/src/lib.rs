@@ -128,7 +128,7 @@ impl Storage {
 pub struct Options {
     /// Size of redb's page cache, in bytes.
     pub cache_bytes: usize,
-    /// Buffered bytes from which `wait_for_work` asks for a flush.
+    /// Buffered bytes from which a flush is due.
     pub flush_bytes: usize,
     /// Buffered bytes above which `wait_for_room` blocks the writer.
     pub buffer_bytes: usize,

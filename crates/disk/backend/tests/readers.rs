@@ -144,7 +144,9 @@ fn a_full_buffer_blocks_the_writer_until_a_flush() {
     // An open batch cannot be flushed, so waiting for it would never end.
     store.insert_row(row_key(1, 0), Row { tombstone: false, record: Bytes::from(vec![0; 5_000]) });
     store.wait_for_room().unwrap();
+    assert!(!store.is_flush_due());
     store.seal(Seal { index: 1, term: 1, ..Seal::default() });
+    assert!(store.is_flush_due());
     thread::scope(|scope| {
         scope.spawn(|| {
             store.wait_for_room().unwrap();
@@ -154,7 +156,7 @@ fn a_full_buffer_blocks_the_writer_until_a_flush() {
         assert_eq!(store.flush().unwrap().rows, 1);
     });
     // Nothing is left to flush.
-    assert!(!store.wait_for_work(std::time::Duration::ZERO));
+    assert!(!store.is_flush_due() && !store.wait_for_work(std::time::Duration::ZERO));
 }
 
 #[test]

@@ -15,8 +15,6 @@ pub struct FlushPolicy {
     /// The age at which applied changes are flushed even if they are few. It limits what a restart has to replay. The
     /// log has all of these changes, so no data depends on it.
     pub max_age: Duration,
-    /// The size at which they are flushed earlier.
-    pub bytes: usize,
     /// Applied entries between two snapshot records in the log.
     pub entries_per_record: u64,
     /// Entries that the log keeps for followers that are behind.
@@ -47,8 +45,8 @@ impl Flusher {
         at_once: bool,
     ) -> Result<Option<(Flushed, Duration)>, backend::Error> {
         let backend = &host.engine().backend;
-        let is_full = backend.buffered_bytes() >= policy.bytes;
-        if !is_full && !at_once && host.now().saturating_sub(self.flushed_at) < policy.max_age {
+        let is_old = host.now().saturating_sub(self.flushed_at) >= policy.max_age;
+        if !(at_once || is_old || backend.is_flush_due()) {
             return Ok(None);
         }
         host.pause(Pause::Flush);

@@ -12,7 +12,7 @@ use crate::snapshots::remove_incoming;
 /// one put of a hundred.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
-/// The size at which they are flushed earlier.
+/// The size at which they are flushed earlier, unless the memory limit makes the write buffer small.
 pub(crate) const FLUSH_BYTES: usize = 8 << 20;
 
 /// The interval at which the age of what is buffered is checked. A full buffer wakes this thread.
@@ -22,7 +22,6 @@ const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), backend::Error> {
     let policy = FlushPolicy {
         max_age: MAX_AGE,
-        bytes: FLUSH_BYTES,
         entries_per_record: member.config().snapshot_count,
         catch_up_entries: member.config().catchup_entries,
     };

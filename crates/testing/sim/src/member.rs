@@ -203,7 +203,6 @@ impl Member {
     fn flush_store(&self) -> Result<(), Stopped> {
         let policy = FlushPolicy {
             max_age: Duration::ZERO,
-            bytes: 0,
             entries_per_record: 1,
             catch_up_entries: self.plan.catch_up,
         };

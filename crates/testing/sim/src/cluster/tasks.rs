@@ -173,7 +173,6 @@ impl Member {
     fn flush(&self, thread: &Thread<'_>) -> Done {
         let policy = thread.env(|env| FlushPolicy {
             max_age: Duration::from_micros(env.plan.flush_age),
-            bytes: usize::MAX,
             entries_per_record: env.plan.snapshot_count,
             catch_up_entries: env.plan.catch_up,
         });
