@@ -2,7 +2,7 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 /// Sends and receives encoded messages unchanged.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,6 +31,10 @@ impl Encoder for Raw {
         to.put(message);
         Ok(())
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        api::codec::buffers()
+    }
 }
 
 impl Decoder for Raw {
@@ -39,5 +43,9 @@ impl Decoder for Raw {
 
     fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
         Ok(Some(from.copy_to_bytes(from.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        api::codec::buffers()
     }
 }
