@@ -52,7 +52,9 @@ async fn what_was_deleted_comes_back_although_the_leader_died_meanwhile() -> Res
     for _ in 0..12 {
         client.put("large", vec![7; 1 << 20], None).await?;
     }
-    wait_for("an increment of the next leader", async || newest(&url).ok().filter(|found| *found > revision))
+    // All of them, since `verify` waits only some seconds for the manifest of an increment that is being written.
+    let last = client.get("greeting", None).await?.header().context("a header")?.revision();
+    wait_for("the increments of the next leader", async || newest(&url).ok().filter(|found| *found == last))
         .await?;
 
     let at = revision.to_string();
