@@ -45,7 +45,7 @@ mod tests;
 
 pub use budget::{Budget, CALL_BYTES, Class, Client, MAX_STREAM_WINDOW, Mode, Overloaded, Permit, Resource};
 pub use connection::{Connection, OpenList, SMALL};
-pub use limit::{MemoryLimit, Shares, system_limit};
+pub use limit::{MemoryLimit, Shares, parse_size, system_limit};
 pub use pace::PACED_KEYS;
 pub use pool::{Usage, Waiting};
 pub use refusals::{Refusals, Refused};

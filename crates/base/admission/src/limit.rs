@@ -26,7 +26,7 @@ impl TryFrom<String> for MemoryLimit {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        match (text.trim(), size(text.trim())) {
+        match (text.trim(), parse_size(text.trim())) {
             ("auto", _) => Ok(MemoryLimit::Auto),
             ("off", _) => Ok(MemoryLimit::Off),
             (_, Some(bytes)) if bytes >= SMALLEST => Ok(MemoryLimit::Bytes(bytes)),
@@ -39,7 +39,7 @@ impl TryFrom<String> for MemoryLimit {
 }
 
 /// Parses a size as Go programs, Kubernetes and systemd write it.
-fn size(text: &str) -> Option<usize> {
+pub fn parse_size(text: &str) -> Option<usize> {
     let (number, unit) =
         text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
     let unit = unit.trim_start().to_ascii_lowercase();

@@ -38,6 +38,7 @@ pub mod limits;
 pub mod loggable;
 mod method;
 pub mod raft_request;
+pub mod tenants;
 mod txn_request;
 pub mod undo;
 

@@ -197,6 +197,7 @@ impl Method {
             Curves               => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE,          &["inspect/curves"]),
 
             PromoteReplica       => (PerRequest, Short,  WRITES | NO_WAIT,                     &["inspect/promotereplica"]),
+            ChangeTenant         => (Root,       Short,  WRITES | MEMBER,                      &["inspect/tenant"]),
             HealthCheck          => (Open,       Short,  0,                                    &[]),
             HealthList           => (Open,       Short,  0,                                    &[]),
             HealthWatch          => (Open,       Short,  0,                                    &[]),

@@ -226,6 +226,8 @@ pub(crate) const FLAGS: &[Flag] = &[
         "While this member is a learner, serve watches, linearizable ranges and logins, which etcd's learners refuse."),
     row(CAIRNS, "scrub-interval", Duration, "30s", Active,
         "Minimum time between background checks of the database and the WAL against their checksums. A check reads 256 KiB of the database per second; a large database waits longer between checks, up to a day. 0 disables the checks."),
+    row(CAIRNS, "keep-history", Duration, "0s", Active,
+        "Time for which versions are kept for cairn log, diff and undo although clients have compacted them. The longest time of all members counts. Less is kept when the quota, memory or disk is short."),
     row(CAIRNS, "memory-limit", Text, "auto", Active,
         "Memory that the member may use: a size such as 2GiB, off, or auto for 90% of the cgroup's limit or of the machine's memory. Near it, requests and responses wait or are refused."),
     row(CAIRNS, "overload", Choice(&["enforce", "report", "off"]), "enforce", Active,

@@ -4,6 +4,7 @@
 
 pub mod hashes;
 pub(crate) mod join;
+pub mod keep_history;
 pub mod members;
 pub(crate) mod promote;
 pub(crate) mod repair;
@@ -19,6 +20,7 @@ use peer::client::ClientError;
 
 use self::hashes::HASH_KV;
 use self::join::JOIN;
+use self::keep_history::KEEP_HISTORY;
 use self::members::MEMBERS;
 use self::repair::{CONDITION, REPAIR, REPAIRED, SUSPECTED};
 use self::sums::SUMS;
@@ -66,7 +68,9 @@ pub enum Signing {
 pub async fn respond(host: &impl RepairHost, request: &Request<Bytes>) -> Option<Response<Bytes>> {
     let (path, method) = (request.uri().path(), request.method());
     Some(match path {
-        VERSION | MEMBERS | DOWNGRADE_ENABLED | HASH_KV | SUMS | CONDITION if method != Method::GET => {
+        VERSION | MEMBERS | DOWNGRADE_ENABLED | HASH_KV | SUMS | CONDITION | KEEP_HISTORY
+            if method != Method::GET =>
+        {
             not_allowed(&Method::GET)
         }
         JOIN | REPAIR | REPAIRED | SUSPECTED if method != Method::POST => not_allowed(&Method::POST),
@@ -82,6 +86,7 @@ pub async fn respond(host: &impl RepairHost, request: &Request<Bytes>) -> Option
         DOWNGRADE_ENABLED => with_cluster_id(host, versions::respond_downgrade_enabled(host).await),
         HASH_KV => hashes::respond(host, request).await,
         SUMS => sums::respond(host),
+        KEEP_HISTORY => keep_history::respond(host),
         CONDITION => repair::respond_condition(host),
         REPAIR => repair::respond_repair(host, request).await,
         REPAIRED => repair::respond_repaired(host, request).await,

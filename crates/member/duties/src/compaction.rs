@@ -2,6 +2,7 @@
 
 pub(crate) mod auto_compaction;
 pub mod compactor;
+pub mod kept_history;
 pub mod quota;
 
 use std::time::Duration;
@@ -10,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::LocalMember;
+use crate::calls::keep_history::Obstacle;
 
 /// What compaction needs.
 pub trait CompactionHost: LocalMember {
@@ -23,6 +25,16 @@ pub trait CompactionHost: LocalMember {
     fn counts_as_full(&self) -> bool {
         false
     }
+
+    /// What the process lacks for its kept history beside the quota, as the predicate of a sentence.
+    fn shortage(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Waits until the versions below `revision` no longer count against the quota.
+    fn removed(&self, revision: i64) -> impl Future<Output = ()> {
+        self.compaction().finished(revision)
+    }
 }
 
 /// The state that the compactor shares with requests and with the installation of snapshots.
@@ -31,11 +43,12 @@ pub struct CompactionProgress {
     finished: watch::Sender<i64>,
     /// Locked during a step, and during an install.
     step: Mutex<()>,
+    obstacle: Mutex<Option<Obstacle>>,
 }
 
 impl Default for CompactionProgress {
     fn default() -> Self {
-        Self { finished: watch::Sender::new(-1), step: Mutex::new(()) }
+        Self { finished: watch::Sender::new(-1), step: Mutex::new(()), obstacle: Mutex::new(None) }
     }
 }
 
@@ -43,6 +56,11 @@ impl CompactionProgress {
     /// Excludes steps of the compactor until the guard is dropped.
     pub fn exclude(&self) -> MutexGuard<'_, ()> {
         self.step.lock()
+    }
+
+    /// Why this member's `--keep-history` is not in effect.
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        self.obstacle.lock().clone()
     }
 
     /// Notes that all versions below `revision` are removed; true if that is new.

@@ -10,7 +10,7 @@
 //! | [`joining`] | Finds the cluster of a machine without data, and decides on admissions and repairs | [`MembershipHost`] |
 //! | [`identity`] | Admits or refuses peers, and stops a member that has the wrong data directory | Nothing |
 //! | [`leadership`] | Ticks, transfers the leadership, and keeps an unfit member from leading or voting | [`MembershipHost`] |
-//! | [`compaction`] | Compacts on schedule, removes compacted rows, and clears the alarm `NOSPACE` | [`CompactionHost`] |
+//! | [`compaction`] | Compacts on schedule and behind the kept history, removes compacted rows, and clears the alarm `NOSPACE` | [`CompactionHost`] |
 //! | [`snapshots`] | Sends and receives snapshots for lagging members | [`engine::Host`] |
 //! | [`corruption`] | Compares the data of all members, and raises the alarm `CORRUPT` | [`CorruptionHost`] |
 //! | [`scrub`] | Checks the checksums of this member's files | [`ScrubHost`] |

@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use engine::Error;
 
-use crate::compaction::{auto_compaction, quota};
+use crate::compaction::{auto_compaction, kept_history, quota};
 use crate::corruption::{self, InitialCheckError};
 use crate::leadership::lost_entries::RecoveryFailure;
 use crate::membership::{self, admission, versions};
@@ -76,7 +76,10 @@ pub async fn run(
             versions::monitor(host),
             corruption::monitor(host),
             auto_compaction::run(host),
+            kept_history::monitor_time(host),
+            kept_history::monitor_space(host),
             quota::monitor(host),
+            quota::monitor_tenants(host),
             admission::promote_learners(host),
         );
     };
@@ -104,7 +107,7 @@ pub async fn run(
 }
 
 /// Proposes the member's name and client URLs, once there is a leader and the log is applied.
-async fn publish(host: &impl MembershipHost, caught_up: impl Future<Output = ()>) {
+async fn publish(host: &(impl MembershipHost + CompactionHost), caught_up: impl Future<Output = ()>) {
     host.leadership().wait_for_leader().await;
     // Clients must not read a state that is older than one which an earlier process has acknowledged.
     while host.linearize().await.is_err() {
@@ -128,6 +131,10 @@ async fn publish(host: &impl MembershipHost, caught_up: impl Future<Output = ()>
     if cluster.version.is_none() && cluster.members.len() == 1 {
         // A cluster of one can have its version before any client sees it.
         versions::update(host).await;
+    }
+    if cluster.tenancy.keep_history() < host.settings().keep_history {
+        // Otherwise the first compaction of a client could be a real one.
+        kept_history::follow_flags(host).await;
     }
     tracing::info!(
         "local-member-id" = format!("{:x}", host.id()),

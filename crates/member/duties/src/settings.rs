@@ -38,6 +38,7 @@ pub struct DutySettings {
     pub learner_limit: usize,
     pub downgrade_check: Duration,
     pub auto_compaction: AutoCompaction,
+    pub keep_history: Duration,
     pub compaction_batch: usize,
     pub compact_hash_check: bool,
     pub compact_hash_check_time: Duration,

@@ -30,6 +30,7 @@ pub(crate) struct Caller {
     /// Whether the client compresses its requests, and accepts such responses.
     pub(crate) wants_gzip: bool,
     pub(crate) wants_previews: bool,
+    pub(crate) wants_kept_history: bool,
     pub(crate) connection: Connection,
     pub(crate) remote: Option<SocketAddr>,
     pub(crate) common_name: Option<String>,
@@ -64,6 +65,7 @@ impl Caller {
             has_valid_version: calls::version_is_text(headers),
             encoding: headers.get("grpc-encoding").cloned(),
             wants_previews: wants_gzip || extensions.get::<WantsPreviews>().is_some(),
+            wants_kept_history: headers.contains_key(api::tenants::KEPT_HISTORY_HEADER),
             connection: extensions.get().cloned().unwrap_or_else(|| Connection::new(String::new())),
             remote,
             common_name: extensions.get().map(|client: &ClientCertificate| client.common_name.clone()),

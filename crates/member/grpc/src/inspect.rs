@@ -16,6 +16,7 @@ mod locks;
 mod log;
 mod overview;
 mod render;
+mod tenant;
 mod top;
 
 use std::sync::Arc;
@@ -42,6 +43,7 @@ pub(crate) use cluster::{members, report_to_peers};
 pub(crate) use diff::diff;
 pub(crate) use log::log;
 pub(crate) use render::render;
+pub(crate) use tenant::change_tenant;
 
 /// How many parts, versions or locks an answer has if the client does not say.
 const LIMIT: usize = 1_000;

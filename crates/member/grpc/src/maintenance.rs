@@ -47,7 +47,7 @@ fn admit<'a>(member: &'a Member, call: &Call) -> Result<InFlight<'a>, Status> {
     admit_call(member, call, b"", || 0).map_err(status::of)
 }
 
-pub(crate) async fn status(member: &Member, _: &Call, _: StatusRequest) -> Result<RpcOutput, Status> {
+pub(crate) async fn status(member: &Member, call: &Call, _: StatusRequest) -> Result<RpcOutput, Status> {
     let raft = member.raft();
     let mut errors = Vec::new();
     if raft.leader() == 0 {
@@ -81,6 +81,10 @@ pub(crate) async fn status(member: &Member, _: &Call, _: StatusRequest) -> Resul
             target_version: downgrade.target_version,
         }),
     });
+    if let Some((size, quota)) = service::tenants::usage_of_caller(member, call) {
+        let own = response.get_mut();
+        (own.db_size, own.db_size_in_use, own.db_size_quota) = (size as i64, size as i64, quota as i64);
+    }
     // `cairn migrate cluster` recognises members of Cairn by it.
     let version = MetadataValue::from_static(env!("CARGO_PKG_VERSION"));
     response.metadata_mut().insert("x-cairn-version", version);

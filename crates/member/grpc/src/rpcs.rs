@@ -213,6 +213,7 @@ fn call_other<'a>(
         Method::Overview => local!(shared, inspect::overview),
         Method::BackUp => local!(shared, inspect::back_up),
         Method::PromoteReplica => local!(shared, inspect::promote_replica),
+        Method::ChangeTenant => local!(shared, inspect::change_tenant),
         Method::Usage => local!(shared, inspect::usage),
         Method::Largest => local!(shared, inspect::largest),
         Method::Search => local!(shared, inspect::search),

@@ -168,6 +168,7 @@ impl Handlers {
         call.deadline = rpc.deadline.map(|deadline| self.member.time_of(deadline));
         call.observer = Some(Arc::clone(&record) as _);
         call.wants_previews = caller.wants_previews;
+        call.wants_kept_history = caller.wants_kept_history;
 
         let output = match counted.is_expired() {
             true => Err(deadline::exceeded()),

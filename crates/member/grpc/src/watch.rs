@@ -190,7 +190,8 @@ impl WatchFrames {
                 let identity = service::access::identify(&*self.member, &self.call);
                 let (flow, memory) = (self.flow(), &mut self.memory);
                 let reserve = |bytes| flow.hold_watchers(memory, bytes);
-                let refusal = service::watches::create(&self.watchers, identity, &create, reserve);
+                let refusal =
+                    service::watches::create(&*self.member, &self.watchers, identity, &create, reserve);
                 self.created(&create, refusal.as_deref());
             }
             Some(RequestUnion::CancelRequest(cancel)) => {

@@ -2,6 +2,7 @@
 
 pub(crate) mod defragment;
 pub(crate) mod free_space;
+pub(crate) mod kept_history;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -167,6 +167,8 @@ pub struct Config {
     /// `--auto-compaction-mode` and `--auto-compaction-retention`.
     #[serde(skip)]
     pub auto_compaction: AutoCompaction,
+    /// `--keep-history`: how long versions are kept after a client has compacted them.
+    pub keep_history: Duration,
     /// `--corrupt-check-time`: the interval at which the leader compares all members' data; zero means never.
     #[serde(rename = "corrupt-check-time")]
     pub corrupt_check: Duration,
@@ -406,6 +408,7 @@ impl Config {
             max_learners: self.max_learners,
             downgrade_check: self.downgrade_check,
             auto_compaction: self.auto_compaction,
+            keep_history: self.keep_history,
             compaction_batch: self.compaction_batch,
             compact_hash_check: self.compact_hash_check,
         }

@@ -139,7 +139,10 @@ impl Controls {
 
     /// Compacts the history up to a revision.
     pub async fn compact(self, revision: i64) -> Proposed {
-        self.propose(CompactionRequest { revision, physical: false }).await
+        match self.0.cluster().tenancy.raise_floor("", revision) {
+            Some(raise) => self.propose(raise).await,
+            None => self.propose(CompactionRequest { revision, physical: false }).await,
+        }
     }
 
     /// Raises this member's NOSPACE alarm.

@@ -26,6 +26,7 @@ use raft::{Change, Term};
 use service::consensus::{self, ProposalMode};
 
 use crate::background;
+use crate::compaction::{defragment, kept_history};
 use crate::config::Config;
 use crate::member::Member;
 use crate::spawn;
@@ -234,6 +235,14 @@ impl CompactionHost for Member {
 
     fn counts_as_full(&self) -> bool {
         self.config().switches.as_ref().is_some_and(|dev| dev.is_full.load(Ordering::Acquire))
+    }
+
+    fn shortage(&self) -> Option<&'static str> {
+        kept_history::shortage(self)
+    }
+
+    async fn removed(&self, revision: i64) {
+        defragment::compacted(self, revision).await;
     }
 
     fn revision_ago(&self, ago: Duration) -> Option<i64> {

@@ -84,6 +84,7 @@ pub use calls::reports::{ReportError, Reports};
 pub use calls::serve_peers;
 pub use compaction::defragment::{Defragmentations, defragment};
 pub use compaction::free_space::disk_free;
+pub use compaction::kept_history::kept_history;
 pub use config::{Backups, ClusterState, Config, Feature, Traces};
 pub use duties::AutoCompaction;
 pub use duties::calls::versions::respond as answer_version;

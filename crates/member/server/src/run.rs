@@ -371,6 +371,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
             tokio::join!(
                 free_space::monitor(member),
                 moments::monitor(member),
+                duties::compaction::kept_history::monitor_space(&**member),
                 member.memory().monitor(&**member)
             )
         };

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use api::tenants::compaction_counter;
 use api::{Error as Etcd, Method, Requirement};
 use apply::permission::{self, Need};
 use auth::{Access, Caller, Identity};
@@ -42,6 +43,9 @@ pub async fn admit(host: &impl ServiceHost, call: &Call) -> Result<(), Error> {
         match call.method.requirement() {
             Requirement::Open | Requirement::PerRequest => {}
             Requirement::User => require_user(host, &caller(host, call)?)?,
+            Requirement::Root if call.method == Method::Compact => {
+                allow_compaction(host, &host.shared().cluster.get(), &caller(host, call)?)?;
+            }
             Requirement::Root => allow(host, &caller(host, call)?, &[Need::Root])?,
         }
     }
@@ -147,6 +151,20 @@ pub(crate) fn allow(host: &impl ServiceHost, caller: &Caller, needs: &[Need<'_>]
     permission::check(&host.shared().auth, &host.shared().lessor, caller, needs)
 }
 
+/// Checks that a caller may compact: it has the role `root`, or a tenant with a floor of its own.
+pub(crate) fn allow_compaction(
+    host: &impl ServiceHost,
+    cluster: &apply::Cluster,
+    caller: &Caller,
+) -> Result<(), auth::Error> {
+    match cluster.tenancy.tenants().of_user(&caller.user) {
+        Some(tenant) => {
+            allow(host, caller, &[Need::Keys(Access::Write, &compaction_counter(&tenant.name), &[])])
+        }
+        None => allow(host, caller, &[Need::Root]),
+    }
+}
+
 /// Checks that there is a user, if authentication is enabled.
 pub(crate) fn require_user(host: &impl ServiceHost, caller: &Caller) -> Result<(), auth::Error> {
     if host.shared().auth.is_enabled() && caller.is_nobody() { Err(auth::Error::UserEmpty) } else { Ok(()) }
@@ -199,6 +217,11 @@ impl Reader {
         }
         let needs: Vec<Need<'_>> = keys.iter().map(|key| Need::Keys(Access::Read, key, &[])).collect();
         Ok(allow(host, &self.0, &needs)?)
+    }
+
+    /// The caller's floor, if it is above the real compaction and the caller lacks the role `root`.
+    pub fn floor(&self, host: &impl ServiceHost) -> Option<i64> {
+        crate::floors::of_user(host, &self.0.user).filter(|_| allow(host, &self.0, &[Need::Root]).is_err())
     }
 
     /// Checks that users and roles have not changed since the first check, so that what was read may be returned.

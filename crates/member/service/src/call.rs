@@ -31,6 +31,8 @@ pub struct Call {
     pub memory: Option<RequestMemory>,
     /// Whether a response that is sent in pieces is sent twice, so that the JSON gateway can measure its text first.
     pub wants_previews: bool,
+    /// Whether it has the metadata [`api::tenants::KEPT_HISTORY_HEADER`].
+    pub wants_kept_history: bool,
     /// Set for the requests inside a lock or an election, whose client is identified once: it may wait longer than its token lives.
     pub(crate) identity: Option<Identity>,
 }
@@ -103,6 +105,7 @@ impl Call {
             observer: None,
             memory: None,
             wants_previews: false,
+            wants_kept_history: false,
             identity: None,
         }
     }

@@ -21,6 +21,7 @@ use crate::locks::Places;
 use crate::quota::QuotaExceptions;
 use crate::range::Selection;
 use crate::renewals::{Clearings, ForwardedRenewals, Renewed};
+use crate::tenants::Meters;
 use crate::{AuthToken, Error};
 
 /// The way to the replicated log and to the leader.
@@ -164,6 +165,7 @@ pub struct Service {
     pub(crate) clearings: Clearings,
     pub(crate) forwarded: ForwardedRenewals,
     pub(crate) quota_exceptions: QuotaExceptions,
+    pub(crate) meters: Meters,
     pub(crate) places: Places,
 }
 
@@ -177,6 +179,7 @@ impl Service {
             clearings: Clearings::default(),
             forwarded: ForwardedRenewals::default(),
             quota_exceptions: QuotaExceptions::default(),
+            meters: Meters::default(),
             places: Places::default(),
         }
     }

@@ -8,11 +8,12 @@ use apply::{Body, LongBody, Rejection, Reply, permission};
 use mvcc::{Cost, Store};
 use prost::Message as _;
 
-use crate::access::Reader;
+use crate::access::{self, Reader};
 use crate::consensus::execute;
 use crate::flow::{self, Flow, LONG_READ_KEYS};
 use crate::operations::{self, TxnOperations};
-use crate::{Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, cost, header, quota};
+use crate::tenants::{self, Write};
+use crate::{Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, cost, floors, header, quota};
 
 /// A transaction with at most so many operations is decoded without a reservation.
 const FREE_OPERATIONS: usize = 32;
@@ -54,10 +55,12 @@ pub fn with_header(mut body: Body, header: ResponseHeader) -> Result<Body, Error
 }
 
 /// `KV/Put`.
-pub async fn put(host: &impl ServiceHost, call: &Call, request: PutRequest) -> Result<KvReply, Error> {
+pub async fn put(host: &impl ServiceHost, call: &Call, mut request: PutRequest) -> Result<KvReply, Error> {
+    floors::rename(host, call, &mut request.key, &[]);
     call.record_operation(|| operations::put(&request.key));
     apply::check::put(&request)?;
     let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
+    let _reserved = tenants::admit(host, Write::Put(&request)).await?;
     quota::check(host, apply::quota::put_cost(&request)).await?;
     let kept = cost::kept_by_put(&host.shared().store, &request);
     let permits = flow::admit_write(host, call, &request.key, cost::copy(kept)).await?;
@@ -75,8 +78,9 @@ pub async fn put(host: &impl ServiceHost, call: &Call, request: PutRequest) -> R
 pub async fn delete_range(
     host: &impl ServiceHost,
     call: &Call,
-    request: DeleteRangeRequest,
+    mut request: DeleteRangeRequest,
 ) -> Result<KvReply, Error> {
+    floors::rename(host, call, &mut request.key, &request.range_end);
     call.record_operation(|| operations::delete(&request));
     apply::check::delete_range(&request)?;
     let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
@@ -172,7 +176,10 @@ impl CheckedTxn {
 }
 
 async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Result<KvReply, Error> {
-    let CheckedTxn { request, operations, estimate } = txn;
+    let CheckedTxn { mut request, operations, estimate } = txn;
+    if estimate.is_ok() && floors::rename_in_txn(host, call, &mut request) && floors::has_floors(host) {
+        Box::pin(floors::hide_history(host, call, &mut request)).await?;
+    }
     let admit = |estimate: Estimate| {
         let length = || request.encoded_len() + estimate.count * cost::OPERATION_BYTES / 4;
         Ok((estimate, flow::admit_call(host, call, cost::first_key(&request), length)?))
@@ -223,6 +230,7 @@ async fn write_txn(
     kept: usize,
 ) -> Result<KvReply, Error> {
     let cost = check_memory(host, call, &request, cost, kept).await?;
+    let _reserved = tenants::admit(host, Write::Txn(&request)).await?;
     let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
     if call.memory.as_ref().is_some_and(|memory| memory.0.lock().is_shared()) || kept > 0 {
         Box::pin(flow::wait_for_flush(host)).await;
@@ -288,13 +296,25 @@ async fn read_txn_locally(
     Ok(KvReply { header: header(host, revision), body, permit })
 }
 
-/// `KV/Compact`.
+/// `KV/Compact`. While history is kept it raises the caller's floor. Only root's physical compaction is real then, since runbooks
+/// use it to free space.
 pub async fn compact(
     host: &impl ServiceHost,
     call: &Call,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Error> {
     let _in_flight = flow::admit_call(host, call, b"", || 0)?;
+    let (cluster, caller) = (host.shared().cluster.get(), access::caller(host, call)?);
+    access::allow_compaction(host, &cluster, &caller)?;
+    if !request.physical || cluster.tenancy.tenants().of_user(&caller.user).is_some() {
+        if let Some(raise) = cluster.tenancy.raise_floor(&caller.user, request.revision) {
+            return Ok(CompactionResponse { header: Some(execute(host, call, raise).await?.0) });
+        }
+        // History was kept until recently.
+        if floors::of_user(host, &caller.user).is_some_and(|floor| request.revision <= floor) {
+            return Err(Rejection::Compacted.into());
+        }
+    }
     let (header, Body::Compaction(_)) = execute(host, call, request).await? else {
         return Err(Error::UnexpectedReply);
     };

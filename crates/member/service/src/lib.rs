@@ -16,6 +16,7 @@
 //! | [`consensus`] | proposals and read rounds |
 //! | [`access`], `tokens` | who calls, and whether the call is permitted |
 //! | [`quota`] | the space quota, and its alarm |
+//! | [`tenants`], [`floors`] | the quota of each tenant, and the history that each client may read |
 //! | [`flow`], [`cost`], `encoded_txn` | admission to the memory budget |
 //! | [`kv`], [`range`], [`watches`] | keys |
 //! | [`leases`], [`renewals`], [`keep_alive`] | leases |
@@ -49,6 +50,7 @@ pub mod consensus;
 pub mod cost;
 mod encoded_txn;
 mod error;
+pub mod floors;
 pub mod flow;
 mod host;
 pub mod keep_alive;
@@ -59,6 +61,7 @@ pub mod operations;
 pub mod quota;
 pub mod range;
 pub mod renewals;
+pub mod tenants;
 mod tokens;
 pub mod users;
 pub mod watches;

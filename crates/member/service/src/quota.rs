@@ -9,12 +9,12 @@ use std::time::Duration;
 use api::Error as Etcd;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType, ResponseHeader, TxnRequest};
-use apply::Body;
+use apply::{Body, Rejection};
 use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
 
 use crate::consensus::{execute, propose_anonymously};
-use crate::{Call, Error, ServiceHost};
+use crate::{Call, Error, ServiceHost, floors};
 
 /// The time between two writes into a full database.
 const EXCEPTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ fn alarmed(host: &impl ServiceHost) -> Vec<u64> {
 
 /// Refuses a request if the quota has less than `cost` bytes left, and raises the alarm, as etcd does.
 pub(crate) async fn check(host: &impl ServiceHost, cost: u64) -> Result<(), Error> {
-    if has_room(host, cost) {
+    if has_room(host, cost) || Box::pin(cut_history(host, cost)).await? {
         return Ok(());
     }
     let id = host.service().settings.member_id;
@@ -60,6 +60,30 @@ pub(crate) async fn check(host: &impl ServiceHost, cost: u64) -> Result<(), Erro
         let _ = Box::pin(propose_anonymously(host, alarm(id, AlarmAction::Activate))).await;
     }
     Err(Etcd::NoSpace.into())
+}
+
+/// Removes kept history until `cost` bytes fit. False if they do not fit without it either. The write waits meanwhile, which
+/// happens only if writes have outrun `duties/compaction/kept_history.rs`.
+async fn cut_history(host: &impl ServiceHost, cost: u64) -> Result<bool, Error> {
+    let store = &host.shared().store;
+    while floors::has_floors(host) {
+        host.remove_compacted(store.compact_revision(), true).await;
+        if has_room(host, cost) {
+            return Ok(true);
+        }
+        let cut = host
+            .shared()
+            .cluster
+            .read(|cluster| cluster.tenancy.next_cut(store, "a member has reached its quota"));
+        let Some((note, compaction)) = cut else { break };
+        propose_anonymously(host, note).await??;
+        match propose_anonymously(host, compaction).await? {
+            // Another write may have been faster.
+            Ok(_) | Err(Rejection::Compacted) => {}
+            Err(rejection) => return Err(rejection.into()),
+        }
+    }
+    Ok(false)
 }
 
 /// Executes a transaction that writes, within the quota or as the exception for a compaction's counter.

@@ -14,7 +14,7 @@ use prost::Message as _;
 
 use crate::access::{LongCall, Reader, Right};
 use crate::flow::{self, Flow, LONG_READ_KEYS};
-use crate::{Call, Error, ReadSteps, RequestEvent, ServiceHost, header, operations};
+use crate::{Call, Error, ReadSteps, RequestEvent, ServiceHost, floors, header, operations};
 
 /// The result of a range, before its records are read.
 pub struct Selection {
@@ -87,7 +87,11 @@ async fn run_steps(
         *steps = ReadSteps { began: steps.began, ..ReadSteps::at(host.now()) };
         agreed?;
     }
+    let renamed = floors::alias(host, call, &request.key, &request.range_end)
+        .map(|key| Box::new(RangeRequest { key, ..request.clone() }));
+    let request = renamed.as_deref().unwrap_or(request);
     let reader = Reader::of(host, call, &[permission::range(request)])?;
+    floors::check_range(host, call, request)?;
     steps.permitted = host.now();
     steps.read = steps.permitted;
     let selection = select(host, request, || Flow::of(host, call, &request.key), &mut steps.read).await?;
@@ -107,7 +111,9 @@ pub async fn begin_stream(
     if !request.serializable {
         crate::consensus::read_keys(host).await?;
     }
-    LongCall::of(host, call, Right::Read(request.key.clone(), request.range_end.clone()))
+    let caller = LongCall::of(host, call, Right::Read(request.key.clone(), request.range_end.clone()))?;
+    floors::check_range(host, call, request)?;
+    Ok(caller)
 }
 
 /// Selects records on this thread, or in its turn on another if that may take long. `now` is advanced to the end.

@@ -9,7 +9,7 @@ use auth::{Identity, Readable};
 use watch::{Frame, Hub, StreamId, WatchRequest};
 
 pub use self::rights::WatchRights;
-use crate::Error;
+use crate::{Error, ServiceHost, floors};
 
 /// A watch stream in the hub of the calling thread.
 pub trait HubStream {
@@ -27,11 +27,17 @@ pub trait HubStream {
 /// Creates a watcher if the caller may read its keys, and `reserve` finds memory for all watchers of the stream. Otherwise the
 /// stream gets a refusal, whose reason is returned.
 pub fn create(
+    host: &impl ServiceHost,
     stream: &impl HubStream,
     identity: Result<Identity, auth::Error>,
     request: &WatchCreateRequest,
     reserve: impl FnOnce(usize) -> bool,
 ) -> Option<String> {
+    let user = identity.as_ref().map_or("", Identity::user);
+    let floor = (request.start_revision > 0).then(|| floors::of_user(host, user)).flatten();
+    let renamed = floors::alias_of_user(host, user, &request.key, &request.range_end)
+        .map(|key| WatchCreateRequest { key, ..request.clone() });
+    let request = renamed.as_ref().unwrap_or(request);
     // The hub refuses a negative revision, whatever the permissions.
     let refusal = if request.start_revision < 0 { None } else { permit(stream, identity, request).err() };
     let reason = refusal.map(|refusal| {
@@ -46,7 +52,7 @@ pub fn create(
     });
     stream.with(|hub, id, revision| match &reason {
         Some(reason) => hub.refuse(id, reason, revision),
-        None => hub.create(id, watcher, revision),
+        None => hub.create_compacted_to(id, watcher, revision, floor.unwrap_or(-1)),
     });
     reason
 }

@@ -16,6 +16,7 @@ use crate::member::{ChangeContext, Downgrade, Member, from_json, to_json};
 use crate::rejection::{Failure, Rejection};
 use crate::repair::Repair;
 use crate::tables::{Tables, damage};
+use crate::tenancy::Tenancy;
 
 pub(crate) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 pub(crate) const DOWNGRADE: &[u8] = b"downgrade";
@@ -39,6 +40,8 @@ pub struct Cluster {
     pub conf_state: ConfState,
     /// The incarnation and the fence. Like `repairs`, it must not be compared between members.
     pub lineage: Lineage,
+    /// Tenants and compaction floors. Nor must they.
+    pub tenancy: Tenancy,
 }
 
 impl Cluster {
@@ -68,7 +71,7 @@ impl Cluster {
     /// # Errors
     /// A row that cannot be read.
     pub(crate) fn load_unchecked(tables: &impl Tables) -> Result<Self, Failure> {
-        let mut cluster = Cluster::default();
+        let mut cluster = Cluster { tenancy: Tenancy::load(tables)?, ..Cluster::default() };
         let mut damaged = None;
         tables.scan(Table::Members, &mut |key, value| {
             if let Err(failure) = cluster.load_member(key, value) {

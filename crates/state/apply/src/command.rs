@@ -24,6 +24,7 @@ use prost::Message as _;
 use prost::encoding::{self, DecodeContext};
 
 use crate::lineage::{ChangeFence, Extension, FenceAction, SetIncarnation};
+use crate::tenancy::{ChangeTenancy, TenancyChange};
 use crate::{cluster, v2};
 
 /// One command. In etcd's `InternalRaftRequest` it is one of many optional fields.
@@ -43,6 +44,7 @@ pub(crate) enum Command {
     DowngradeInfoSet(DowngradeInfoSetRequest),
     SetIncarnation(SetIncarnation),
     ChangeFence(ChangeFence),
+    Tenancy(TenancyChange),
     /// Does nothing; etcd's own tests write it.
     DowngradeVersionTest,
     /// A command of etcd's that is not supported, with its name.
@@ -100,6 +102,7 @@ impl Command {
             | Self::DeleteRange(_)
             | Self::Txn(_)
             | Self::Compaction(_)
+            | Self::Tenancy(_)
             | Self::LeaseGrant(_)
             | Self::LeaseRevoke(_) => true,
             Self::DowngradeInfoSet(request) => request.enabled,
@@ -126,7 +129,7 @@ impl Command {
             Self::Put(_) => Op::Put,
             Self::DeleteRange(_) => Op::DeleteRange,
             Self::Txn(_) => Op::Txn,
-            Self::Compaction(_) => Op::Compaction,
+            Self::Compaction(_) | Self::Tenancy(_) => Op::Compaction,
             Self::LeaseGrant(_) => Op::LeaseGrant,
             Self::LeaseRevoke(_) => Op::LeaseRevoke,
             Self::LeaseCheckpoint(_) | Self::SetIncarnation(_) => Op::LeaseCheckpoint,
@@ -210,6 +213,14 @@ fn extension(data: &[u8]) -> Option<Command> {
     fence
         .map(Command::ChangeFence)
         .or(incarnation.filter(|set| set.incarnation != 0).map(Command::SetIncarnation))
+        .or_else(|| TenancyExtension::decode(data).ok()?.tenancy?.change.map(Command::Tenancy))
+}
+
+/// Shares its field with [`SetIncarnation`], so it is decoded apart.
+#[derive(Clone, PartialEq, prost::Message)]
+struct TenancyExtension {
+    #[prost(message, optional, tag = "11")]
+    tenancy: Option<ChangeTenancy>,
 }
 
 /// The command in a request. If several fields are set, the first in etcd's order counts.

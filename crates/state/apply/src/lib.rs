@@ -47,6 +47,7 @@
 //! | [`check`], [`permission`], [`quota`] | validation before a request is proposed, required permissions, the quota |
 //! | [`Cluster`], [`Repair`], [`Alarms`] | members and versions, repairs of members, alarms |
 //! | [`Lineage`], [`Machine::promote`] | the incarnation of a cluster, its fence, and the promotion of a replica |
+//! | [`tenancy`] | tenants, and the compaction floors above the kept history |
 //! | [`snapshot`] | exports the state and installs that of another member |
 //! | [`restore`], [`take_over`] | begin a cluster from a backup, or continue from etcd's own data |
 //! | [`Sums`] | a running sum over all that was applied, and a checksum of users, roles, leases and members, by which members compare their states |
@@ -80,6 +81,7 @@ mod state_sum;
 mod sum;
 mod tables;
 mod takeover;
+pub mod tenancy;
 pub mod txn;
 mod v2;
 mod v2_store;

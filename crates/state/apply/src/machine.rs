@@ -9,6 +9,7 @@
 //!   [`Machine::seal`].
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use auth::Auth;
@@ -23,7 +24,7 @@ use crate::alarms::Alarms;
 use crate::cluster::{Cluster, Refused};
 use crate::command;
 use crate::permission;
-use crate::quota::Quota;
+use crate::quota::{Quota, RECORD_NUMBERS};
 use crate::rejection::{Failure, ReadFailure, Rejection};
 use crate::reply::{Applied, Body, Reply};
 use crate::shared::{Published, Shared};
@@ -65,6 +66,7 @@ pub struct Machine {
     pub(crate) options: Options,
     pub(crate) sums: Sums,
     state_sum: StateSum,
+    growth: Arc<AtomicU64>,
     applied: (Index, Term),
     sealed: Index,
     /// Changes of tables since the last seal.
@@ -102,6 +104,7 @@ impl Machine {
             alarms: Published::new(alarms.clone()),
             quota: options.quota,
             sums: sums.clone(),
+            growth: Arc::default(),
         };
         let machine = Machine {
             backend,
@@ -116,6 +119,7 @@ impl Machine {
             options,
             sums,
             state_sum,
+            growth: Arc::clone(&shared.growth),
             applied,
             sealed: applied.0,
             ops,
@@ -169,6 +173,10 @@ impl Machine {
         };
         self.applied = (entry.index, entry.term);
         let events = applied.events.as_ref().map(|(_, events)| events);
+        if let Some(events) = events {
+            let most = entry.data.len() as u64 + events.len() as u64 * RECORD_NUMBERS;
+            self.growth.store(self.growth.load(Ordering::Relaxed) + most, Ordering::Release);
+        }
         let ops = &self.ops[ops_before..];
         self.state_sum.change(ops);
         self.sums.add(entry.index, events, ops, self.state_sum.at(self.writer.current_revision()));

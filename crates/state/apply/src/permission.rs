@@ -59,6 +59,7 @@ pub(crate) fn of_command(command: &Command) -> Vec<Need<'_>> {
         | Command::DowngradeInfoSet(_)
         | Command::SetIncarnation(_)
         | Command::ChangeFence(_)
+        | Command::Tenancy(_)
         | Command::DowngradeVersionTest
         | Command::Unsupported(_) => Vec::new(),
     }

@@ -20,6 +20,9 @@ pub const LEASE_COST: u64 = 64;
 /// The size of a put beside its key and value, in bytes.
 const PUT_COST: u64 = 256;
 
+/// The most bytes that a record has beside its key and value.
+pub const RECORD_NUMBERS: u64 = 56;
+
 /// A limit on the bytes in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {
@@ -49,7 +52,7 @@ impl Quota {
 }
 
 /// Maximum length of the key and the value that [`counts`] writes.
-const MAX_COUNTER: usize = 64;
+pub(crate) const MAX_COUNTER: usize = 64;
 
 /// Whether a transaction writes only a number under the condition of its version, as kube-apiserver does before each
 /// compaction. A full store takes it, or nothing would ever be compacted.

@@ -35,6 +35,8 @@ pub enum Rejection {
     Corrupt,
     /// A replica is being promoted, or has been.
     Fenced,
+    /// A change of a tenant was valid when it was proposed, and another one has come first.
+    TenantChanged,
     /// There is no such lease.
     LeaseNotFound,
     /// The lease id is taken.
@@ -113,6 +115,11 @@ impl Rejection {
             Rejection::Fenced => {
                 return ClientError::Unavailable(
                     "etcdserver: the cluster is fenced for the promotion of a replica; see `cairn status`",
+                );
+            }
+            Rejection::TenantChanged => {
+                return ClientError::Unknown(
+                    "the tenants were changed at the same time; see `cairn tenant list`",
                 );
             }
             Rejection::StreamOrder => {

@@ -73,7 +73,7 @@ pub enum Body {
     Auth(AuthReply),
     /// The answer to a configuration change: all members after it.
     Members(Vec<Member>),
-    /// The answer to commands that only members send: cluster version, member attributes, downgrade.
+    /// The answer to commands that only members send: cluster version, member attributes, downgrade, and Cairn's own.
     Internal,
     /// The empty entry of a new leader.
     Nothing,

@@ -19,6 +19,7 @@ use crate::machine::Machine;
 use crate::quota::{LEASE_COST, counts, put_cost, txn_cost};
 use crate::rejection::{ReadFailure, Rejection};
 use crate::reply::Body;
+use crate::tenancy::TenancyChange;
 use crate::txn::Writing;
 
 /// The answer, and the changes of keys.
@@ -58,6 +59,7 @@ impl Machine {
                 let op = lineage.change_fence(&command, &members).then(|| lineage.row());
                 Ok(self.cluster_changed(op))
             }
+            Command::Tenancy(change) => self.change_tenancy(change),
             Command::DowngradeVersionTest => Ok((Body::Internal, None)),
             Command::Unsupported(name) => Err(Rejection::Unsupported(name).into()),
             Command::Authentication(command) => Ok((Body::Auth(self.authenticate(command, now)?), None)),
@@ -82,6 +84,7 @@ impl Machine {
                 | Command::DeleteRange(_)
                 | Command::Txn(_)
                 | Command::Compaction(_)
+                | Command::Tenancy(TenancyChange::RaiseFloor(_))
                 | Command::LeaseGrant(_)
                 | Command::LeaseRevoke(_)
         );
@@ -99,7 +102,9 @@ impl Machine {
         if matches!(command, Command::Txn(request) if counts(request)) {
             return false;
         }
+        // Kept history must not raise the alarm. The check before the log removes it first, and raises the alarm then.
         !self.options.quota.admits(cost, self.backend.size_in_use())
+            && !self.cluster.tenancy.defers_compaction()
     }
 
     fn range(&mut self, request: &RangeRequest) -> Attempt {
@@ -136,6 +141,12 @@ impl Machine {
         })?;
         self.ops.push(op);
         Ok((Body::Compaction(CompactionResponse::default()), None))
+    }
+
+    fn change_tenancy(&mut self, change: TenancyChange) -> Attempt {
+        self.ops.extend(self.cluster.tenancy.apply(change, &self.store)?);
+        self.shared_cluster.set(self.cluster.clone());
+        Ok((Body::Internal, None))
     }
 
     fn grant(&mut self, request: &LeaseGrantRequest, now: Duration) -> Attempt {

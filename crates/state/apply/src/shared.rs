@@ -1,6 +1,7 @@
 //! The readers' handle on the state.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use auth::Auth;
 use lease::Lessor;
@@ -29,6 +30,8 @@ pub struct Shared {
     pub quota: Quota,
     /// The running sum over all that was applied.
     pub sums: Sums,
+    /// Grows with each entry by at least as much as the records of existing keys. Snapshots do not count.
+    pub growth: Arc<AtomicU64>,
 }
 
 /// A value that changes rarely and is replaced as a whole.
@@ -43,6 +46,11 @@ impl<T> Published<T> {
     /// The current value.
     pub fn get(&self) -> Arc<T> {
         Arc::clone(&self.0.read())
+    }
+
+    /// Looks at the current value, briefly. Faster than [`Published::get`].
+    pub fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
+        read(&self.0.read())
     }
 
     pub(crate) fn set(&self, value: T) {

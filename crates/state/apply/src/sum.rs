@@ -26,6 +26,8 @@ use parking_lot::Mutex;
 use raft::Index;
 use serde::{Deserialize, Serialize};
 
+use crate::{lineage, tenancy};
+
 /// The number of this way to sum up entries. Members with different ones cannot be compared. It changes with the rows that
 /// an entry writes, of which a test keeps the sum.
 pub const SUM_FORMAT: u32 = 1;
@@ -106,7 +108,7 @@ impl Sums {
         let events = events.into_iter().flat_map(mvcc::Events::iter);
         let rows = events
             .map(|event| event_checksum(&event))
-            .chain(ops.iter().filter(|op| !crate::lineage::is_row(op)).map(op_checksum));
+            .chain(ops.iter().filter(|op| !lineage::is_row(op) && !tenancy::is_row(op)).map(op_checksum));
         let written = (0u64..).zip(rows).fold(0u64, |sum, (place, checksum)| {
             sum.wrapping_add(mix(index.0, place << 32 | u64::from(checksum)))
         });

@@ -9,6 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::compaction::Sweep;
 use crate::error::ReadError;
 use crate::hash::HashKv;
+use crate::history::KeyInfo;
 use crate::hot::HotRecords;
 use crate::index::Index;
 use crate::list::Retired;
@@ -97,6 +98,13 @@ impl Store {
     /// What the keys of a range and their versions take.
     pub fn sizes(&self, range: &KeyRange) -> Sizes {
         self.shared.state.read().index.sizes(range)
+    }
+
+    /// The metadata of a key that exists now, and the length of its record.
+    pub fn latest(&self, key: &[u8]) -> Option<(KeyInfo, usize)> {
+        let state = self.shared.state.read();
+        let latest = state.index.get(key).filter(|history| history.is_live())?.latest();
+        Some((latest.info(), latest.length as usize))
     }
 
     /// The number of keys that exist now.

@@ -141,6 +141,18 @@ impl Hub {
     /// `current_revision` is that of the store, which may be ahead of the hub. A watcher without a start
     /// revision starts behind it.
     pub fn create(&mut self, stream: StreamId, request: WatchRequest, current_revision: i64) {
+        self.create_compacted_to(stream, request, current_revision, -1);
+    }
+
+    /// As [`Hub::create`], for a client that sees history compacted to `compact_revision` even if the store has more. A watcher
+    /// that starts below it is canceled at once.
+    pub fn create_compacted_to(
+        &mut self,
+        stream: StreamId,
+        request: WatchRequest,
+        current_revision: i64,
+        compact_revision: i64,
+    ) {
         let Some(open) = self.subs.streams.get_mut(stream.0) else { return };
         let current = current_revision.max(self.revision);
         let id = match choose_id(open, &request) {
@@ -172,12 +184,14 @@ impl Hub {
         });
         self.subs.streams[stream.0].watchers.insert(id, Some(watcher));
         self.subs.streams[stream.0].active += 1;
-        if start > self.revision {
+        self.subs.push(stream.0, Item::Created { id, revision: current });
+        if start < compact_revision {
+            self.subs.push(stream.0, Item::Compacted { watcher, compact_revision });
+        } else if start > self.revision {
             self.subs.add_synced(watcher);
         } else {
             self.subs.add_unsynced(watcher, start);
         }
-        self.subs.push(stream.0, Item::Created { id, revision: current });
     }
 
     /// Refuses a request to create a watcher for a reason outside the hub, such as a missing permission.

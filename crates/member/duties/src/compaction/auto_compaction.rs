@@ -131,8 +131,11 @@ pub(crate) async fn run(host: &impl CompactionHost) {
         let recall = |ago| host.revision_ago(ago);
         let Some(revision) = schedule.due(began, leads, current, recall) else { continue };
         tracing::info!(revision, retention = kept, "starting auto {name} compaction");
-        let request = CompactionRequest { revision, ..CompactionRequest::default() };
-        match host.commit(request, None).await {
+        let outcome = match host.cluster().tenancy.raise_floor("", revision) {
+            Some(raise) => host.commit(raise, None).await,
+            None => host.commit(CompactionRequest { revision, physical: false }, None).await,
+        };
+        match outcome {
             // Another compaction may have been faster.
             Ok(()) | Err(ProposalError::Rejected(Rejection::Compacted)) => {
                 let took = host.now() - began;

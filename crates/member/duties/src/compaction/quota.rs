@@ -3,10 +3,12 @@
 //! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. It disarms the alarm once it has
 //! been well below the quota for a while, and likewise the alarms of removed members. As in etcd, an operator may do so earlier.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::etcdserverpb::AlarmType;
 use api::etcdserverpb::alarm_request::AlarmAction;
+use api::key_range::KeyRange;
 use apply::Cluster;
 
 use crate::local::{alarmed_members, set_alarm};
@@ -15,8 +17,11 @@ use crate::{CompactionHost, Measurement, sleep_until_aligned_tick};
 /// The interval at which the store is compared with the quota.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The percentage of the quota at which there is a warning.
-pub const WARN: u64 = 80;
+/// The same for tenants.
+const TENANT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The percentage of a quota at which there is a warning.
+pub const WARN: u64 = api::tenants::WARN_PERCENT.unsigned_abs();
 
 /// The percentage of the quota below which the alarm is disarmed, and the time that the store must be below it.
 const ROOM: u64 = 90;
@@ -51,6 +56,30 @@ pub(crate) async fn monitor(member: &impl CompactionHost) {
                     Err(error) => tracing::warn!(%error, "failed to clear the NOSPACE alarm"),
                 }
             }
+        }
+    }
+}
+
+/// Logs a warning for each tenant that comes near its quota.
+pub(crate) async fn monitor_tenants(member: &impl CompactionHost) {
+    let mut states: BTreeMap<String, QuotaState> = BTreeMap::new();
+    loop {
+        sleep_until_aligned_tick(member, TENANT_INTERVAL).await;
+        let mut before = std::mem::take(&mut states);
+        for tenant in member.cluster().tenancy.tenants().iter() {
+            let used = member.store().sizes(&KeyRange::prefix(&tenant.prefix)).bytes;
+            let (name, mut state) = before
+                .remove_entry(&tenant.name)
+                .unwrap_or_else(|| (tenant.name.clone(), QuotaState::default()));
+            if state.check(member.now(), percent(used, tenant.quota), false) == QuotaAction::Warn {
+                tracing::warn!(
+                    tenant = name,
+                    "quota-size-bytes" = tenant.quota,
+                    "size-in-use-bytes" = used,
+                    "a tenant has reached {WARN}% of its quota; its new keys will be rejected at 100%"
+                );
+            }
+            states.insert(name, state);
         }
     }
 }

@@ -1,14 +1,12 @@
 //! What an operator should look at.
 
 use api::binary_size;
-use api::cairnpb::{CertificateExpiry, Fence, OverviewResponse, Peer};
+use api::cairnpb::{CertificateExpiry, Fence, OverviewResponse, Peer, Tenant};
 use api::etcdserverpb::AlarmType;
 use api::limits::CERTIFICATE_NOTICE;
+use api::tenants::WARN_PERCENT;
 use mvcc::KeyRange;
 use server::{AutoCompaction, Member};
-
-/// The percentage of the quota at which the log warns, too.
-const NEARLY_FULL: i64 = 80;
 
 /// Entries that another member may lack. One that is further behind has a slow disk or network, or has just come back.
 const BEHIND: u64 = 5_000;
@@ -63,7 +61,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     advice.extend(expiries.filter_map(|expiry| about_certificate(expiry, overview.clock / 1_000)));
     let used = member.backend().size_in_use();
     if overview.quota > 0
-        && used.saturating_mul(100) / overview.quota.unsigned_abs() >= NEARLY_FULL.unsigned_abs()
+        && used.saturating_mul(100) / overview.quota.unsigned_abs() >= WARN_PERCENT.unsigned_abs()
     {
         advice.push(format!(
             "The store takes {} of its quota of {}. At the quota all writes stop.",
@@ -78,7 +76,16 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         ));
     }
     let sizes = member.store().sizes(&KeyRange::all());
-    if member.config().auto_compaction == AutoCompaction::Off && sizes.old_bytes() > OLD.max(4 * sizes.bytes)
+    advice.extend(overview.tenants.iter().filter_map(about_tenant));
+    if let Some(history) = overview.history.as_ref().filter(|history| history.asked_seconds > history.seconds)
+        && !history.shortfall.is_empty()
+    {
+        advice.push(format!("--keep-history is not in effect: {}.", history.shortfall));
+    }
+    let is_kept = member.cluster().tenancy.highest_floor() > member.store().compact_revision();
+    if member.config().auto_compaction == AutoCompaction::Off
+        && !is_kept
+        && sizes.old_bytes() > OLD.max(4 * sizes.bytes)
     {
         advice.push(format!(
             "Old versions take {}, and what exists now {}. Compact them, or set --auto-compaction-retention.",
@@ -90,6 +97,16 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         advice.push(format!("The backups have a problem: {}", backup.error));
     }
     advice
+}
+
+fn about_tenant(tenant: &Tenant) -> Option<String> {
+    let (name, quota) = (&tenant.name, binary_size(tenant.quota.unsigned_abs()));
+    (tenant.percent() >= WARN_PERCENT).then(|| {
+        format!(
+            "Tenant {name} has used {}% of its quota of {quota}. At the quota its new keys are refused. Delete keys, or run `cairn tenant set {name} --quota SIZE`.",
+            tenant.percent()
+        )
+    })
 }
 
 fn about_fence(Fence { replica_name: name, is_final, .. }: &Fence) -> String {

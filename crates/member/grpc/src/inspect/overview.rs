@@ -49,6 +49,8 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
             replica_name: fence.name,
             is_final: fence.successor.is_some(),
         }),
+        history: server::kept_history(member),
+        tenants: service::tenants::list(member),
     };
     overview.advice = advice::about(member, &overview);
     overview

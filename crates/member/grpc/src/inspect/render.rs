@@ -31,12 +31,18 @@ pub(crate) async fn render(
         return Err(status::etcd(Etcd::FutureRev));
     }
     let reader = Reader::of(member, call, &[Need::Keys(Access::Read, &key, &[])]).map_err(status::of)?;
-    let store = member.store().clone();
+    let (store, floor) = (member.store().clone(), reader.floor(member).unwrap_or(-1));
+    if (1..floor).contains(&revision) {
+        return Err(status::etcd(Etcd::Compacted));
+    }
     let flow = service::flow::Flow::of(member, call, &key);
     let rendered = apart(&flow, move || {
         let before = if revision > 0 { revision + 1 } else { 0 };
         let limit = 1 + usize::from(with_previous);
         let found = store.versions(&VersionsQuery { key: &key, before, limit, records: Some(usize::MAX) })?;
+        let is_previous_hidden =
+            found.versions.first().is_some_and(|newest| newest.info.mod_revision.main <= floor);
+        let limit = if is_previous_hidden { 1 } else { limit };
         let value = |at: usize| {
             let version = found.versions.get(at).filter(|_| at < limit);
             version.and_then(|version| version.record.as_ref()).map(|record| record.decode().value)

@@ -17,7 +17,7 @@ const SOON: Duration = Duration::from_secs(300);
 const RETRY: Duration = Duration::from_secs(600);
 
 /// The disk space that a rewrite leaves for the log and the old file: a write that finds none ends the member.
-const RESERVE: u64 = 128 << 20;
+pub(super) const RESERVE: u64 = 128 << 20;
 
 /// The same for one that somebody asks for, on disks that are hardly larger than the store.
 const MIN_RESERVE: u64 = 16 << 20;

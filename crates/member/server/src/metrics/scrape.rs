@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use admission::{Resource, Usage};
 use api::ETCD_VERSION;
-use api::cairnpb::Replica;
+use api::cairnpb::{Replica, Tenant};
 use api::etcdserverpb::AlarmType;
 use duties::compaction::quota;
 use duties::repair::record::Stage;
@@ -108,6 +108,7 @@ fn current_values(member: &Member) -> Registry {
     versions(member, &to);
     optional_features(member, &to);
     replicas(member, &to);
+    tenancy(member, &to);
     process::register(&to.0);
     peers::read(member, &to.0);
     to.0
@@ -161,7 +162,7 @@ fn store(member: &Member, to: &Readings) {
     to.gauge(
         "etcd_debugging_mvcc_compact_revision",
         "The revision compacted to.",
-        store.compact_revision() as f64,
+        member.cluster().tenancy.floor(store, "") as f64,
     );
     let auth = member.auth();
     to.gauge("etcd_debugging_auth_revision", "The revision of users and roles.", auth.revision() as f64);
@@ -186,6 +187,46 @@ fn store(member: &Member, to: &Readings) {
     if let Some(alarms) = alarms(member) {
         to.0.register(Box::new(alarms)).expect("a metric name used once");
     }
+}
+
+/// The kept history and the tenants, if there are any.
+fn tenancy(member: &Member, to: &Readings) {
+    if let Some(history) = crate::kept_history(member) {
+        to.gauge(
+            "cairn_history_keep_seconds",
+            "How long the cluster keeps compacted versions.",
+            history.seconds as f64,
+        );
+        to.gauge(
+            "cairn_history_oldest_timestamp_seconds",
+            "When the oldest kept revision was written; 0 if nothing was removed, or the time is unknown.",
+            history.oldest_time as f64,
+        );
+        let is_short = flag(!history.shortfall.is_empty());
+        to.gauge(
+            "cairn_history_short",
+            "Whether history reaches less far than --keep-history asks.",
+            is_short,
+        );
+    }
+    let tenants = service::tenants::list(member);
+    let gauge = |name: &str, help: &str, value: fn(&Tenant) -> f64| {
+        let gauge = GaugeVec::new(Opts::new(name, help), &["tenant"]).expect("a valid metric name");
+        tenants.iter().for_each(|tenant| gauge.with_label_values(&[&tenant.name]).set(value(tenant)));
+        to.0.register(Box::new(gauge)).expect("a metric name used once");
+    };
+    gauge("cairn_tenant_size_bytes", "The size of a tenant's existing keys.", |tenant| tenant.bytes as f64);
+    gauge("cairn_tenant_quota_bytes", "The quota of a tenant.", |tenant| tenant.quota as f64);
+    gauge("cairn_tenant_quota_nearly_reached", "Whether a tenant has reached 80% of its quota.", |tenant| {
+        flag(tenant.percent() >= api::tenants::WARN_PERCENT)
+    });
+    let options =
+        Opts::new("cairn_tenant_refusals_total", "Writes that this member has refused for a tenant's quota.");
+    let refusals = IntCounterVec::new(options, &["tenant"]).expect("a valid metric name");
+    for tenant in &tenants {
+        refusals.with_label_values(&[&tenant.name]).inc_by(tenant.refusals.unsigned_abs());
+    }
+    to.0.register(Box::new(refusals)).expect("a metric name used once");
 }
 
 fn versions(member: &Member, to: &Readings) {

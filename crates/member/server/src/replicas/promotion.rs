@@ -209,6 +209,7 @@ pub(crate) fn settings(config: &Config) -> BTreeMap<String, String> {
         ("backup-url", if config.backup.is_some() { "set" } else { "not set" }.to_owned()),
         ("client-cert-auth", config.client_cert_auth.to_string()),
         ("election-timeout", config.election_timeout.as_millis().to_string()),
+        ("keep-history", go::show_duration(config.keep_history)),
         ("max-request-bytes", config.max_request_bytes.to_string()),
         ("max-txn-ops", config.max_txn_ops.to_string()),
         ("quota-backend-bytes", config.quota_bytes.to_string()),

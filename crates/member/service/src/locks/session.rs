@@ -187,7 +187,7 @@ impl<H: LockHost> Session<H> {
     pub(super) fn watch(&self, watchers: &[WatchCreateRequest]) -> H::Watch {
         let stream = Arc::clone(&self.host).open_watch();
         for request in watchers {
-            watches::create(&stream, Ok(self.identity.clone()), request, |_| true);
+            watches::create(&*self.host, &stream, Ok(self.identity.clone()), request, |_| true);
         }
         stream
     }

@@ -169,7 +169,7 @@ async fn watch(thread: &Thread<'_>) -> Result<(), Error> {
     let call = admit(thread, Method::Watch, Credentials { token, common_name: None }).await?;
     let stream = Stream::open(thread, thread.shard());
     let request = WatchCreateRequest { key: KEY, ..WatchCreateRequest::default() };
-    watches::create(&stream, access::identify(thread, &call), &request, |_| true);
+    watches::create(thread, &stream, access::identify(thread, &call), &request, |_| true);
     let receive = async {
         while let Some(frame) = std::future::poll_fn(|context| stream.poll_next(context)).await {
             for pair in frame.to_message().events.into_iter().filter_map(|event| event.kv) {

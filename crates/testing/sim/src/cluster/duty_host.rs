@@ -114,6 +114,7 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         learner_limit: max_learners + usize::from(!plan.auto_promote),
         downgrade_check: Duration::from_secs(5),
         auto_compaction: plan.retention.map_or(AutoCompaction::Off, AutoCompaction::Periodic),
+        keep_history: Duration::ZERO,
         compaction_batch: plan.compaction_batch,
         compact_hash_check: true,
         compact_hash_check_time: Duration::from_secs(20),

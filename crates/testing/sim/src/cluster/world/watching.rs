@@ -126,7 +126,7 @@ impl World {
         let opened = self.inspect(machine, |thread| {
             let stream = Stream::open(thread, &thread.member.shards[shard]);
             let identity = access::identify(thread, &Call::new(Method::Watch, request_handler::root()));
-            watches::create(&stream, identity, &request, |_| true);
+            watches::create(thread, &stream, identity, &request, |_| true);
             stream.id
         });
         self.wake_threads(machine);

@@ -1,0 +1,124 @@
+//! History as a client sees it: compacted to its floor (`apply::tenancy`), and with the compaction counter of its tenant.
+//!
+//! A request is checked or rewritten before it is read or proposed, so the store and the log need not know its client.
+
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{RangeRequest, TxnRequest};
+use api::tenants::{COMPACTION_COUNTER, compaction_counter};
+use apply::Rejection;
+use apply::permission::Need;
+use auth::Caller;
+use bytes::Bytes;
+
+use crate::{Call, Error, ServiceHost, access};
+
+/// A revision that every version of Cairn and etcd rejects as compacted in a transaction, if its branch is taken.
+const COMPACTED: i64 = -2;
+
+/// The floor of a user, if that is above the real compaction.
+pub fn of_user(host: &impl ServiceHost, user: &str) -> Option<i64> {
+    let store = &host.shared().store;
+    let floor = host.shared().cluster.read(|cluster| cluster.tenancy.floor(store, user));
+    // Planted: floor-ignored.
+    (floor > store.compact_revision() && !planted::is("floor-ignored")).then_some(floor)
+}
+
+/// The same for a call, which may ask for the kept history.
+fn of_call(host: &impl ServiceHost, call: &Call, caller: &Caller) -> Option<i64> {
+    let may_read_kept = || call.wants_kept_history && access::allow(host, caller, &[Need::Root]).is_ok();
+    of_user(host, &caller.user).filter(|_| !may_read_kept())
+}
+
+/// Refuses a range below the caller's floor. Call it after the read round.
+pub(crate) fn check_range(host: &impl ServiceHost, call: &Call, request: &RangeRequest) -> Result<(), Error> {
+    if request.revision > 0 && has_floors(host) {
+        let floor = of_call(host, call, &access::caller(host, call)?);
+        if floor.is_some_and(|floor| request.revision < floor) {
+            return Err(Rejection::Compacted.into());
+        }
+    }
+    Ok(())
+}
+
+/// Whether some client may not read all that the store has.
+pub(crate) fn has_floors(host: &impl ServiceHost) -> bool {
+    host.shared().cluster.read(|cluster| cluster.tenancy.has_floors(&host.shared().store))
+}
+
+/// The key that a user means by a key and a range end, if that is another one.
+pub(crate) fn alias_of_user(
+    host: &impl ServiceHost,
+    user: &str,
+    key: &[u8],
+    range_end: &[u8],
+) -> Option<Bytes> {
+    if key != COMPACTION_COUNTER || !range_end.is_empty() {
+        return None;
+    }
+    host.shared()
+        .cluster
+        .read(|cluster| Some(compaction_counter(&cluster.tenancy.tenants().of_user(user)?.name)))
+}
+
+/// The same for a call. A caller that cannot be identified is refused later.
+pub(crate) fn alias(host: &impl ServiceHost, call: &Call, key: &[u8], range_end: &[u8]) -> Option<Bytes> {
+    let caller =
+        (key == COMPACTION_COUNTER && has_floors(host)).then(|| access::caller(host, call).ok())??;
+    alias_of_user(host, &caller.user, key, range_end)
+}
+
+/// Replaces a key by its [`alias`].
+pub(crate) fn rename(host: &impl ServiceHost, call: &Call, key: &mut Bytes, range_end: &[u8]) {
+    if let Some(alias) = alias(host, call, key, range_end) {
+        *key = alias;
+    }
+}
+
+/// Gives the keys of a transaction their aliases. Returns whether it reads at a given revision, and needs [`hide_history`].
+pub(crate) fn rename_in_txn(host: &impl ServiceHost, call: &Call, txn: &mut TxnRequest) -> bool {
+    txn.compare.iter_mut().for_each(|compare| rename(host, call, &mut compare.key, &compare.range_end));
+    let mut reads_history = false;
+    for request in operations(txn) {
+        match request {
+            Request::RequestRange(range) => {
+                reads_history |= range.revision != 0;
+                rename(host, call, &mut range.key, &range.range_end);
+            }
+            Request::RequestPut(put) => rename(host, call, &mut put.key, &[]),
+            Request::RequestDeleteRange(delete) => rename(host, call, &mut delete.key, &delete.range_end),
+            Request::RequestTxn(nested) => reads_history |= rename_in_txn(host, call, nested),
+        }
+    }
+    reads_history
+}
+
+/// Makes the ranges of a transaction that read below the caller's floor fail as compacted.
+pub(crate) async fn hide_history(
+    host: &impl ServiceHost,
+    call: &Call,
+    txn: &mut TxnRequest,
+) -> Result<(), Error> {
+    fn hide(txn: &mut TxnRequest, floor: i64) {
+        for request in operations(txn) {
+            match request {
+                Request::RequestRange(range) if range.revision != 0 && range.revision < floor => {
+                    range.revision = COMPACTED;
+                }
+                Request::RequestTxn(nested) => hide(nested, floor),
+                _ => {}
+            }
+        }
+    }
+    // The floor may have been raised through another member.
+    if !apply::txn::is_serializable(txn) {
+        host.read_index().await?;
+    }
+    if let Some(floor) = of_call(host, call, &access::caller(host, call)?) {
+        hide(txn, floor);
+    }
+    Ok(())
+}
+
+fn operations(txn: &mut TxnRequest) -> impl Iterator<Item = &mut Request> {
+    txn.success.iter_mut().chain(&mut txn.failure).filter_map(|op| op.request.as_mut())
+}

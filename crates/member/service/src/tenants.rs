@@ -1,0 +1,214 @@
+//! The quotas of tenants, which are checked before the log and raise no alarm.
+//!
+//! A tenant's size is that of its existing keys in the index, plus the writes of this process that are in flight. Several members
+//! can therefore exceed a quota together, by what they have in flight.
+//!
+//! | size after the write | accepted |
+//! |---|---|
+//! | up to the quota | all writes |
+//! | up to the ceiling | those that add no key, and at most [`SMALL_GROWTH`] |
+//! | any | those that make nothing larger |
+//!
+//! Measuring a prefix takes as long as a tenth of a put. So a tenant is measured again only once all writes since, of any tenant,
+//! could have filled it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+
+use api::Error as Etcd;
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{PutRequest, TxnRequest};
+use api::key_range::KeyRange;
+use api::mvccpb::KeyValue;
+use apply::Shared;
+use apply::quota::RECORD_NUMBERS;
+use apply::tenancy::{Tenant, Tenants};
+use mvcc::Store;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use prost::Message as _;
+use smallvec::SmallVec;
+
+use crate::{Call, Error, ServiceHost, access};
+
+/// The bytes that a write may add to a full tenant. Kubernetes needs about a hundred to mark an object as deleted.
+const SMALL_GROWTH: u64 = 1_024;
+
+/// What this process counts for each tenant.
+#[derive(Default)]
+pub(crate) struct Meters(RwLock<Metered>);
+
+#[derive(Default)]
+struct Metered {
+    tenants: Arc<Tenants>,
+    /// By the position of their tenant.
+    meters: Vec<Arc<Meter>>,
+}
+
+#[derive(Default)]
+struct Meter {
+    /// The tenant is within its quota at least until [`Shared::growth`] reaches this.
+    safe_until: AtomicU64,
+    /// The most that the writes in flight add.
+    in_flight: AtomicU64,
+    refusals: AtomicU64,
+}
+
+impl Meters {
+    /// The meters of the current tenants. None if there is no tenant.
+    fn current(&self, shared: &Shared) -> Option<RwLockReadGuard<'_, Metered>> {
+        shared.cluster.read(|cluster| {
+            let tenants = Some(cluster.tenancy.tenants()).filter(|tenants| !tenants.is_empty())?;
+            let known = self.0.read();
+            if Arc::ptr_eq(&known.tenants, tenants) {
+                return Some(known);
+            }
+            drop(known);
+            let mut known = self.0.write();
+            let Metered { tenants: old, meters } = std::mem::take(&mut *known);
+            let mut by_name: BTreeMap<&String, Arc<Meter>> =
+                old.iter().map(|old| &old.name).zip(meters).collect();
+            known.meters =
+                tenants.iter().map(|tenant| by_name.remove(&tenant.name).unwrap_or_default()).collect();
+            known.meters.iter().for_each(|meter| meter.safe_until.store(0, Relaxed));
+            known.tenants = Arc::clone(tenants);
+            Some(RwLockWriteGuard::downgrade(known))
+        })
+    }
+}
+
+/// The bytes that a write counts for in its tenants, until this is dropped.
+#[derive(Default)]
+pub(crate) struct Reservation(SmallVec<[(Arc<Meter>, u64); 1]>);
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|(meter, bytes)| _ = meter.in_flight.fetch_sub(*bytes, Release));
+    }
+}
+
+/// A request that may put keys.
+#[derive(Clone, Copy)]
+pub(crate) enum Write<'a> {
+    Put(&'a PutRequest),
+    /// Both branches count.
+    Txn(&'a TxnRequest),
+}
+
+impl Write<'_> {
+    fn visit_puts(self, visit: &mut impl FnMut(&PutRequest)) {
+        match self {
+            Write::Put(put) => visit(put),
+            Write::Txn(txn) => txn.success.iter().chain(&txn.failure).for_each(|op| match &op.request {
+                Some(Request::RequestPut(put)) => visit(put),
+                Some(Request::RequestTxn(nested)) => Write::Txn(nested).visit_puts(visit),
+                _ => {}
+            }),
+        }
+    }
+}
+
+/// Counts a write in the quotas of its tenants. Keep the result until the write is applied.
+pub(crate) async fn admit(host: &impl ServiceHost, write: Write<'_>) -> Result<Reservation, Error> {
+    if let Ok(reservation) = reserve(host, write) {
+        return Ok(reservation);
+    }
+    // Through another member, the client may have made room or created the key.
+    Box::pin(host.read_index()).await?;
+    reserve(host, write).map_err(|full| {
+        full.refusals.fetch_add(1, Relaxed);
+        Etcd::NoSpace.into()
+    })
+}
+
+/// The error is the meter of a tenant that has no room.
+fn reserve(host: &impl ServiceHost, write: Write<'_>) -> Result<Reservation, Arc<Meter>> {
+    let (shared, mut reservation) = (host.shared(), Reservation::default());
+    let Some(metered) = host.service().meters.current(shared) else { return Ok(reservation) };
+    // The position of each tenant of the write, and the most that the write can add to it.
+    let mut costs: SmallVec<[(usize, u64); 2]> = SmallVec::new();
+    write.visit_puts(&mut |put| {
+        let most = (put.key.len() + put.value.len()) as u64 + RECORD_NUMBERS;
+        for at in metered.tenants.containing(&put.key) {
+            match costs.iter_mut().find(|(known, _)| *known == at) {
+                Some((_, cost)) => *cost += most,
+                None => costs.push((at, most)),
+            }
+        }
+    });
+    for (at, most) in costs {
+        let (tenant, meter) = (&metered.tenants[at], &metered.meters[at]);
+        // Read before the growth and the size, so that a write that ends meanwhile is counted twice rather than not at all.
+        let in_flight = meter.in_flight.load(Acquire);
+        let growth = shared.growth.load(Acquire);
+        let mut cost = most;
+        if growth + in_flight + most > meter.safe_until.load(Relaxed) {
+            let size = shared.store.sizes(&KeyRange::prefix(&tenant.prefix)).bytes;
+            meter.safe_until.store((growth + tenant.quota).saturating_sub(size), Relaxed);
+            cost = admitted_growth(&shared.store, tenant, size + in_flight, write)
+                .ok_or_else(|| Arc::clone(meter))?;
+        }
+        meter.in_flight.fetch_add(cost, Relaxed);
+        reservation.0.push((Arc::clone(meter), cost));
+    }
+    Ok(reservation)
+}
+
+/// The bytes that a write adds to a tenant of this size, if it may.
+fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) -> Option<u64> {
+    let (mut growth, mut adds_key, revision) = (0, false, store.current_revision() + 1);
+    write.visit_puts(&mut |put| {
+        if !put.key.starts_with(&tenant.prefix) {
+            return;
+        }
+        let old = store.latest(&put.key);
+        // An existing key keeps its numbers here, so that a value of the same length is no growth.
+        let (create_revision, mod_revision, version, lease) = old
+            .map_or((revision, revision, 1, put.lease), |(old, _)| {
+                (old.create_revision, old.mod_revision.main, old.version, old.lease)
+            });
+        let (key, value) = (put.key.clone(), put.value.clone());
+        let new = KeyValue { key, create_revision, mod_revision, version, value, lease };
+        growth += new.encoded_len().saturating_sub(old.map_or(0, |(_, length)| length)) as u64;
+        adds_key |= old.is_none();
+    });
+    let limit = if adds_key || growth > SMALL_GROWTH { tenant.quota } else { tenant.ceiling };
+    (growth == 0 || size + growth <= limit).then_some(growth)
+}
+
+/// All tenants, with their sizes and the refusals of this process.
+pub fn list(host: &impl ServiceHost) -> Vec<api::cairnpb::Tenant> {
+    let shared = host.shared();
+    let cluster = shared.cluster.get();
+    let Some((tenants, meters)) = host
+        .service()
+        .meters
+        .current(shared)
+        .map(|metered| (Arc::clone(&metered.tenants), metered.meters.clone()))
+    else {
+        return Vec::new();
+    };
+    let described = tenants.iter().zip(meters).map(|(tenant, meter)| {
+        let sizes = shared.store.sizes(&KeyRange::prefix(&tenant.prefix));
+        api::cairnpb::Tenant {
+            name: tenant.name.clone(),
+            prefix: tenant.prefix.clone(),
+            quota: tenant.quota.cast_signed(),
+            user: tenant.user.clone(),
+            keys: sizes.keys.cast_signed(),
+            bytes: sizes.bytes.cast_signed(),
+            old_bytes: sizes.old_bytes().cast_signed(),
+            refusals: meter.refusals.load(Relaxed).cast_signed(),
+            floor: cluster.tenancy.floor(&shared.store, &tenant.user).max(0),
+        }
+    });
+    described.collect()
+}
+
+/// The size and the quota of the caller's tenant, if it has one.
+pub fn usage_of_caller(host: &impl ServiceHost, call: &Call) -> Option<(u64, u64)> {
+    let cluster = Some(host.shared().cluster.get()).filter(|cluster| cluster.tenancy.defers_compaction())?;
+    let tenant = cluster.tenancy.tenants().of_user(&access::caller(host, call).ok()?.user)?;
+    Some((host.shared().store.sizes(&KeyRange::prefix(&tenant.prefix)).bytes, tenant.quota))
+}

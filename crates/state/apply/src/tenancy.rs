@@ -1,0 +1,284 @@
+//! Tenants and compaction floors: what `cairn tenant` and `--keep-history` keep in the replicated state.
+//!
+//! A *floor* is the revision to which a client sees history compacted. While history is kept, `Compact` only raises its caller's
+//! floor. The user of a tenant has a floor of its own, and all other clients share one. The *real* compaction is etcd's
+//! command, and follows later ([`Tenancy::expired`], [`Tenancy::next_cut`]).
+//!
+//! ```text
+//!   real compaction      floor of shop    shared floor      current revision
+//!         │◀────── kept ───────▶│              │                    │
+//!   ──────┴─────────────────────┴──────────────┴────────────────────┴──▶
+//! ```
+//!
+//! Invariants:
+//! - A floor never falls, whatever happens to its tenant.
+//! - Nothing here changes what another entry does. Floors and quotas are enforced before the log (`service/floors.rs`, `service/tenants.rs`), and
+//!   [`ChangeTenancy`] is an empty checkpoint of leases to etcd and earlier releases. So they can read every log, snapshot and
+//!   backup, and their keys cannot diverge.
+
+mod tenants;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::cairnpb::ChangeTenantRequest;
+use api::etcdserverpb::{CompactionRequest, LeaseCheckpointRequest};
+use api::key_range::KeyRange;
+use api::raft_request::{Command, Op};
+use backend::{Table, TableOp};
+use mvcc::Store;
+use prost::Message;
+
+pub use self::tenants::{Tenant, Tenants};
+use crate::rejection::{Failure, Rejection};
+use crate::tables::{Tables, damage};
+
+/// The rows in the table of the cluster: one for the kept history, one for each tenant by name, and one for each floor by user.
+const ROWS: &[u8] = b"cairnTenancy/";
+const HISTORY: &[u8] = b"history";
+const TENANT: &[u8] = b"tenant/";
+const FLOOR: &[u8] = b"floor/";
+
+/// The user under which the floor of all clients without a tenant is stored.
+const SHARED: &str = "";
+
+/// For so long, a client that does not compact holds back the real compaction that others have asked for.
+pub const FLOOR_HOLD: Duration = Duration::from_secs(3_600);
+
+/// Changes the tenancy.
+#[derive(Clone, PartialEq, Message)]
+pub struct ChangeTenancy {
+    /// None if the entry is another command.
+    #[prost(oneof = "TenancyChange", tags = "2002, 2003, 2004, 2005")]
+    pub change: Option<TenancyChange>,
+}
+
+impl Command for ChangeTenancy {
+    const FIELD: u32 = LeaseCheckpointRequest::FIELD;
+    const OP: Op = Op::Compaction;
+}
+
+/// The kinds of [`ChangeTenancy`].
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub enum TenancyChange {
+    /// Sets the seconds for which history is kept.
+    #[prost(uint64, tag = "2002")]
+    KeepHistory(u64),
+    /// Compacts for one client, with the errors of a real compaction.
+    #[prost(message, tag = "2003")]
+    RaiseFloor(RaiseFloor),
+    /// Notes why the next real compaction removes kept history early.
+    #[prost(message, tag = "2004")]
+    Cut(Cut),
+    /// Creates, changes or removes a tenant.
+    #[prost(message, tag = "2005")]
+    Tenant(ChangeTenantRequest),
+}
+
+impl From<TenancyChange> for ChangeTenancy {
+    fn from(change: TenancyChange) -> Self {
+        ChangeTenancy { change: Some(change) }
+    }
+}
+
+/// A compaction for one client.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RaiseFloor {
+    /// The user of a tenant; empty for the shared floor.
+    #[prost(string, tag = "1")]
+    pub user: String,
+    /// The new floor.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+}
+
+/// A real compaction that came early.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Cut {
+    /// Its revision.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// What was short, for `cairn status`.
+    #[prost(string, tag = "2")]
+    pub reason: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+struct History {
+    #[prost(uint64, tag = "1")]
+    seconds: u64,
+    #[prost(message, optional, tag = "2")]
+    cut: Option<Cut>,
+}
+
+/// The tenants, the floors, and the time for which history is kept.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tenancy {
+    history: History,
+    tenants: Arc<Tenants>,
+    /// By user. A floor outlives its tenant, until the real compaction has passed it.
+    floors: BTreeMap<String, i64>,
+}
+
+impl Tenancy {
+    /// The time for which compacted versions are kept.
+    pub fn keep_history(&self) -> Duration {
+        Duration::from_secs(self.history.seconds)
+    }
+
+    /// The tenants. The pointer changes whenever they do, and with each installed snapshot.
+    pub fn tenants(&self) -> &Arc<Tenants> {
+        &self.tenants
+    }
+
+    /// Whether history is kept or there is a tenant, so that all members have shown that they know them.
+    pub fn is_on(&self) -> bool {
+        self.history.seconds > 0 || !self.tenants.is_empty()
+    }
+
+    /// Whether a client's compaction only raises its floor.
+    pub fn defers_compaction(&self) -> bool {
+        self.history.seconds > 0 || self.tenants.users().next().is_some()
+    }
+
+    /// Whether a client's floor may be above the real compaction.
+    pub fn has_floors(&self, store: &Store) -> bool {
+        self.defers_compaction() || !self.floors.is_empty() && self.highest_floor() > store.compact_revision()
+    }
+
+    /// The oldest revision that a user can read. Clients without a user have the empty name.
+    pub fn floor(&self, store: &Store, user: &str) -> i64 {
+        self.stored_floor(user).max(store.compact_revision())
+    }
+
+    fn stored_floor(&self, user: &str) -> i64 {
+        let of = |user| self.floors.get(user).copied().unwrap_or(-1);
+        if self.tenants.of_user(user).is_some() { of(user) } else { of(user).max(of(SHARED)) }
+    }
+
+    /// No client has asked to compact beyond this revision.
+    pub fn highest_floor(&self) -> i64 {
+        self.floors.values().copied().max().unwrap_or(-1)
+    }
+
+    /// The revision up to which history is no longer wanted: it is older than `--keep-history`, and below all floors, or below
+    /// one and older than [`FLOOR_HOLD`]. `revision_ago` returns the revision that was current so long ago, if that is known.
+    pub fn expired(&self, revision_ago: impl Fn(Duration) -> Option<i64>) -> i64 {
+        let ago = |time: Duration| if time.is_zero() { i64::MAX } else { revision_ago(time).unwrap_or(-1) };
+        let lowest = self.tenants.users().chain([SHARED]).map(|user| self.stored_floor(user)).min();
+        let (lowest, highest) = (lowest.unwrap_or(-1), self.highest_floor());
+        let unused = if lowest < highest { ago(FLOOR_HOLD).clamp(lowest, highest) } else { highest };
+        unused.min(ago(self.keep_history()))
+    }
+
+    /// The two commands that remove the oldest eighth of history because space is short, as far as a client has compacted it.
+    /// None if nothing is kept.
+    pub fn next_cut(&self, store: &Store, reason: &str) -> Option<(ChangeTenancy, CompactionRequest)> {
+        let compacted = store.compact_revision();
+        let revision = self.highest_floor().min(compacted + 1 + (store.current_revision() - compacted) / 8);
+        let note = TenancyChange::Cut(Cut { revision, reason: reason.to_owned() });
+        (revision > compacted).then(|| (note.into(), CompactionRequest { revision, physical: false }))
+    }
+
+    /// The reason of the last real compaction, if it was a cut.
+    pub fn reason_of_cut(&self, store: &Store) -> Option<&str> {
+        let cut = self.history.cut.as_ref().filter(|cut| cut.revision >= store.compact_revision())?;
+        Some(&cut.reason)
+    }
+
+    /// The command that compacts for a user, if that is not the real compaction.
+    pub fn raise_floor(&self, user: &str, revision: i64) -> Option<ChangeTenancy> {
+        let user = if self.tenants.of_user(user).is_some() { user } else { SHARED }.to_owned();
+        self.defers_compaction().then(|| TenancyChange::RaiseFloor(RaiseFloor { user, revision }).into())
+    }
+
+    /// Applies a change, and returns its rows.
+    pub(crate) fn apply(&mut self, change: TenancyChange, store: &Store) -> Result<Vec<TableOp>, Rejection> {
+        let mut ops = Vec::new();
+        match change {
+            TenancyChange::KeepHistory(seconds) => {
+                ops.push(self.set_history(seconds, self.history.cut.clone()))
+            }
+            TenancyChange::Cut(cut) => ops.push(self.set_history(self.history.seconds, Some(cut))),
+            TenancyChange::RaiseFloor(RaiseFloor { user, revision }) => {
+                // Planted: floor-falls.
+                if revision <= self.floor(store, &user) && !planted::is("floor-falls") {
+                    return Err(Rejection::Compacted);
+                }
+                if revision > store.current_revision() {
+                    return Err(Rejection::FutureRevision);
+                }
+                ops.push(self.set_floor(user, revision));
+            }
+            TenancyChange::Tenant(request) => {
+                let tenant = self.tenants.check(&request).map_err(|_| Rejection::TenantChanged)?;
+                let tenant = tenant.map(|tenant| {
+                    let size = store.sizes(&KeyRange::prefix(&tenant.prefix)).bytes;
+                    tenant.with_ceiling(size)
+                });
+                if let Some(Tenant { user, .. }) = tenant.as_ref().filter(|tenant| !tenant.user.is_empty()) {
+                    // The user leaves the shared floor, and must not fall below it.
+                    ops.push(self.set_floor(user.clone(), self.floor(store, user)));
+                }
+                ops.push(row(TENANT, &request.name, tenant.as_ref().map(Message::encode_to_vec)));
+                let others = self.tenants.iter().filter(|other| other.name != request.name).cloned();
+                self.tenants = Arc::new(Tenants::new(others.chain(tenant).collect()));
+            }
+        }
+        let compacted = store.compact_revision();
+        self.floors.retain(|user, floor| {
+            ops.extend((*floor <= compacted).then(|| row(FLOOR, user, None)));
+            *floor > compacted
+        });
+        Ok(ops)
+    }
+
+    fn set_history(&mut self, seconds: u64, cut: Option<Cut>) -> TableOp {
+        self.history = if seconds > 0 { History { seconds, cut } } else { History::default() };
+        row(HISTORY, "", (seconds > 0).then(|| self.history.encode_to_vec()))
+    }
+
+    fn set_floor(&mut self, user: String, revision: i64) -> TableOp {
+        let op = row(FLOOR, &user, Some(revision.to_be_bytes().to_vec()));
+        self.floors.insert(user, revision);
+        op
+    }
+
+    /// Reads the rows.
+    pub(crate) fn load(tables: &impl Tables) -> Result<Tenancy, Failure> {
+        let (mut tenancy, mut tenants, mut damaged) = (Tenancy::default(), Vec::new(), None);
+        let mut read = |name: &[u8], value: &[u8]| {
+            if name == HISTORY {
+                tenancy.history = History::decode(value).ok()?;
+            } else if name.starts_with(TENANT) {
+                tenants.push(Tenant::decode(value).ok()?);
+            } else if let Some(user) = name.strip_prefix(FLOOR) {
+                let user = String::from_utf8(user.to_vec()).ok()?;
+                tenancy.floors.insert(user, i64::from_be_bytes(value.try_into().ok()?));
+            }
+            Some(())
+        };
+        tables.scan(Table::Cluster, &mut |key, value| {
+            if key.strip_prefix(ROWS).is_some_and(|name| read(name, value).is_none()) {
+                damaged = Some(damage(Table::Cluster, key));
+            }
+        })?;
+        damaged.map_or(Ok(Tenancy { tenants: Arc::new(Tenants::new(tenants)), ..tenancy }), Err)
+    }
+}
+
+fn row(kind: &[u8], name: &str, value: Option<Vec<u8>>) -> TableOp {
+    let key = [ROWS, kind, name.as_bytes()].concat();
+    match value {
+        Some(value) => TableOp::put(Table::Cluster, key, value),
+        None => TableOp::delete(Table::Cluster, key),
+    }
+}
+
+/// Whether `op` writes the tenancy. Members that run etcd or an earlier release do not, so it is not compared.
+pub(crate) fn is_row(op: &TableOp) -> bool {
+    op.table == Table::Cluster && op.key.starts_with(ROWS)
+}

@@ -1,0 +1,144 @@
+//! The rules of tenants, found by key and by user.
+
+use std::collections::BTreeMap;
+
+use api::cairnpb::ChangeTenantRequest;
+use api::tenants::COMPACTION_COUNTER;
+use bytes::Bytes;
+
+/// The longest name. A tenant's compaction counter contains it, and must be accepted by a full database.
+const MAX_NAME: usize = crate::quota::MAX_COUNTER - COMPACTION_COUNTER.len() - 1;
+
+/// The longest prefix and user name, in bytes.
+const MAX_TEXT: usize = 1_024;
+
+/// The smallest quota, in bytes. A smaller one is most likely a size without its unit.
+const MIN_QUOTA: i64 = 10_000;
+
+/// A prefix with a quota.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Tenant {
+    /// The name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The beginning of its keys; never empty.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: Bytes,
+    /// The bytes that the records of its existing keys may have.
+    #[prost(uint64, tag = "3")]
+    pub quota: u64,
+    /// The user with a floor of its own; empty for none.
+    #[prost(string, tag = "4")]
+    pub user: String,
+    /// Up to this size its keys may still grow a little, since Kubernetes updates an object in order to delete it.
+    #[prost(uint64, tag = "5")]
+    pub ceiling: u64,
+}
+
+impl Tenant {
+    /// Leaves a tenth above the quota, or above its present size if it is over the quota already.
+    pub(super) fn with_ceiling(self, size: u64) -> Tenant {
+        let base = self.quota.max(size);
+        Tenant { ceiling: base.saturating_add(base / 10), ..self }
+    }
+}
+
+/// All tenants, in the order of their prefixes. No two have the same name, prefix or user.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tenants {
+    list: Vec<Tenant>,
+    /// For each, the position of the tenant with the longest prefix that contains it.
+    parents: Vec<Option<usize>>,
+    by_user: BTreeMap<String, usize>,
+}
+
+impl std::ops::Deref for Tenants {
+    type Target = [Tenant];
+
+    fn deref(&self) -> &[Tenant] {
+        &self.list
+    }
+}
+
+impl Tenants {
+    pub(super) fn new(mut list: Vec<Tenant>) -> Tenants {
+        list.sort_by(|one, other| one.prefix.cmp(&other.prefix));
+        let mut tenants = Tenants::default();
+        for (at, tenant) in list.into_iter().enumerate() {
+            let parent = tenants.containing(&tenant.prefix).next();
+            tenants.parents.push(parent);
+            tenants.by_user.extend((!tenant.user.is_empty()).then(|| (tenant.user.clone(), at)));
+            tenants.list.push(tenant);
+        }
+        tenants
+    }
+
+    /// The positions of the tenants whose prefix a key has, the innermost first.
+    pub fn containing(&self, key: &[u8]) -> impl Iterator<Item = usize> {
+        // Every prefix of the key is also a prefix of the last tenant that sorts before it.
+        let before = self.list.partition_point(|tenant| tenant.prefix <= key).checked_sub(1);
+        std::iter::successors(before, |&at| self.parents[at])
+            .skip_while(move |&at| !key.starts_with(&self.list[at].prefix))
+    }
+
+    /// The tenant with this name.
+    pub fn named(&self, name: &str) -> Option<&Tenant> {
+        self.list.iter().find(|tenant| tenant.name == name)
+    }
+
+    /// The tenant of a user.
+    pub fn of_user(&self, user: &str) -> Option<&Tenant> {
+        self.by_user.get(user).map(|&at| &self.list[at])
+    }
+
+    pub(super) fn users(&self) -> impl Iterator<Item = &str> {
+        self.by_user.keys().map(String::as_str)
+    }
+
+    /// The tenant after a request, without its ceiling; none if it is removed.
+    ///
+    /// # Errors
+    /// What is wrong with the request, for the operator.
+    pub fn check(&self, request: &ChangeTenantRequest) -> Result<Option<Tenant>, String> {
+        let name = &request.name;
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        let begins_well = name.starts_with(|first: char| first.is_ascii_alphanumeric());
+        if !begins_well || name.len() > MAX_NAME || !name.bytes().all(is_allowed) {
+            return Err(format!(
+                "the name of a tenant has 1 to {MAX_NAME} letters, digits, '-', '_' and '.', and begins with a letter or digit"
+            ));
+        }
+        let old = self.named(name);
+        if request.remove {
+            return old.map(|_| None).ok_or_else(|| format!("there is no tenant {name}"));
+        }
+        if request.quota.is_some_and(|quota| quota < MIN_QUOTA) {
+            return Err("a quota is at least 10kB; give it with a unit, such as 500MiB".to_owned());
+        }
+        let prefix = request.prefix.as_deref().or(old.map(|old| &old.prefix[..]));
+        let quota = request.quota.map(i64::unsigned_abs).or(old.map(|old| old.quota));
+        let (Some(prefix), Some(quota)) = (prefix, quota) else {
+            return Err(format!("there is no tenant {name}, and a new one needs a prefix and a quota"));
+        };
+        let user = request.user.as_deref().or(old.map(|old| &old.user[..])).unwrap_or_default();
+        if prefix.is_empty() {
+            return Err("the prefix is empty; --quota-backend-bytes limits all keys".to_owned());
+        }
+        if prefix.len().max(user.len()) > MAX_TEXT {
+            return Err(format!("a prefix and a user name have at most {MAX_TEXT} bytes"));
+        }
+        if user == "root" {
+            return Err("the user root compacts for the whole cluster, and cannot have a tenant".to_owned());
+        }
+        for other in self.list.iter().filter(|other| other.name != *name) {
+            if other.prefix == prefix {
+                return Err(format!("tenant {} already has this prefix", other.name));
+            }
+            if !user.is_empty() && other.user == user {
+                return Err(format!("user {user} already belongs to tenant {}", other.name));
+            }
+        }
+        let (name, prefix, user) = (name.clone(), Bytes::copy_from_slice(prefix), user.to_owned());
+        Ok(Some(Tenant { name, prefix, quota, user, ceiling: 0 }))
+    }
+}
