@@ -8,3 +8,4 @@ mod limits;
 mod repairs;
 mod replicas;
 mod support;
+mod tenancy;

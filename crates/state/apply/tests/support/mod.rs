@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::etcdserverpb::{InternalRaftRequest, RequestHeader};
-use apply::{Applied, Failure, Machine, Options, Shared};
+use apply::{Applied, Failure, Machine, Member, Options, Shared};
 use backend::{Backend, Storage, Table, Target};
 use prost::Message;
 use raft::{Entry, EntryKind, Index, SnapshotMeta, Term};
@@ -66,6 +66,26 @@ impl TestMember {
         let (machine, shared) = Machine::open(backend.clone(), options).unwrap();
         assert_eq!(machine.applied(), (meta.index, meta.term));
         TestMember { machine, shared, backend, options, now, dir }
+    }
+
+    /// Makes this state the first one of a cluster of `member`, and reopens the file.
+    pub fn promote(self, member: &Member, incarnation: u64, bump: u64) -> Self {
+        let TestMember { machine, shared, backend, options, now, dir } = self;
+        machine.promote(member, incarnation, bump).unwrap();
+        drop((shared, backend));
+        let backend = open(&dir);
+        let (machine, shared) = Machine::open(backend.clone(), options).unwrap();
+        TestMember { machine, shared, backend, options, now, dir }
+    }
+
+    /// Restores a backup of this state as a cluster of `member`.
+    pub fn restore(&mut self, member: Member, bump: Option<u64>) -> Self {
+        self.machine.seal();
+        let dir = tempfile::tempdir().unwrap();
+        let backend = open(&dir);
+        apply::restore(&backend, Cursor::new(snapshot(&self.backend).0), &[member], bump).unwrap();
+        let (machine, shared) = Machine::open(backend.clone(), self.options).unwrap();
+        TestMember { machine, shared, backend, options: self.options, now: self.now, dir }
     }
 
     /// Installs this state on a new member.

@@ -1,0 +1,184 @@
+//! Tenants and floors are replicated state. They survive whatever keys survive, and no floor falls.
+
+use api::cairnpb::ChangeTenantRequest;
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, PutRequest};
+use api::raft_request::{self, Command};
+use apply::tenancy::{ChangeTenancy, RaiseFloor, Tenancy, TenancyChange};
+use apply::{ChangeFence, FenceAction, Member, Options, Rejection, Succession};
+use raft::EntryKind;
+
+use crate::support::TestMember;
+
+fn run(member: &mut TestMember, command: impl Command) -> Result<(), Rejection> {
+    member.apply(EntryKind::Normal, &raft_request::encode(7, &command)).outcome.map(drop)
+}
+
+fn put() -> PutRequest {
+    PutRequest { key: "/shop/a".into(), ..PutRequest::default() }
+}
+
+fn keep(seconds: u64) -> ChangeTenancy {
+    TenancyChange::KeepHistory(seconds).into()
+}
+
+fn raise(user: &str, revision: i64) -> ChangeTenancy {
+    TenancyChange::RaiseFloor(RaiseFloor { user: user.into(), revision }).into()
+}
+
+fn set(name: &str, user: &str) -> ChangeTenancy {
+    let (prefix, quota, user) = (Some(format!("/{name}/").into()), Some(1 << 20), Some(user.into()));
+    TenancyChange::Tenant(ChangeTenantRequest { name: name.into(), prefix, quota, user, remove: false })
+        .into()
+}
+
+fn remove(name: &str) -> ChangeTenancy {
+    let request = ChangeTenantRequest { name: name.into(), remove: true, ..ChangeTenantRequest::default() };
+    TenancyChange::Tenant(request).into()
+}
+
+/// A step of the promotion of a replica to the incarnation 9.
+fn fence(action: FenceAction) -> ChangeFence {
+    ChangeFence { action: action.into(), replica: 5, successor: 9, ..ChangeFence::default() }
+}
+
+fn founder() -> Member {
+    Member { id: 5, ..Member::default() }
+}
+
+/// The floors of clients without a tenant, of ann and of bob.
+fn floors(member: &TestMember) -> [i64; 3] {
+    ["", "ann", "bob"].map(|user| tenancy(member).floor(&member.shared.store, user))
+}
+
+fn tenancy(member: &TestMember) -> Tenancy {
+    member.shared.cluster.get().tenancy.clone()
+}
+
+fn rows(member: &TestMember) -> Vec<String> {
+    let keys = member.tables().into_iter().filter_map(|(_, key, _)| String::from_utf8(key).ok());
+    keys.filter(|key| key.starts_with("cairnTenancy/")).collect()
+}
+
+/// The floors of [`with_tenants`].
+const FLOORS: [i64; 3] = [5, 8, 3];
+
+/// A member at revision 10 that keeps history, with the tenants shop of ann and blog of bob.
+fn with_tenants() -> TestMember {
+    let mut member = TestMember::new(Options::default());
+    (2..=10).for_each(|_| run(&mut member, put()).unwrap());
+    let changes =
+        [keep(60), set("shop", "ann"), set("blog", "bob"), raise("", 5), raise("ann", 8), raise("bob", 3)];
+    changes.into_iter().for_each(|change| run(&mut member, change).unwrap());
+    assert_eq!((floors(&member), member.shared.store.compact_revision()), (FLOORS, -1));
+    member
+}
+
+fn handed_over() -> TestMember {
+    let mut member = with_tenants();
+    run(&mut member, fence(FenceAction::Raise)).unwrap();
+    run(&mut member, fence(FenceAction::HandOver)).unwrap();
+    member
+}
+
+#[test]
+fn tenants_and_floors_survive_restarts_snapshots_restores_and_planned_promotions() {
+    let mut outdated = TestMember::new(Options::default());
+    run(&mut outdated, set("gone", "eve")).unwrap();
+    let mut follower = handed_over();
+    let succession =
+        Succession { predecessor: 0, fence_number: 0, incarnation: 9, member: founder(), index: 99, term: 2 };
+    follower.machine.succeed(&succession).unwrap();
+    let survivors = [
+        ("restart", with_tenants().restart()),
+        ("snapshot", with_tenants().install_on(outdated)),
+        ("restore", with_tenants().restore(founder(), None)),
+        ("promotion", handed_over().promote(&founder(), 9, 1_000)),
+        ("succession", follower),
+    ];
+    let expected = tenancy(&with_tenants());
+    for (name, member) in survivors {
+        assert_eq!((&tenancy(&member), floors(&member)), (&expected, FLOORS), "after the {name}");
+        assert_eq!(tenancy(&member.restart()), expected, "on the disk after the {name}");
+    }
+}
+
+#[test]
+fn raised_revisions_keep_the_tenants_and_raise_all_floors() {
+    let expected = tenancy(&with_tenants());
+    for member in
+        [with_tenants().promote(&founder(), 9, 1_000), with_tenants().restore(founder(), Some(1_000))]
+    {
+        assert_eq!((&tenancy(&member), floors(&member)), (&expected, [1_010; 3]));
+    }
+}
+
+#[test]
+fn a_floor_rises_with_the_errors_of_a_compaction() {
+    let mut member = with_tenants();
+    assert_eq!(run(&mut member, raise("ann", 7)), Err(Rejection::Compacted));
+    assert_eq!(run(&mut member, raise("ann", 8)), Err(Rejection::Compacted));
+    assert_eq!(run(&mut member, raise("ann", 11)), Err(Rejection::FutureRevision));
+    assert_eq!(run(&mut member, raise("bob", 4)), Ok(()), "the floors of others do not count");
+    assert_eq!(floors(&member), [5, 8, 4]);
+}
+
+#[test]
+fn a_floor_does_not_fall_when_its_user_loses_or_gets_a_tenant() {
+    let mut member = with_tenants();
+    let steps = [
+        (remove("shop"), [5, 8, 3]),
+        // bob joins the shared floor, and ann keeps her own.
+        (set("blog", "ann"), [5, 8, 5]),
+        (raise("", 6), [6, 8, 6]),
+        (set("shop", "bob"), [6, 8, 6]),
+        (raise("", 7), [7, 8, 6]),
+        (set("blog", ""), [7, 8, 6]),
+        (keep(0), [7, 8, 6]),
+        (remove("shop"), [7, 8, 7]),
+    ];
+    for (change, expected) in steps {
+        run(&mut member, change.clone()).unwrap();
+        member = member.restart();
+        assert_eq!(floors(&member), expected, "after {change:?}");
+    }
+}
+
+#[test]
+fn a_fence_refuses_every_change_until_it_is_lifted() {
+    let mut member = with_tenants();
+    let (before, changes) = (tenancy(&member), [keep(0), raise("ann", 9), set("new", ""), remove("shop")]);
+    run(&mut member, fence(FenceAction::Raise)).unwrap();
+    for change in changes.clone() {
+        assert_eq!(run(&mut member, change), Err(Rejection::Fenced));
+    }
+    assert_eq!(tenancy(&member), before);
+    run(&mut member, fence(FenceAction::Lift)).unwrap();
+    for change in changes {
+        assert_eq!(run(&mut member, change), Ok(()));
+    }
+}
+
+#[test]
+fn a_full_database_accepts_every_change() {
+    let mut member = with_tenants();
+    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+    run(&mut member, AlarmRequest { action, member_id: 1, alarm }).unwrap();
+    assert_eq!(run(&mut member, put()), Err(Rejection::NoSpace));
+    for change in [raise("ann", 9), raise("", 6), set("new", ""), remove("blog"), keep(0)] {
+        assert_eq!(run(&mut member, change), Ok(()));
+    }
+    assert_eq!(floors(&member), [6, 9, 6]);
+}
+
+#[test]
+fn no_row_is_left_when_all_is_switched_off_and_compacted() {
+    let mut member = with_tenants().restart();
+    assert_eq!(rows(&member).len(), 6, "the history, two tenants and three floors");
+    run(&mut member, remove("shop")).unwrap();
+    run(&mut member, remove("blog")).unwrap();
+    run(&mut member, CompactionRequest { revision: 8, physical: false }).unwrap();
+    run(&mut member, keep(0)).unwrap();
+    let member = member.restart();
+    assert_eq!((rows(&member), tenancy(&member), floors(&member)), (Vec::new(), Tenancy::default(), [8; 3]));
+}
