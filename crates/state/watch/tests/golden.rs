@@ -12,6 +12,7 @@
 //! | `hub name=value …`        | a new hub with these options                                            |
 //! | `open s`, `close s`       | a stream                                                                |
 //! | `create s range options`  | a watcher: `k`, `k..l` or `k..`; `start=n id=n prev_kv noput nodelete notify fragment` |
+//! | `floor s n range options` | the same, for a client that sees history compacted to `n`               |
 //! | `cancel s id`, `progress s`, `refuse s reason` | requests on a stream                               |
 //! | `pull s`, `next s`        | all responses; or one call of `next`                                    |
 //! | `tick seconds`, `counts`, `woken` | the clock; metrics; woken streams                               |
@@ -75,6 +76,10 @@ impl World {
             }
             "close" => self.hub.close_stream(stream(self)),
             "create" => self.hub.create(stream(self), request(&words[1..]), current),
+            "floor" => {
+                let (request, floor) = (request(&words[2..]), words[1].parse().unwrap());
+                self.hub.create_compacted_to(stream(self), request, current, floor);
+            }
             "cancel" => self.hub.cancel(stream(self), words[1].parse().unwrap(), current),
             "revoke" => {
                 let readable = |range: &mvcc::KeyRange| range.start() != words[1].as_bytes();
