@@ -93,8 +93,13 @@ export async function authenticate(name, password) {
  * @param {AbortSignal} [signal]
  */
 async function post(path, request, signal) {
-  // The header Authorization is left to a proxy with basic authentication.
-  const headers = { 'Cairn-Console': '1', ...(session.token && { 'Grpc-Metadata-Token': session.token }) };
+  const headers = {
+    'Cairn-Console': '1',
+    // Lets the role root read revisions that are compacted for clients, as far as history is kept.
+    'Grpc-Metadata-Cairn-Kept-History': '1',
+    // The header Authorization is left to a proxy with basic authentication.
+    ...(session.token && { 'Grpc-Metadata-Token': session.token }),
+  };
   // Relative, because a proxy may add a path; and without the page's user and password, which fetch refuses.
   const url = new URL(`api/${path}`, location.origin + location.pathname);
   const limit = AbortSignal.any([AbortSignal.timeout(TIMEOUT), ...(signal ? [signal] : [])]);

@@ -106,14 +106,16 @@ async function plainVersions(key, signal) {
   let revision = 0;
   while (versions.length < PLAIN_VERSIONS) {
     /** @type {import('./messages').RangeResponse} */
-    const { kvs: [pair] = [] } = await call('kv/range', { key, revision }, signal).catch((error) => {
+    const { header, kvs: [pair] = [] } = await call('kv/range', { key, revision }, signal).catch((error) => {
       // The rest is compacted.
       if (error instanceof Refusal && versions.length) return {};
       throw error;
     });
     if (!pair) break;
     const { mod_revision, value = '', lease, version } = pair;
-    versions.push({ revision: mod_revision, size: String(atob(key + value).length), value, lease, version });
+    const readAt = revision ? String(revision) : header?.revision;
+    const size = String(atob(key).length + atob(value).length);
+    versions.push({ revision: mod_revision, readAt, size, value, lease, version });
     revision = Number(mod_revision) - 1;
     if (version === '1') break;
   }

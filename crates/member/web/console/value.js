@@ -96,7 +96,8 @@ async function render({ at, set }, version, previous, signal) {
   const mayBeObject = (/** @type {string} */ bytes) => /^k8s|"apiVersion"|Secret/.test(bytes);
   if (![version, previous].map(bytesOf).some(mayBeObject)) return {};
   const options = { show_secrets: revealed === at, show_managed_fields: set.has('managed') };
-  const request = { key: btoa(at), revision: version.revision, with_previous: previous !== undefined, ...options };
+  const revision = version.readAt ?? version.revision;
+  const request = { key: btoa(at), revision, with_previous: previous !== undefined, ...options };
   return call('inspect/render', request, signal);
 }
 
