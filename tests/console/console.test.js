@@ -160,6 +160,7 @@ test('an operator looks at a cluster through a follower', async (t) => {
     assert.equal(await table.getByRole('row').count(), 4);
     assert.doesNotMatch((await table.textContent()) ?? '', /–/, 'every member has its lag and its sizes');
     await sees(page, 'No backups are written');
+    assert.equal(await page.getByRole('heading', { name: /History|Tenants/ }).count(), 0, 'neither is switched on');
     assert.match(
       (await page.locator('footer code').textContent()) ?? '',
       /^cairn status --endpoints \S+ --cluster \w+$/,
@@ -441,6 +442,117 @@ test('replicas are shown below their sources, and one that stops is not current'
   await own.goto(`${upper.url}/console/#cluster`);
   await sees(own, 'This is the replica upper, which is current.');
   await pictures(own, 'replica');
+});
+
+test('tenants are listed fullest first, with the refusals of all members', async (t) => {
+  const members = await cluster(t, 3, ['--election-timeout=3000', '--unsafe-no-fsync']);
+  const [member] = members;
+  const QUOTA = 1 << 20;
+  /** @type {(name: string, percent: number) => Promise<void>} */
+  const create = async (name, percent) => {
+    await member.call('inspect/tenant', { name, prefix: base64(`/${name}/`), quota: QUOTA });
+    if (percent) await member.put(`/${name}/data/a`, 'x'.repeat(Math.ceil((QUOTA * percent) / 100)));
+  };
+  await create('blog', 79);
+  await create('shop', 80);
+  for (const one of members) await assert.rejects(one.put('/shop/b', 'x'.repeat(QUOTA / 2)), /space exceeded/);
+  const page = await visit(t);
+  const console = `${member.url}/console/`;
+  const rows = page.getByRole('table', { name: 'Tenants' }).locator('tbody tr');
+  const warnings = page
+    .getByRole('list', { name: 'Warnings' })
+    .getByRole('listitem')
+    .filter({ hasText: /tenant/i });
+
+  await t.test('the warning begins at 80 %, and appears once', async () => {
+    await page.goto(console);
+    await sees(page, 'Tenant shop has used 80%');
+    assert.equal(await warnings.count(), 1);
+    const cells = (/** @type {number} */ row) => rows.nth(row).getByRole('cell').allTextContents();
+    assert.deepEqual(await cells(0), ['shop', '/shop/', '819 KiB', '1.0 MiB', '80 %', '3']);
+    assert.deepEqual(await cells(1), ['blog', '/blog/', '809 KiB', '1.0 MiB', '79 %', '0']);
+    assert.deepEqual(await rows.locator('.bad').allTextContents(), ['80 %']);
+  });
+
+  await t.test('a folder has the quota of its tenant', async () => {
+    await page.getByRole('link', { name: 'shop', exact: true }).click();
+    await sees(page, 'Tenant shop (/shop/) has used 80 % of its quota of 1.0 MiB.');
+    await pictures(page, 'quota');
+    await page.getByRole('link', { name: 'All keys' }).click();
+    await page.getByRole('link', { name: '/blog/' }).waitFor();
+    assert.equal(await page.getByText('of its quota').count(), 0);
+  });
+
+  await t.test('of a thousand, the first screen has the fullest', async () => {
+    for (let from = 2; from < 1000; from += 50) {
+      const numbers = Array.from({ length: Math.min(50, 1000 - from) }, (_, at) => from + at);
+      await Promise.all(numbers.map((number) => create(`team-${number}`, number < 7 ? 90 + number : 0)));
+    }
+    await page.goto(`${console}#cluster`);
+    await sees(page, 'All 1,000 tenants');
+    assert.equal(await rows.count(), 10);
+    const beginnings = (await warnings.allTextContents()).map((text) => text.split(' ', 2).join(' '));
+    assert.deepEqual(beginnings, ['Tenant team-6', 'Tenant team-5', 'Tenant team-4', '3 more']);
+    await rows.last().scrollIntoViewIfNeeded();
+    await pictures(page, 'fullest-tenants');
+    await page.getByRole('link', { name: 'All 1,000 tenants' }).click();
+    await rows.nth(999).waitFor();
+    await pictures(page, 'tenants');
+  });
+});
+
+test('root reads kept history, and other users what is not compacted for them', async (t) => {
+  const [member] = await cluster(t, 1, ['--keep-history=6h', '--bcrypt-cost=4']);
+  const page = await visit(t);
+  const console = `${member.url}/console/`;
+  const { header } = await member.put('shop/web', pod('nginx:1.26'));
+  await page.goto(console);
+  await sees(page, 'The cluster keeps 6 h.');
+  await sees(page, 'Reaches back to the first revision.');
+  await member.call('kv/compaction', { revision: header.revision, physical: true });
+  await member.put('shop/web', pod('nginx:1.27'));
+  await member.put('shop/web', pod('nginx:1.28'));
+  const { revision } = (await member.put('other', 'x')).header;
+  await member.call('kv/compaction', { revision });
+  const old = { key: base64('shop/web'), revision: header.revision };
+  await assert.rejects(member.call('kv/range', old), /has been compacted/);
+
+  await t.test('the first screen has its reach, and why that is short', async () => {
+    await sees(page, `Clients see it compacted at revision ${revision}.`);
+    await sees(page, `Reaches back to revision ${header.revision}`);
+    await sees(page, /Less is kept than was asked for: .*--physical/);
+    await pictures(page, 'history');
+  });
+
+  await t.test("the console's ranges read it", async () => {
+    const read = `import('./api.js').then(({ call }) => call('kv/range', ${JSON.stringify(old)}))`;
+    assert.equal(await page.evaluate(`${read}.then(({ kvs }) => kvs[0].value)`), base64(pod('nginx:1.26')));
+  });
+
+  await enableAuth(member);
+
+  await t.test('a user sees an object that was last written below its floor', async () => {
+    await page.goto(`${console}#key:shop/web`);
+    await signIn(page, 'ann', 'a');
+    await page.locator('pre').getByText('image: nginx:1.28').waitFor();
+    assert.deepEqual(await names(page), [String(Number(revision) - 1)]);
+    const { token } = await member.call('auth/authenticate', { name: 'root', password: 'r' });
+    await member.call('kv/put', { key: old.key, value: base64(pod('nginx:1.29')) }, token);
+    await page.locator('pre').getByText('image: nginx:1.29').waitFor();
+    await page.getByRole('link', { name: /^Changes since/ }).click();
+    await page.getByRole('deletion').getByText('image: nginx:1.28').waitFor();
+    await page.goto(`${console}#key:shop/web?rev=${revision}`);
+    await sees(page, `At revision ${Number(revision) - 1}`);
+    await page.locator('pre').getByText('image: nginx:1.28').waitFor();
+  });
+
+  await t.test('root sees the versions below it', async () => {
+    await page.goto(`${console}#key:shop/web?rev=${Number(header.revision) + 1}&as=diff`);
+    await page.getByRole('button', { name: 'Sign out' }).click();
+    await signIn(page, 'root', 'r');
+    await page.getByRole('deletion').getByText('image: nginx:1.26').waitFor();
+    await page.getByRole('insertion').getByText('image: nginx:1.27').waitFor();
+  });
 });
 
 test('printed commands work when they are pasted', async (t) => {

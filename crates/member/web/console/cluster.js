@@ -4,6 +4,7 @@ import { call, Refusal, session } from './api.js';
 import { budgets } from './budget.js';
 import { curve } from './chart.js';
 import { ago, bar, empty, h, table } from './dom.js';
+import { fullestTenants, isAboutTenant, tenantWarnings } from './tenants.js';
 import { address, brief, count, counted, dateTime, duration, id, often, size } from './text.js';
 
 /** @typedef {import('./messages').Overview} Overview */
@@ -63,10 +64,12 @@ function whole(reports, self, points) {
         ),
       ),
       h('section', {}, h('h2', {}, 'Backups'), ...backups(leader)),
+      keptHistory(own),
     ),
     problems,
     memberTable(members, self, leader),
     facts(own, members),
+    ...fullestTenants(members),
     h('h2', {}, `The last hour on ${own.name}`),
     h('section', { class: 'curves', 'aria-label': 'The last hour on this member' }, ...curves(points)),
     ...replicaTree(members),
@@ -85,9 +88,11 @@ function ofReplica(own, reports, points) {
   return [
     h('h1', {}, 'Cluster'),
     h('p', { class: own.leader ? 'lead good' : 'lead bad' }, `This is the replica ${own.name}, which ${state}.`),
+    own.history && h('div', { class: 'answers' }, keptHistory(own)),
     warnings(reports),
     ...replicaTree(reports),
     facts(own, reports),
+    ...fullestTenants(reports),
     h('h2', {}, `The last hour on ${own.name}`),
     h('section', { class: 'curves', 'aria-label': 'The last hour on this replica' }, ...curves(points)),
     budgets(reports),
@@ -161,13 +166,14 @@ function warnings(members) {
   /** @type {Map<string, string[]>} */
   const reporters = new Map();
   for (const member of members) {
-    for (const text of member.overview?.advice ?? [])
+    for (const text of member.overview?.advice?.filter((text) => !isAboutTenant(text)) ?? [])
       reporters.set(text, [...(reporters.get(text) ?? []), nameOf(member)]);
   }
   const items = [
     ...[...reporters].map(([text, names]) =>
       h('li', {}, text, h('span', { class: 'faint' }, ` Reported by ${names.join(', ')}.`)),
     ),
+    ...tenantWarnings(members),
     ...members
       .filter(({ error }) => error)
       .map((member) => h('li', {}, `No report from ${nameOf(member)}: ${member.error}.`)),
@@ -315,6 +321,33 @@ function backups(leader) {
     h('p', { class: problem ? 'lead' : 'lead good' }, `Restorable ${from}up to `, ago(backup.time), '.'),
     h('p', { class: 'faint' }, ...details, ` Full backup: ${size(backup.size)}.`),
   ];
+}
+
+/**
+ * How far back the kept history reaches; nothing if none is kept or asked for.
+ * @param {Overview} own
+ */
+function keptHistory({ history, compact_revision }) {
+  if (!history) return undefined;
+  const { seconds, floor, oldest_time, shortfall } = history;
+  const written = oldest_time ? [', written ', ago(oldest_time)] : [];
+  const reach =
+    Number(compact_revision) > 0
+      ? [`Reaches back to revision ${count(compact_revision)}`, ...written, '.']
+      : ['Reaches back to the first revision.'];
+  return h(
+    'section',
+    { class: 'history' },
+    h('h2', {}, 'History'),
+    h('p', { class: shortfall ? 'lead bad' : 'lead good' }, ...reach),
+    shortfall && h('p', { class: 'bad' }, `Less is kept than was asked for: ${shortfall}.`),
+    h(
+      'p',
+      { class: 'faint' },
+      seconds && `The cluster keeps ${duration(Number(seconds))}. `,
+      floor && `Clients see it compacted at revision ${count(floor)}.`,
+    ),
+  );
 }
 
 /**

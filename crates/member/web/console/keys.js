@@ -2,6 +2,7 @@
 
 import { call, Refusal, userName } from './api.js';
 import { bar, crumbs, empty, h, searchForm, table } from './dom.js';
+import { quotas } from './tenants.js';
 import { address, count, counted, name, prefixEnd, size } from './text.js';
 
 /** @typedef {import('./messages').Place} Place */
@@ -84,6 +85,7 @@ async function browse(place, signal) {
       `${counted(total.keys, 'key')}, ${size(total.bytes)}${old}`,
       h('span', { class: 'choice' }, ...orders, h('a', { href: address('log', at) }, 'Recent changes')),
     ),
+    ...(await quotas(inner, signal)),
     usageTable(at, usage.parts ?? [], total),
     order &&
       next &&

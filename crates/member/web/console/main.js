@@ -10,17 +10,18 @@ import { lease, leases } from './leases.js';
 import { locks } from './locks.js';
 import { log } from './log.js';
 import { signIn } from './signin.js';
+import { tenants } from './tenants.js';
 import { address, place as placeOf } from './text.js';
 import { top } from './top.js';
 
 /** @typedef {import('./messages').Place} Place */
 
 /** @type {Record<string, import('./messages').Screen>} */
-const SCREENS = { cluster, keys, key, log, top, leases, lease, locks };
+const SCREENS = { cluster, tenants, keys, key, log, top, leases, lease, locks };
 
 /** The screens with an entry of their own, and those that belong to it. */
 const ENTRIES = { cluster: 'Cluster', keys: 'Keys', log: 'Log', top: 'Top', leases: 'Leases', locks: 'Locks' };
-const BELONGS = /** @type {Record<string, string>} */ ({ key: 'keys', lease: 'leases' });
+const BELONGS = /** @type {Record<string, string>} */ ({ tenants: 'cluster', key: 'keys', lease: 'leases' });
 
 /** The shortest time between two loads of a screen, in milliseconds. */
 const PAUSE = 300;

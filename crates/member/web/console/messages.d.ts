@@ -46,6 +46,16 @@ export interface Overview {
   budget?: MemoryBudget;
   is_replica?: boolean;
   replicas?: Replica[];
+  history?: { seconds?: string; floor?: string; oldest_time?: string; shortfall?: string };
+  tenants?: Tenant[];
+}
+
+export interface Tenant {
+  name: string;
+  prefix: string;
+  quota: string;
+  bytes?: string;
+  refusals?: string;
 }
 
 export interface Backup {
@@ -160,6 +170,7 @@ export interface KeyValue {
 }
 
 export interface RangeResponse {
+  header?: { revision: string };
   kvs?: KeyValue[];
   count?: string;
   more?: boolean;
@@ -167,6 +178,8 @@ export interface RangeResponse {
 
 export interface Version {
   revision: string;
+  /** Set by the console: the revision of the range that returned it. `revision` may be compacted for this user. */
+  readAt?: string;
   time?: string;
   size?: string;
   deleted?: boolean;

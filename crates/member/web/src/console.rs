@@ -28,7 +28,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The files by their names, with their types.
 #[rustfmt::skip]
-const FILES: [(&str, &str, &str); 22] = [
+const FILES: [(&str, &str, &str); 23] = [
     ("", HTML, include_str!("../console/index.html")),
     ("icon.svg", "image/svg+xml", include_str!("../console/icon.svg")),
     ("style.css", "text/css; charset=utf-8", include_str!("../console/style.css")),
@@ -48,6 +48,7 @@ const FILES: [(&str, &str, &str); 22] = [
     ("log.js", SCRIPT, include_str!("../console/log.js")),
     ("main.js", SCRIPT, include_str!("../console/main.js")),
     ("signin.js", SCRIPT, include_str!("../console/signin.js")),
+    ("tenants.js", SCRIPT, include_str!("../console/tenants.js")),
     ("text.js", SCRIPT, include_str!("../console/text.js")),
     ("top.js", SCRIPT, include_str!("../console/top.js")),
     ("value.js", SCRIPT, include_str!("../console/value.js")),

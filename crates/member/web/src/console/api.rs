@@ -64,6 +64,7 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
         ));
     }
     let is_served = path == WRITE
+        || path == "inspect/overview"
         || api::Method::ALL
             .iter()
             .any(|one| one.is_console_read() && one.json_paths().first() == Some(&path));
@@ -108,6 +109,7 @@ mod tests {
     fn only_reads_pass_unless_writes_are_enabled() {
         let writable = Context { writes: true, ..READ_ONLY };
         assert_eq!(status(post("inspect/usage"), READ_ONLY), None);
+        assert_eq!(status(post("inspect/overview"), READ_ONLY), None);
         assert_eq!(status(post("kv/txn"), READ_ONLY), Some(403));
         assert_eq!(status(post("kv/txn"), writable), None);
         for path in ["kv/put", "inspect/backup", "auth/disable", "cluster/member/remove", "kv/range/", ""] {
