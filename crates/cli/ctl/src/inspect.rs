@@ -19,6 +19,7 @@
 //! | `versions` | `history` and `get` |
 //! | `differences` | `diff` |
 //! | `undo` | `undo`: puts keys back |
+//! | `tenant` | `tenant`: prefixes with a quota |
 //! | `trial` | `check cluster`: tests a running cluster |
 
 pub(crate) mod backup_now;
@@ -34,6 +35,7 @@ mod replicas;
 mod scope;
 pub(crate) mod sheet;
 mod shell;
+mod tenant;
 mod top;
 mod trial;
 mod twins;
@@ -113,7 +115,10 @@ const DU: &str = r#"Shows the number of keys and bytes in each folder.
 
 SIZE is what exists now: keys, values and about ten bytes of metadata per key.
 OLD is what a compaction can free: overwritten versions and deletions. SHARE is
-that of both together."#;
+that of both together.
+
+The tenants at or below the prefix follow. A ! marks one that has used 80% of
+its quota."#;
 
 const FIND: &str = r#"Lists the keys whose name contains a text, ignoring case. With a prefix, only
 the part of each name after that prefix is searched."#;
@@ -122,7 +127,8 @@ const LOG: &str = r#"Lists the revisions that changed keys with a prefix, the ne
 its author and the command that undoes it.
 
 A member remembers the authors of the last 100,000 writes that it served, until
-it restarts. Compacted revisions cannot be listed."#;
+it restarts. Compacted revisions cannot be listed, unless the members keep them
+with --keep-history."#;
 
 const LOG_EXAMPLE: &str = r#"  cairn log /shop/ --since "10 minutes ago"
   cairn log --namespace shop --deletions
@@ -157,6 +163,7 @@ Paste these commands unchanged: --seen, --plan, --only and --written tie them
 to the plan that was shown.
 
 These keys are not written:
+  - compact_rev_key, with which Kubernetes' API servers agree on compactions
   - keys of locks and elections, unless --overwrite or --exact names them
   - Kubernetes' Leases and Events, unless --kind or the prefix names them
   - objects that were being deleted, if no earlier version is left
@@ -170,6 +177,7 @@ Each key changes atomically. 128 keys or more need several transactions, so
 clients can see some of them before the rest."#;
 
 const UNDO_EXAMPLE: &str = r#"  cairn undo --namespace shop
+  cairn undo /tenant-prefix/ --namespace shop
   cairn undo --namespace shop --kind secrets --to "2 minutes ago"
   cairn undo /shop/ --to 1234 --yes
   cairn undo /shop/ --to yesterday --backup-url s3://bucket/path"#;
@@ -240,6 +248,7 @@ static COMMANDS: &[Command] = &[
         run: Some(|call| Box::pin(overview::status(call))),
         ..Command::NONE
     },
+    tenant::COMMAND,
     Command {
         usage: "top",
         short: "Shows the load on the cluster by prefix, key, client, user or method",

@@ -192,7 +192,14 @@ fn page(path: &[&'static Command]) -> String {
     let is_etcdctl = path.first().is_some_and(|root| root.name() == "etcdctl");
     let options =
         "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).\n";
-    help(path) + if is_etcdctl { options } else { "" }
+    if is_etcdctl {
+        return help(path) + options;
+    }
+    // `tenant set` has a `--user` of its own, which hides the global one.
+    let is_own = |name| path.last().is_some_and(|command| command.flags.iter().any(|flag| flag.name == name));
+    let is_hidden =
+        |line: &str| global_flags::GLOBAL.iter().any(|flag| is_own(flag.name) && line.contains(flag.help));
+    help(path).split_inclusive('\n').filter(|line| !is_hidden(line)).collect()
 }
 
 /// `etcdctl help COMMAND`.

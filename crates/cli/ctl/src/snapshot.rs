@@ -41,7 +41,7 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
 }
 
 /// A file that is removed when dropped, unless it was renamed.
-struct Part(PathBuf);
+pub(crate) struct Part(pub(crate) PathBuf);
 
 impl Drop for Part {
     fn drop(&mut self) {

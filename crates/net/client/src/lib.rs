@@ -361,6 +361,9 @@ impl Client {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         metadata.insert("client-api-version", MetadataValue::from_static(VERSION));
+        if self.inner.settings.reads_kept_history {
+            metadata.insert(api::tenants::KEPT_HISTORY_HEADER, MetadataValue::from_static("true"));
+        }
         if let Some(token) = &*self.inner.token.lock().unwrap_or_else(PoisonError::into_inner) {
             metadata.insert("token", token.clone());
         }

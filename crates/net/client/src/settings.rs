@@ -36,6 +36,8 @@ pub struct Settings {
     /// Whether a broken connection stays closed, so that all requests reach the same server process. A caller that has checked
     /// the server's identity needs this: the address can lead elsewhere later.
     pub single_connection: bool,
+    /// Whether ranges may read below the compaction floor of clients, as far as the cluster keeps history.
+    pub reads_kept_history: bool,
     /// Called for each failed attempt.
     pub report: fn(&FailedAttempt<'_>),
 }
@@ -71,6 +73,7 @@ impl Default for Settings {
             token: String::new(),
             user_agent: concat!("cairn/", env!("CARGO_PKG_VERSION")).to_owned(),
             single_connection: false,
+            reads_kept_history: false,
             report: |_| {},
         }
     }

@@ -273,7 +273,9 @@ impl Cluster {
         // Failed attempts are not logged: their result is reported once.
         let report = if call.flags.is_set("debug") { settings.report } else { |_: &FailedAttempt<'_>| {} };
         let user_agent = format!("cairn-{}/{}", call.name, env!("CARGO_PKG_VERSION"));
-        let mut settings = Settings { report, user_agent, ..settings };
+        // Without `--at`, `get` is etcdctl's, and sees what clients see.
+        let reads_kept_history = call.name != "get" || call.flags.is_given("at");
+        let mut settings = Settings { report, user_agent, reads_kept_history, ..settings };
         // The members decide how large a value can be.
         if call.flags.int("max-request-bytes") <= 0 {
             settings.max_request_bytes = i32::MAX as usize;

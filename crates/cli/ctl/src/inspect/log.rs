@@ -5,15 +5,17 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use api::cairnpb::{Author, LogEntry, LogFilter, LogRequest, LogResponse};
+use api::tenants::is_compaction_counter;
+use bytes::Bytes;
 use go::json_string;
 use kubernetes::{Path, ROOT};
 use when::Time;
 
 use super::cluster::Cluster;
-use super::moment::{self, Moment, Typed};
+use super::moment::{self, KEEP_HISTORY, Moment, Typed};
 use super::scope::Scope;
-use super::sheet;
 use super::shell::{self, UndoLine};
+use super::{sheet, tenant};
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output::{self, line};
@@ -75,7 +77,12 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         with_keys: call.flags.is_set("keys"),
         day: String::new(),
         unreachable: BTreeSet::new(),
+        roots: vec![ROOT.into(), scope.selection.root.clone().into()],
     };
+    let prefixes = tenant::known(&cluster).await.into_iter().map(|tenant| tenant.prefix);
+    printer
+        .roots
+        .extend(prefixes.filter(|prefix| prefix.ends_with(b"/") && !prefix.starts_with(ROOT.as_bytes())));
     let filter = filter(scope, call.flags.is_set("deletions"));
     let request = LogRequest { key, range_end, to_revision, filter, ..LogRequest::default() };
     if follows {
@@ -87,7 +94,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     let result = match end {
         End::Compacted(revision) if since.is_some() => Err(compacted(revision)),
         End::Compacted(revision) if !follows => {
-            eprintln!("Revisions up to {revision} are compacted.");
+            eprintln!("Revisions up to {revision} are compacted. {KEEP_HISTORY}.");
             Ok(())
         }
         End::Limit(revision) if !follows => {
@@ -208,7 +215,10 @@ async fn follow(printer: &mut Printer<'_>, mut request: LogRequest) -> Result<()
 }
 
 fn compacted(revision: i64) -> Failure {
-    Failure::new(ERROR, format!("the log is incomplete: revisions up to {revision} are compacted"))
+    Failure::new(
+        ERROR,
+        format!("the log is incomplete: revisions up to {revision} are compacted. {KEEP_HISTORY}"),
+    )
 }
 
 struct Printer<'a> {
@@ -219,6 +229,8 @@ struct Printer<'a> {
     day: String,
     /// The members that were reported as unreachable.
     unreachable: BTreeSet<String>,
+    /// What may be the `--etcd-prefix` of an API server.
+    roots: Vec<Bytes>,
 }
 
 impl Printer<'_> {
@@ -279,11 +291,12 @@ impl Printer<'_> {
     /// The command that undoes an entry. On a terminal it asks first.
     fn undo(&self, entry: &LogEntry) -> Option<String> {
         // The contents of a namespace were deleted in earlier revisions. `undo` finds the first of them, and shows its plan.
-        if let Some(path) = Path::parse(ROOT.as_bytes(), &entry.prefix).filter(Path::is_namespace)
+        if let Some(path) =
+            self.roots.iter().filter_map(|root| Path::parse(root, &entry.prefix)).find(Path::is_namespace)
             && (entry.deleted, keys(entry)) == (1, 1)
         {
-            let (name, to) = (shell::word(path.name.as_bytes()), entry.revision - 1);
-            return Some(format!("cairn undo --namespace {name} --to {to} {}", self.cluster.flags));
+            let undo = shell::undo_namespace(path.root, path.name);
+            return Some(format!("{undo} --to {} {}", entry.revision - 1, self.cluster.flags));
         }
         let line = UndoLine {
             prefix: &entry.prefix,
@@ -295,7 +308,8 @@ impl Printer<'_> {
             // Keys that come back without their lease stay forever, which needs a decision.
             is_confirmed: entry.lease == 0 && !io::stdout().is_terminal(),
         };
-        (!entry.only_locks).then(|| line.text(self.cluster))
+        let is_counter = keys(entry) == 1 && is_compaction_counter(&entry.prefix);
+        (!entry.only_locks && !is_counter).then(|| line.text(self.cluster))
     }
 }
 

@@ -9,6 +9,9 @@ use super::cluster::{Cluster, failure, reason};
 use crate::client::Error;
 use crate::failure::{ERROR, Failure};
 
+/// The advice that follows the news that history is compacted.
+pub(super) const KEEP_HISTORY: &str = "Members with --keep-history keep compacted revisions for longer";
+
 /// Seconds since 1970.
 pub(super) fn now() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
@@ -109,7 +112,7 @@ pub(super) async fn out_of_range(cluster: &Cluster, error: Error) -> Failure {
         let oldest = overview.compact_revision;
         return Failure::new(
             ERROR,
-            format!("what was there before revision {oldest} is compacted; {advice}"),
+            format!("what was there before revision {oldest} is compacted; {advice}. {KEEP_HISTORY}"),
         );
     }
     failure(error)

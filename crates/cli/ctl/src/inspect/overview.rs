@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use api::cairnpb::{Backup, OverviewResponse};
+use api::cairnpb::{Backup, KeptHistory, OverviewResponse, UsageRequest};
 use api::etcdserverpb::{AlarmRequest, AlarmType, MemberListRequest};
 use futures_util::future::{join, join_all};
 use go::json_string;
@@ -12,7 +12,7 @@ use super::budget::Budgets;
 use super::cluster::{Cluster, Reached, failure, reason};
 use super::replicas::Tree;
 use super::sheet::{self, Sheet};
-use super::twins;
+use super::{tenant, twins};
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output::{self, Format, text};
@@ -58,6 +58,8 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
         if first.is_replica {
             text(&members_behind(&cluster).await)?;
         }
+        tenant::show_fullest(&cluster, &Vec::from_iter(answers(&asked)))?;
+        let history = history(&asked) + &largest_history(&cluster, &asked).await;
         let budget = |one: &Asked| Some((one.name.clone(), one.said.as_ref().ok()?.budget.clone()?));
         let budgets = Budgets(asked.iter().filter_map(budget).collect());
         // A terminal has no room for a table of zeros.
@@ -65,7 +67,7 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
             true => (budgets.members() + &budgets.clients(), String::new()),
             false => (String::new(), budgets.summary()),
         };
-        text(&(table + &backups(&asked) + &line + &problems(&asked, outage.as_deref())))?;
+        text(&(table + &backups(&asked) + &history + &line + &problems(&asked, outage.as_deref())))?;
     }
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
 }
@@ -267,7 +269,10 @@ fn row(asked: &Asked, newest: u64) -> Vec<String> {
 
 /// How long ago, in its two largest units.
 fn up(since: i64) -> String {
-    let seconds = (super::moment::now() - since).max(0);
+    span((super::moment::now() - since).max(0))
+}
+
+fn span(seconds: i64) -> String {
     match (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60) {
         (0, 0, 0) => format!("{seconds}s"),
         (0, 0, minutes) => format!("{minutes}m{}s", seconds % 60),
@@ -309,6 +314,51 @@ fn restorable(backup: &Backup) -> String {
     format!("\nBackups: from {from} to {to}\n  revisions {first} to {last}; size {size}; {drill}\n")
 }
 
+/// The report of the member that asks for the most history, since it knows why it gets less.
+fn kept(asked: &[Asked]) -> Option<(&OverviewResponse, &KeptHistory)> {
+    let reports = answers(asked).filter_map(|one| Some((one, one.history.as_ref()?)));
+    let wanted = reports.filter(|(_, history)| history.seconds.max(history.asked_seconds) > 0);
+    wanted.max_by_key(|(one, history)| (history.asked_seconds, one.compact_revision, history.oldest_time > 0))
+}
+
+/// How far the kept history reaches, and why not further. Empty without `--keep-history`.
+fn history(asked: &[Asked]) -> String {
+    let Some((one, history)) = kept(asked) else { return String::new() };
+    let reach = match (one.compact_revision, history.oldest_time) {
+        (..=0, _) => "complete".to_owned(),
+        (revision, 0) => format!("back to revision {revision}"),
+        (revision, time) => format!("back to revision {revision}, {} ago", up(time)),
+    };
+    let wanted = span(history.seconds.max(history.asked_seconds));
+    let why =
+        if history.shortfall.is_empty() { String::new() } else { format!(", but {}", history.shortfall) };
+    format!("History: {reach}; --keep-history is {wanted}{why}\n")
+}
+
+/// Names the innermost tenant with more than half of all old versions, while history is short of space.
+async fn largest_history(cluster: &Cluster, asked: &[Asked]) -> String {
+    let is_cut = |(_, history): &(_, &KeptHistory)| {
+        let is_recent = history.shortfall.contains("--keep-history was set");
+        !history.shortfall.is_empty() && history.asked_seconds <= history.seconds && !is_recent
+    };
+    let Some((one, _)) = kept(asked).filter(is_cut) else { return String::new() };
+    let request = UsageRequest { depth: 1, limit: 1, ..UsageRequest::default() };
+    let Some(all) = cluster.ask(request).await.ok().and_then(|usage| usage.total) else {
+        return String::new();
+    };
+    let dominant = one.tenants.iter().filter(|tenant| tenant.old_bytes > all.old_bytes / 2);
+    dominant.max_by_key(|tenant| tenant.prefix.len()).map_or(String::new(), |tenant| {
+        format!("  tenant {} has most of the old versions: {}\n", tenant.name, sheet::size(tenant.old_bytes))
+    })
+}
+
+/// The part of a sentence that identifies a problem. Members measure a tenant at different moments.
+fn subject(sentence: &str) -> &str {
+    let about_tenant =
+        sentence.split_once(" has used ").filter(|(subject, _)| subject.starts_with("Tenant "));
+    about_tenant.map_or(sentence, |(subject, _)| subject)
+}
+
 /// What needs attention, the worst first: an outage, silent members, then the members' advice, which each has sorted.
 fn problems(asked: &[Asked], outage: Option<&str>) -> String {
     let mut found: Vec<(usize, String, Vec<&str>)> = Vec::new();
@@ -328,7 +378,7 @@ fn problems(asked: &[Asked], outage: Option<&str>) -> String {
         sentences.extend(detour.map(|sentence| (usize::MAX, sentence)));
         for (rank, sentence) in sentences {
             // Several members can report the same.
-            match found.iter_mut().find(|(_, known, _)| *known == sentence) {
+            match found.iter_mut().find(|(_, known, _)| subject(known) == subject(&sentence)) {
                 Some((known, _, members)) => {
                     *known = rank.max(*known);
                     members.push(&member.name);
@@ -440,6 +490,22 @@ mod tests {
         // One line is left for the prompt.
         assert!(page.lines().count() < 24 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
         assert!(page.contains("revisions 11345678 to 12345678") && page.contains("drill 1h6m ago"), "{page}");
+    }
+
+    #[test]
+    fn a_full_tenant_is_one_problem_although_members_measure_it_differently() {
+        let member = |percent: u32| Asked {
+            name: format!("m{percent}"),
+            endpoint: String::new(),
+            said: Ok(OverviewResponse {
+                advice: ["a", "b"].map(|name| format!("Tenant {name} has used {percent}%.")).to_vec(),
+                ..OverviewResponse::default()
+            }),
+            detour: None,
+        };
+        let expected =
+            "To be looked at:\n- m81, m82: Tenant a has used 81%.\n- m81, m82: Tenant b has used 81%.\n";
+        assert_eq!(problems(&[81, 82].map(member), None), expected);
     }
 
     #[test]

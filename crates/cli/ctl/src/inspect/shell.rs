@@ -32,6 +32,12 @@ impl UndoLine<'_> {
     }
 }
 
+/// The `undo` command for a Kubernetes namespace below an `--etcd-prefix`.
+pub(super) fn undo_namespace(root: &[u8], name: &str) -> String {
+    let root = if root == kubernetes::ROOT.as_bytes() { String::new() } else { word(root) + " " };
+    format!("cairn undo {root}--namespace {}", word(name.as_bytes()))
+}
+
 /// The flags on a command line that another command needs to connect in the same way, each after a space. Passwords and tokens are
 /// left out.
 pub(super) fn connection_flags(flags: &Flags) -> String {

@@ -9,6 +9,7 @@ mod backup;
 mod deletions;
 mod objects;
 mod plan;
+mod quota;
 mod report;
 mod reverse;
 mod revisions;
@@ -32,7 +33,7 @@ use super::landmark::{self, Landmark};
 use super::moment::Typed;
 use super::scope::Scope;
 use super::shell::{self, UndoLine};
-use super::{sheet, spelled};
+use super::{sheet, spelled, tenant};
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output;
@@ -330,6 +331,7 @@ impl<'a> Undo<'a> {
     /// Refuses a plan that would raise the alarm `NOSPACE`. That stops all writers, and the usual remedy, a compaction, would
     /// destroy the values that are not back yet.
     async fn check_quota(&self) -> Result<(), Failure> {
+        quota::check(&tenant::known(self.cluster).await, &self.steps)?;
         let written =
             self.steps.iter().filter(|step| step.action.writes()).filter_map(|step| step.wanted.as_ref());
         let bytes: usize = written.map(|pair| pair.key.len() + pair.value.len() + ROW_OVERHEAD).sum();

@@ -8,6 +8,7 @@ use go::text;
 
 use super::cluster::{Cluster, failure};
 use super::sheet::{self, Sheet};
+use super::tenant;
 use crate::client::Error;
 use crate::command::Call;
 use crate::failure::Failure;
@@ -69,6 +70,7 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
         sheet.rows.push(row(&total, &rest, "(in no folder: see --all or --largest)".to_owned()));
     }
     show(&cluster, &sheet, &all)?;
+    tenant::show_below(&cluster, &request.prefix).await?;
     if request.folders_only && rest.keys > 0 && rows == 0 {
         eprintln!("There are no folders. --all lists all keys, and --largest the biggest.");
     }

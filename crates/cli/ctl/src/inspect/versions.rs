@@ -130,6 +130,7 @@ fn notes(all: &HistoryResponse) -> Vec<String> {
     let begins = all.versions.last().is_some_and(|oldest| oldest.version == 1);
     if !all.more && !begins && all.compact_revision > 0 {
         notes.push(format!("What was before revision {} is compacted.", all.compact_revision));
+        notes.push(format!("{}.", super::moment::KEEP_HISTORY));
     }
     if all.versions.iter().any(|version| version.time == 0) {
         notes.push(match all.times_since {

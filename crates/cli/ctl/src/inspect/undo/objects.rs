@@ -17,9 +17,9 @@ use super::plan::{Action, Rules, Step};
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::inspect::cluster::{Cluster, failure};
-use crate::inspect::moment::Typed;
+use crate::inspect::moment::{KEEP_HISTORY, Typed};
 use crate::inspect::scope::Scope;
-use crate::inspect::sheet;
+use crate::inspect::{sheet, shell};
 
 /// The versions in one response.
 const PAGE: u32 = 16;
@@ -111,7 +111,7 @@ pub(super) async fn namespace_target(
             ),
         },
         (_, None) => format!(
-            "the history has no deletion of namespace {name} from its beginning. If it is compacted, add --backup-url, and --to with a time before the deletion"
+            "the history has no deletion of namespace {name} from its beginning. If it is compacted, add --backup-url, and --to with a time before the deletion. {KEEP_HISTORY}"
         ),
     };
     Err(Failure::new(ERROR, format!("nothing was done: {why}")))
@@ -210,7 +210,11 @@ pub(super) async fn mark_doomed(cluster: &Cluster, scope: &Scope, steps: &mut [S
             && !planned.contains(&namespace)
             && let Some(version) = look_up(&namespace).await
         {
-            missing.extend(version.deleted.then(|| sheet::name(path.namespace)));
+            missing.extend(
+                version
+                    .deleted
+                    .then(|| (sheet::name(path.namespace), shell::undo_namespace(path.root, path.namespace))),
+            );
             if is_terminating(&version.value) {
                 step.doomed_by = Some(namespace);
                 continue;
@@ -234,9 +238,9 @@ pub(super) async fn mark_doomed(cluster: &Cluster, scope: &Scope, steps: &mut [S
         }
         step.doomed_by = deleted.first().filter(|_| deleted.len() == owners.len()).cloned();
     }
-    for name in missing {
+    for (name, undo) in missing {
         eprintln!(
-            "Namespace {name} is deleted, and is not selected. `cairn undo --namespace {name}` puts it back with its objects."
+            "Namespace {name} is deleted, and is not selected. `{undo}` puts it back with its objects."
         );
     }
 }

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use api::cairnpb::Difference;
 use api::mvccpb::KeyValue;
+use api::tenants::is_compaction_counter;
 use api::undo::is_lock;
 use bytes::Bytes;
+use prost::Message as _;
 
 use crate::inspect::differences::{self, is_same};
 
@@ -47,6 +49,8 @@ pub(super) struct Step {
     pub(super) wanted: Option<KeyValue>,
     /// Its `mod_revision` at the revision that was seen; 0 if it did not exist then.
     pub(super) seen: i64,
+    /// The bytes that writing it adds to the size of its tenants.
+    pub(super) growth: i64,
     /// Whether it had a lease that is gone, and is written without one.
     pub(super) loses_lease: bool,
     /// Whether it was deleted after the wanted version, even if it has been created again.
@@ -66,6 +70,7 @@ impl Step {
             action,
             wanted,
             seen,
+            growth: 0,
             loses_lease: false,
             revives: false,
             earlier: None,
@@ -103,10 +108,12 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// The step from `before`, which was seen, to `after`, which is wanted. None if only their revisions differ.
+    /// The step from `before`, which was seen, to `after`, which is wanted. None if only their revisions differ, and for a compaction
+    /// counter: an API server panics if that vanishes.
     pub(super) fn step(&self, difference: Difference) -> Option<Step> {
         let Difference { before: now, after: mut wanted } = difference;
-        let key = now.as_ref().or(wanted.as_ref())?.key.clone();
+        let key =
+            now.as_ref().or(wanted.as_ref()).filter(|pair| !is_compaction_counter(&pair.key))?.key.clone();
         let [held_by, wanted_lease] = [&now, &wanted].map(|pair| pair.as_ref().map_or(0, |pair| pair.lease));
         let is_gone = wanted_lease != 0 && !self.leases.contains(&wanted_lease);
         if let Some(wanted) = wanted.as_mut().filter(|_| is_gone && self.without_lease) {
@@ -126,8 +133,15 @@ impl Rules {
         };
         let [created, was_created] =
             [&now, &wanted].map(|pair| pair.as_ref().map(|pair| pair.create_revision));
+        let [size, wanted_size] =
+            [&now, &wanted].map(|pair| pair.as_ref().map_or(0, KeyValue::encoded_len) as i64);
         let step = Step::new(key, action, wanted, now.map_or(0, |now| now.mod_revision));
-        Some(Step { loses_lease: is_gone && self.without_lease, revives: created != was_created, ..step })
+        Some(Step {
+            growth: wanted_size - size,
+            loses_lease: is_gone && self.without_lease,
+            revives: created != was_created,
+            ..step
+        })
     }
 
     /// Applies the rules again after a lease has expired.

@@ -22,6 +22,7 @@ use bytes::Bytes;
 
 use super::deletions::{self, Deletions};
 use super::plan::{Action, Rules, Step};
+use super::quota;
 use super::revisions::Revisions;
 use crate::client::Error;
 use crate::failure::{ERROR, Failure, INTERRUPTED, takes_escapes};
@@ -201,7 +202,7 @@ async fn write_too_large(cluster: &Cluster, step: &mut Step, rules: &Rules) -> R
         match send(cluster, put(wanted)).await {
             Ok(Some(response)) => return Ok(response.header.map(|header| header.revision)),
             Ok(None) => {}
-            Err(error) => return Err(failure(error)),
+            Err(error) => return Err(quota::explain(cluster, std::slice::from_ref(step), error).await),
         }
     }
     step.action = Action::TooLarge;
@@ -233,7 +234,7 @@ async fn write_compared(
                 rules.expire(steps);
                 continue;
             }
-            Err(error) => return Err(failure(error)),
+            Err(error) => return Err(quota::explain(cluster, steps, error).await),
         };
         let nested = response.responses.iter().filter_map(|result| match &result.response {
             Some(Response::ResponseTxn(txn)) => Some(txn),

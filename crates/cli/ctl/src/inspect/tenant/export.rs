@@ -1,0 +1,133 @@
+//! `tenant export`: the keys of a tenant as an etcd snapshot.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use api::cairnpb::OverviewRequest;
+use api::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest};
+use api::key_range::prefix_end;
+use api::leasepb::Lease;
+use api::mvccpb::KeyValue;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use go::{json_string, system_words};
+use prost::Message as _;
+
+use super::{connect, refusal};
+use crate::command::Call;
+use crate::failure::{ERROR, Failure};
+use crate::inspect::cluster::{Cluster, failure};
+use crate::inspect::sheet;
+use crate::output;
+use crate::snapshot::Part;
+
+/// The keys in one response.
+const PAGE: i64 = 500;
+
+/// The leases that are requested at once.
+const CONCURRENT: usize = 16;
+
+pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
+    let [name, path] = &call.args.clone()[..] else {
+        return Err(Failure::args("tenant export needs a name and a file"));
+    };
+    let cluster = connect(&mut call).await?;
+    let is_json = sheet::is_json(&cluster.output, "tenant export")?;
+    let tenants = cluster.ask(OverviewRequest {}).await.map_err(refusal)?.tenants;
+    let tenant = tenants.iter().find(|tenant| tenant.name == *name);
+    let tenant =
+        tenant.ok_or_else(|| Failure::new(ERROR, format!("there is no tenant {}", sheet::name(name))))?;
+    cluster.remember_revision(cluster.revision).await;
+    let pairs = pairs(&cluster, &tenant.prefix).await?;
+    let leases = leases(&cluster, &pairs).await?;
+    let (revision, key_count, lease_count) = (cluster.revision, pairs.len(), leases.len());
+    save(Path::new(path), revision, pairs, &leases).map_err(|error| {
+        let why = if let bolt::Error::Io(error) = &error { system_words(error) } else { error.to_string() };
+        Failure::new(ERROR, format!("cannot write {path}: {why}"))
+    })?;
+    output::line(&if is_json {
+        let file = json_string(path);
+        format!(r#"{{"file":{file},"revision":{revision},"keys":{key_count},"leases":{lease_count}}}"#)
+    } else {
+        let (keys, leases) =
+            (sheet::count(key_count, "key", "keys"), sheet::count(lease_count, "lease", "leases"));
+        format!("Exported tenant {name} at revision {revision} to {path}: {keys}, {leases}")
+    })
+}
+
+/// The keys with a prefix, at the revision at which the command began.
+async fn pairs(cluster: &Cluster, prefix: &Bytes) -> Result<Vec<KeyValue>, Failure> {
+    let (range_end, revision) = (prefix_end(prefix), cluster.revision);
+    let mut request =
+        RangeRequest { key: prefix.clone(), range_end, revision, limit: PAGE, ..Default::default() };
+    let mut pairs: Vec<KeyValue> = Vec::new();
+    loop {
+        let page =
+            cluster.ask(request.clone()).await.map_err(|error| match error.is(api::Error::Compacted) {
+                true => Failure::new(
+                    ERROR,
+                    format!(
+                        "revision {revision} was compacted during the export; retry, or set --keep-history"
+                    ),
+                ),
+                false => failure(error),
+            })?;
+        pairs.extend(page.kvs);
+        match pairs.last().filter(|_| page.more) {
+            Some(last) => request.key = [&last.key, &b"\0"[..]].concat().into(),
+            None => return Ok(pairs),
+        }
+    }
+}
+
+/// The leases of these keys, in the order of their rows. One that has expired since gets a second, so that its keys expire too.
+async fn leases(cluster: &Cluster, pairs: &[KeyValue]) -> Result<Vec<Lease>, Failure> {
+    let ids: BTreeSet<u64> =
+        pairs.iter().map(|pair| pair.lease.cast_unsigned()).filter(|id| *id != 0).collect();
+    let lookups = ids.into_iter().map(u64::cast_signed).map(|id| async move {
+        let found = cluster.ask(LeaseTimeToLiveRequest { id, keys: false }).await.map_err(failure)?;
+        Ok(Lease { id, ttl: found.granted_ttl.max(1), remaining_ttl: found.ttl.max(1) })
+    });
+    stream::iter(lookups).buffered(CONCURRENT).try_collect().await
+}
+
+/// Writes the snapshot beside `path`, syncs it, and renames it.
+fn save(path: &Path, revision: i64, mut pairs: Vec<KeyValue>, leases: &[Lease]) -> Result<(), bolt::Error> {
+    let mut name = path.as_os_str().to_owned();
+    name.push(format!(".{}.part", std::process::id()));
+    let part = Part(name.into());
+    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&part.0)?;
+    let mut writer = bolt::Writer::create(file)?;
+    for empty in ["alarm", "auth", "authRoles", "authUsers", "cluster", "key"] {
+        writer.bucket(empty.as_bytes())?;
+    }
+    pairs.sort_by_key(|pair| pair.mod_revision);
+    for written_together in pairs.chunk_by(|one, other| one.mod_revision == other.mod_revision) {
+        for (sub, pair) in (0..).zip(written_together) {
+            writer.put(b"key", &row_key(pair.mod_revision, sub), &pair.encode_to_vec())?;
+        }
+    }
+    writer.bucket(b"lease")?;
+    for lease in leases {
+        writer.put(b"lease", &lease.id.to_be_bytes(), &lease.encode_to_vec())?;
+    }
+    writer.bucket(b"members")?;
+    writer.bucket(b"members_removed")?;
+    // A member starts at the compacted revision if that is later than its last row.
+    for mark in ["finishedCompactRev", "scheduledCompactRev"] {
+        writer.put(b"meta", mark.as_bytes(), &row_key(revision, 0))?;
+    }
+    let mut file = writer.finish()?;
+    bolt::digest::append(&mut file)?;
+    file.sync_all()?;
+    fs::rename(&part.0, path)?;
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    Ok(File::open(directory)?.sync_all()?)
+}
+
+/// A revision as etcd stores it.
+fn row_key(main: i64, sub: i64) -> Vec<u8> {
+    [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes()].concat()
+}
