@@ -92,31 +92,26 @@ pub(crate) fn rename_in_txn(host: &impl ServiceHost, call: &Call, txn: &mut TxnR
     reads_history
 }
 
-/// Makes the ranges of a transaction that read below the caller's floor fail as compacted.
-pub(crate) async fn hide_history(
-    host: &impl ServiceHost,
-    call: &Call,
-    txn: &mut TxnRequest,
-) -> Result<(), Error> {
-    fn hide(txn: &mut TxnRequest, floor: i64) {
-        for request in operations(txn) {
-            match request {
-                Request::RequestRange(range) if range.revision != 0 && range.revision < floor => {
-                    range.revision = COMPACTED;
-                }
-                Request::RequestTxn(nested) => hide(nested, floor),
-                _ => {}
-            }
-        }
-    }
-    // The floor may have been raised through another member.
-    if !apply::txn::is_serializable(txn) {
-        host.read_index().await?;
-    }
-    if let Some(floor) = of_call(host, call, &access::caller(host, call)?) {
-        hide(txn, floor);
+/// Makes the ranges of a transaction that read below the caller's floor fail as compacted. Call it after a read round.
+pub(crate) fn hide_history(host: &impl ServiceHost, call: &Call, txn: &mut TxnRequest) -> Result<(), Error> {
+    if has_floors(host)
+        && let Some(floor) = of_call(host, call, &access::caller(host, call)?)
+    {
+        hide_below(txn, floor);
     }
     Ok(())
+}
+
+fn hide_below(txn: &mut TxnRequest, floor: i64) {
+    for request in operations(txn) {
+        match request {
+            Request::RequestRange(range) if range.revision != 0 && range.revision < floor => {
+                range.revision = COMPACTED;
+            }
+            Request::RequestTxn(nested) => hide_below(nested, floor),
+            _ => {}
+        }
+    }
 }
 
 fn operations(txn: &mut TxnRequest) -> impl Iterator<Item = &mut Request> {

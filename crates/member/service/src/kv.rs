@@ -177,18 +177,18 @@ impl CheckedTxn {
 
 async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Result<KvReply, Error> {
     let CheckedTxn { mut request, operations, estimate } = txn;
-    if estimate.is_ok() && floors::rename_in_txn(host, call, &mut request) && floors::has_floors(host) {
-        Box::pin(floors::hide_history(host, call, &mut request)).await?;
-    }
+    let reads_history = estimate.is_ok() && floors::rename_in_txn(host, call, &mut request);
     let admit = |estimate: Estimate| {
         let length = || request.encoded_len() + estimate.count * cost::OPERATION_BYTES / 4;
         Ok((estimate, flow::admit_call(host, call, cost::first_key(&request), length)?))
     };
     let reply = match estimate.map_err(Error::from).and_then(admit) {
         Err(error) => Err(error),
-        Ok((Estimate { count, write: None }, _in_flight)) => read_txn(host, call, &request, count).await,
+        Ok((Estimate { count, write: None }, _in_flight)) => {
+            read_txn(host, call, &mut request, count, reads_history).await
+        }
         Ok((Estimate { write: Some((cost, kept)), .. }, _in_flight)) => {
-            write_txn(host, call, request, cost, kept).await
+            write_txn(host, call, request, cost, kept, reads_history).await
         }
     };
     if let Some(operations) = operations {
@@ -225,10 +225,16 @@ async fn check_memory(
 async fn write_txn(
     host: &impl ServiceHost,
     call: &Call,
-    request: TxnRequest,
+    mut request: TxnRequest,
     cost: Cost,
     kept: usize,
+    reads_history: bool,
 ) -> Result<KvReply, Error> {
+    if reads_history {
+        // The caller's floor may have been raised through another member.
+        Box::pin(host.read_index()).await?;
+        floors::hide_history(host, call, &mut request)?;
+    }
     let cost = check_memory(host, call, &request, cost, kept).await?;
     let _reserved = tenants::admit(host, Write::Txn(&request)).await?;
     let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
@@ -252,13 +258,17 @@ async fn write_txn(
 async fn read_txn(
     host: &impl ServiceHost,
     call: &Call,
-    request: &TxnRequest,
+    request: &mut TxnRequest,
     count: usize,
+    reads_history: bool,
 ) -> Result<KvReply, Error> {
     let mut steps = ReadSteps::at(host.now());
     if !apply::txn::is_serializable(request) {
         crate::consensus::read_keys(host).await?;
         steps = ReadSteps { began: steps.began, ..ReadSteps::at(host.now()) };
+    }
+    if reads_history {
+        floors::hide_history(host, call, request)?;
     }
     let reply = read_txn_locally(host, call, request, count, &mut steps).await;
     steps.read = host.now();

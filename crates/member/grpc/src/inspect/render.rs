@@ -32,17 +32,17 @@ pub(crate) async fn render(
     }
     let reader = Reader::of(member, call, &[Need::Keys(Access::Read, &key, &[])]).map_err(status::of)?;
     let (store, floor) = (member.store().clone(), reader.floor(member).unwrap_or(-1));
-    if (1..floor).contains(&revision) {
-        return Err(status::etcd(Etcd::Compacted));
-    }
     let flow = service::flow::Flow::of(member, call, &key);
     let rendered = apart(&flow, move || {
-        let before = if revision > 0 { revision + 1 } else { 0 };
+        let before = if revision > 0 { revision.max(floor) + 1 } else { 0 };
         let limit = 1 + usize::from(with_previous);
         let found = store.versions(&VersionsQuery { key: &key, before, limit, records: Some(usize::MAX) })?;
-        let is_previous_hidden =
-            found.versions.first().is_some_and(|newest| newest.info.mod_revision.main <= floor);
-        let limit = if is_previous_hidden { 1 } else { limit };
+        // Of the versions up to the caller's floor, a compaction would have left only the last.
+        let limit = match found.versions.first().map(|newest| newest.info.mod_revision.main) {
+            Some(newest) if revision > 0 && newest > revision => 0,
+            Some(newest) if newest <= floor => 1,
+            _ => limit,
+        };
         let value = |at: usize| {
             let version = found.versions.get(at).filter(|_| at < limit);
             version.and_then(|version| version.record.as_ref()).map(|record| record.decode().value)
