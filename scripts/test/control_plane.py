@@ -9,13 +9,14 @@ from typing import Self
 
 from pods import PATIENCE, eventually
 
+TOKEN = "made-up"
 KUBECONFIG = """
 apiVersion: v1
 kind: Config
 current-context: test
-clusters: [{name: test, cluster: {server: "https://127.0.0.1:6443", certificate-authority: certs/apiserver.crt}}]
+clusters: [{name: test, cluster: {server: "https://127.0.0.1:PORT", certificate-authority: certs/apiserver.crt}}]
 contexts: [{name: test, context: {cluster: test, user: admin}}]
-users: [{name: admin, user: {token: made-up}}]
+users: [{name: admin, user: {token: TOKEN}}]
 """
 API_SERVER = """--cert-dir=certs --token-auth-file=tokens.csv
     --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none
@@ -23,36 +24,15 @@ API_SERVER = """--cert-dir=certs --token-auth-file=tokens.csv
     --service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key"""
 
 
-class ControlPlane:
-    """All its processes run in `folder`, with `inside` before their command lines. `programs` has those of Kubernetes."""
+class Processes:
+    """Processes that run in `folder`, with `inside` before their command lines, until the `with` block is left."""
 
-    def __init__(
-        self,
-        folder: pathlib.Path,
-        programs: pathlib.Path,
-        cairn: pathlib.Path,
-        inside: Sequence[str] = (),
-        endpoints: Sequence[str] = (),
-    ) -> None:
-        """With `endpoints`, it uses those and starts no member."""
-        self.endpoints = endpoints
-        self.folder, self.programs, self.cairn, self.inside = folder, programs.resolve(), cairn.resolve(), inside
+    def __init__(self, folder: pathlib.Path, inside: Sequence[str] = ()) -> None:
+        self.folder, self.inside = folder, inside
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> Self:
         self.folder.mkdir(exist_ok=True)
-        self.run("openssl", "genrsa", "-out", "accounts.key", "2048")
-        (self.folder / "tokens.csv").write_text("made-up,admin,1,system:masters\n")
-        (self.folder / "kubeconfig").write_text(KUBECONFIG)
-        try:
-            if not self.endpoints:
-                self.start("cairn", self.cairn)
-            servers = f"--etcd-servers={','.join(self.endpoints) or 'http://127.0.0.1:2379'}"
-            self.start("api-server", self.programs / "kube-apiserver", servers, *API_SERVER.split())
-            eventually(lambda: self.kubectl("get", "--raw=/readyz"))
-        except BaseException as error:
-            self.__exit__(type(error), error, None)
-            raise
         return self
 
     def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
@@ -78,6 +58,43 @@ class ControlPlane:
         if ran.returncode != 0:
             raise RuntimeError(f"{' '.join(line)}: {ran.stdout}{ran.stderr}")
         return ran.stdout
+
+
+class ControlPlane(Processes):
+    """`programs` has those of Kubernetes."""
+
+    def __init__(
+        self,
+        folder: pathlib.Path,
+        programs: pathlib.Path,
+        cairn: pathlib.Path,
+        inside: Sequence[str] = (),
+        endpoints: Sequence[str] = (),
+        *,
+        port: int = 6443,
+        flags: Sequence[str] = (),
+    ) -> None:
+        """With `endpoints`, it uses those and starts no member. `port` and `flags` are for the API server."""
+        super().__init__(folder, inside)
+        self.programs, self.cairn = programs.resolve(), cairn.resolve()
+        self.endpoints, self.port, self.flags = endpoints, port, flags
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        self.run("openssl", "genrsa", "-out", "accounts.key", "2048")
+        (self.folder / "tokens.csv").write_text(f"{TOKEN},admin,1,system:masters\n")
+        (self.folder / "kubeconfig").write_text(KUBECONFIG.replace("PORT", str(self.port)).replace("TOKEN", TOKEN))
+        try:
+            if not self.endpoints:
+                self.start("cairn", self.cairn)
+            servers = f"--etcd-servers={','.join(self.endpoints) or 'http://127.0.0.1:2379'}"
+            flags = [servers, f"--secure-port={self.port}", *API_SERVER.split(), *self.flags]
+            self.start("api-server", self.programs / "kube-apiserver", *flags)
+            eventually(lambda: self.kubectl("get", "--raw=/readyz"))
+        except BaseException as error:
+            self.__exit__(type(error), error, None)
+            raise
+        return self
 
     def kubectl(self, *arguments: str, stdin: str = "") -> str:
         line = ["--kubeconfig=kubeconfig", "--cache-dir=cache", *arguments]

@@ -19,6 +19,12 @@ def skip(reason: str) -> None:
     print(f"SKIPPED: {reason}", flush=True)
 
 
+def expect(is_true: bool, what: str) -> None:
+    if not is_true:
+        raise RuntimeError(f"not true: {what}")
+    print(f"ok: {what}", flush=True)
+
+
 def finish(failed: bool = False) -> NoReturn:
     sys.exit(1 if failed else SKIPPED if skipped else 0)
 
