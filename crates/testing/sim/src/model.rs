@@ -160,6 +160,9 @@ impl Model {
         let ops = if holds { &txn.success } else { &txn.failure };
         let allowed = |request: &Option<Request>| match request {
             Some(Request::RequestPut(put)) => self.may_put(put),
+            Some(Request::RequestRange(range)) => {
+                range.revision == 0 || (self.compacted..=self.revision).contains(&range.revision)
+            }
             _ => true,
         };
         if !ops.iter().all(|op| allowed(&op.request)) {

@@ -72,6 +72,22 @@ fn locks_and_elections_have_one_holder() {
 }
 
 #[test]
+fn no_floor_falls_and_no_client_reads_below_its_own() {
+    let (mut all, mut wrong) = (sim::cluster::FloorCounts::default(), Vec::new());
+    testkit::seeds::run(Bounds::of(of(1..7)), sim::cluster::tenants, |seed, result, _| match result {
+        Ok(counts) => {
+            all.hidden += counts.hidden;
+            all.spared += counts.spared;
+            all.expired += counts.expired;
+        }
+        Err(error) => wrong.push(format!("cargo sim only tenants {seed}: {error}")),
+    });
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    println!("{all:?}");
+    assert!(all.hidden > 50 && all.spared > 50 && all.expired > 5, "{all:?}");
+}
+
+#[test]
 fn a_lease_expires_although_leaders_keep_changing() {
     run_scenario("lease-expiry", 1..5);
 }

@@ -63,6 +63,20 @@ impl World {
 
 /// Creates the users and their roles, and enables authentication. Several of these may run at once.
 async fn enable(thread: &Thread<'_>, password: String) -> Result<(), Error> {
+    add_user(thread, ROOT_USER, ROOT_ROLE, &password).await?;
+    add_user(thread, USER, USER, &password).await?;
+    users::enable(thread, &admit_root(thread, Method::AuthEnable).await?, AuthEnableRequest {})
+        .await
+        .map(drop)
+}
+
+/// Grants a role to a user, and creates each of them unless it exists.
+pub(crate) async fn add_user(
+    thread: &Thread<'_>,
+    user: &str,
+    role: &str,
+    password: &str,
+) -> Result<(), Error> {
     fn exists<T>(result: Result<T, Error>) -> Result<(), Error> {
         use auth::Error::{RoleAlreadyExist, UserAlreadyExist};
         match result {
@@ -70,18 +84,13 @@ async fn enable(thread: &Thread<'_>, password: String) -> Result<(), Error> {
             Err(error) => Err(error),
         }
     }
-    for (user, role) in [(ROOT_USER, ROOT_ROLE), (USER, USER)] {
-        let (user, role) = (user.to_owned(), role.to_owned());
-        let add = AuthUserAddRequest { name: user.clone(), password: password.clone(), ..Default::default() };
-        exists(users::user_add(thread, &admit_root(thread, Method::UserAdd).await?, add).await)?;
-        let add = AuthRoleAddRequest { name: role.clone() };
-        exists(users::role_add(thread, &admit_root(thread, Method::RoleAdd).await?, add).await)?;
-        let call = admit_root(thread, Method::UserGrantRole).await?;
-        users::user_grant_role(thread, &call, AuthUserGrantRoleRequest { user, role }).await?;
-    }
-    users::enable(thread, &admit_root(thread, Method::AuthEnable).await?, AuthEnableRequest {})
-        .await
-        .map(drop)
+    let (user, role) = (user.to_owned(), role.to_owned());
+    let add = AuthUserAddRequest { name: user.clone(), password: password.to_owned(), ..Default::default() };
+    exists(users::user_add(thread, &admit_root(thread, Method::UserAdd).await?, add).await)?;
+    let add = AuthRoleAddRequest { name: role.clone() };
+    exists(users::role_add(thread, &admit_root(thread, Method::RoleAdd).await?, add).await)?;
+    let call = admit_root(thread, Method::UserGrantRole).await?;
+    users::user_grant_role(thread, &call, AuthUserGrantRoleRequest { user, role }).await.map(drop)
 }
 
 async fn change_password(thread: &Thread<'_>, password: String) -> Result<(), Error> {

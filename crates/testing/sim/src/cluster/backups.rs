@@ -69,6 +69,7 @@ pub(crate) fn run(seed: u64) -> Checked {
         fault_interval: 5 * SECOND,
         faults,
         log_kept: if random.one_in(4) { 0 } else { 64 << 20 },
+        tenants: seed.is_multiple_of(4),
         ..Plan::from_seed(seed)
     };
     let mut world = World::with_plan(plan, seed);
@@ -218,6 +219,7 @@ impl Backups {
             checks.check_revision(0, reached.index, shared.store.current_revision())?;
             checks.check_revision(0, reached.index, reached.revision)?;
             checks.check_leases(0, reached.index, &shared.lessor.lock())?;
+            checks.floors.check(0, reached.index, &shared)?;
             checks.compare_hash(0, &shared.store, reached.revision)?;
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::etcdserverpb::InternalRaftRequest;
 use apply::{Applied, Outcome, Rejection};
@@ -9,6 +10,7 @@ use mvcc::Store;
 use prost::Message as _;
 use raft::{ConfState, Entry, EntryKind, HardState, NodeId, Persist};
 
+use super::floors::FloorHistory;
 use super::permissions::PermissionHistory;
 use super::plan::Time;
 use crate::model::Model;
@@ -92,6 +94,8 @@ struct Committed {
     term: u64,
     /// The highest term on any disk when it was first applied. It was committed in this term or before.
     by: u64,
+    /// When it was first applied.
+    at: Time,
     hash: u64,
     outcome: Outcome,
     revision: i64,
@@ -150,6 +154,7 @@ pub(crate) struct Checks {
     hashes: HashMap<(i64, i64, bool), u32>,
     pub(crate) model: Model,
     pub(crate) permissions: PermissionHistory,
+    pub(crate) floors: FloorHistory,
     /// The log that is known to be durable on each machine.
     pub(crate) durable: Vec<LogMirror>,
     /// The number of hashes that were compared.
@@ -196,6 +201,7 @@ impl Checks {
             hashes: HashMap::new(),
             model: Model::default(),
             permissions: PermissionHistory::new(),
+            floors: FloorHistory::new(),
             durable: vec![LogMirror::default(); machines],
             compared: 0,
             min_ttl,
@@ -222,6 +228,12 @@ impl Checks {
 
     pub(crate) fn revision(&self) -> i64 {
         self.revision_at(self.last())
+    }
+
+    /// The revision that was current so long before `now`. None before the run.
+    pub(crate) fn revision_ago(&self, now: Time, ago: Duration) -> Option<i64> {
+        let then = now.checked_sub(ago.as_micros() as Time)?;
+        Some(self.revision_at(self.committed.partition_point(|one| one.at <= then) as u64))
     }
 
     pub(crate) fn leases_at(&self, index: u64) -> &LeaseTable {
@@ -327,7 +339,7 @@ impl Checks {
         }
         let outcome = applied.outcome.clone();
         let by = self.durable.iter().map(|log| log.hard_state.term.0).max().unwrap_or_default();
-        self.committed.push(Committed { term, by, hash, outcome, revision, changes });
+        self.committed.push(Committed { term, by, at: now, hash, outcome, revision, changes });
         if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
             // The model has no users. `authentication` checks these rejections.
             if !matches!(applied.outcome, Err(Rejection::Auth(_))) {
@@ -335,6 +347,7 @@ impl Checks {
             }
             if let (Ok(_), Ok(request)) = (&applied.outcome, InternalRaftRequest::decode(&*entry.data)) {
                 self.permissions.record(index, &request);
+                self.floors.record(index, &entry.data, self.model.compacted);
                 self.update_leases(index, &request, now)?;
             }
         }

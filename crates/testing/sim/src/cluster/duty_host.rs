@@ -31,10 +31,12 @@ use peer::client::ClientError;
 use raft::{Change, Term};
 use service::consensus::{self, ProposalMode};
 
+use super::floors::LONGEST_AGO;
 use super::member::STORE;
 use super::network::{machine_at, peer_url};
 use super::plan::{Plan, SECOND, Time};
 use super::sim_thread::Thread;
+use super::tenants;
 
 /// A member counts as disconnected when nothing was received from it for so long.
 const DISCONNECTED_AFTER: Time = 2 * SECOND;
@@ -216,6 +218,7 @@ impl LocalMember for Thread<'_> {
     }
 
     async fn commit(&self, command: impl Command, only_in: Option<Term>) -> Result<(), ProposalError> {
+        tenants::check_proposal(self, &command);
         let mode = only_in.map_or(ProposalMode::Normal, ProposalMode::InTerm);
         let outcome = consensus::propose(self, &Caller::default(), command, mode).await?;
         outcome.map(drop).map_err(ProposalError::Rejected)
@@ -278,8 +281,9 @@ impl CompactionHost for Thread<'_> {
         &self.member.duties.compaction
     }
 
-    fn revision_ago(&self, _: Duration) -> Option<i64> {
-        None
+    fn revision_ago(&self, ago: Duration) -> Option<i64> {
+        let revision = self.env(|env| env.checks.revision_ago(env.now(), ago.min(LONGEST_AGO)))?;
+        Some(revision.min(self.store().current_revision()))
     }
 }
 

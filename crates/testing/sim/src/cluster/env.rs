@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::checks::{Checked, Checks, Violation};
 use super::duty_host::RecordFile;
 use super::event::{Event, ProcessId};
+use super::floors::FloorCounts;
 use super::network::Network;
 use super::plan::{FaultCounts, Plan, SECOND, Time};
 use crate::Random;
@@ -63,6 +64,7 @@ pub(crate) struct Env {
     pub(crate) user_was_served: bool,
     /// The leases of sessions that have held a lock, and have begun to release it.
     pub(crate) released: BTreeSet<i64>,
+    pub(crate) floor_counts: FloorCounts,
     /// Out of a thousand answers to clients.
     pub(crate) lost_answers: u64,
     /// The first broken invariant since the last check.
@@ -92,6 +94,7 @@ impl Env {
             logins: Vec::new(),
             user_was_served: false,
             released: BTreeSet::new(),
+            floor_counts: FloorCounts::default(),
             lost_answers: 0,
             violation: None,
         }

@@ -24,6 +24,8 @@ pub(crate) enum Event {
     Watcher(usize, u64),
     /// The next request of the clients of authentication.
     Authentication,
+    /// The next request of tenants, or of their administrator.
+    Tenants,
     /// A fault is injected.
     Fault,
     Repair(Repair),

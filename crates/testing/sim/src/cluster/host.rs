@@ -101,6 +101,7 @@ impl Host for Thread<'_> {
                 .check_revision(member.id, meta.index.0, installed.revision)
                 .and_then(|()| checks.check_leases(member.id, meta.index.0, &member.shared().lessor.lock()))
                 .and_then(|()| checks.check_conf(member.id, meta.index.0, machine.conf_state()))
+                .and_then(|()| checks.floors.check(member.id, meta.index.0, member.shared()))
                 .and_then(|()| checks.compare_hash(member.id, &member.shared().store, installed.revision));
             env.check(checked);
         });
@@ -281,6 +282,7 @@ impl Member {
         let AppliedEntry { entry, applied, before, .. } = applied_entry;
         let (index, now) = (entry.index.0, env.now());
         env.checks.check_applied(self.id, entry, applied, now)?;
+        env.checks.floors.check(self.id, index, self.shared())?;
         env.add_to_trace(&[7, self.id, index, self.shared().store.current_revision() as u64]);
         let begins_term = self.log.borrow().term(index - 1) != Some(entry.term.0);
         self.begins_term.set(begins_term.then_some(index));

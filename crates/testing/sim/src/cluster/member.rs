@@ -293,7 +293,10 @@ impl Member {
             ..lease::Config::for_elections(plan.election_ticks, Duration::from_micros(plan.tick))
         };
         let machine_options = apply::Options { lease, ..apply::Options::default() };
-        let flags = duty_host::settings(plan, process_id.0, identity.name.as_deref());
+        let mut flags = duty_host::settings(plan, process_id.0, identity.name.as_deref());
+        if plan.tenants {
+            flags.keep_history = Duration::from_secs([0, 0, 0, 3, 10][random.below(5) as usize]);
+        }
         let files = MemberFiles { disk: &disk, identity, segment_bytes: plan.segment_bytes, flush_rows };
         let (backend, stored) = files.recover(&flags, machine_options)?;
         let StoredMember { cluster_id, machine, shared, mut wal, log: recovered, log_start, .. } = stored;
@@ -309,6 +312,7 @@ impl Member {
         checks.check_revision(identity.id, index, revision)?;
         checks.check_leases(identity.id, index, &shared.lessor.lock())?;
         checks.check_conf(identity.id, index, machine.conf_state())?;
+        checks.floors.check(identity.id, index, &shared)?;
 
         let seed = random.next_u64();
         let mut config = startup::raft_config(&flags, identity.id, seed);

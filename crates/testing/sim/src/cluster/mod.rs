@@ -34,6 +34,7 @@
 //! | leases | none expires early, or much too late, however often leaders change; log and members agree on them |
 //! | authentication | a login or a request with a token succeeds or is denied as the log says |
 //! | locks, elections | the holder has the oldest key, which stays until it is released; canceled calls leave none |
+//! | tenants, floors | every state has the same at each entry; no floor falls; a read fails below its caller's floor, and only there |
 //! | damage | the scrub finds it, and never reports any on a healthy disk |
 //! | snapshots | index, revision, leases and configuration are those of that entry |
 //! | equal history, equal hash | `HashKV` at equal revisions, all along |
@@ -45,7 +46,7 @@
 //! |---|---|
 //! | `plan` | what a seed decides |
 //! | `network`, `pending` | the simulated network, and `async` code in simulated time; the disk and the clock are `crate::{disk, queue}` |
-//! | `permissions`, `checks` | invariants |
+//! | `permissions`, `floors`, `checks` | invariants |
 //! | `requests`, `event` | requests of clients, and all other events |
 //! | `env` | the state that all threads share |
 //! | `duty_host` | the settings, connections and files of a member's duties |
@@ -64,6 +65,7 @@
 //! | `bad_disks` | runs of their own: slow disks on all members, a rolled-back disk, a cloned disk |
 //! | `late_members` | runs of their own: a member that needs a snapshot, leaders that resume after an election |
 //! | `locks` | a run of its own: clients of a lock and an election |
+//! | `tenants` | a run of its own, and part of some runs of `repairs` and `backups`: kept history, and tenants that compact and read it |
 //! | `seeds` | many seeds, and planted bugs |
 //!
 //! # The faults
@@ -87,6 +89,7 @@ mod env;
 mod event;
 mod executor;
 mod faults;
+mod floors;
 mod healing;
 mod host;
 mod joining;
@@ -109,6 +112,7 @@ mod service_host;
 mod sim_thread;
 mod streams;
 mod tasks;
+mod tenants;
 mod watchers;
 mod workload;
 mod world;
@@ -116,6 +120,7 @@ mod world;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use applicants::RepairCounts;
+pub use floors::FloorCounts;
 pub use plan::{Fault, FaultCounts, Plan, Time};
 pub use world::Report;
 
@@ -123,7 +128,7 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 20] = [
+const SCENARIOS: [(&str, Scenario); 21] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("replicas", |seed| crate::replicas::run(seed, 20).map(drop).map_err(checks::Violation)),
     ("slow-link", |seed| crate::replicas::slow_link(seed).map(drop).map_err(checks::Violation)),
@@ -144,6 +149,7 @@ const SCENARIOS: [(&str, Scenario); 20] = [
     ("wrong-hashes", bad_disks::wrong_hashes),
     ("backups", backups::run),
     ("locks", locks::run),
+    ("tenants", |seed| tenants::run(seed).map(drop)),
 ];
 
 /// The names of the scenarios.
@@ -195,6 +201,14 @@ pub fn join(seed: u64) -> Result<u64, String> {
 /// A description of what was wrong.
 pub fn repair(seed: u64) -> Result<RepairCounts, String> {
     describe_failure(|| repairs::run(seed))
+}
+
+/// Runs only the part of a history in which members keep history, and tenants compact and read it.
+///
+/// # Errors
+/// A description of what was wrong.
+pub fn tenants(seed: u64) -> Result<FloorCounts, String> {
+    describe_failure(|| tenants::run(seed))
 }
 
 /// Turns a violation or a panic into text.

@@ -166,6 +166,8 @@ pub struct Plan {
     pub scrub_interval: Time,
     /// Authentication is enabled early in the run.
     pub authentication: bool,
+    /// Members keep history, and tenants compact and read it. They enable authentication, so `authentication` must be false.
+    pub tenants: bool,
     /// The machines of `--preferred-leaders`.
     pub preferred_leaders: Vec<usize>,
 }
@@ -212,6 +214,7 @@ impl Plan {
             corrupt_check: Duration::from_secs(20 * random.below(2)),
             scrub_interval: (10 + random.below(50)) * SECOND,
             authentication: false,
+            tenants: false,
             preferred_leaders: Vec::new(),
         }
     }

@@ -44,7 +44,7 @@ const SETTLES_WITHIN: Time = 180 * SECOND;
 pub(crate) fn run(seed: u64) -> Result<RepairCounts, Violation> {
     let mut random = Random::new(seed ^ 0x00da_3a6e);
     let founders = [3, 3, 4, 5, 5][random.below(5) as usize];
-    let plan = Plan { auto_promote: false, ..healing::plan(seed, founders) };
+    let plan = Plan { auto_promote: false, tenants: seed.is_multiple_of(8), ..healing::plan(seed, founders) };
     let mut world = healing::world(plan, seed, Joining { founders, has_learner: true, ..Joining::default() });
     world.begin();
     if random.one_in(2) {

@@ -146,6 +146,8 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("scrub-skips-the-wal", "cold-damage", "the scrub checks only the store"),
     ("lock-after-any-release", "locks", "a waiter takes the lock when the key before its own is deleted"),
     ("canceled-call-unlocks", "locks", "a canceled call deletes a key with which another call has returned"),
+    ("floor-falls", "tenants", "a compaction below its caller's floor lowers that floor"),
+    ("floor-ignored", "tenants", "a client reads the kept history below its floor"),
 ];
 
 /// Searches for every planted bug, or only one, for at most so many seconds each. Returns true if all were found.

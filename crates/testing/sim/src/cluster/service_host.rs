@@ -119,7 +119,7 @@ impl ServiceHost for Thread<'_> {
         std::future::pending()
     }
 
-    /// The compactor's thread polls for work, and no client asks for a physical compaction.
+    /// The compactor's thread polls for work, and no client checks that a physical compaction has freed space.
     fn remove_compacted(&self, _revision: i64, _physical: bool) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }

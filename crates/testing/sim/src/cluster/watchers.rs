@@ -134,11 +134,10 @@ impl Watcher {
             return Ok(false);
         }
         if response.canceled {
-            let compacted = response.compact_revision;
+            let (compacted, floor) = (response.compact_revision, checks.floors.current().of(auth::ROOT_USER));
             ensure!(
-                compacted > self.next && compacted <= checks.compacted,
-                "{name}: canceled with {response:?}; compacted is {}",
-                checks.compacted
+                compacted > self.next && compacted <= floor,
+                "{name}: canceled with {response:?}; its floor is {floor}"
             );
             self.next = compacted;
             return Ok(false);

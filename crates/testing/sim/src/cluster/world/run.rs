@@ -111,6 +111,9 @@ impl World {
         if self.env.plan.authentication {
             self.env.queue.at(2 * SECOND, Event::Authentication);
         }
+        if self.env.plan.tenants {
+            self.env.queue.at(2 * SECOND, Event::Tenants);
+        }
         self.env.queue.at(SECOND, Event::Compare);
         self.env.queue.at(SECOND / 5, Event::KeepAlive);
     }
@@ -151,6 +154,10 @@ impl World {
             Event::Watcher(number, step) => self.step_watcher(number, step),
             Event::Authentication => {
                 self.step_authentication();
+                Ok(())
+            }
+            Event::Tenants => {
+                self.step_tenants();
                 Ok(())
             }
             Event::Fault => {
