@@ -79,6 +79,7 @@ const SESSIONS: &[&[&str]] = &[
         "docs/reference/proxies.md",
     ],
     &["docs/replicas.md"],
+    &["docs/tenants.md"],
     &["docs/test-your-code.md"],
     &["docs/production.md", "docs/reference/console.md"],
     &[
