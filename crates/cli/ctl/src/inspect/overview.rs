@@ -317,11 +317,11 @@ fn restorable(backup: &Backup) -> String {
 /// The report of the member that asks for the most history, since it knows why it gets less.
 fn kept(asked: &[Asked]) -> Option<(&OverviewResponse, &KeptHistory)> {
     let reports = answers(asked).filter_map(|one| Some((one, one.history.as_ref()?)));
-    let wanted = reports.filter(|(_, history)| history.seconds.max(history.asked_seconds) > 0);
-    wanted.max_by_key(|(one, history)| (history.asked_seconds, one.compact_revision, history.oldest_time > 0))
+    reports
+        .max_by_key(|(one, history)| (history.asked_seconds, one.compact_revision, history.oldest_time > 0))
 }
 
-/// How far the kept history reaches, and why not further. Empty without `--keep-history`.
+/// How far the kept history reaches, and why not further. Empty if none is kept or asked for.
 fn history(asked: &[Asked]) -> String {
     let Some((one, history)) = kept(asked) else { return String::new() };
     let reach = match (one.compact_revision, history.oldest_time) {
@@ -329,7 +329,11 @@ fn history(asked: &[Asked]) -> String {
         (revision, 0) => format!("back to revision {revision}"),
         (revision, time) => format!("back to revision {revision}, {} ago", up(time)),
     };
-    let wanted = span(history.seconds.max(history.asked_seconds));
+    let wanted = match history.seconds.max(history.asked_seconds) {
+        // The floors of tenants keep versions too.
+        0 => "off".to_owned(),
+        seconds => span(seconds),
+    };
     let why =
         if history.shortfall.is_empty() { String::new() } else { format!(", but {}", history.shortfall) };
     format!("History: {reach}; --keep-history is {wanted}{why}\n")

@@ -229,6 +229,7 @@ impl<'a> Undo<'a> {
         }
         objects::mark_doomed(cluster, &undo.scope, &mut undo.steps).await;
         objects::order(&mut undo.steps, &undo.scope);
+        quota::make_room(&tenant::known(cluster).await, &mut undo.steps);
         Ok(undo)
     }
 

@@ -16,6 +16,19 @@ fn advice(Tenant { name, .. }: &Tenant) -> String {
     format!("raise it with `cairn tenant set {name} --quota SIZE`")
 }
 
+/// Moves the steps that free space to the first stage, in tenants that have no room for the others. A member does not subtract
+/// what the same request frees.
+pub(super) fn make_room(tenants: &[Tenant], steps: &mut [Step]) {
+    for tenant in tenants {
+        if tenant.bytes + writes(tenant, steps).map(|step| step.growth.max(0)).sum::<i64>() > tenant.quota {
+            let freeing =
+                steps.iter_mut().filter(|step| step.growth < 0 && step.key.starts_with(&tenant.prefix));
+            freeing.for_each(|step| step.stage = 0);
+        }
+    }
+    steps.sort_by_key(|step| step.stage);
+}
+
 /// Refuses steps that put keys back and leave a tenant above its quota. The members would stop them halfway.
 pub(super) fn check(tenants: &[Tenant], steps: &[Step]) -> Result<(), Failure> {
     for tenant in tenants {
