@@ -32,6 +32,7 @@ mod runbooks;
 mod scheduled_backups;
 mod secret;
 mod takeover;
+mod tenant_commands;
 mod tenants;
 mod tls;
 mod trial;

@@ -1,0 +1,387 @@
+//! `cairn tenant`, and the other commands for operators in a cluster with tenants and kept history.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use etcd_client::{Client, DeleteOptions, GetOptions, PutOptions, Txn, TxnOp};
+use serde_json::Value;
+use tests::{Cluster, Plan, Server, System, wait_for};
+
+use crate::commands::{Ran, count, printed_after, put, run};
+
+/// Runs a command at an endpoint. A busy machine must not make a member count as silent.
+fn at(endpoint: String) -> impl Fn(&str) -> Result<Ran> {
+    move |line| run(&format!("cairn {line} --endpoints {endpoint} --command-timeout 1m --dial-timeout 1m"))
+}
+
+/// The cells of the line that begins with a word.
+fn row(page: &str, first: &str) -> Result<String> {
+    let mut rows = page.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+    Ok(rows
+        .find(|cells| cells.first() == Some(&first))
+        .with_context(|| format!("no {first} in {page}"))?
+        .join(" "))
+}
+
+fn auth_revision(status: Ran) -> Result<String> {
+    printed_after(&status.ok()?, "AuthRevision: ")
+}
+
+/// Starts a server, and waits until it keeps history.
+async fn keeping_history(directory: &Path, flags: &[&str]) -> Result<Server> {
+    let server = Server::start(directory, &[&["--keep-history=1h"], flags].concat())?;
+    let cairn = at(server.endpoint());
+    let is_kept = async || cairn("status -w json").ok()?.out.contains("\"seconds\":3600").then_some(());
+    wait_for("history is kept", is_kept).await?;
+    Ok(server)
+}
+
+/// Compacts as an API server does.
+async fn compact(client: &mut Client) -> Result<i64> {
+    let revision = put(client, "compact_rev_key", "counter").await?;
+    client.compact(revision, None).await?;
+    Ok(revision)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn set_changes_only_the_users_and_roles_that_differ() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--bcrypt-cost=4"])?;
+    let cairn = at(server.endpoint());
+    let first = "tenant set shop --prefix /shop/ --quota 400MiB --user shop";
+    let ran = cairn(first)?;
+    ensure!(ran.err.contains("Added user shop") && ran.err.contains("Authentication is off"), "{ran:?}");
+    assert_eq!(ran.ok()?, "Tenant shop: prefix /shop/, 0 B of 400.0 MiB (0%), user shop\n");
+    assert_eq!(row(&cairn("status")?.ok()?, "History:")?, "History: complete; --keep-history is off");
+    let revision = auth_revision(cairn("ctl auth status")?)?;
+    for line in [first, "tenant set shop --quota 1GiB"] {
+        ensure!(cairn(line)?.ok()?.contains("user shop"));
+        assert_eq!(auth_revision(cairn("ctl auth status")?)?, revision, "{line}");
+    }
+
+    let client = &mut server.client().await?;
+    for user in ["root", "ann"] {
+        client.user_add(user, "secret", None).await?;
+    }
+    cairn("ctl role grant-permission tenant-shop read /other")?.ok()?;
+    client.user_grant_role("root", "root").await?;
+    client.auth_enable().await?;
+    cairn("tenant set shop --user ann")?.fails_with("log in, for example with --login root")?;
+    cairn("tenant set shop --user ann --login ann:secret")?.fails_with("permission denied")?;
+    let ran = cairn("tenant set shop --prefix /store --user ann --login root:secret")?;
+    ensure!(
+        ran.code == 0 && ran.err.contains("not end with a slash") && !ran.err.contains("is off"),
+        "{ran:?}"
+    );
+    let root = |line: &str| cairn(&format!("{line} --user root:secret"))?.ok();
+    let permissions = "\tcompact_rev_key/shop\n";
+    let permissions = format!("\t[/store, /storf) (prefix /store)\n{permissions}");
+    assert_eq!(
+        root("ctl role get tenant-shop")?,
+        format!("Role tenant-shop\nKV Read:\n{permissions}KV Write:\n{permissions}")
+    );
+    ensure!(!root("ctl user get shop")?.contains("tenant-shop"));
+    cairn("ctl put /store/a 1 --user ann:secret")?.ok()?;
+    cairn("ctl put /shop/a 1 --user ann:secret")?.fails_with("permission denied")?;
+
+    let by_variable = |line: &str| {
+        run(&format!(
+            "ETCDCTL_USER=root:secret cairn {line} --endpoints {} --dial-timeout 1m",
+            server.endpoint()
+        ))?
+        .ok()
+    };
+    ensure!(by_variable("tenant set shop --quota 2GiB")?.ends_with("user ann\n"));
+    ensure!(by_variable("tenant set shop --user ''")?.ends_with("no user\n"));
+    ensure!(!root("ctl user get ann")?.contains("tenant-shop"));
+    ensure!(by_variable("tenant set shop --user ann")?.ends_with("user ann\n"));
+
+    let removed = cairn("tenant remove shop --login root:secret")?.ok()?;
+    ensure!(removed.contains("User ann and role tenant-shop stay"), "{removed}");
+    ensure!(cairn("ctl get /store/a --user ann:secret")?.ok()?.contains("/store/a"));
+    assert_eq!(root("tenant list")?.lines().count(), 1);
+    let help = run("cairn tenant set --help")?.ok()?;
+    assert_eq!(help.matches("--user string").count(), 1, "{help}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bad_input_changes_nothing() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(&directory.path().join("data"), &[])?;
+    let cairn = at(server.endpoint());
+    cairn("tenant set shop --prefix /shop/ --quota 1MiB --user shop")?.ok()?;
+    let state =
+        || Ok::<_, anyhow::Error>((cairn("tenant list")?.ok()?, auth_revision(cairn("ctl auth status")?)?));
+    let (before, files) = (state()?, directory.path().display());
+    for (line, message) in [
+        ("set a/b --prefix /a/ --quota 1MiB --user new", "the name of a tenant has"),
+        ("set --prefix /a/ --quota 1MiB", "needs one name"),
+        ("set a --prefix /a/ --user new", "needs a prefix and a quota"),
+        ("set a --prefix '' --quota 1MiB --user new", "the prefix is empty"),
+        ("set a --prefix /shop/ --quota 1MiB --user new", "tenant shop already has this prefix"),
+        ("set a --prefix /a/ --quota 1MiB --user shop", "user shop already belongs to tenant shop"),
+        ("set shop --quota lots", "is not a size"),
+        ("set shop --quota=-1GiB", "is not a size"),
+        ("set shop --quota ''", "is not a size"),
+        ("set shop --quota 500", "give it with a unit"),
+        ("set shop --user root", "cannot have a tenant"),
+        ("set shop --user root:secret", "log in with --login"),
+        ("set shop --user root:secret --user new", "log in with --login"),
+        ("set shop --quota 2MiB -w table", "formats simple and json"),
+        ("remove other", "there is no tenant other"),
+        (&format!("export other {files}/other.db"), "there is no tenant other"),
+        (&format!("export shop {files}/missing/shop.db"), "no such file or directory"),
+        (&format!("export shop {files}/data"), "cannot write"),
+    ] {
+        let ran = cairn(&format!("tenant {line}"))?;
+        ran.fails_with(message)?;
+        ensure!(!ran.err.contains("secret") && !ran.err.contains("rpc error"), "{ran:?}");
+    }
+    assert_eq!(state()?, before);
+    assert_eq!(std::fs::read_dir(directory.path())?.count(), 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn list_status_and_du_show_sizes_and_the_refusals_of_all_members() -> Result<()> {
+    let cluster = Cluster::start(Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) }).await?;
+    let cairn = at(cluster.endpoint(0));
+    put(&mut cluster.client(&[0]).await?, "/shop/big", &"x".repeat(18_000)).await?;
+    for command in ["status", "du"] {
+        let page = cairn(command)?.ok()?;
+        ensure!(!page.contains("TENANT") && !page.contains("History"), "{page}");
+    }
+    let ran = cairn("tenant set shop --prefix /shop/ --quota 10KiB")?;
+    ensure!(ran.code == 0 && ran.err.contains("over its quota already"), "{ran:?}");
+    for number in 0..11 {
+        cairn(&format!("tenant set t{number} --prefix /other/{number}/ --quota 1MiB"))?.ok()?;
+    }
+    cairn("tenant set shop --quota 20KiB")?.ok()?;
+    cluster.wait_for_same_data(&[0, 1, 2]).await?;
+    for member in cluster.indexes() {
+        ensure!(put(&mut cluster.client(&[member]).await?, "/shop/more", &"x".repeat(5_000)).await.is_err());
+    }
+    for command in ["tenant list", "status", "du", "du /shop/"] {
+        // A member that is slow to report is left out.
+        let has_all = |page: &String| row(page, "shop").is_ok_and(|row| row.ends_with(" 1 3"));
+        let page = wait_for(command, async || cairn(command).ok()?.ok().ok().filter(has_all)).await?;
+        assert_eq!(row(&page, "shop")?, "shop /shop/ 17.6 KiB 20.0 KiB ! 87% 1 3");
+        let others = page.lines().filter(|line| line.starts_with('t')).count();
+        assert_eq!(
+            others,
+            if command == "status" {
+                9
+            } else if command == "du /shop/" {
+                0
+            } else {
+                11
+            },
+            "{page}"
+        );
+        assert_eq!(page.contains("and 2 more"), command == "status", "{page}");
+        assert_eq!(
+            page.matches("Tenant shop has used 87%").count(),
+            usize::from(command == "status"),
+            "{page}"
+        );
+    }
+    let json = |line: &str| {
+        Ok::<Value, anyhow::Error>(serde_json::from_str(&cairn(&format!("{line} -w json"))?.ok()?)?)
+    };
+    assert_eq!(json("tenant list")?["tenants"][11]["quota"], 20_480);
+    assert_eq!(json("tenant set shop --quota 1MB")?["after"]["quota"], 1_000_000);
+    assert_eq!(json("du")?["total"]["keys"], 1);
+    assert_eq!(json("tenant remove shop")?["before"]["name"], "shop");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_command_brings_back_a_namespace_that_was_deleted_several_compactions_ago() -> Result<()> {
+    const OBJECT: &str = r#"{"apiVersion":"v1","kind":"Any","metadata":{"name":"a"}}"#;
+    const TERMINATING: &str =
+        r#"{"apiVersion":"v1","kind":"Any","metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
+    let directory = tempfile::tempdir()?;
+    let server = keeping_history(directory.path(), &[]).await?;
+    let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);
+    cairn("tenant set shop --prefix /shop/ --quota 1MiB")?.ok()?;
+    put(client, "/shop/namespaces/web", OBJECT).await?;
+    let before = put(client, "/shop/configmaps/web/a", OBJECT).await?;
+    put(client, "/shop/namespaces/web", TERMINATING).await?;
+    for key in ["/shop/configmaps/web/a", "/shop/namespaces/web"] {
+        client.delete(key, None).await?;
+        compact(client).await?;
+    }
+    put(client, "/shop/configmaps/other/a", OBJECT).await?;
+    put(client, "compact_rev_key/shop", "counter").await?;
+    compact(client).await?;
+
+    for command in ["get", "ctl get"] {
+        cairn(&format!("{command} /shop/configmaps/web/a --rev {before}"))?
+            .fails_with("has been compacted")?;
+    }
+    for (line, expected) in [
+        (format!("get /shop/configmaps/web/a --at {before}"), OBJECT),
+        (format!("diff /shop/ --from {before}"), "- /shop/configmaps/web/a"),
+        ("history /shop/configmaps/web/a".to_owned(), "created"),
+        ("log /shop/ --since 1".to_owned(), "undo: cairn undo /shop/ --namespace web --to "),
+        ("status".to_owned(), "\nHistory: complete; --keep-history is 1h0m\n"),
+    ] {
+        let page = cairn(&line)?.ok()?;
+        ensure!(page.contains(expected), "{line}: {page}");
+    }
+    cairn("undo /shop/ --namespace web --yes")?.ok()?;
+    for key in ["/shop/namespaces/web", "/shop/configmaps/web/a", "/shop/configmaps/other/a"] {
+        assert_eq!(
+            client.get(key, None).await?.kvs().first().map(|pair| pair.value()),
+            Some(OBJECT.as_bytes())
+        );
+    }
+
+    // `--overwrite` reads its key with a range.
+    let all = format!(
+        "undo '' --to {before} --overwrite /shop/configmaps/other/a --overwrite compact_rev_key --yes"
+    );
+    cairn(&all)?.ok()?;
+    assert_eq!((count(client, "/shop/").await?, count(client, "compact_rev_key").await?), (2, 2));
+    ensure!(!cairn("log compact_rev_key")?.ok()?.contains("undo:"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undo_names_the_tenant_whose_quota_is_in_the_way() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);
+    put(client, "/shop/deleted", &"x".repeat(15_000)).await?;
+    let before = put(client, "/shop/shrunk", &"x".repeat(15_000)).await?;
+    client.delete("/shop/deleted", None).await?;
+    put(client, "/shop/shrunk", "x").await?;
+    cairn("tenant set shop --prefix /shop/ --quota 10KiB")?.ok()?;
+    let undo = |prefix: &str| cairn(&format!("undo {prefix} --to {before} --yes"));
+    undo("/shop/")?
+        .fails_with("nothing was done: tenant shop would have 29.3 KiB, and its quota is 10.0 KiB")?;
+    undo("/shop/shrunk")?.fails_with("tenant shop would exceed its quota")?;
+    assert_eq!(count(client, "/shop/").await?, 1);
+
+    // An undo that frees more than it needs passes in a tenant that is over its quota.
+    cairn("tenant set shop --quota 1MiB")?.ok()?;
+    put(client, "/shop/runaway", &"x".repeat(100_000)).await?;
+    cairn("tenant set shop --quota 40KiB")?.ok()?;
+    undo("/shop/")?.ok()?;
+    assert_eq!((count(client, "/shop/").await?, count(client, "/shop/runaway").await?), (2, 0));
+
+    compact(client).await?;
+    for line in
+        [format!("undo /shop/ --to {before}"), "log --since 1".to_owned(), "diff /shop/ --from 1".to_owned()]
+    {
+        cairn(&line)?.fails_with("--keep-history")?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_names_the_tenant_that_shortens_history() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = keeping_history(directory.path(), &["--quota-backend-bytes=16000000"]).await?;
+    let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);
+    for name in ["busy", "quiet"] {
+        cairn(&format!("tenant set {name} --prefix /{name}/ --quota 1MiB"))?.ok()?;
+    }
+    for _ in 0..130 {
+        put(client, "/busy/value", &"x".repeat(100_000)).await?;
+        compact(client).await?;
+    }
+    let names_it = |page: &String| page.contains("tenant busy has most of the old versions");
+    let page = wait_for("history is cut", async || cairn("status").ok()?.ok().ok().filter(names_it)).await?;
+    let line = row(&page, "History:")?;
+    ensure!(line.contains("back to revision") && line.contains("--keep-history is 1h0m, but "), "{page}");
+    Ok(())
+}
+
+/// Exports tenants, and checks them on a server that its own tool has restored.
+async fn export_to(system: System) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(&directory.path().join("source"), &[])?;
+    let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);
+    cairn("tenant set shop --prefix /shop/ --quota 10MiB --user shop")?.ok()?;
+    cairn("tenant set empty --prefix /empty/ --quota 10MiB")?.ok()?;
+    // Several pages, whose keys are in another order than their revisions.
+    for batch in (0..11).rev() {
+        let puts = (0..100).map(|number| TxnOp::put(format!("/shop/{batch}/{number}"), "old", None));
+        client.txn(Txn::new().and_then(Vec::from_iter(puts))).await?;
+    }
+    put(client, "/shop/1/1", &"new".repeat(5_000)).await?;
+    client.delete("/shop/2/", Some(DeleteOptions::new().with_prefix())).await?;
+    let lease = client.lease_grant(3_600, None).await?.id();
+    client.put("/shop/leased", "", Some(PutOptions::new().with_lease(lease))).await?;
+    client.lease_grant(3_600, None).await?;
+    let revision = put(client, "/shop0", "of another tenant").await?;
+    let read = async |client: &mut Client, prefix: &str| {
+        let found = client.get(prefix, Some(GetOptions::new().with_prefix())).await?;
+        Ok::<_, anyhow::Error>(format!("{:?}", found.kvs()))
+    };
+
+    for (name, summary, leases) in
+        [("shop", "1,001 keys, 1 lease", vec![lease]), ("empty", "0 keys, 0 leases", vec![])]
+    {
+        let file = directory.path().join(name);
+        let printed = cairn(&format!("tenant export {name} {}", file.display()))?.ok()?;
+        assert_eq!(
+            printed,
+            format!("Exported tenant {name} at revision {revision} to {}: {summary}\n", file.display())
+        );
+        assert_eq!(file.metadata()?.permissions().mode() & 0o777, 0o600);
+        let mut restored = Cluster::prepare(Plan { systems: vec![system], ..Plan::of(0) })?;
+        let program = system.binary()?;
+        let tool = if system == System::Cairn { program } else { program.with_file_name("etcdutl") };
+        let (peer, data) = (restored.advertised_peer(0), restored.data_directory(0).display());
+        let flags = format!(
+            "--name m0 --initial-cluster m0={peer} --initial-advertise-peer-urls {peer} --data-dir {data}"
+        );
+        Ran::of(
+            Command::new(tool).args(["snapshot", "restore"]).arg(&file).args(flags.split(' ')).output()?,
+        )?
+        .ok()?;
+        restored.start_member(0)?;
+        restored.ready().await?;
+        let copy = &mut restored.client(&[0]).await?;
+        assert_eq!(read(copy, "").await?, read(client, &format!("/{name}/")).await?, "{system:?}");
+        assert_eq!(Vec::from_iter(copy.leases().await?.leases().iter().map(|lease| lease.id())), leases);
+        for lease in &leases {
+            assert_eq!(copy.lease_time_to_live(*lease, None).await?.granted_ttl(), 3_600);
+        }
+        let old = copy.get("a", Some(GetOptions::new().with_revision(revision - 1))).await;
+        ensure!(old.is_err_and(|error| error.to_string().contains("compacted")), "{system:?}");
+        ensure!(copy.user_list().await?.users().is_empty());
+        assert_eq!(put(copy, "next", "").await?, revision + 1, "{system:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_starts_on_cairn() -> Result<()> {
+    export_to(System::Cairn).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn an_export_starts_on_etcd() -> Result<()> {
+    export_to(System::Etcd).await?;
+    export_to(System::LaterEtcd).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn etcd_is_reported_to_have_no_tenants() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start_etcd(directory.path(), &[])?;
+    let cairn = at(server.endpoint());
+    for line in ["set shop --prefix /shop/ --quota 1MiB --user shop", "list", "remove shop"] {
+        cairn(&format!("tenant {line}"))?.fails_with("this member has no tenants: it runs etcd")?;
+    }
+    ensure!(server.client().await?.user_list().await?.users().is_empty());
+    Ok(())
+}
