@@ -18,6 +18,7 @@ use crate::rows::kv::MANY;
 use crate::rows::{ROWS, Row, Settings};
 use crate::saturate;
 use crate::takeover;
+use crate::tenants;
 
 /// The variable with the directory of etcd's binaries.
 const ETCD_BIN_DIR: &str = "CAIRN_ETCD_BIN_DIR";
@@ -56,6 +57,10 @@ pub(crate) enum Task {
     Saturate(saturate::Task),
     /// Count the instructions and allocations of calls.
     Count(count::Task),
+    /// Measure what tenants add to a put.
+    Tenants(tenants::Task),
+    /// Measure the memory of kept history.
+    KeptHistory(Program),
     /// Run the load for profile-guided optimisation.
     Train(Program),
     /// Put a steady load on data that stay.
@@ -199,6 +204,8 @@ fn command() -> Command {
         .subcommand(overload_command())
         .subcommand(saturate_command())
         .subcommand(count_command())
+        .subcommand(tenants_command())
+        .subcommand(kept_history_command())
         .subcommand(train_command())
         .subcommand(endure)
         .subcommand(Command::new("rows").about("list the rows"))
@@ -263,17 +270,35 @@ fn count_command() -> Command {
         .arg(path("profiles", "DIR").help("keep the profiles there, for callgrind_annotate"))
 }
 
+fn tenants_command() -> Command {
+    Command::new("tenants")
+        .about("instructions and CPU time per put with no tenant and with 1,000; needs valgrind")
+        .args([path("cairn", "PATH"), path("scratch", "DIR")])
+        .arg(path("against", "PATH").help("another build of Cairn, which runs with no tenant"))
+}
+
+fn kept_history_command() -> Command {
+    Command::new("kept-history")
+        .about("memory per version that --keep-history keeps")
+        .args([path("cairn", "PATH"), path("scratch", "DIR")])
+}
+
 fn train_command() -> Command {
     Command::new("train")
         .about("the mixed load on which scripts/package trains profile-guided optimisation; measures nothing")
         .args([path("cairn", "PATH"), path("scratch", "DIR")])
 }
 
-fn count_task(matches: &ArgMatches) -> Result<count::Task> {
-    let program = |argument| match started(CAIRN, matches, argument)?.source {
+/// The build of Cairn that an argument names.
+fn cairn(matches: &ArgMatches, argument: &str) -> Result<Program> {
+    match started(CAIRN, matches, argument)?.source {
         Source::Start(program) => Ok(program),
         Source::Running(..) => bail!("cairn has to be started here"),
-    };
+    }
+}
+
+fn count_task(matches: &ArgMatches) -> Result<count::Task> {
+    let program = |argument| cairn(matches, argument);
     let flag = matches.get_one::<String>("against-flag");
     let mut systems = Vec::new();
     if matches.contains_id("against") || flag.is_some() {
@@ -409,14 +434,14 @@ fn task(matches: &ArgMatches) -> Result<Task> {
             }))
         }
         Some(("count", matches)) => count_task(matches).map(Task::Count),
-        Some(("train", matches)) => match started(CAIRN, matches, "cairn")?.source {
-            Source::Start(program) => Ok(Task::Train(program)),
-            Source::Running(..) => bail!("cairn has to be started here"),
-        },
+        Some(("tenants", matches)) => {
+            let against = matches.contains_id("against").then(|| cairn(matches, "against")).transpose()?;
+            Ok(Task::Tenants(tenants::Task { cairn: cairn(matches, "cairn")?, against }))
+        }
+        Some(("kept-history", matches)) => cairn(matches, "cairn").map(Task::KeptHistory),
+        Some(("train", matches)) => cairn(matches, "cairn").map(Task::Train),
         Some(("endure", matches)) => {
-            let Source::Start(program) = started(CAIRN, matches, "cairn")?.source else {
-                bail!("cairn has to be started here");
-            };
+            let program = cairn(matches, "cairn")?;
             let gigabytes = matches.get_one("gigabytes").copied().unwrap_or(20.0);
             let flags = vec![quota(gigabytes)];
             Ok(Task::Endure(endure::Task {

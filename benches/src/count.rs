@@ -14,6 +14,7 @@ use api::Method;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{PutRequest, RangeRequest, TxnResponse, WatchCreateRequest, WatchRequest};
 use prost::Message;
+use tempfile::TempDir;
 use tokio_stream::StreamExt as _;
 
 use crate::client::{Connection, run_calls};
@@ -35,11 +36,20 @@ const DEPTH: u64 = 50;
 const MANY: u64 = 100;
 
 /// A member has flushed all changes to its database after this time.
-const FLUSHED: Duration = Duration::from_secs(7);
+pub(crate) const FLUSHED: Duration = Duration::from_secs(7);
 
 /// Under valgrind every call is slow, and must not be logged for that. Scrubs would fall into one load by chance.
-const FLAGS: [&str; 3] =
-    ["--warning-apply-duration=1h", "--warning-unary-request-duration=1h", "--scrub-interval=0"];
+const FLAGS: [&str; 4] = [
+    "--log-level=error",
+    "--warning-apply-duration=1h",
+    "--warning-unary-request-duration=1h",
+    "--scrub-interval=0",
+];
+
+/// This function traces each request that lasts over 100 ms, which under valgrind depends on the load of the machine. It is not
+/// counted, and so neither are the few metrics that it updates.
+const UNCOUNTED: [&str; 2] =
+    ["--toggle-collect=*ServiceHost for server::member::Member>::observe", "--collect-atstart=yes"];
 
 /// The functions of mimalloc through which Rust allocates.
 const ALLOCATORS: [&str; 3] = ["mi_malloc_aligned", "mi_zalloc_aligned", "mi_realloc_aligned"];
@@ -71,28 +81,22 @@ pub(crate) struct Task {
 
 /// Counts and prints a Markdown table.
 pub(crate) fn run(task: &Task) -> Result<()> {
-    Command::new("valgrind").arg("--version").output().context("valgrind is needed")?;
     println!("| Load | Server | Instructions | Instructions ÷ first | Allocations |\n|---|---|---|---|---|");
     let mut references = HashMap::new();
     for (name, program) in &task.systems {
-        let directory = tempfile::tempdir()?;
-        let output = directory.path().join("profile");
-        let to_output = format!("--callgrind-out-file={}", output.display());
-        let wrapper = ["valgrind", "--tool=callgrind", &to_output].map(String::from).into();
-        let flags = program.flags.iter().cloned().chain(FLAGS.map(String::from)).collect();
-        let server = Server::start(&Program { wrapper, flags, ..program.clone() })?;
+        let mut callgrind = Callgrind::new()?;
+        let server = Server::start(&callgrind.wrap(program))?;
         let (address, pid) = (server.address(0), server.probe().pids[0]);
         fill(address, PREFIX, 0..KEYS, VALUE)?;
         std::thread::sleep(FLUSHED);
-        for (part, load) in (1..).zip(&task.loads) {
+        for load in &task.loads {
             control(pid, "zero")?;
             let units = (load.run)(address).with_context(|| format!("{} against {name}", load.name))? as f64;
             if load.writes {
                 std::thread::sleep(FLUSHED);
             }
-            control(pid, "dump")?;
-            let profile = output.with_extension(part.to_string());
-            let (instructions, allocations) = totals(&read(&profile)?)?;
+            let profile = callgrind.dump(pid)?;
+            let (instructions, allocations) = read(&profile)?;
             let (instructions, allocations) = (instructions as f64 / units, allocations as f64 / units);
             let ratio = instructions / *references.entry(load.name).or_insert(instructions);
             println!("| `{}` | {name} | {instructions:.0} | {ratio:.3} | {allocations:.1} |", load.name);
@@ -105,9 +109,42 @@ pub(crate) fn run(task: &Task) -> Result<()> {
     Ok(())
 }
 
-fn read(profile: &Path) -> Result<String> {
-    std::fs::read_to_string(profile)
-        .with_context(|| format!("callgrind has not written {}", profile.display()))
+/// The profiles of one process.
+pub(crate) struct Callgrind {
+    directory: TempDir,
+    dumps: usize,
+}
+
+impl Callgrind {
+    pub(crate) fn new() -> Result<Callgrind> {
+        Command::new("valgrind").arg("--version").output().context("valgrind is needed")?;
+        Ok(Callgrind { directory: tempfile::tempdir()?, dumps: 0 })
+    }
+
+    /// The same program under callgrind.
+    pub(crate) fn wrap(&self, program: &Program) -> Program {
+        let to_output = format!("--callgrind-out-file={}", self.directory.path().join("profile").display());
+        let wrapper = ["valgrind", "--tool=callgrind", &to_output]
+            .into_iter()
+            .chain(UNCOUNTED)
+            .map(String::from)
+            .collect();
+        let flags = program.flags.iter().cloned().chain(FLAGS.map(String::from)).collect();
+        Program { wrapper, flags, ..program.clone() }
+    }
+
+    /// Writes the counts since the last dump to a new file, and returns its path.
+    pub(crate) fn dump(&mut self, pid: u32) -> Result<PathBuf> {
+        control(pid, "dump")?;
+        self.dumps += 1;
+        Ok(self.directory.path().join(format!("profile.{}", self.dumps)))
+    }
+}
+
+/// The instructions and the allocations of a dump.
+pub(crate) fn read(profile: &Path) -> Result<(u64, u64)> {
+    let text = std::fs::read_to_string(profile);
+    totals(&text.with_context(|| format!("callgrind has not written {}", profile.display()))?)
 }
 
 /// Sends a command to callgrind, and waits until it is done.
@@ -139,7 +176,7 @@ fn totals(profile: &str) -> Result<(u64, u64)> {
 }
 
 /// Makes `count` calls, and checks each response.
-fn calls<M: Message>(
+pub(crate) fn calls<M: Message>(
     address: SocketAddr,
     method: Method,
     count: u64,

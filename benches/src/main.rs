@@ -43,6 +43,7 @@ mod engine;
 mod failover;
 mod histograms;
 mod interrupt;
+mod kept_history;
 mod keys;
 mod load;
 mod metric;
@@ -53,6 +54,7 @@ mod report;
 mod rows;
 mod saturate;
 mod takeover;
+mod tenants;
 mod train;
 mod wire;
 
@@ -96,6 +98,14 @@ fn main() -> ExitCode {
         Task::Count(task) => {
             interrupt::watch()?;
             count::run(&task).map(|()| true)
+        }
+        Task::Tenants(task) => {
+            interrupt::watch()?;
+            tenants::run(&task).map(|()| true)
+        }
+        Task::KeptHistory(program) => {
+            interrupt::watch()?;
+            kept_history::run(&program).map(|()| true)
         }
         Task::Train(program) => {
             interrupt::watch()?;
