@@ -181,7 +181,7 @@ impl Method {
             RoleGrantPermission  => (PerRequest, Short,  WRITES,                               &["auth/role/grant"]),
             RoleRevokePermission => (PerRequest, Short,  WRITES,                               &["auth/role/revoke"]),
 
-            Overview             => (Root,       Short,  LEARNER | NO_WAIT | REPEAT,           &["inspect/overview"]),
+            Overview             => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/overview"]),
             BackUp               => (Root,       Short,  LEARNER | MEMBER,                     &["inspect/backup"]),
             Usage                => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/usage"]),
             Largest              => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/largest"]),

@@ -64,7 +64,6 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
         ));
     }
     let is_served = path == WRITE
-        || path == "inspect/overview"
         || api::Method::ALL
             .iter()
             .any(|one| one.is_console_read() && one.json_paths().first() == Some(&path));
