@@ -6,7 +6,7 @@
 //! | size after the write | accepted |
 //! |---|---|
 //! | up to the quota | all writes |
-//! | up to the ceiling | those that add no key, and at most [`SMALL_GROWTH`] |
+//! | up to the ceiling | those that add at most [`SMALL_GROWTH`], and no key but a [`HEARTBEAT`] |
 //! | any | those that make nothing larger |
 //!
 //! Measuring a prefix takes as long as a tenth of a put. So a tenant is measured again only once all writes since, of any tenant,
@@ -34,6 +34,10 @@ use crate::{Call, Error, ServiceHost, access};
 
 /// The bytes that a write may add to a full tenant. Kubernetes needs about a hundred to mark an object as deleted.
 const SMALL_GROWTH: u64 = 1_024;
+
+/// A new key with a lease and at most so many bytes counts as small growth. That is a lock, or the address that kube-apiserver
+/// publishes at its start, without which no controller could reach it to delete objects. Events are longer.
+const HEARTBEAT: usize = 256;
 
 /// What this process counts for each tenant.
 #[derive(Default)]
@@ -171,7 +175,7 @@ fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) 
         let (key, value) = (put.key.clone(), put.value.clone());
         let new = KeyValue { key, create_revision, mod_revision, version, value, lease };
         growth += new.encoded_len().saturating_sub(old.map_or(0, |(_, length)| length)) as u64;
-        adds_key |= old.is_none();
+        adds_key |= old.is_none() && (put.lease == 0 || put.key.len() + put.value.len() > HEARTBEAT);
     });
     let limit = if adds_key || growth > SMALL_GROWTH { tenant.quota } else { tenant.ceiling };
     (growth == 0 || size + growth <= limit).then_some(growth)
