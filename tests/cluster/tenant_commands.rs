@@ -134,7 +134,7 @@ async fn bad_input_changes_nothing() -> Result<()> {
         ("remove other", "there is no tenant other"),
         (&format!("export other {files}/other.db"), "there is no tenant other"),
         (&format!("export shop {files}/missing/shop.db"), "no such file or directory"),
-        (&format!("export shop {files}/data"), "cannot write"),
+        (&format!("export shop {files}/data"), "exists; export to a new file"),
     ] {
         let ran = cairn(&format!("tenant {line}"))?;
         ran.fails_with(message)?;

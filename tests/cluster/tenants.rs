@@ -242,6 +242,11 @@ async fn a_full_tenant_refuses_new_keys_alone_and_can_be_emptied() -> Result<()>
     assert_eq!(refusal(other.txn(create).await).1, NO_SPACE);
     other.put("/a.b/new", value(200_000), None).await?;
     other.put("/b", value(200_000), None).await?;
+    let leased = Some(etcd_client::PutOptions::new().with_lease(other.lease_grant(600, None).await?.id()));
+    assert_eq!(refusal(other.put("/a/event", value(1_010), leased.clone()).await).1, NO_SPACE);
+    for server in 0..8 {
+        other.put(format!("/a/masterleases/{server}"), value(150), leased.clone()).await?;
+    }
 
     let first = client.get("/a/", Some(GetOptions::new().with_prefix().with_limit(1))).await?;
     let first = first.kvs()[0].key();
@@ -251,7 +256,7 @@ async fn a_full_tenant_refuses_new_keys_alone_and_can_be_emptied() -> Result<()>
         length += 100;
         ensure!(length < 13_000, "small steps end at a tenth above the quota");
     }
-    assert!(length > 9_000, "{length}");
+    assert!(length > 7_000, "{length}");
     other.put(first, value(length), None).await?;
 
     // A quota below the size still leaves room to mark objects as deleted, and can be set while a member is down.
@@ -412,6 +417,40 @@ async fn start_with_flag_on_two(mut cluster: Cluster) -> Result<Cluster> {
 async fn nothing_is_switched_on_while_a_member_runs_etcd() -> Result<()> {
     let systems = vec![System::Cairn, System::Cairn, System::LaterEtcd];
     is_refused_beside(start_with_flag_on_two(Cluster::prepare(Plan { systems, ..Plan::of(0) })?).await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn a_member_that_returns_to_etcd_too_early_is_reported_and_its_rules_can_be_repaired() -> Result<()> {
+    let mut cluster = Cluster::start(plan(3, &[])).await?;
+    change(&cluster, 0, tenant("a", 10_000)).await?;
+    let (is_ok, text) = cairn(&cluster, 0, "migrate cluster --back --dry-run")?;
+    assert!(!is_ok && text.contains("switch them off first"), "{text}");
+    cluster.make_leader(0).await?;
+    let switch = async |cluster: &mut Cluster, system| {
+        cluster.terminate(2).await?;
+        if system == System::LaterEtcd {
+            let mut export = std::process::Command::new(tests::binary());
+            export.args(["migrate", "export", "--in-place", "--data-dir"]).arg(cluster.data_directory(2));
+            let output = export.output()?;
+            ensure!(output.status.success(), "{output:?}");
+        }
+        cluster.set_system(2, system);
+        cluster.restart(2).await
+    };
+    let status_says = async |cluster: &Cluster, words: &str| {
+        wait_for(words, async || cairn(cluster, 0, "status").ok().filter(|(_, text)| text.contains(words)))
+            .await
+    };
+    switch(&mut cluster, System::LaterEtcd).await?;
+    status_says(&cluster, "m2: It ignores tenants").await?;
+    assert!(change(&cluster, 0, tenant("b", 10_000)).await.is_err());
+    change(&cluster, 0, tenant("a", 20_000)).await?;
+    cluster.client(&[2]).await?.get("k", None).await?;
+    switch(&mut cluster, System::Cairn).await?;
+    status_says(&cluster, "rule for tenant a").await?;
+    assert!(cairn(&cluster, 0, "tenant set a")?.0);
+    until(&cluster, 2, "it has the new quota", |overview| overview.tenants[0].quota == 20_000).await
 }
 
 fn released() -> Result<Option<PathBuf>> {

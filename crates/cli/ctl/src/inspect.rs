@@ -43,6 +43,7 @@ mod undo;
 mod usage;
 mod versions;
 
+pub(crate) use self::tenant::is_switched_on;
 use go::flags::{Flag, Flags, Kind};
 
 use crate::command::Command;

@@ -87,6 +87,11 @@ async fn members_behind(cluster: &Cluster) -> String {
     }
 }
 
+/// The overviews of the members that respond.
+pub(super) async fn of_all_members(cluster: &Cluster) -> Vec<OverviewResponse> {
+    ask_all(cluster).await.unwrap_or_default().into_iter().filter_map(|asked| asked.said.ok()).collect()
+}
+
 /// Asks each member directly. Through a tunnel only one can be reached, and that one fetches the overviews of the others.
 async fn ask_all(cluster: &Cluster) -> Result<Vec<Asked>, Failure> {
     let link = cluster.link();
@@ -178,7 +183,7 @@ fn head(asked: &[Asked]) -> String {
     }
     format!(
         "{start}, compacted to {}: {}, {}\n\n",
-        newest.compact_revision,
+        newest.history.as_ref().map_or(newest.compact_revision, |history| history.floor),
         sheet::count(usize::try_from(newest.keys).unwrap_or(0), "key", "keys"),
         sheet::count(usize::try_from(newest.leases).unwrap_or(0), "lease", "leases"),
     )
@@ -377,6 +382,13 @@ fn problems(asked: &[Asked], outage: Option<&str>) -> String {
             sentences
                 .push((1, format!("It has --backup-url, but the leader {name} writes no backups. {advice}")));
         }
+        sentences.extend(
+            member
+                .said
+                .iter()
+                .filter_map(|own| tenant::disagreement(own, answers(asked)))
+                .map(|why| (1, why)),
+        );
         let detour =
             member.detour.iter().map(|why| format!("It runs, but cannot be reached directly: {why}"));
         sentences.extend(detour.map(|sentence| (usize::MAX, sentence)));

@@ -10,8 +10,8 @@ use api::tenants::WARN_PERCENT;
 use go::flags::Flags;
 
 use super::cluster::{Cluster, failure, is_unknown_call};
+use super::overview;
 use super::sheet::{self, Sheet};
-use super::twins;
 use crate::client::Error;
 use crate::command::{Call, Command};
 use crate::failure::{ERROR, Failure};
@@ -124,8 +124,13 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     if tenant.bytes >= tenant.quota {
         eprintln!("The tenant is over its quota already: its new keys are refused.");
     }
-    let previous = response.before.as_ref().map_or("", |before| &before.user);
-    user::revoke_previous(&cluster, tenant, previous).await?;
+    let previous = match &response.before {
+        Some(before) => vec![before.user.clone()],
+        None => user::left_with_role(&cluster, tenant).await.map_err(failure)?,
+    };
+    for previous in previous {
+        user::revoke_previous(&cluster, tenant, &previous).await?;
+    }
     user::grant(&cluster, tenant).await.map_err(|error| {
         let why = super::cluster::reason(error);
         Failure::new(
@@ -230,10 +235,35 @@ async fn of_all_members(cluster: &Cluster, own: &OverviewResponse) -> Vec<Tenant
     if own.tenants.is_empty() {
         return Vec::new();
     }
-    let (reports, id) = (twins::reports(&cluster.link()).await, own.header.unwrap_or_default().member_id);
-    let others =
-        reports.iter().filter(|report| report.id != id).filter_map(|report| report.overview.as_ref());
-    merged(&Vec::from_iter(others.chain([own])))
+    let id = |one: &OverviewResponse| one.header.unwrap_or_default().member_id;
+    let all = overview::of_all_members(cluster).await;
+    merged(&Vec::from_iter(all.iter().filter(|other| id(other) != id(own)).chain([own])))
+}
+
+/// What `status` says about a member that does not enforce the rules of the others, after a rollback with them switched on.
+pub(super) fn disagreement<'a>(
+    own: &OverviewResponse,
+    mut all: impl Iterator<Item = &'a OverviewResponse>,
+) -> Option<String> {
+    if own.cairn_version.is_empty() || own.cairn_version.starts_with("0.1.") {
+        return all.any(is_switched_on).then(|| {
+            "It ignores tenants and --keep-history, which are on. Upgrade it, or switch them off.".to_owned()
+        });
+    }
+    let has_rule = |one: &Tenant| {
+        let rule = (&one.name, &one.prefix, one.quota, &one.user);
+        own.tenants.iter().any(|known| (&known.name, &known.prefix, known.quota, &known.user) == rule)
+    };
+    let peers = all.filter(|other| other.applied_index == own.applied_index);
+    let Tenant { name, .. } = peers.flat_map(|other| &other.tenants).find(|one| !has_rule(one))?;
+    Some(format!(
+        "It lacks another member's rule for tenant {name}, since one of them has missed a change. Run `cairn tenant set {name}` or `remove` through the member that has the rule."
+    ))
+}
+
+/// Whether a member has a tenant, or keeps history.
+pub(crate) fn is_switched_on(overview: &OverviewResponse) -> bool {
+    !overview.tenants.is_empty() || overview.history.as_ref().is_some_and(|history| history.seconds > 0)
 }
 
 /// The tenants of the member that has applied most, with the refusals of all.

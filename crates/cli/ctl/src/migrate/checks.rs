@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::cairnpb::OverviewRequest;
 use api::etcdserverpb::{AlarmType, RangeRequest};
 use futures_util::future::join_all;
 
@@ -47,6 +48,10 @@ pub(super) async fn all(
     print("cluster", cluster_version(members, &all, to).await)?;
     print("health", health(members, &all).await)?;
     print("alarms", alarms(members).await)?;
+    if to == Kind::Etcd && has_tenants_or_history(members, &all).await {
+        let advice = "etcd has neither tenants nor --keep-history: switch them off first (docs/tenants.md)";
+        print("tenants", Fail(advice.to_owned()))?;
+    }
     print("learners", learners(&all))?;
     // An earlier check reports members without an answer.
     if all.iter().all(|member| member.info.is_ok()) {
@@ -145,6 +150,13 @@ async fn health(members: &Members, all: &[Member]) -> Finding {
     });
     let trouble: Vec<String> = join_all(asked).await.into_iter().flatten().collect();
     if trouble.is_empty() { Pass("every member serves reads".to_owned()) } else { Fail(join_names(trouble)) }
+}
+
+async fn has_tenants_or_history(members: &Members, all: &[Member]) -> bool {
+    let of_cairn = all.iter().filter(|member| member.kind() == Some(Kind::Cairn));
+    let overviews =
+        join_all(of_cairn.map(|member| members.ask_one(&member.listed, OverviewRequest {}))).await;
+    overviews.iter().flatten().any(crate::inspect::is_switched_on)
 }
 
 async fn alarms(members: &Members) -> Finding {

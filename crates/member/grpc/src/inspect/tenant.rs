@@ -1,8 +1,8 @@
 //! The `ChangeTenant` RPC.
 
 use api::cairnpb::{ChangeTenantRequest, ChangeTenantResponse};
-use apply::tenancy::{ChangeTenancy, TenancyChange};
-use duties::calls::keep_history;
+use apply::tenancy::{ChangeTenancy, TenancyChange, Tenant};
+use duties::calls::keep_history::{self, Obstacle};
 use server::Member;
 use service::Call;
 use tonic::Status;
@@ -20,12 +20,26 @@ pub(crate) async fn change_tenant(
     });
     member.linearize().await.map_err(status::server)?;
     let cluster = member.cluster();
-    cluster.tenancy.tenants().check(&request).map_err(Status::invalid_argument)?;
-    // Only the first one needs all members, so that a quota can be raised while one is down.
-    if !cluster.tenancy.is_on()
-        && let Some(obstacle) = keep_history::request_all(member).await.into_iter().find_map(Result::err)
-    {
-        return Err(Status::failed_precondition(format!("all members must know tenants, but {obstacle}")));
+    let tenants = cluster.tenancy.tenants();
+    let request = match tenants.check(&request).map_err(Status::invalid_argument)? {
+        // With all fields, it also repairs a member that missed a change while it ran an earlier release.
+        Some(Tenant { name, prefix, quota, user, .. }) => {
+            let (prefix, quota, user) = (Some(prefix), Some(quota.cast_signed()), Some(user));
+            ChangeTenantRequest { name, prefix, quota, user, remove: false }
+        }
+        None => request,
+    };
+    if tenants.named(&name).is_none() {
+        // A member that is down has shown before that it knows tenants.
+        let counts =
+            |obstacle: &Obstacle| matches!(obstacle, Obstacle::TooOld(_)) || !cluster.tenancy.is_on();
+        if let Some(obstacle) =
+            keep_history::request_all(member).await.into_iter().filter_map(Result::err).find(counts)
+        {
+            return Err(Status::failed_precondition(format!(
+                "all members must know tenants, but {obstacle}"
+            )));
+        }
     }
     let describe = || service::tenants::list(member).into_iter().find(|tenant| tenant.name == name);
     let before = describe();

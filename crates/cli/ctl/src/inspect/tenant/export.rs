@@ -33,6 +33,9 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     let [name, path] = &call.args.clone()[..] else {
         return Err(Failure::args("tenant export needs a name and a file"));
     };
+    if fs::symlink_metadata(path).is_ok() {
+        return Err(Failure::args(format!("{path} exists; export to a new file")));
+    }
     let cluster = connect(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "tenant export")?;
     let tenants = cluster.ask(OverviewRequest {}).await.map_err(refusal)?.tenants;

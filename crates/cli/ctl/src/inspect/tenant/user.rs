@@ -6,9 +6,9 @@ use api::authpb::permission::Type;
 use api::authpb::{Permission, UserAddOptions};
 use api::cairnpb::Tenant;
 use api::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest,
-    AuthStatusRequest, AuthUserAddRequest, AuthUserGetRequest, AuthUserGrantRoleRequest,
-    AuthUserRevokeRoleRequest,
+    AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
+    AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserGetRequest,
+    AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
 };
 use api::key_range::prefix_end;
 use api::tenants::compaction_counter;
@@ -22,6 +22,19 @@ use crate::inspect::{sheet, shell};
 /// The name of a tenant's role.
 pub(super) fn role(tenant: &str) -> String {
     format!("tenant-{tenant}")
+}
+
+/// The users that have the role of a new tenant, from a removed one with the same name.
+pub(super) async fn left_with_role(cluster: &Cluster, tenant: &Tenant) -> Result<Vec<String>, Error> {
+    let (role, mut found) = (role(&tenant.name), Vec::new());
+    if !tenant.user.is_empty() && cluster.ask(AuthRoleListRequest {}).await?.roles.contains(&role) {
+        for name in cluster.ask(AuthUserListRequest {}).await?.users {
+            if cluster.ask(AuthUserGetRequest { name: name.clone() }).await?.roles.contains(&role) {
+                found.push(name);
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// Revokes the tenant's role from the user that it had before, if that is another one.
