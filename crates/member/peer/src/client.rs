@@ -9,6 +9,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, Request, Response};
 use http_body_util::{BodyExt as _, Limited};
@@ -164,10 +165,18 @@ pub async fn send(
     request: Request<Bytes>,
     limit: Duration,
 ) -> Result<Response<Bytes>, ClientError> {
-    let credentials = credentials.into();
-    let address = Address::of(url).map_err(ClientError::Url)?;
+    let exchange = exchange(credentials.into(), Address::of(url).map_err(ClientError::Url)?, request);
+    tokio::time::timeout(limit, exchange).await.unwrap_or(Err(ClientError::TimedOut))
+}
+
+/// The future is boxed, so that the HTTP client is compiled only here, and not in each crate that awaits it.
+fn exchange(
+    credentials: Credentials<'_>,
+    address: Address,
+    request: Request<Bytes>,
+) -> BoxFuture<'_, Result<Response<Bytes>, ClientError>> {
     let key = (credentials.tls.number(), credentials.secret.is_some(), address);
-    let exchange = async {
+    Box::pin(async move {
         let send = async |requests: &mut Requests| {
             let (head, body) = request.clone().into_parts();
             requests.expect(head.extensions.get::<To>().map(|to| to.0));
@@ -208,8 +217,7 @@ pub async fn send(
             Unused::put(key, requests);
         }
         Ok(Response::from_parts(head, body))
-    };
-    tokio::time::timeout(limit, exchange).await.unwrap_or(Err(ClientError::TimedOut))
+    })
 }
 
 /// True if the connection was closed before the request went out, so that the peer has not seen it.

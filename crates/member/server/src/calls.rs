@@ -26,7 +26,7 @@ const PROTOBUF: &str = "application/protobuf";
 
 /// Serves the ports for peers. Requests that are not raft's are answered on the calling thread's runtime, each in a task of
 /// its own, until the member stops.
-pub fn serve_peers(member: Arc<Member>, listeners: impl IntoIterator<Item = impl Into<Listener>>) {
+pub fn serve_peers(member: Arc<Member>, listeners: Vec<Listener>) {
     let (sender, mut requests) = mpsc::channel::<Other>(MAX_WAITING);
     for listener in listeners {
         member.peers().serve(listener, sender.clone());

@@ -57,17 +57,26 @@ pub async fn promote(
     force: bool,
     dry_run: Action,
 ) -> Result<PromoteReplicaResponse, PromotionError> {
-    let on = Arc::clone(member);
-    let step = tokio::spawn(async move {
-        match action {
-            Action::Get => report(&on, dry_run).await.map(|checks| (false, checks)),
-            _ => take_step(&on, action, force).await,
-        }
-    });
+    let step = spawn_step(Arc::clone(member), action, force, dry_run);
     let (has_changed, checks) = step.await.map_err(|error| FenceError::Unknown(error.to_string()))??;
     let promotion = member.replication.promotion.clone().filter(|_| member.phases.published.is_set());
     let (header, name) = (Some(member.header(0)), member.config().name.clone());
     Ok(PromoteReplicaResponse { header, name, promotion, has_changed, checks })
+}
+
+/// Not `async`, so that the steps are compiled only here, and not in the crate that awaits them.
+fn spawn_step(
+    member: Arc<Member>,
+    action: Action,
+    force: bool,
+    dry_run: Action,
+) -> tokio::task::JoinHandle<Result<(bool, Vec<PromotionCheck>), PromotionError>> {
+    tokio::spawn(async move {
+        match action {
+            Action::Get => report(&member, dry_run).await.map(|checks| (false, checks)),
+            _ => take_step(&member, action, force).await,
+        }
+    })
 }
 
 async fn report(member: &Member, dry_run: Action) -> Result<Vec<PromotionCheck>, PromotionError> {

@@ -122,7 +122,7 @@ impl RunningMember {
                 Box::pin(async move {
                     assert_eq!(shard, 0, "these members have one shard");
                     let Some((mut to_do, listener)) = taken else { return };
-                    server::serve_peers(Arc::clone(&member), [listener]);
+                    server::serve_peers(Arc::clone(&member), vec![listener.into()]);
                     loop {
                         tokio::select! {
                             Some(work) = to_do.recv() => {
