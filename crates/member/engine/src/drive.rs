@@ -196,8 +196,7 @@ fn dropped(engine: &Engine, id: RequestId, reason: DropReason) {
         // The change removes the last voter, or leaves no quorum.
         DropReason::ConfChangeInvalid => Answer::Applied(Err(Rejection::NoVoters), None),
         DropReason::TooManyLearners => Answer::Applied(Err(Rejection::TooManyLearners), None),
-        // No client waits for a proposal that is bound to a term.
-        DropReason::OtherTerm => return,
+        DropReason::OtherTerm => Answer::Failed(Error::NotLeader),
     };
     engine.post_answer(id, answer);
 }

@@ -127,7 +127,7 @@ fn what_a_leader_has_found_out_is_void_under_the_next() {
     let outcome = members[at].run(move |member| async move {
         duties::LocalMember::commit(&*member, lowest, Some(Term(term))).await
     });
-    assert!(matches!(outcome, Err(duties::ProposalError::Failed(_))), "{outcome:?}");
+    assert!(matches!(outcome, Err(duties::ProposalError::Failed(server::Error::NotLeader))), "{outcome:?}");
     members[at].put("k", "v").unwrap();
     for running in &members {
         assert_eq!(version(running).as_deref(), Some(server::CLUSTER_VERSION));
