@@ -162,6 +162,17 @@ fn sorted(mut words: Vec<String>) -> Vec<String> {
 }
 
 impl Flag {
+    /// Parses a value from the command line or the environment.
+    ///
+    /// # Errors
+    /// etcd's message. For a duration that etcd does not have, it also says what is valid.
+    pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
+        self.kind.parse(text).map_err(|message| match (self.kind, self.section) {
+            (Kind::Duration, table::CAIRNS) => format!("{message}: use a duration such as 30s, 1h30m or 48h"),
+            _ => message,
+        })
+    }
+
     /// The default value.
     pub(crate) fn default_value(&self) -> Value {
         self.kind.parse(self.default).expect("every default in the table is of its flag's kind")

@@ -69,7 +69,7 @@ pub(crate) fn arguments(args: &[String], notes: &mut Vec<Note>) -> Result<Parsed
             (None, _) => args.next().ok_or_else(|| format!("flag needs an argument: -{name}"))?,
         };
         let set = match (flag, retired) {
-            (Some(flag), _) => flag.kind.parse(value).map(|value| given.set(flag, value)),
+            (Some(flag), _) => flag.parse(value).map(|value| given.set(flag, value)),
             (_, Some(retired)) if retired.is_missed(value) => {
                 return Err(undefined(
                     name,
@@ -128,7 +128,7 @@ pub(crate) fn environment(
         let Some((_, value)) = env.iter().find(|(name, value)| *name == variable && !value.is_empty()) else {
             continue;
         };
-        match flag.kind.parse(value) {
+        match flag.parse(value) {
             Ok(parsed) => {
                 given.set(flag, parsed);
                 let shown = if super::is_secret(flag.name, value) { "***" } else { value };

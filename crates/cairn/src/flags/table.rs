@@ -14,7 +14,7 @@ const LOGGING: &str = "Logging";
 const MONITORING: &str = "Profiling and Monitoring";
 const SPANS: &str = "Distributed tracing";
 const FEATURES: &str = "Features";
-const CAIRNS: &str = "Not in etcd";
+pub(super) const CAIRNS: &str = "Not in etcd";
 const UNSAFE: &str = "Unsafe feature";
 
 /// Flags of etcd's first versions. etcd accepts and ignores them without a warning, and so does Cairn.
