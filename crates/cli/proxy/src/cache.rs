@@ -4,7 +4,8 @@
 //! this proxy has passed on no newer one, to any read, write, compaction or watch. Writes through other endpoints are
 //! visible after [`MAX_AGE`] at most.
 //!
-//! Answers to clients with credentials are not cached: the cluster checks their permissions each time.
+//! Answers to clients with credentials are not cached: the cluster checks their permissions each time. Neither is kept history,
+//! which other clients must see as compacted.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};

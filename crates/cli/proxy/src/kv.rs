@@ -36,7 +36,8 @@ impl Ranges {
         if !request.serializable {
             return self.upstream.ask::<RangeRequest>(metadata, question).await;
         }
-        let may_cache = !has_credentials(metadata);
+        let may_cache =
+            !has_credentials(metadata) && !metadata.contains_key(api::tenants::KEPT_HISTORY_HEADER);
         if let Some(answer) = self.cache.get(&question, self.upstream.seen.revision()).filter(|_| may_cache) {
             self.metrics.cache_hits.inc();
             return Ok(answer);
