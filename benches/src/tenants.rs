@@ -43,6 +43,7 @@ pub(crate) struct Task {
 pub(crate) fn run(task: &Task) -> Result<()> {
     let mut cases = vec![
         ("no tenant", &task.cairn, None),
+        ("no tenant, as a control", &task.cairn, None),
         ("1,000 tenants of 8 MiB", &task.cairn, Some(QUOTA)),
         ("1,000 tenants of 10 kB", &task.cairn, Some(TIGHT_QUOTA)),
     ];

@@ -1,6 +1,7 @@
 //! The rules of tenants, found by key and by user.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use api::cairnpb::ChangeTenantRequest;
 use api::tenants::COMPACTION_COUNTER;
@@ -47,9 +48,18 @@ impl Tenant {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tenants {
     list: Vec<Tenant>,
-    /// For each, the position of the tenant with the longest prefix that contains it.
-    parents: Vec<Option<usize>>,
+    /// For each, what the search of every put reads. It is kept apart and small, so that it stays in the processor's cache.
+    prefixes: Vec<Prefix>,
+    prefix_bytes: Vec<u8>,
     by_user: BTreeMap<String, usize>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Prefix {
+    /// Its place in [`Tenants::prefix_bytes`].
+    bytes: Range<u32>,
+    /// The position of the tenant with the longest prefix that contains it.
+    parent: Option<u32>,
 }
 
 impl std::ops::Deref for Tenants {
@@ -64,9 +74,12 @@ impl Tenants {
     pub(super) fn new(mut list: Vec<Tenant>) -> Tenants {
         list.sort_by(|one, other| one.prefix.cmp(&other.prefix));
         let mut tenants = Tenants::default();
+        let narrow = |number: usize| u32::try_from(number).expect("all prefixes have less than 4 GiB");
         for (at, tenant) in list.into_iter().enumerate() {
-            let parent = tenants.containing(&tenant.prefix).next();
-            tenants.parents.push(parent);
+            let parent = tenants.containing(&tenant.prefix).next().map(narrow);
+            let start = narrow(tenants.prefix_bytes.len());
+            tenants.prefix_bytes.extend_from_slice(&tenant.prefix);
+            tenants.prefixes.push(Prefix { bytes: start..narrow(tenants.prefix_bytes.len()), parent });
             tenants.by_user.extend((!tenant.user.is_empty()).then(|| (tenant.user.clone(), at)));
             tenants.list.push(tenant);
         }
@@ -75,10 +88,12 @@ impl Tenants {
 
     /// The positions of the tenants whose prefix a key has, the innermost first.
     pub fn containing(&self, key: &[u8]) -> impl Iterator<Item = usize> {
+        let bytes =
+            |Prefix { bytes, .. }: &Prefix| &self.prefix_bytes[bytes.start as usize..bytes.end as usize];
         // Every prefix of the key is also a prefix of the last tenant that sorts before it.
-        let before = self.list.partition_point(|tenant| tenant.prefix <= key).checked_sub(1);
-        std::iter::successors(before, |&at| self.parents[at])
-            .skip_while(move |&at| !key.starts_with(&self.list[at].prefix))
+        let before = self.prefixes.partition_point(|prefix| bytes(prefix) <= key).checked_sub(1);
+        std::iter::successors(before, |&at| Some(self.prefixes[at].parent? as usize))
+            .skip_while(move |&at| !key.starts_with(bytes(&self.prefixes[at])))
     }
 
     /// The tenant with this name.
