@@ -102,6 +102,8 @@ async fn set_changes_only_the_users_and_roles_that_differ() -> Result<()> {
     ensure!(removed.contains("User ann and role tenant-shop stay"), "{removed}");
     ensure!(cairn("ctl get /store/a --user ann:secret")?.ok()?.contains("/store/a"));
     assert_eq!(root("tenant list")?.lines().count(), 1);
+    by_variable("tenant set shop --prefix /other/ --quota 1GiB --user bob")?;
+    cairn("ctl get /other/a --user ann:secret")?.fails_with("permission denied")?;
     let help = run("cairn tenant set --help")?.ok()?;
     assert_eq!(help.matches("--user string").count(), 1, "{help}");
     Ok(())

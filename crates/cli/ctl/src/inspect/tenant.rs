@@ -257,7 +257,7 @@ pub(super) fn disagreement<'a>(
     let peers = all.filter(|other| other.applied_index == own.applied_index);
     let Tenant { name, .. } = peers.flat_map(|other| &other.tenants).find(|one| !has_rule(one))?;
     Some(format!(
-        "It lacks another member's rule for tenant {name}, since one of them has missed a change. Run `cairn tenant set {name}` or `remove` through the member that has the rule."
+        "It lacks another member's rule for tenant {name}, since one of them has missed a change. Run `cairn tenant set {name}` with all of its flags, or `remove` through a member that has the rule."
     ))
 }
 
