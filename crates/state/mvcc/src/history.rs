@@ -83,7 +83,13 @@ impl Version {
     /// The sizes of a key with this version alone.
     pub(crate) fn sizes(&self) -> Sizes {
         let (exists, bytes) = (u64::from(!self.is_tombstone()), u64::from(self.length));
-        Sizes { keys: exists, bytes: exists * bytes, versions: 1, version_bytes: bytes }
+        Sizes {
+            keys: exists,
+            bytes: exists * bytes,
+            versions: 1,
+            version_bytes: bytes,
+            deleted_bytes: (1 - exists) * bytes,
+        }
     }
 
     #[inline]

@@ -14,6 +14,8 @@ pub struct Sizes {
     pub versions: u64,
     /// The bytes of their records.
     pub version_bytes: u64,
+    /// The bytes of the last tombstone of each key that is deleted now. That is about the length of its name.
+    pub deleted_bytes: u64,
 }
 
 impl Sizes {
@@ -37,6 +39,7 @@ impl Add for Sizes {
             bytes: self.bytes + other.bytes,
             versions: self.versions + other.versions,
             version_bytes: self.version_bytes + other.version_bytes,
+            deleted_bytes: self.deleted_bytes + other.deleted_bytes,
         }
     }
 }
@@ -50,6 +53,7 @@ impl Sub for Sizes {
             bytes: self.bytes - other.bytes,
             versions: self.versions - other.versions,
             version_bytes: self.version_bytes - other.version_bytes,
+            deleted_bytes: self.deleted_bytes - other.deleted_bytes,
         }
     }
 }

@@ -8,13 +8,14 @@ use api::key_range::KeyRange;
 use crate::compaction::free_space::{RESERVE, disk_free};
 use crate::member::Member;
 
-/// The memory of an old version in the index, with its share of a deleted key.
-const VERSION_BYTES: usize = 128;
+/// The memory of an old version in the index, without the name of a deleted key.
+const VERSION_BYTES: u64 = 128;
 
 /// See [`duties::CompactionHost::shortage`]. Old versions may have a quarter of the memory limit, or a thirty-second while the process
 /// is near it. The disk must have room for a copy of the store.
 pub(crate) fn shortage(member: &Member) -> Option<&'static str> {
-    let memory = member.store().sizes(&KeyRange::all()).old_versions() as usize * VERSION_BYTES;
+    let sizes = member.store().sizes(&KeyRange::all());
+    let memory = (sizes.old_versions() * VERSION_BYTES + sizes.deleted_bytes) as usize;
     let parts = if member.memory().budget().is_short() { 32 } else { 4 };
     if member.memory().limit().is_some_and(|limit| memory > limit / parts) {
         return Some("has no more room for it within its --memory-limit");

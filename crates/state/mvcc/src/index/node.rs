@@ -92,7 +92,7 @@ impl Child {
 /// What a new version has changed besides.
 #[derive(Default)]
 pub(super) struct Pushed {
-    /// The key and the bytes of the version before, if the key existed: that version is an old one now.
+    /// What the version before counted for as the latest one: it is an old one now.
     replaced: Sizes,
     /// The split that the insertion caused.
     pub(super) split: Option<Split>,

@@ -116,7 +116,9 @@ fn model_sizes<'a>(keys: impl Iterator<Item = &'a Vec<(i64, bool, u32)>>) -> Siz
     let mut sizes = Sizes::default();
     for versions in keys {
         let (_, deleted, bytes) = versions.last().unwrap();
-        if !deleted {
+        if *deleted {
+            sizes.deleted_bytes += u64::from(*bytes);
+        } else {
             sizes.keys += 1;
             sizes.bytes += u64::from(*bytes);
         }
