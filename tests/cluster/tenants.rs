@@ -13,7 +13,7 @@ use etcd_client::{
     TxnOp, WatchOptions,
 };
 use tests::support::refusal;
-use tests::{Cluster, Plan, System, TIMEOUT, connect_as, wait_for};
+use tests::{Cluster, Plan, Proxy, System, TIMEOUT, connect_as, wait_for};
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
@@ -153,6 +153,24 @@ async fn clients_see_the_same_compaction_with_kept_history_and_tools_read_below_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_proxy_does_not_cache_kept_history_for_other_clients() -> Result<()> {
+    let cluster = Cluster::start(plan(1, &[KEEP])).await?;
+    until(&cluster, 0, "history is kept", keeps).await?;
+    let proxy = Proxy::start("grpc-proxy", &cluster.endpoints(&[0]), &[])?;
+    let client = &mut proxy.client().await?;
+    write_history(client).await?;
+    client.compact(5, None).await?;
+
+    let mut kv = KvClient::new(Endpoint::from_shared(proxy.endpoint())?.connect().await?);
+    let range = RangeRequest { key: "k".into(), revision: 3, serializable: true, ..RangeRequest::default() };
+    let mut of_tool = Request::new(range.clone());
+    of_tool.metadata_mut().insert(KEPT_HISTORY_HEADER, "true".parse()?);
+    assert_eq!(kv.range(of_tool).await?.into_inner().kvs[0].value, "3");
+    assert_eq!(kv.range(range).await.unwrap_err().message(), COMPACTED);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn history_expires_after_its_time_and_never_beyond_the_floor() -> Result<()> {
     let cluster = Cluster::start(plan(1, &["--keep-history=1s"])).await?;
     let mut client = cluster.client(&[0]).await?;
@@ -205,6 +223,20 @@ async fn kept_history_stays_within_its_share_of_the_memory_limit() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_names_of_deleted_keys_count_as_memory_of_kept_history() -> Result<()> {
+    let cluster = Cluster::start(plan(1, &[KEEP, "--memory-limit=128MiB"])).await?;
+    until(&cluster, 0, "history is kept", keeps).await?;
+    let mut client = cluster.client(&[0]).await?;
+    for round in 0..50 {
+        let put = |key| TxnOp::put(format!("/{round:02}/{key:03}/").repeat(1_000), "", None);
+        client.txn(Txn::new().and_then(Vec::from_iter((0..100).map(put)))).await?;
+        client.delete("/", Some(etcd_client::DeleteOptions::new().with_prefix())).await?;
+    }
+    client.compact(101, None).await?;
+    until(&cluster, 0, "32 MiB of names are left at most", |overview| overview.compact_revision >= 17).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_full_tenant_refuses_new_keys_alone_and_can_be_emptied() -> Result<()> {
     let mut cluster = Cluster::start(plan(3, &[])).await?;
     change(&cluster, 0, tenant("a", 100_000)).await?;
@@ -252,11 +284,13 @@ async fn a_full_tenant_refuses_new_keys_alone_and_can_be_emptied() -> Result<()>
     let first = first.kvs()[0].key();
     assert_eq!(refusal(other.put(first, value(4_000), None).await).1, NO_SPACE);
     let mut length = 980;
-    while other.put(first, value(length + 100), None).await.is_ok() {
-        length += 100;
-        ensure!(length < 13_000, "small steps end at a tenth above the quota");
+    // Small steps end at a tenth above the quota, and those that can mark an object as deleted at twice that size.
+    for (step, end) in [(300, 7_000..13_000), (250, 117_000..123_000)] {
+        while length < end.end && other.put(first, value(length + step), None).await.is_ok() {
+            length += step;
+        }
+        assert!(end.contains(&length), "steps of {step} end at {length}");
     }
-    assert!(length > 7_000, "{length}");
     other.put(first, value(length), None).await?;
 
     // A quota below the size still leaves room to mark objects as deleted, and can be set while a member is down.

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | up to the quota | all writes |
 //! | up to the ceiling | those that add at most [`SMALL_GROWTH`], and no key but a [`HEARTBEAT`] |
+//! | up to twice the ceiling | those that add at most [`DELETION_MARK`], and no key |
 //! | any | those that make nothing larger |
 //!
 //! Measuring a prefix takes as long as a tenth of a put. So a tenant is measured again only once all writes since, of any tenant,
@@ -32,8 +33,12 @@ use smallvec::SmallVec;
 
 use crate::{Call, Error, ServiceHost, access};
 
-/// The bytes that a write may add to a full tenant. Kubernetes needs about a hundred to mark an object as deleted.
+/// The bytes that a write may add to a full tenant, such as the status of a namespace that is being deleted.
 const SMALL_GROWTH: u64 = 1_024;
+
+/// Kubernetes needs about a hundred bytes to mark an object as deleted. That has room of its own, which the updates of controllers
+/// do not use up.
+const DELETION_MARK: u64 = 256;
 
 /// A new key with a lease and at most so many bytes counts as small growth. That is a lock, or the address that kube-apiserver
 /// publishes at its start, without which no controller could reach it to delete objects. Events are longer.
@@ -161,7 +166,8 @@ fn reserve(host: &impl ServiceHost, write: Write<'_>) -> Result<Reservation, Arc
 
 /// The bytes that a write adds to a tenant of this size, if it may.
 fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) -> Option<u64> {
-    let (mut growth, mut adds_key, revision) = (0, false, store.current_revision() + 1);
+    let (mut growth, mut limit, revision) =
+        (0, tenant.ceiling.saturating_mul(2), store.current_revision() + 1);
     write.visit_puts(&mut |put| {
         if !put.key.starts_with(&tenant.prefix) {
             return;
@@ -175,9 +181,13 @@ fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) 
         let (key, value) = (put.key.clone(), put.value.clone());
         let new = KeyValue { key, create_revision, mod_revision, version, value, lease };
         growth += new.encoded_len().saturating_sub(old.map_or(0, |(_, length)| length)) as u64;
-        adds_key |= old.is_none() && (put.lease == 0 || put.key.len() + put.value.len() > HEARTBEAT);
+        let is_heartbeat = put.lease != 0 && put.key.len() + put.value.len() <= HEARTBEAT;
+        if growth > SMALL_GROWTH || old.is_none() && !is_heartbeat {
+            limit = tenant.quota;
+        } else if growth > DELETION_MARK || old.is_none() {
+            limit = limit.min(tenant.ceiling);
+        }
     });
-    let limit = if adds_key || growth > SMALL_GROWTH { tenant.quota } else { tenant.ceiling };
     (growth == 0 || size + growth <= limit).then_some(growth)
 }
 
