@@ -32,23 +32,25 @@ use tonic::transport::Endpoint;
 use web::Access;
 
 use crate::common::users::{Admin, grant_lease, signed, with_users};
-use crate::common::{ask, with_config, with_member};
+use crate::common::{Running, ask, with_config, with_member, with_running};
 
 /// In etcd such a member cannot speak for itself: its leases never end, and `/health` is false.
 #[test]
 fn a_member_that_only_verifies_tokens_ends_leases_and_is_healthy() {
     let key = concat!(env!("CARGO_MANIFEST_DIR"), "/../../state/auth/tests/data/p256.pub");
     let tokens = AuthToken::parse(&format!("jwt,sign-method=ES256,pub-key={key}")).unwrap();
-    with_config(
+    with_running(
         Access::default(),
         true,
         |config, _| config.auth_token = tokens,
-        async |client, _, _| {
+        || (),
+        async |Running { client, member, stop: _stop, .. }| {
             let channel = Endpoint::from_shared(format!("http://{client}")).unwrap().connect().await.unwrap();
             let mut admin = Admin::of(&channel).await;
-            grant_lease(&channel, 1, 1).await;
+            grant_lease(&channel, 1, 600).await;
             // Nobody can log in here.
             admin.auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+            member.lessor().lock().advance(Duration::from_secs(600), member.now());
             let ended = async || {
                 let (_, metrics) = ask(client, "GET /metrics", "").await;
                 metrics.contains("\netcd_debugging_server_lease_expired_total 1\n").then_some(())
