@@ -422,7 +422,8 @@ async fn observers_of_a_long_value_hold_memory_only_until_it_is_sent() -> Result
         observers.push(observer);
     }
     let options = etcd_client::ProclaimOptions::new().with_leader(leader);
-    client.proclaim(vec![2; 100_000], Some(options)).await?;
+    // On another connection: the values that are not read yet can fill the client's window before the response is sent.
+    server.client().await?.proclaim(vec![2; 100_000], Some(options)).await?;
     for next in futures_util::future::join_all(observers.iter_mut().map(|one| one.message())).await {
         assert_eq!(next?.unwrap().kv().unwrap().value(), [2; 100_000]);
     }
