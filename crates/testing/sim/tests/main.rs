@@ -10,3 +10,7 @@ mod disk_errors;
 mod install;
 mod kills;
 mod replicas;
+
+// The system's allocator would take an eighth of the time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
