@@ -42,7 +42,7 @@ pub mod startup;
 pub use calls::{Signing, Transport};
 pub use compaction::CompactionHost;
 pub use corruption::CorruptionHost;
-pub use lifecycle::{DutyFailure, Hooks, resume, run};
+pub use lifecycle::{DutyFailure, Hooks, resume, run, wait_until_current};
 pub use local::{LocalMember, Measurement, ProposalError, sleep_until_aligned_tick};
 pub use membership::MembershipHost;
 pub use phases::{Latch, Phases};

@@ -106,13 +106,17 @@ pub async fn run(
     }
 }
 
-/// Proposes the member's name and client URLs, once there is a leader and the log is applied.
-async fn publish(host: &(impl MembershipHost + CompactionHost), caught_up: impl Future<Output = ()>) {
+/// Waits until there is a leader, and the member has applied all that an earlier process has acknowledged.
+pub async fn wait_until_current(host: &impl MembershipHost) {
     host.leadership().wait_for_leader().await;
-    // Clients must not read a state that is older than one which an earlier process has acknowledged.
     while host.linearize().await.is_err() {
         host.sleep(RETRY).await;
     }
+}
+
+/// Proposes the member's name and client URLs, once clients can read no outdated state.
+async fn publish(host: &(impl MembershipHost + CompactionHost), caught_up: impl Future<Output = ()>) {
+    wait_until_current(host).await;
     caught_up.await;
     publish_restored_address(host).await;
     let (cluster, name, client_urls) = (host.cluster(), &host.settings().name, &host.settings().client_urls);

@@ -38,13 +38,20 @@ fn is_restored_alone(member: &Member) -> bool {
     origin(member).state.is_some() && member.cluster().members.len() == 1
 }
 
+fn is_newly_restored(member: &Member) -> bool {
+    identity::with(member, |own, view| own.is_newly_restored(view))
+}
+
 /// Asks the other machines once. Call it before the member serves: both sides respond before they ask, so one sees the other.
 ///
 /// # Errors
 /// This member must stop, for this reason.
 pub(crate) async fn check(member: &Member, is_starting: bool) -> Result<(), String> {
-    let (config, addresses) = (member.config(), addresses(member));
-    let is_new = identity::with(member, |own, view| own.is_newly_restored(view));
+    if is_newly_restored(member) {
+        // After a kill, only the log may show that it has served.
+        duties::wait_until_current(member).await;
+    }
+    let (config, addresses, is_new) = (member.config(), addresses(member), is_newly_restored(member));
     // A machine that is switched off delays each start by this.
     let limit = if is_new { 5 * TIMEOUT } else { TIMEOUT };
     let responses = join_all(addresses.iter().map(|url| ask(&config.peer_tls, url, limit))).await;
@@ -88,9 +95,8 @@ pub(crate) async fn monitor(member: &Member) -> String {
     loop {
         duties::sleep_until_aligned_tick(member, IDLE).await;
         // A restore is judged once, at its start.
-        let is_new = identity::with(member, |own, view| own.is_newly_restored(view));
         if member.raft().leader() == 0
-            && !is_new
+            && !is_newly_restored(member)
             && let Err(reason) = check(member, false).await
         {
             return reason;
