@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Result;
 use api::etcdserverpb::kv_client::KvClient;
+use api::etcdserverpb::range_request::SortTarget;
 use api::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use tests::Server;
 use tonic::Code;
@@ -57,6 +58,8 @@ async fn chunks_join_to_the_answer_of_range_under_concurrent_writes() -> Result<
         all.clone(),
         RangeRequest { limit: 777, ..all.clone() },
         RangeRequest { limit: 3, ..all.clone() },
+        RangeRequest { sort_target: SortTarget::Mod.into(), ..all.clone() },
+        RangeRequest { sort_target: SortTarget::Value.into(), limit: 777, ..all.clone() },
         RangeRequest { keys_only: true, ..all.clone() },
         RangeRequest { count_only: true, ..all.clone() },
         RangeRequest { serializable: true, ..all.clone() },
@@ -72,7 +75,7 @@ async fn chunks_join_to_the_answer_of_range_under_concurrent_writes() -> Result<
         let whole = client.range(RangeRequest { revision: at, ..request.clone() }).await?.into_inner();
         assert_eq!(streamed.kvs, whole.kvs, "{request:?}");
         assert_eq!((streamed.more, streamed.count), (whole.more, whole.count), "{request:?}");
-        if whole.kvs.len() >= KEYS && !request.keys_only {
+        if whole.kvs.len() >= KEYS && !request.keys_only && request.sort_target() == SortTarget::Key {
             assert!(chunks > 3, "{} keys came in {chunks} chunks", whole.kvs.len());
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use api::etcdserverpb::RangeRequest;
+use api::etcdserverpb::range_request::SortTarget;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::TryStreamExt as _;
 use mvcc::Selected;
@@ -40,7 +41,9 @@ struct Progress {
 /// The chunks of a checked request. Only the last one has the header, `more` and the count.
 pub(crate) fn chunks(member: Arc<Member>, caller: LongCall, call: Call, mut request: RangeRequest) -> Body {
     let limit = if request.limit == 0 { i64::MAX } else { request.limit };
-    request.limit = FIRST_CHUNK.min(limit);
+    if is_divisible(&request) {
+        request.limit = FIRST_CHUNK.min(limit);
+    }
     let flow = Flow::of(&*member, &call, &request.key);
     let progress = Progress { member, caller, call, flow, request, limit, sent: 0, revision: 0, done: false };
     let chunks = futures_util::stream::try_unfold(progress, |mut progress| async move {
@@ -63,7 +66,7 @@ impl Progress {
         }
         self.caller.check_again(member).map_err(status::of)?;
         let target = self.member.config().max_request_bytes;
-        if shorten(&mut chunk, target) {
+        if is_divisible(&self.request) && shorten(&mut chunk, target) {
             self.request.limit = chunk.records.len() as i64;
         }
         let (keys, before) = (chunk.records.len(), self.sent);
@@ -89,6 +92,11 @@ impl Progress {
         self.flow = flow.clone().started();
         LongResponse::admit(message.nested(RANGE_RESPONSE), flow, permit).await
     }
+}
+
+/// A chunk continues after the last key of the one before it, so a list in any other order is one chunk.
+fn is_divisible(request: &RangeRequest) -> bool {
+    request.sort_target() == SortTarget::Key
 }
 
 /// Drops the last keys of a chunk that is more than twice as large as it should be. They are selected again for the next

@@ -27,15 +27,15 @@ pub fn range(request: &RangeRequest) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks a streamed range, which must be in key order and without revision filters.
+/// Checks a streamed range, which must have no revision filters, and no sort order other than ascending keys. As in etcd, a
+/// sort target without an order is allowed.
 ///
 /// # Errors
 /// Those of [`range`], then [`Rejection::StreamOrder`], [`Rejection::StreamFilter`].
 pub fn range_stream(request: &RangeRequest) -> Result<(), Rejection> {
     range(request)?;
     let (order, target) = (request.sort_order(), request.sort_target());
-    // Chunks are read one after the other, and any other target without an order would sort each by itself.
-    if target != SortTarget::Key || order == SortOrder::Descend {
+    if order != SortOrder::None && (target, order) != (SortTarget::Key, SortOrder::Ascend) {
         return Err(Rejection::StreamOrder);
     }
     let filters = [
