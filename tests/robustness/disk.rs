@@ -123,6 +123,29 @@ async fn a_defragmentation_leaves_space_for_writes() -> Result<()> {
     client.defragment().await?;
     let size = client.status().await?.db_size();
     ensure!(size < 4_000_000, "the store still takes {size} bytes");
+    // A scheduled job does not fail while there is no space to gain.
+    disk.fill(12 << 10)?;
+    client.defragment().await?;
+    Ok(())
+}
+
+/// As in etcd, although it frees hardly any space.
+#[tokio::test]
+async fn a_defragmentation_erases_compacted_values_from_the_database() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let is_stored = || {
+        let database = std::fs::read(directory.path().join("member/cairn.redb"));
+        database.map(|bytes| bytes.windows(6).any(|part| part == b"leaked"))
+    };
+    let mut client = server.client().await?;
+    client.put("secret", "leaked".repeat(5_000), None).await?;
+    client.defragment().await?;
+    ensure!(is_stored()?, "the value was never flushed");
+    let revision = client.put("secret", "rotated", None).await?.header().context("a header")?.revision();
+    client.compact(revision, None).await?;
+    client.defragment().await?;
+    ensure!(!is_stored()?, "the value is still in the database");
     Ok(())
 }
 

@@ -38,7 +38,7 @@ const ROUNDS: usize = 16;
 /// Minimum free space that justifies a copy.
 const MIN_FREE_BYTES: u64 = 4 << 20;
 
-/// Free space that is not worth a copy, even if somebody asks for one.
+/// Free space that counts as none.
 const MIN_GAIN: u64 = 1 << 20;
 
 /// Minimum live bytes for a meaningful density; smaller stores consist mostly of redb's own pages.

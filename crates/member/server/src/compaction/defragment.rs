@@ -20,13 +20,20 @@ pub(crate) async fn compacted(member: &Member, revision: i64) {
 }
 
 /// Rewrites the store's file without its free space, after the compactions that were requested before and after any
-/// other defragmentation. Does nothing if there is hardly any. Blocks the calling thread.
+/// other defragmentation. It does so even for little gain, since free pages still hold deleted values. Blocks the calling
+/// thread.
 pub fn defragment(member: &Member) -> Result<(), backend::Error> {
     let _running = Defragmentation::new(&member.defragmentations.0);
     let started = Instant::now();
     finish_compaction(member)?;
-    while member.backend().file().has_free_space() {
-        check_room_on_request(member)?;
+    loop {
+        if let Err(error) = check_room_on_request(member) {
+            if member.backend().file().has_free_space() {
+                return Err(error);
+            }
+            tracing::warn!(%error, "skipped a defragmentation that would free hardly any space");
+            break;
+        }
         match member.backend().file().defragment() {
             Err(backend::Error::Busy) => std::thread::sleep(BUSY_POLL),
             Err(error) => return Err(error),
