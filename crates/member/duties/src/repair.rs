@@ -19,7 +19,7 @@
 //! learn that, so the leader refuses it.
 //!
 //! The alarm `CORRUPT` stops the writes of all clients, so the leader raises none for a member whose repair is under way
-//! ([`is_expected`]).
+//! (`is_expected`).
 //!
 //! | module | what |
 //! |---|---|

@@ -6,8 +6,8 @@
 //! | size after the write | accepted |
 //! |---|---|
 //! | up to the quota | all writes |
-//! | up to the ceiling | those that add at most [`SMALL_GROWTH`], and no key but a [`HEARTBEAT`] |
-//! | up to twice the ceiling | those that add at most [`DELETION_MARK`], and no key |
+//! | up to the ceiling | those that add at most `SMALL_GROWTH`, and no key but a `HEARTBEAT` |
+//! | up to twice the ceiling | those that add at most `DELETION_MARK`, and no key |
 //! | any | those that make nothing larger |
 //!
 //! Measuring a prefix takes as long as a tenth of a put. So a tenant is measured again only once all writes since, of any tenant,

@@ -20,7 +20,7 @@ pub struct UsageQuery {
     pub prefix: Bytes,
     /// What separates levels. Several in a row count as one.
     pub separator: Bytes,
-    /// Also groups keys that do not use the separator, see [`Listing::guess_folder`].
+    /// Also groups keys that do not use the separator, see `Listing::guess_folder`.
     pub guess_folders: bool,
     /// How many levels below the prefix are listed, each folder before what is in it.
     pub depth: usize,
