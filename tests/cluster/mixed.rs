@@ -26,8 +26,8 @@ const MORE_THAN_ETCD_KEEPS: usize = 7_000;
 const CAIRNS_VERSION: &str = "3.7.0";
 
 /// The cluster version of this etcd together with Cairn.
-pub(crate) fn joint_version() -> String {
-    let told = Command::new(Etcd.binary().unwrap()).arg("--version").output().unwrap();
+pub(crate) fn joint_version(etcd: System) -> String {
+    let told = Command::new(etcd.binary().unwrap()).arg("--version").output().unwrap();
     let told = String::from_utf8(told.stdout).unwrap();
     let version = told.lines().find_map(|line| line.strip_prefix("etcd Version: ")).unwrap();
     let (minor, _) = version.rsplit_once('.').unwrap();
@@ -113,7 +113,7 @@ async fn every_kind(client: &mut Client, mark: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn both_systems_bootstrap_a_cluster_and_lead_it() -> Result<()> {
-    let version = joint_version();
+    let version = joint_version(Etcd);
     let all = [0, 1, 2];
     let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Etcd])).await?;
     wait_for_version(&cluster, &all, &version).await?;
@@ -176,7 +176,7 @@ async fn both_systems_fail_as_leader_and_as_follower() -> Result<()> {
 #[ignore = "needs etcd"]
 async fn leases_expire_under_the_other_system() -> Result<()> {
     const TTL: i64 = 5;
-    let version = joint_version();
+    let version = joint_version(Etcd);
     let all = [0, 1, 2];
     // The shortest lease, and the time that a new leader of etcd adds to it, depend on the election timeout.
     let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Etcd]).quick_elections()).await?;
@@ -210,7 +210,7 @@ async fn leases_expire_under_the_other_system() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn neither_system_reports_corruption_in_the_other() -> Result<()> {
-    let version = joint_version();
+    let version = joint_version(Etcd);
     ensure!(version == "3.5.0", "these flags need etcd 3.5 in CAIRN_CLUSTER_ETCD_BIN_DIR");
     let all = [0, 1, 2];
     let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Cairn])).await?;
@@ -287,7 +287,7 @@ async fn hashes_are_equal(cluster: &Cluster) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn a_cluster_migrates_from_etcd_to_cairn() -> Result<()> {
-    let version = joint_version();
+    let version = joint_version(Etcd);
     let mut cluster = Cluster::start(plan(&[Etcd; 3]).flags(&["--snapshot-count", "1000"])).await?;
     fill(&cluster, &[0, 1, 2], MORE_THAN_ETCD_KEEPS, 100).await?;
     // A removed etcd does not transfer its leadership.
@@ -340,7 +340,7 @@ async fn a_cluster_migrates_from_etcd_to_cairn() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn etcd_installs_a_snapshot_of_cairn() -> Result<()> {
-    let version = joint_version();
+    let version = joint_version(Etcd);
     // The first one keeps the cluster at a version that etcd 3.5 can join.
     let few = ["--snapshot-count", "1000"];
     let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Cairn]).flags(&few).small_segments()).await?;
@@ -392,7 +392,7 @@ async fn etcd_installs_a_snapshot_of_cairn() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn etcd_of_an_older_version_does_not_join_a_newer_cluster() -> Result<()> {
-    let version = joint_version();
+    let version = joint_version(Etcd);
     ensure!(version != CAIRNS_VERSION, "this needs an older etcd in CAIRN_CLUSTER_ETCD_BIN_DIR");
     let mut cluster = Cluster::start(plan(&[Cairn])).await?;
     wait_for_version(&cluster, &[0], CAIRNS_VERSION).await?;
@@ -409,7 +409,7 @@ async fn etcd_of_an_older_version_does_not_join_a_newer_cluster() -> Result<()> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn learners_are_promoted_by_leaders_of_the_other_system() -> Result<()> {
-    let version = joint_version();
+    let version = joint_version(Etcd);
     let mut cluster = Cluster::start(plan(&[Etcd, Cairn, Etcd])).await?;
     wait_for_version(&cluster, &[0, 1, 2], &version).await?;
     for (leader, system) in [(0, Cairn), (1, Etcd)] {

@@ -156,17 +156,18 @@ async fn cairn_starts_on_a_directory_restored_by_etcdutl() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn members_of_a_running_cluster_change_server_in_place() -> Result<()> {
-    change_server_in_place(System::Etcd, &joint_version()).await
+    change_server_in_place(System::Etcd).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn members_of_the_latest_etcd_change_server_in_place() -> Result<()> {
-    change_server_in_place(System::LaterEtcd, "3.7.0").await
+    change_server_in_place(System::LaterEtcd).await
 }
 
-/// To Cairn and back under load, which loses no acknowledged write. `version` is that of a cluster of `etcd`.
-async fn change_server_in_place(etcd: System, version: &str) -> Result<()> {
+/// To Cairn and back under load, which loses no acknowledged write.
+async fn change_server_in_place(etcd: System) -> Result<()> {
+    let version = &joint_version(etcd);
     let all = [0, 1, 2];
     let plan = Plan { systems: vec![etcd; 3], ..Plan::of(0) }.flags(&["--snapshot-count", "1000"]);
     let mut cluster = Cluster::start(plan).await?;
@@ -200,7 +201,7 @@ async fn change_server_in_place(etcd: System, version: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn the_cluster_version_rises_when_the_migration_is_finished() -> Result<()> {
-    let version = joint_version();
+    let version = joint_version(System::Etcd);
     let mut cluster = Cluster::start(Plan { systems: vec![System::Etcd], ..Plan::of(0) }).await?;
     wait_for_version(&cluster, &[0], &version).await?;
     cluster.client(&[0]).await?.put("k", "v", None).await?;
