@@ -94,9 +94,14 @@ impl Server {
     /// Starts a server on a data directory, with more flags after the usual ones.
     pub fn start(directory: &Path, flags: &[&str]) -> Result<Self> {
         match members() {
-            1 => Stopped::lone(binary(), directory, flags)?.start(),
+            1 => Self::start_alone(directory, flags),
             members => Stopped::several(members, directory, flags)?.start(),
         }
+    }
+
+    /// Starts a single member, whatever `CAIRN_TEST_MEMBERS` says.
+    pub fn start_alone(directory: &Path, flags: &[&str]) -> Result<Self> {
+        Stopped::lone(binary(), directory, flags)?.start()
     }
 
     /// Starts real etcd in the same way.

@@ -100,7 +100,8 @@ async fn time_in_which_the_member_sleeps_counts_for_no_lease() -> Result<()> {
     // More than the part of a pause that counts.
     const SLACK: Duration = Duration::from_secs(1);
     let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), &[])?;
+    // Other members would go on counting.
+    let server = Server::start_alone(directory.path(), &[])?;
     let mut client = server.client().await?;
     for _ in 0..5 {
         let began = Instant::now();
