@@ -131,7 +131,7 @@ fn a_flipped_bit_in_the_header_of_the_store_is_harmless_or_refused() {
 }
 
 #[test]
-#[ignore = "scripts/soak runs it: it starts 350,000 members"]
+#[ignore = "scripts/soak runs it: it starts 480,000 members"]
 fn a_flipped_bit_in_every_byte_leaves_the_complete_state_or_a_refusal() {
     let subjects = Subject::both();
     testkit::seeds::each(0..1, |seed| {
