@@ -30,8 +30,8 @@ pub(crate) fn joint_version(etcd: System) -> String {
     let told = Command::new(etcd.binary().unwrap()).arg("--version").output().unwrap();
     let told = String::from_utf8(told.stdout).unwrap();
     let version = told.lines().find_map(|line| line.strip_prefix("etcd Version: ")).unwrap();
-    let (minor, _) = version.rsplit_once('.').unwrap();
-    format!("{minor}.0")
+    let parts: Vec<&str> = version.split('.').collect();
+    format!("{}.{}.0", parts[0], parts[1])
 }
 
 fn plan(systems: &[System]) -> Plan {
