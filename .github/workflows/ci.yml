@@ -23,6 +23,8 @@ jobs:
           go-version: stable
           cache: false
       - run: rustup toolchain install stable --profile default
+      # scripts/install/kubernetes needs conda, which the runner's image has.
+      - run: echo "$CONDA/condabin" >> "$GITHUB_PATH"
       # Some tests create namespaces and mounts, and none may be skipped.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
 

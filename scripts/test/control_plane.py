@@ -1,11 +1,15 @@
 """A real Kubernetes API server, with a member of Cairn as its etcd. Both use default ports, so they need a network namespace."""
 
+import contextlib
+import http.client
+import json
 import pathlib
+import ssl
 import subprocess
 import sys
 from collections.abc import Sequence
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from pods import PATIENCE, eventually
 
@@ -99,3 +103,21 @@ class ControlPlane(Processes):
     def kubectl(self, *arguments: str, stdin: str = "") -> str:
         line = ["--kubeconfig=kubeconfig", "--cache-dir=cache", *arguments]
         return self.run(self.programs / "kubectl", *line, stdin=stdin)
+
+    def call(self, method: str, path: str, body: object = None) -> Any:
+        status, text = self.request(method, path, body)
+        if status >= http.HTTPStatus.MULTIPLE_CHOICES:
+            raise RuntimeError(f"{method} {path} of {self.folder.name}: {status} {text}")
+        return json.loads(text)
+
+    def request(self, method: str, path: str, body: object = None) -> tuple[int, str]:
+        """Unlike kubectl, this never retries, so every error is seen."""
+        tls = ssl.create_default_context(cafile=self.folder / "certs/apiserver.crt")
+        kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": kind}
+        with contextlib.closing(
+            http.client.HTTPSConnection("127.0.0.1", self.port, timeout=PATIENCE, context=tls)
+        ) as to:
+            to.request(method, path, None if body is None else json.dumps(body), headers)
+            response = to.getresponse()
+            return response.status, response.read().decode()

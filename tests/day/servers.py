@@ -15,6 +15,8 @@ from suite import free_port
 
 # The seconds after which a start or a stop counts as hung.
 HUNG = 300
+# The lines of a server log that explain no failure.
+NOISE = re.compile('"level":"info"|took too long|request stats|invalid auth token|can read the secret')
 
 
 def address() -> str:
@@ -40,6 +42,7 @@ class Process:
     def __init__(self, command: list[str], log: pathlib.Path, is_ready: Callable[[], bool]) -> None:
         self.command, self.log, self.is_ready = command, log, is_ready
         self.cpu_seconds = self.peak_megabytes = 0.0
+        self.stopped: subprocess.Popen[bytes] | None = None
         self.start()
 
     def start(self) -> None:
@@ -62,15 +65,29 @@ class Process:
         with contextlib.suppress(OSError):
             ticks = (proc / "stat").read_text().rpartition(")")[2].split()[11:13]
             self.cpu_seconds += sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
-            if peak := re.search(r"^VmHWM:\s*(\d+) kB", (proc / "status").read_text(), re.MULTILINE):
-                self.peak_megabytes = max(self.peak_megabytes, int(peak[1]) * 1024 / 1e6)
+        self.peak_megabytes = max(self.peak_megabytes, self.peak_bytes() / 1e6)
+
+    def peak_bytes(self) -> int:
+        """The highest resident memory of the running process, or 0 if it has exited."""
+        with contextlib.suppress(OSError):
+            status = pathlib.Path(f"/proc/{self.child.pid}/status").read_text()
+            if peak := re.search(r"^VmHWM:\s*(\d+) kB", status, re.MULTILINE):
+                return int(peak[1]) * 1024
+        return 0
+
+    def has_crashed(self) -> bool:
+        """Whether it has exited without `kill` or `restart`."""
+        child = self.child
+        return child.poll() is not None and child is not self.stopped
 
     def kill(self) -> None:
+        self.stopped = self.child
         self.child.kill()
         self.child.wait()
 
     def restart(self) -> None:
         self.account()
+        self.stopped = self.child
         self.child.terminate()
         self.child.wait(HUNG)
         self.start()

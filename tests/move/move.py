@@ -9,27 +9,22 @@ A client's pause is its slowest request, or the time from its first failure to i
 
 import argparse
 import contextlib
-import http.client
+import http
 import json
-import os
 import pathlib
-import re
-import ssl
 import subprocess
-import sys
 import tempfile
 import threading
 import time
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from control_plane import ControlPlane
-from servers import HUNG, Process, Servers, address
-from suite import finish, skip
+from servers import HUNG, NOISE, Process, Servers, address
+from suite import finish, isolate
 
 CREDENTIALS = ["none", "passwords", "certificates"]
 # The seconds of load after each step. The Go client updates its endpoints in this time.
 QUIET = 1.5
-NOISE = re.compile('"level":"info"|took too long|request stats|invalid auth token|can read the secret')
 
 
 class Request(NamedTuple):
@@ -153,28 +148,18 @@ class KubernetesClient:
     PATH = "/api/v1/namespaces/default/configmaps"
 
     def __init__(self, plane: ControlPlane) -> None:
-        self.tls = ssl.create_default_context(cafile=plane.folder / "certs/apiserver.crt")
+        self.plane = plane
         self.requests: list[Request] = []
         self.created: set[str] = set()
         self.stopped = threading.Event()
-        self.first = self.ask("GET", self.PATH)["metadata"]["resourceVersion"]
+        self.first = self.plane.call("GET", self.PATH)["metadata"]["resourceVersion"]
         self.thread = threading.Thread(target=self.create, daemon=True)
         self.thread.start()
-
-    def send(self, method: str, path: str, body: object = None) -> tuple[int, str]:
-        headers = {"Authorization": "Bearer made-up", "Content-Type": "application/json"}
-        with contextlib.closing(http.client.HTTPSConnection("127.0.0.1", 6443, context=self.tls)) as connection:
-            connection.request(method, path, json.dumps(body) if body else None, headers)
-            response = connection.getresponse()
-            return response.status, response.read().decode()
-
-    def ask(self, method: str, path: str) -> Any:
-        return json.loads(self.send(method, path)[1])
 
     def create(self) -> None:
         while not self.stopped.wait(0.05):
             began, name = time.time(), f"map-{len(self.requests)}"
-            status, text = self.send("POST", self.PATH, {"metadata": {"name": name}})
+            status, text = self.plane.request("POST", self.PATH, {"metadata": {"name": name}})
             is_created = status == http.HTTPStatus.CREATED
             self.requests.append(Request(began, time.time(), "" if is_created else text))
             self.created |= {name} if is_created else set()
@@ -182,8 +167,8 @@ class KubernetesClient:
     def finish(self) -> tuple[list[Request], list[str]]:
         self.stopped.set()
         self.thread.join()
-        listed = {one["metadata"]["name"] for one in self.ask("GET", self.PATH)["items"]}
-        events = self.send("GET", f"{self.PATH}?watch=1&resourceVersion={self.first}&timeoutSeconds=3")[1]
+        listed = {one["metadata"]["name"] for one in self.plane.call("GET", self.PATH)["items"]}
+        events = self.plane.request("GET", f"{self.PATH}?watch=1&resourceVersion={self.first}&timeoutSeconds=3")[1]
         watched = {json.loads(line)["object"]["metadata"].get("name") for line in events.splitlines()}
         lost = [f"{name} is lost" for name in self.created - listed]
         return self.requests, lost + [f"{name} has no event" for name in self.created - watched]
@@ -240,15 +225,9 @@ def main() -> None:
     parser.add_argument("--credentials", choices=CREDENTIALS, action="append", help="[default: each of them]")
     parser.add_argument("--longest-pause", type=float, default=HUNG, metavar="SECONDS", help="for an idle machine")
     parser.add_argument("--kubernetes", type=pathlib.Path, metavar="DIR")
-    parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.kubernetes and not options.isolated:
-        if subprocess.run(["unshare", "--net", "true"], check=False).returncode != 0:
-            skip("a network namespace needs root")
-            finish()
-        os.execvp("unshare", ["unshare", "--net", sys.executable, "-B", *sys.argv, "--isolated"])
     if options.kubernetes:
-        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+        isolate()
     results = [run(one, options) for one in (["none"] if options.kubernetes else options.credentials or CREDENTIALS)]
     finish(failed=not all(results))
 

@@ -1,0 +1,108 @@
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"sync"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+)
+
+const sessionSeconds = 30
+
+// An application has its own connections, login and session. It writes, reads and watches its keys.
+type application struct {
+	client *clientv3.Client
+	prefix string
+	events *watcher
+}
+
+// startApplication connects every tenth application to the standby, and the others to the members.
+func startApplication(number int) *application {
+	endpoints := flag.Args()
+	if number%10 == 9 {
+		endpoints = []string{*standby}
+	}
+	client := connect("apps", endpoints)
+	prefix := fmt.Sprintf("/apps/%d/", number)
+	session := must(concurrency.NewSession(client, concurrency.WithTTL(sessionSeconds)))
+	go func() {
+		<-session.Done()
+		check("leases", false, "a session has expired")
+	}()
+	put(client, prefix+"alive", "", clientv3.WithLease(session.Lease()))
+	a := &application{client, prefix, watch(client, prefix)}
+	every(3*time.Second, a.step)
+	return a
+}
+
+func (a *application) step() {
+	key := a.prefix + "state"
+	written := put(a.client, key, time.Now().String())
+	if written == nil {
+		return
+	}
+	revision := written.Header.Revision
+	a.events.expect(revision)
+	if got := get(a.client, key); got != nil {
+		check("data", got.Count == 1 && got.Kvs[0].ModRevision >= revision, "a read is stale")
+	}
+}
+
+func (a *application) verify() {
+	if got := get(a.client, a.prefix+"alive"); got != nil {
+		check("leases", got.Count == 1, "a leased key is gone")
+	}
+	a.events.verify()
+}
+
+// A watcher checks that each acknowledged write below a prefix has one event, in order.
+type watcher struct {
+	// The keys of both are revisions.
+	expected, seen sync.Map
+}
+
+func watch(client *clientv3.Client, prefix string) *watcher {
+	w := &watcher{}
+	ctx := clientv3.WithRequireLeader(context.Background())
+	responses := client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+	<-responses
+	go func() {
+		var previous int64
+		var cause error
+		for response := range responses {
+			cause = response.Err()
+			for _, event := range response.Events {
+				check("events", event.Kv.ModRevision > previous, "an event is repeated or late")
+				previous = event.Kv.ModRevision
+				w.seen.Store(previous, true)
+			}
+		}
+		check("events", false, fmt.Sprint("a watch is canceled: ", cause))
+	}()
+	return w
+}
+
+func (w *watcher) expect(revision int64) {
+	w.expected.Store(revision, true)
+}
+
+func (w *watcher) verify() {
+	deadline := time.Now().Add(timeout)
+	for revision := range w.expected.Range {
+		for !w.hasSeen(revision) && time.Now().Before(deadline) {
+			time.Sleep(50 * time.Millisecond)
+		}
+		if !w.hasSeen(revision) {
+			check("events", false, "a write has no event")
+		}
+	}
+}
+
+func (w *watcher) hasSeen(revision any) bool {
+	_, isSeen := w.seen.Load(revision)
+	return isSeen
+}

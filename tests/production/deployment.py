@@ -1,0 +1,118 @@
+"""Three members and a standby, with the settings and the commands that docs/production.md has."""
+
+import contextlib
+import functools
+import http.client
+import pathlib
+import re
+import secrets
+import ssl
+
+from control_plane import ControlPlane, Processes
+from namespaces import ip
+from servers import Process, Servers
+
+MANUAL = (pathlib.Path(__file__).resolve().parents[2] / "docs/production.md").read_text()
+MIB = 1 << 20
+# The memory of each container, and the --memory-limit that a member derives from it.
+CONTAINER = int(re.findall(r"at least (\d+) MiB of memory", MANUAL)[0]) * MIB
+MEMORY_LIMIT = CONTAINER * 9 // 10
+MEMBERS = ["m1", "m2", "m3"]
+# The addresses of the manual, which exist only in the network namespace of the suite.
+HOSTS = {name: f"10.0.0.{number}" for number, name in enumerate([*MEMBERS, "standby"], 1)}
+PASSWORD = "made-up"
+
+
+def endpoint(name: str) -> str:
+    return f"https://{HOSTS[name]}:2379"
+
+
+class Deployment:
+    """The servers, by name. They end with `stack`."""
+
+    def __init__(self, stack: contextlib.ExitStack, binary: pathlib.Path, folder: pathlib.Path) -> None:
+        self.stack, self.binary, self.folder = stack, binary, folder
+        self.servers = Servers(stack, str(binary), folder, [])
+        self.processes: dict[str, Process] = {}
+        self.certs = folder / "certs"
+        # All that is large, and is removed after a failure too.
+        self.data = folder / "data"
+        self.backups = self.data / "backups"
+        self.backups.mkdir(parents=True)
+        (folder / "secret").touch(0o600)
+        (folder / "secret").write_text(secrets.token_hex(32) + "\n")
+        for host in HOSTS.values():
+            ip("address", "add", f"{host}/32", "dev", "lo")
+        for kind in ("server", "peer"):
+            self.cairn("cert", kind, *HOSTS.values())
+        for user in ("root", "kubernetes", "machine"):
+            self.cairn("cert", "client", user)
+        self.tls = ssl.create_default_context(cafile=self.certs / "ca.crt")
+        self.tls.load_cert_chain(self.certs / "root.crt", self.certs / "root.key")
+
+    def settings(self, name: str) -> dict[str, str]:
+        """The manual's cairn.env as flags, with the changes that it gives for members that share a machine."""
+        text = MANUAL.replace("/etc/cairn", str(self.certs)).replace("/srv/backups", str(self.backups))
+        lines = re.findall(r"^ETCD_(\w+)=(.*)", text.replace("0.0.0.0", HOSTS[name]), re.MULTILINE)
+        settings = {variable.lower().replace("_", "-"): value for variable, value in lines}
+        # Kubernetes compacts by itself, and the secret has no flag.
+        del settings["auto-compaction-retention"], settings["cluster-secret"]
+        if name not in MEMBERS:
+            settings["replica-of"] = ",".join(f"https://{host}:2380" for host in settings.pop("join").split(","))
+        return settings | {
+            "name": name,
+            "data-dir": str(self.data / name),
+            "cluster-secret-file": str(self.folder / "secret"),
+            "listen-peer-urls": f"https://{HOSTS[name]}:2380",
+            "advertise-client-urls": endpoint(name),
+            "memory-limit": str(MEMORY_LIMIT),
+        }
+
+    def start(self, names: list[str], more: dict[str, str]) -> None:
+        for name in names:
+            flags = [f"--{flag}={value}" for flag, value in (self.settings(name) | more).items()]
+            self.processes[name] = self.servers.run(name, flags, functools.partial(self.is_ready, name))
+        for name in names:
+            self.processes[name].wait_until_ready()
+
+    def add_tenants(self, quota: int) -> None:
+        """Enables authentication, and divides the quota of the database. Only Kubernetes has no password."""
+        for user in ("root", "fleet", "apps"):
+            self.command("ctl", "user", "add", f"{user}:{PASSWORD}")
+            if user != "root":
+                self.command("ctl", "role", "add", user)
+                self.command("ctl", "role", "grant-permission", user, "readwrite", f"/{user}/", "--prefix")
+            self.command("ctl", "user", "grant-role", user, user)
+        self.command("ctl", "auth", "enable")
+        self.command("tenant", "set", "fleet", "--prefix=/fleet/", f"--quota={quota // 2}")
+        self.command("tenant", "set", "apps", "--prefix=/apps/", "--quota=10MiB")
+        self.command("tenant", "set", "kubernetes", "--prefix=/registry/", "--quota=100MiB", "--user=kubernetes")
+
+    def start_api_server(self, programs: pathlib.Path, compaction: int) -> ControlPlane:
+        flags = f"""--etcd-compaction-interval={compaction}s --etcd-cafile=../certs/ca.crt
+            --etcd-certfile=../certs/kubernetes.crt --etcd-keyfile=../certs/kubernetes.key"""
+        endpoints = [endpoint(name) for name in MEMBERS]
+        plane = ControlPlane(self.folder / "kubernetes", programs, self.binary, (), endpoints, flags=flags.split())
+        return self.stack.enter_context(plane)
+
+    def cairn(self, *words: str) -> str:
+        return Processes(self.folder).run(self.binary, *words)
+
+    def command(self, *words: str, at: str = "m1") -> str:
+        """Runs a client command as root."""
+        login = ["--cacert=certs/ca.crt", "--cert=certs/root.crt", "--key=certs/root.key"]
+        return self.cairn(*words, f"--endpoints={endpoint(at)}", *login, "--dial-timeout=30s", "--command-timeout=7m")
+
+    def get(self, name: str, path: str) -> tuple[int, str]:
+        with contextlib.closing(http.client.HTTPSConnection(HOSTS[name], 2379, timeout=30, context=self.tls)) as to:
+            to.request("GET", path)
+            response = to.getresponse()
+            return response.status, response.read().decode()
+
+    def is_ready(self, name: str) -> bool:
+        return self.get(name, "/readyz")[0] == http.HTTPStatus.OK
+
+    def metrics(self, name: str) -> dict[str, float]:
+        """The values by name and labels."""
+        samples = re.findall(r"^((?:cairn|etcd)_.*) (\S+)$", self.get(name, "/metrics")[1], re.MULTILINE)
+        return {series: float(value) for series, value in samples}

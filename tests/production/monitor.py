@@ -1,0 +1,138 @@
+"""Watches the servers from outside: their memory as a container runtime does, their disks, and their metrics."""
+
+import collections
+import contextlib
+import http.client
+import os
+import pathlib
+import threading
+import time
+from collections.abc import Callable, Iterable
+
+from deployment import CONTAINER, MEMBERS, MIB, Deployment
+
+JOBS = ["flush", "compaction", "hash", "scrub", "defragmentation", "snapshot", "backup", "drill", "pruning"]
+# The metrics that must stay zero, each with its criterion.
+ALERTS = {
+    "cairn_history_short": "history",
+    "cairn_background_skipped": "jobs",
+    "cairn_backup_failures": "backups",
+    "cairn_backup_drill_failures": "backups",
+    "cairn_backup_gaps_total": "backups",
+    "cairn_backup_retention_failing": "backups",
+    "cairn_server_data_damaged": "data",
+    "cairn_repair_active": "data",
+    "etcd_debugging_server_alarms": "data",
+}
+
+
+class Monitor:
+    """Also collects the failures of the whole run, by criterion."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self.deployment = deployment
+        self.began = time.monotonic()
+        self.failures: dict[str, list[str]] = collections.defaultdict(list)
+        # Bytes by server: the peak of the memory, and the present use of the disk and its peak.
+        self.memory: dict[str, int] = {}
+        self.disk: dict[str, int] = {}
+        self.peak_disk: dict[str, int] = {}
+        # The last metrics by server and process ID, so that a restart loses no count.
+        self.samples: dict[tuple[str, int], dict[str, float]] = {}
+        self.baseline: dict[tuple[str, int], dict[str, float]] = {}
+        self.stopped = threading.Event()
+        self.threads: list[threading.Thread] = []
+        self.every(0.1, self.enforce_memory)
+        self.every(0.5, self.measure_disks)
+
+    def log(self, text: str) -> None:
+        minutes, seconds = divmod(int(time.monotonic() - self.began), 60)
+        print(f"{minutes:2}:{seconds:02} {text}", flush=True)
+
+    def fail(self, criterion: str, what: str) -> None:
+        if what not in self.failures[criterion]:
+            self.failures[criterion].append(what)
+            self.log(f"WRONG at {time.strftime('%T UTC', time.gmtime())}: {what}")
+
+    def every(self, seconds: float, step: Callable[[], None]) -> None:
+        def repeat() -> None:
+            try:
+                while not self.stopped.wait(seconds):
+                    step()
+            except Exception as error:
+                self.fail("steps", f"{step.__name__}: {error!r}")
+                raise
+
+        self.threads.append(threading.Thread(target=repeat, daemon=True))
+        self.threads[-1].start()
+
+    def stop(self) -> None:
+        self.stopped.set()
+        for thread in self.threads:
+            thread.join()
+
+    def enforce_memory(self) -> None:
+        """The kernel records the peak, so none is missed between two calls."""
+        for name, process in list(self.deployment.processes.items()):
+            peak = process.peak_bytes()
+            self.memory[name] = max(self.memory.get(name, 0), peak)
+            if peak > CONTAINER:
+                process.kill()
+                self.fail("alive", f"{name} is killed at {peak // MIB} MiB")
+            elif process.has_crashed():
+                self.fail("alive", f"{name} has exited with status {process.child.returncode}")
+
+    def measure_disks(self) -> None:
+        for name, process in list(self.deployment.processes.items()):
+            self.disk[name] = allocated(self.deployment.data / name, process.child.pid)
+            self.peak_disk[name] = max(self.peak_disk.get(name, 0), self.disk[name])
+
+    def scrape(self) -> None:
+        for name, process in self.deployment.processes.items():
+            child = process.child
+            try:
+                sample = self.samples[name, child.pid] = self.deployment.metrics(name)
+            except (OSError, http.client.HTTPException) as error:
+                if child.poll() is None:
+                    self.fail("requests", f"/metrics of {name}: {error}")
+                continue
+            for series, value in sample.items():
+                if value and (criterion := ALERTS.get(series.partition("{")[0])):
+                    self.fail(criterion, f"{name} reports {series}")
+
+    def count_from_now(self) -> None:
+        self.scrape()
+        self.baseline = dict(self.samples)
+
+    def runs(self) -> dict[str, int]:
+        """The runs on all members since `count_from_now`, of each job that they export."""
+        runs: dict[str, int] = {}
+        for (name, pid), sample in list(self.samples.items()):
+            before = self.baseline.get((name, pid), {})
+            for job in JOBS:
+                series = f'cairn_background_runs_total{{kind="{job}"}}'
+                if name in MEMBERS and series in sample:
+                    runs[job] = runs.get(job, 0) + int(sample[series] - before.get(series, 0))
+        return runs
+
+    def highest(self, series: str) -> int:
+        return int(max((sample.get(series, 0) for sample in list(self.samples.values())), default=0))
+
+
+def allocated(folder: pathlib.Path, pid: int) -> int:
+    """The bytes on disk below a folder, including deleted files that the process keeps open."""
+    paths = [os.path.join(parent, name) for parent, _, names in os.walk(folder) for name in names]
+    blocks = {}
+    for path in [*paths, *open_files(folder, pid)]:
+        with contextlib.suppress(OSError):
+            status = os.stat(path)
+            blocks[status.st_ino] = status.st_blocks
+    return 512 * sum(blocks.values())
+
+
+def open_files(folder: pathlib.Path, pid: int) -> Iterable[str]:
+    with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as entries:
+        for entry in entries:
+            with contextlib.suppress(OSError):
+                if os.readlink(entry).startswith(f"{folder}/"):
+                    yield entry.path

@@ -1,0 +1,302 @@
+"""Runs three members and a standby as docs/production.md sets them up, with every feature on: mutual TLS, passwords,
+backups with the drill, kept history, tenants, and the manual's memory, above which a watchdog kills. A real kube-apiserver
+runs on them, beside 100 Go clients with sessions, and pods with rollouts, calms and compactions.
+
+  scripts/test/production          300 MB for about three minutes
+  scripts/test/production --long   1 GB for an hour; needs 35 GB in TMPDIR
+
+It prints each criterion with its figure, and keeps the logs if one fails. It needs root, for a network namespace.
+"""
+
+import argparse
+import base64
+import contextlib
+import dataclasses
+import http.client
+import json
+import pathlib
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+from deployment import CONTAINER, MEMBERS, MEMORY_LIMIT, MIB, Deployment
+from monitor import JOBS, Monitor
+from servers import NOISE
+from suite import finish, isolate
+from traffic import Controller, GoClients
+
+CLIENTS = 100
+# docs/reference/sizing.md promises that this many times the quota is enough.
+DISK_FACTOR = 4
+# The seconds after which a step counts as hung, and for which the load goes on while a job has not run.
+HUNG = 900
+OVERTIME = 300
+
+
+@dataclasses.dataclass(frozen=True)
+class Form:
+    pods: int
+    quota: int
+    # The time under load with all pods, and that between two lines of progress.
+    seconds: int
+    progress: int
+    # The pods that a rollout replaces in a second, each with three writes.
+    rate: int
+    flags: dict[str, str]
+
+    @property
+    def cycle(self) -> int:
+        """The seconds of a rollout and its calm. The other intervals follow from it."""
+        return max(40, min(300, self.seconds // 3))
+
+    @property
+    def compaction(self) -> int:
+        """Clients compact after one or two of these intervals, so that older versions are only kept history."""
+        return self.cycle // 3
+
+    def settings(self) -> dict[str, str]:
+        return self.flags | {
+            "quota-backend-bytes": str(self.quota),
+            "keep-history": f"{self.cycle}s",
+            "backup-schedule": f"{self.cycle * 3 // 2}s",
+            "backup-retention": "2",
+            "backup-drill-schedule": f"{self.cycle * 2}s",
+            "corrupt-check-time": f"{self.cycle * 5 // 2}s",
+            # This is also the pause between the steps of a scrub.
+            "scrub-interval": "40ms",
+        }
+
+
+# The short form shares its machine with other suites, which can stall any process for seconds.
+PATIENT = {"election-timeout": "5000", "replica-max-lag": "25s"}
+SHORT = Form(pods=30_000, quota=1024 * MIB, seconds=120, progress=20, rate=80, flags=PATIENT)
+LONG = Form(pods=100_000, quota=3072 * MIB, seconds=3600, progress=60, rate=160, flags={})
+
+
+class Run:
+    def __init__(self, deployment: Deployment, form: Form) -> None:
+        self.deployment, self.form = deployment, form
+        self.monitor = Monitor(deployment)
+        self.clients = GoClients()
+        self.controller = Controller(self.monitor)
+        # A procedure that asks for another leader adds to this.
+        self.asked_elections = 0
+        self.first_leaders = 0
+        self.cycles = 0
+
+    @contextlib.contextmanager
+    def step(self, name: str) -> Iterator[None]:
+        """Records an error of the block, so that the run goes on."""
+        began = time.monotonic()
+        try:
+            yield
+            self.monitor.log(f"{name}: {time.monotonic() - began:.0f} s")
+        except (RuntimeError, OSError, http.client.HTTPException, subprocess.TimeoutExpired) as error:
+            self.monitor.fail("steps", f"{name}: {error}")
+
+    def wait(self, is_done: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + HUNG
+        while not is_done():
+            if self.monitor.failures["alive"]:
+                raise RuntimeError("abandoned, because a server is down")
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"not done after {HUNG} s")
+            time.sleep(0.1)
+
+    def load(self, *words: object) -> None:
+        """Runs a command of load.go."""
+        self.clients.send(*words)
+        self.wait(self.clients.is_done)
+
+    def set_up(self, go: str, kubernetes: pathlib.Path) -> None:
+        deployment, form, monitor = self.deployment, self.form, self.monitor
+        deployment.start(MEMBERS, form.settings())
+        deployment.start(["standby"], form.settings())
+        deployment.add_tenants(form.quota)
+        monitor.scrape()
+        self.first_leaders = self.elections()
+        monitor.every(2, monitor.scrape)
+        monitor.every(form.progress, self.print_progress)
+
+        key = self.controller.start(deployment.start_api_server(kubernetes, form.compaction))
+        pod = base64.b64decode(json.loads(deployment.command("ctl", "get", key, "-wjson"))["kvs"][0]["value"])
+        template = deployment.folder / "pod"
+        template.write_bytes(pod)
+        monitor.log(f"kube-apiserver is ready; creating {form.pods} pods of {len(pod)} bytes")
+        flags = [f"--pod={template}", f"--keep-history={form.cycle}s", f"--compaction={form.compaction}s"]
+        self.clients.start(deployment, [go, *flags])
+        self.load("fill", form.pods, 1500)
+        # A run on an empty database proves nothing.
+        monitor.count_from_now()
+        monitor.log(f"starting {CLIENTS} clients")
+        self.load("start", CLIENTS)
+
+    def work(self, operator: ThreadPoolExecutor) -> None:
+        """Alternates rollouts and calms, while the operator goes through the procedures in every third cycle."""
+        end = time.monotonic() + self.form.seconds
+        procedures = operator.submit(self.operate, 0)
+
+        def is_over() -> bool:
+            overtime = time.monotonic() - end
+            have_run = all(self.monitor.runs().values())
+            return overtime >= 0 and procedures.done() and (have_run or overtime > OVERTIME)
+
+        while not is_over():
+            if self.cycles and self.cycles % 3 == 0 and procedures.done() and time.monotonic() < end:
+                procedures.result()
+                procedures = operator.submit(self.operate, self.cycles // 3)
+            self.cycle(is_over)
+        procedures.result()
+
+    def cycle(self, is_over: Callable[[], bool]) -> None:
+        end = time.monotonic() + self.form.cycle
+        self.controller.is_rolling_out = True
+        self.load("rollout", self.form.rate * self.form.cycle // 5, self.form.rate)
+        self.controller.is_rolling_out = False
+        self.cycles += 1
+        self.wait(lambda: time.monotonic() >= end or is_over())
+
+    def operate(self, turn: int) -> None:
+        for procedure in PROCEDURES:
+            if not self.monitor.stopped.is_set():
+                with self.step(procedure.__name__.replace("_", " ")):
+                    procedure(self, turn)
+
+    def verify(self) -> None:
+        with self.step("check the pods of kube-apiserver"):
+            self.controller.verify()
+        with self.step("check the data of the Go clients"):
+            self.load("finish")
+        with self.step("cairn status"):
+            print(self.deployment.command("status"), flush=True)
+        self.monitor.scrape()
+
+    def elections(self) -> int:
+        return self.monitor.highest("etcd_server_leader_changes_seen_total") - self.first_leaders
+
+    def requests(self) -> str:
+        report = self.clients.report
+        failed = sum(report.failures.get("requests", {}).values())
+        go = f"{report.checks.get('requests', 0)} of Go clients ({failed} failed, slowest {report.slowest:.1f} s)"
+        return f"{go}, {self.controller.requests} to kube-apiserver"
+
+    def print_progress(self) -> None:
+        monitor = self.monitor
+        monitor.log(f"peak memory {sizes(monitor.memory)}; disk {sizes(monitor.disk)}; requests: {self.requests()}")
+
+    def judge(self) -> bool:
+        """Prints each criterion with its figure and its failures. Returns whether all are met."""
+        monitor, report = self.monitor, self.clients.report
+        failures, runs = monitor.failures, monitor.runs()
+        disk = DISK_FACTOR * self.form.quota
+        for criterion, counts in report.failures.items():
+            failures[criterion] += [f"{what} ({count} times)" for what, count in counts.items()]
+        failures["memory"] += [f"{name} exceeds it" for name, peak in monitor.memory.items() if peak > MEMORY_LIMIT]
+        failures["disk"] += [f"{name} exceeds it" for name, peak in monitor.peak_disk.items() if peak > disk]
+        failures["jobs"] += [f"{job} has not run" for job, count in runs.items() if not count]
+        if absent := [job for job in JOBS if job not in runs]:
+            failures["jobs"].append(f"cairn_background_runs_total lacks {', '.join(absent)}")
+        if self.elections() > self.asked_elections:
+            failures["leader"].append(f"{self.asked_elections} were asked for")
+        checks = {name: report.checks.get(name, 0) for name in ("leases", "history", "data", "events")}
+        for criterion in (name for name, count in checks.items() if not count):
+            failures[criterion].append("the run has ended before this was checked")
+        criteria = {
+            "steps": f"every step completes: {self.cycles} rollouts",
+            "requests": f"no request fails: {self.requests()}",
+            "leases": f"no lease is lost: {checks['leases']} checks",
+            "history": f"no history is lost: {checks['history']} reads, up to {self.form.cycle} s back",
+            "data": f"no write is lost: {checks['data']} checks",
+            "events": f"no event is lost: {checks['events']} events",
+            "alive": f"no server exits, or is killed at {CONTAINER // MIB} MiB",
+            "memory": f"peak memory is within --memory-limit, {MEMORY_LIMIT // MIB} MiB: {sizes(monitor.memory)}",
+            "disk": f"peak disk use is within {disk // MIB} MiB: {sizes(monitor.peak_disk)}",
+            "leader": f"no leader changes unasked: {self.elections()} changes",
+            "backups": f"no backup or drill fails: up to revision {monitor.highest('cairn_backup_newest_revision')}",
+            "jobs": "every job runs with all data: " + ", ".join(f"{job} {runs.get(job, '?')}" for job in JOBS),
+        }
+        for criterion, figure in criteria.items():
+            print(f"{'FAILED' if failures[criterion] else 'ok'}: {figure}", *failures[criterion], sep="\n    ")
+        return not any(failures.values())
+
+
+def save_a_snapshot(run: Run, turn: int) -> None:
+    file = run.deployment.data / "snapshot.db"
+    run.deployment.command("ctl", "snapshot", "save", str(file), at=member(run, turn + 1))
+    file.unlink()
+
+
+def defragment(run: Run, turn: int) -> None:
+    run.deployment.command("ctl", "defrag", at=member(run, turn))
+
+
+# What an operator does under load, in this order. `turn` counts the earlier runs of the procedure.
+PROCEDURES: list[Callable[[Run, int], None]] = [save_a_snapshot, defragment]
+
+
+def member(run: Run, turn: int) -> str:
+    """Each member in turn, the leader first."""
+    names = sorted(MEMBERS, key=lambda name: -run.deployment.metrics(name)["etcd_server_is_leader"])
+    return names[turn % len(names)]
+
+
+def sizes(by_server: dict[str, int]) -> str:
+    return ", ".join(f"{name} {size // MIB}" for name, size in list(by_server.items())) + " MiB"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        "scripts/test/production", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--binary", type=pathlib.Path, metavar="PATH", help="[default: CAIRN_BIN, or the release build]"
+    )
+    parser.add_argument("--long", action="store_true", help="run the long form")
+    parser.add_argument("--minutes", type=int, metavar="N", help="the time under load [default: 2, or 60 with --long]")
+    parser.add_argument("--keep", action="store_true", help="keep the logs after a success too")
+    parser.add_argument("--go", required=True, help=argparse.SUPPRESS)
+    parser.add_argument("--kubernetes", type=pathlib.Path, required=True, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if not options.binary.is_file():
+        parser.error(f"there is no {options.binary}")
+    form = LONG if options.long else SHORT
+    if options.minutes is not None:
+        form = dataclasses.replace(form, seconds=60 * options.minutes)
+    isolate()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    folder = pathlib.Path(tempfile.mkdtemp(prefix="cairn-production-")).resolve()
+    print(f"the logs are in {folder}", flush=True)
+    with contextlib.ExitStack() as stack:
+        stack.callback(shutil.rmtree, folder / "data")
+        operator = stack.enter_context(ThreadPoolExecutor(1))
+        run = Run(Deployment(stack, options.binary.resolve(), folder), form)
+        try:
+            with run.step("the run"):
+                run.set_up(options.go, options.kubernetes)
+                run.work(operator)
+                run.verify()
+        except KeyboardInterrupt:
+            run.monitor.fail("steps", "interrupted")
+        finally:
+            run.monitor.stop()
+        has_passed = run.judge()
+    if has_passed and not options.keep:
+        shutil.rmtree(folder)
+    else:
+        print_warnings(folder)
+    finish(failed=not has_passed)
+
+
+def print_warnings(folder: pathlib.Path) -> None:
+    """A CI job keeps only the output."""
+    for log in sorted(folder.glob("*.log")):
+        lines = log.read_text(errors="replace").splitlines()
+        print(f"--- {log}", *[line[:300] for line in lines if not NOISE.search(line)][-8:], sep="\n")
+
+
+if __name__ == "__main__":
+    main()
