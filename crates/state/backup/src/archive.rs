@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use backend::pace;
 use bytes::Bytes;
 use raft::SnapshotMeta;
 use sha2::{Digest as _, Sha256};
@@ -227,6 +228,7 @@ impl Archive {
         let mut hash = Sha256::new();
         let add = async |piece: Bytes| {
             hash.update(&piece);
+            pace::worked(piece.len());
             Ok(())
         };
         self.objects.read(&full.name, add).await?;

@@ -7,13 +7,15 @@
 use std::time::Duration;
 
 use crate::archive::Archive;
+use crate::attempts::{Attempts, Job, Urgency};
 use crate::control::Control;
+use crate::error::Error;
 use crate::schedule::Schedule;
 use crate::source::Source;
 use crate::timeline::Route;
 use crate::writer::TICK;
 
-/// The longest wait for the first drill of a timeline, and for another one after a failure.
+/// The longest wait for the first drill of a timeline, and for another one after one has failed or was skipped.
 const SOON: Duration = Duration::from_secs(600);
 
 pub(crate) async fn run(
@@ -21,10 +23,12 @@ pub(crate) async fn run(
     archive: &Archive,
     schedule: Option<&Schedule>,
     control: &Control,
+    attempts: &Attempts<'_, impl Source>,
 ) {
     let Some(schedule) = schedule else { return std::future::pending().await };
     // When this leader first had a backup, or last tried: by both clocks.
     let mut waiting_since = None;
+    let mut was_skipped = false;
     loop {
         source.sleep(TICK).await;
         let (manifest, drilled, failures) = {
@@ -33,10 +37,11 @@ pub(crate) async fn run(
         };
         let Some(manifest) = manifest else {
             waiting_since = None;
+            was_skipped = false;
             continue;
         };
         let (since, since_time) = *waiting_since.get_or_insert((source.elapsed(), source.time()));
-        let is_due = match drilled.filter(|_| failures == 0) {
+        let is_due = match drilled.filter(|_| failures == 0 && !was_skipped) {
             Some(last) => schedule.is_due(last, source.time()),
             None => source.elapsed() >= since + SOON || schedule.is_due(since_time, source.time()),
         };
@@ -44,7 +49,10 @@ pub(crate) async fn run(
             continue;
         }
         let began = source.elapsed();
-        let result = source.drill(archive, Route::of(&manifest)).await;
+        let drill = async { source.drill(archive, Route::of(&manifest)).await };
+        let attempt = attempts.run(Job::Drill, Urgency::Scheduled, drill).await;
+        let Some(result) = attempt.transpose() else { continue };
+        was_skipped = matches!(result, Err(Error::Skipped(_)));
         let mut state = control.state.lock();
         let Some(current) = state.published.clone() else { continue };
         match result {
@@ -54,6 +62,8 @@ pub(crate) async fn run(
                 let status = &mut state.status;
                 (status.drilled, status.drill_failures, status.drill_error) = (Some(source.time()), 0, None);
             }
+            // The member reports the reason.
+            Err(Error::Skipped(_)) => {}
             // It was pruned meanwhile. The next drill starts at once, with the new full backup.
             Err(error) if error.is_missing() && current.full.name != manifest.full.name => continue,
             Err(error) => {

@@ -31,6 +31,8 @@ pub enum Error {
     NotCovered(String),
     /// The cluster or this machine failed.
     Local(String),
+    /// A job was not run, because it does not fit into the memory or on the disk. This says nothing about the backups.
+    Skipped(String),
 }
 
 impl Error {
@@ -66,7 +68,7 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::Settings(why) | Error::NotCovered(why) | Error::Local(why) => f.write_str(why),
-            Error::Key(why) | Error::Ambiguous(why) => f.write_str(why),
+            Error::Key(why) | Error::Ambiguous(why) | Error::Skipped(why) => f.write_str(why),
             Error::Store { what, name, cause } => write!(f, "cannot {what} {name}: {cause}"),
             Error::Damaged { name, why } => write!(f, "{name} is damaged: {why}"),
         }

@@ -1,24 +1,16 @@
 //! Objects as files in a folder.
 //!
 //! The folder is often on the disk of the log. If a backup were synced as a whole, the log's syncs would wait until it is written.
-//! So files are written in steps: each is synced by itself, and followed by a pause of four times as long. With a pause as long
-//! as the sync, the slowest hundredth of the puts takes three to nine times as long as without a backup.
+//! So files are written and read at the pace of the calling thread: see [`backend::pace`].
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
+use backend::pace::{self, STEP, SteppedFile};
 use bytes::Bytes;
-
-/// Bytes written per step. With twice as many, a sync of the log takes three times as long as beside an idle disk; with half as many,
-/// the backup takes twice as long.
-const STEP: usize = 128 << 10;
-
-/// The longest pause after a step. A disk whose syncs take longer would else need hours for a backup.
-const LONGEST_PAUSE: Duration = Duration::from_millis(10);
 
 /// Creates a folder with those above it. Only its owner may read them: backups have everything.
 pub(crate) fn create(dir: &Path) -> io::Result<()> {
@@ -44,7 +36,7 @@ pub(crate) fn write(
     create(dir).map_err(words)?;
     let (unfinished, file) = create_beside(path).map_err(words)?;
     let publish = || std::fs::rename(&unfinished, path).and_then(|()| sync(dir)).map_err(words);
-    let written = fill(file, size, pieces, words).and_then(|()| publish());
+    let written = fill(&file, size, pieces, words).and_then(|()| publish());
     if written.is_err() {
         let _ = std::fs::remove_file(&unfinished);
     }
@@ -67,32 +59,32 @@ fn create_beside(path: &Path) -> io::Result<(PathBuf, File)> {
 }
 
 fn fill(
-    mut file: File,
+    file: &File,
     size: u64,
     pieces: impl IntoIterator<Item = Result<Bytes, String>>,
     words: impl Fn(io::Error) -> String,
 ) -> Result<(), String> {
-    let (mut written, mut unsynced, mut has_ended) = (0, 0, false);
+    let mut stepped = SteppedFile::new(file);
+    let mut written = 0;
+    let mut has_ended = false;
     for piece in pieces {
         let piece = piece?;
         has_ended = piece.is_empty();
-        for step in piece.chunks(STEP) {
-            file.write_all(step).map_err(&words)?;
-            written += step.len() as u64;
-            unsynced += step.len();
-            if unsynced >= STEP {
-                let began = Instant::now();
-                file.sync_data().map_err(&words)?;
-                backend::pause((4 * began.elapsed()).min(LONGEST_PAUSE));
-                unsynced = 0;
-            }
-        }
+        stepped.write_all(&piece).map_err(&words)?;
+        written += piece.len() as u64;
     }
     if written != size && !has_ended {
         // The producer of the pieces has stopped.
         return Err(words(io::Error::other(format!("it ended after {written} of {size} bytes"))));
     }
     file.sync_all().map_err(words)
+}
+
+/// Reads the next step of a file. It is empty at the end.
+pub(crate) fn read_step(file: &File) -> io::Result<Bytes> {
+    let mut step = Vec::with_capacity(STEP);
+    pace::on_disk(STEP, || file.take(STEP as u64).read_to_end(&mut step))?;
+    Ok(step.into())
 }
 
 fn sync(dir: &Path) -> io::Result<()> {

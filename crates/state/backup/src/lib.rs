@@ -32,10 +32,12 @@
 //! | module | contents |
 //! |---|---|
 //! | `writer`, `session`, `drill` | when a leader writes, which timeline it writes, and how it proves its backups |
+//! | `attempts` | why a job waits after a process has died during it |
 //! | `source`, `control` | what the writer needs from its member, and what it offers |
 //! | `catalog`, `timeline` | what a folder contains, and in which order |
 //! | `search`, `times` | from a request to a route of objects |
 //! | `replay`, `extract`, `verify` | from a route to a snapshot, to keys, or to a verdict |
+//! | `room` | how a drill stays within the memory and the disk of its member |
 //! | `prune`, `retention`, `schedule` | what is deleted, and when backups are due |
 //! | `moment`, `clock` | the map from time to revision, and where a wrong clock has made it unreliable |
 //! | `origin` | what a restored member knows about its state |
@@ -43,6 +45,7 @@
 //! | `objects`, `folder`, `http`, `proxy` | folders and buckets |
 
 mod archive;
+mod attempts;
 mod catalog;
 mod clock;
 mod codec;
@@ -64,6 +67,7 @@ mod proxy;
 mod prune;
 mod replay;
 mod retention;
+mod room;
 mod schedule;
 mod seal;
 mod search;
@@ -75,6 +79,7 @@ mod verify;
 mod writer;
 
 pub use archive::{Archive, Taken};
+pub use attempts::Job;
 pub use catalog::Catalog;
 pub use control::{Control, Status};
 pub use error::Error;
@@ -88,6 +93,7 @@ pub use origin::{Origin, default_bump, state_digest};
 pub use prune::{Removed, Surplus, retire};
 pub use replay::{Progress, rehearse, save};
 pub use retention::Retention;
+pub use room::{Room, drill_memory};
 pub use schedule::{Schedule, seconds};
 pub use seal::Keys;
 pub use search::{RestorePoint, Until, Wanted, find, settle};

@@ -11,17 +11,22 @@ mod bucket;
 mod tests;
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use backend::pace::Pace;
 use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use object_store::local::LocalFileSystem;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
-use object_store::{Error as StoreError, GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMode};
+use object_store::{
+    Error as StoreError, GetOptions, GetRange, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutMode,
+};
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 
 use crate::error::Error;
 use crate::folder;
@@ -321,7 +326,10 @@ impl Objects {
                 let source = "it was replaced during the download".into();
                 return Err(words()(StoreError::Precondition { path: path.to_string(), source }));
             }
-            let mut pieces = found.into_stream();
+            let mut pieces = match found.payload {
+                GetResultPayload::File(file, _) if from == 0 => file_pieces(file).boxed(),
+                _ => found.into_stream(),
+            };
             loop {
                 match pieces.next().await {
                     None => return Ok(()),
@@ -460,8 +468,28 @@ async fn put_file(
     size: u64,
     pieces: impl IntoIterator<Item = Result<Bytes, String>> + Send + 'static,
 ) -> Result<(), Error> {
-    let writing = tokio::task::spawn_blocking(move || folder::write(&path, size, pieces));
-    writing.await.map_err(Error::local)?.map_err(folder_error)
+    on_disk_thread(move || folder::write(&path, size, pieces))
+        .await
+        .map_err(Error::local)?
+        .map_err(folder_error)
+}
+
+/// Reads a file in steps. The library would change threads for every 8 KiB, and not give way.
+fn file_pieces(file: File) -> impl Stream<Item = Result<Bytes, StoreError>> {
+    let steps = stream::try_unfold(file, |file| async {
+        let (step, file) = on_disk_thread(move || (folder::read_step(&file), file)).await?;
+        step.map(|step| (!step.is_empty()).then_some((step, file)))
+    });
+    steps.map_err(|error| StoreError::Generic { store: "folder", source: error.into() })
+}
+
+/// Runs `work` on a thread that may wait for the disk, at the pace of the calling thread.
+fn on_disk_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    let pace = Pace::current();
+    tokio::task::spawn_blocking(move || {
+        let _paced = pace.enter();
+        work()
+    })
 }
 
 /// Aborts a multipart upload. False if the store may still have it, so that its id is needed again.

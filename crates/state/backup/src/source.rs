@@ -5,6 +5,7 @@ use std::time::Duration;
 use raft::{Entry, EntryKind, Index, Term};
 
 use crate::archive::{Archive, Taken};
+use crate::attempts::Job;
 use crate::error::Error;
 use crate::manifest::{Manifest, Parent, digest};
 use crate::moment::Moments;
@@ -59,6 +60,15 @@ pub trait Source: Send + Sync {
 
     /// Restores a route at low priority, see [`crate::rehearse`], and compares the result with the member's own state.
     fn drill(&self, archive: &Archive, route: Route) -> impl Future<Output = Result<(), Error>>;
+
+    /// Reports that a full backup or a pruning run is complete.
+    fn completed(&self, _job: Job) {}
+
+    /// Reports why a job that is due does not start. It is repeated while the job waits.
+    fn postponed(&self, _job: Job, _why: &str) {}
+
+    /// Reports that no job is due, because this member does not lead.
+    fn nothing_due(&self) {}
 }
 
 /// How a member's data began.

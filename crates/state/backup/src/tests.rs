@@ -5,7 +5,9 @@ mod accidents;
 mod cluster;
 mod deletion;
 mod first_release;
+mod jobs;
 mod model;
+mod replay;
 mod timelines_format;
 
 use std::sync::Arc;

@@ -8,14 +8,15 @@ use std::pin::pin;
 use std::time::Duration;
 
 use crate::archive::Archive;
+use crate::attempts::{Attempts, Job, Urgency};
 use crate::catalog::{Cache, Catalog, damage_note};
 use crate::control::{Control, State, Status, conflict_text};
 use crate::drill;
 use crate::error::Error;
-use crate::manifest::{Full, Manifest};
+use crate::manifest::{Full, Id, Manifest};
 use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
-use crate::prune::{Surplus, delete_manifests};
+use crate::prune::{Removed, Surplus, delete_manifests};
 use crate::retention::Retention;
 use crate::schedule::Schedule;
 use crate::seal::Key;
@@ -61,16 +62,27 @@ const SUCCESSOR_CHECK: Duration = Duration::from_secs(3);
 /// Writes backups while the member leads, until [`Control::finish`].
 pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: &Control) {
     let is_forced = source.beginning().is_forced;
-    let mut writer =
-        Writer { source, archive, plan, control, is_forced, tenure: Tenure::default(), ended: None };
+    let attempts = &Attempts::new(source, archive);
+    let mut writer = Writer {
+        source,
+        archive,
+        plan,
+        control,
+        attempts,
+        is_forced,
+        tenure: Tenure::default(),
+        ended: None,
+    };
     tokio::select! {
         biased;
         () = control.finishing() => {}
         () = register(source, archive) => {}
         () = writer.work() => {}
-        () = drill::run(source, archive, plan.drills.as_ref(), control) => {}
+        () = drill::run(source, archive, plan.drills.as_ref(), control, attempts) => {}
+        () = attempts.tidy() => {}
     }
-    if let Err(error) = writer.write_last_increment().await {
+    let (written, _) = tokio::join!(writer.write_last_increment(), attempts.remove_ended());
+    if let Err(error) = written {
         tracing::warn!(%error, "cannot write the last increment of the backups");
     }
 }
@@ -81,6 +93,15 @@ async fn register(source: &impl Source, archive: &Archive) {
         let is_done = archive.register(source.id()).await.is_ok();
         source.sleep(if is_done { REGISTRATIONS } else { AUDITS }).await;
     }
+}
+
+/// Deletes the backups that the retention does not keep, in the timeline that `writer` has written last.
+async fn prune(archive: &Archive, writer: Id, retention: Retention) -> Result<Removed, Error> {
+    let surplus = Surplus::of(archive, Some(writer), retention).await?;
+    for error in &surplus.damage {
+        tracing::error!(error, "a full backup cannot be restored; keeping an older one instead");
+    }
+    surplus.delete(archive).await
 }
 
 /// The failures of one kind of work since its last success.
@@ -127,6 +148,8 @@ struct Tenure {
     audit_due: Duration,
     /// When the last full backup was made, or was due while nothing had changed.
     full_at: i64,
+    /// Whether a full backup was uploaded, and no manifest lists it yet.
+    has_new_full: bool,
     /// When pruning is due: after a new full backup, and some time after it has failed.
     prune_due: Option<Duration>,
     /// Whether the bucket has refused a deletion since the last full backup.
@@ -138,6 +161,7 @@ struct Writer<'a, S> {
     archive: &'a Archive,
     plan: &'a Plan,
     control: &'a Control,
+    attempts: &'a Attempts<'a, S>,
     /// Whether the first session of this process has to begin a new timeline.
     is_forced: bool,
     tenure: Tenure,
@@ -157,8 +181,8 @@ impl<S: Source> Writer<'_, S> {
                 continue;
             }
             self.round_if_due().await;
-            if self.is_full_due() {
-                self.full_backup().await;
+            if let Some(urgency) = self.full_due() {
+                self.full_backup(urgency).await;
             }
             self.prune_if_due().await;
         }
@@ -178,6 +202,7 @@ impl<S: Source> Writer<'_, S> {
             self.ended = Some((before, self.source.elapsed()));
         }
         if term.is_none() {
+            self.source.nothing_due();
             self.fail_requests("this member is not the leader");
         }
         let mut state = self.control.state.lock();
@@ -271,6 +296,10 @@ impl<S: Source> Writer<'_, S> {
             session.switch(archive.cluster);
             self.write_increments().await?;
         }
+        if std::mem::take(&mut self.tenure.has_new_full) {
+            source.completed(Job::Full);
+            self.tenure.prune_due = Some(Duration::ZERO);
+        }
         if let Some(session) = self.tenure.session.as_ref().filter(|_| !self.tenure.keeps_objects) {
             let removed = delete_manifests(archive, &catalog, &session.replaced(&catalog)).await;
             self.tenure.keeps_objects = removed.refused.is_some();
@@ -345,27 +374,28 @@ impl<S: Source> Writer<'_, S> {
         manifest.objects().all(|(_, stored)| stored.is_some_and(|stored| has_key(&stored.key)))
     }
 
-    fn is_full_due(&mut self) -> bool {
+    /// Why a full backup is due, if it is.
+    fn full_due(&mut self) -> Option<Urgency> {
         if self.tenure.session.as_ref().is_none_or(|session| session.uploaded.is_some()) {
-            return false;
+            return None;
         }
         if !self.control.state.lock().fulls.is_empty() {
-            return true;
+            return Some(Urgency::Requested);
         }
         if self.source.elapsed() < self.tenure.fulls.retry_at {
-            return false;
+            return None;
         }
-        let Some(manifest) = self.manifest() else { return true };
+        let Some(manifest) = self.manifest() else { return Some(Urgency::Needed) };
         // After a key change, the new key alone must be enough to restore.
         let key = self.archive.keys.first().map(Key::id);
         let has_one_key =
             manifest.objects().all(|(_, stored)| stored.is_some_and(|stored| stored.key == key));
         if !has_one_key && !is_planted(Fault::KeepsChainAfterKeyChange) {
-            return true;
+            return Some(Urgency::Needed);
         }
         let now = self.source.time();
         if !self.plan.schedule.is_due(self.tenure.full_at, now) {
-            return false;
+            return None;
         }
         // Copies of an unchanged state would push out backups that differ.
         let has_changed = self.source.moments().newest(now).index > manifest.full.index;
@@ -373,16 +403,19 @@ impl<S: Source> Writer<'_, S> {
             self.tenure.full_at = now;
             self.report();
         }
-        has_changed
+        has_changed.then_some(Urgency::Scheduled)
     }
 
-    async fn full_backup(&mut self) {
+    async fn full_backup(&mut self, urgency: Urgency) {
         let waiting = std::mem::take(&mut self.control.state.lock().fulls);
-        let uploaded = self.upload_full().await;
+        // A request may have arrived since the urgency was determined.
+        let urgency = if waiting.is_empty() { urgency } else { Urgency::Requested };
+        let Some(uploaded) = self.upload_full(urgency).await.transpose() else { return };
         self.tenure.fulls.record(&uploaded, self.source.elapsed());
         let result = match uploaded {
             Ok(full) => {
-                (self.tenure.full_at, self.tenure.prune_due) = (full.time, Some(Duration::ZERO));
+                self.tenure.full_at = full.time;
+                self.tenure.has_new_full = true;
                 if let Some(session) = &mut self.tenure.session {
                     session.uploaded = Some(full.clone());
                 }
@@ -400,10 +433,10 @@ impl<S: Source> Writer<'_, S> {
         waiting.into_iter().for_each(|reply| drop(reply.send(result.clone())));
     }
 
-    /// Uploads a full backup, with rounds in between.
-    async fn upload_full(&mut self) -> Result<Full, Error> {
-        let Writer { source, archive, .. } = *self;
-        self.beside_rounds(async move {
+    /// Uploads a full backup, with rounds in between. None if it has to wait.
+    async fn upload_full(&mut self, urgency: Urgency) -> Result<Option<Full>, Error> {
+        let Writer { source, archive, attempts, .. } = *self;
+        let upload = async move {
             let taken = source.take().await.map_err(Error::Local)?;
             let full = archive.write_full(taken, source.random()).await?;
             // The state may be published before the member has recorded its last entry.
@@ -411,8 +444,8 @@ impl<S: Source> Writer<'_, S> {
                 source.sleep(Duration::from_millis(10)).await;
             }
             Ok(Full { entry: fingerprint(source, full.index).await?.unwrap_or_default(), ..full })
-        })
-        .await
+        };
+        self.beside_rounds(attempts.run(Job::Full, urgency, upload)).await
     }
 
     /// Runs work that takes long, with rounds in between.
@@ -449,26 +482,22 @@ impl<S: Source> Writer<'_, S> {
         {
             return;
         }
-        let surplus = Surplus::of(self.archive, Some(session.writer), self.plan.retention);
-        let pruned = match self.beside_rounds(surplus).await {
-            Ok(surplus) => {
-                for error in &surplus.damage {
-                    tracing::error!(error, "a full backup cannot be restored; keeping an older one instead");
-                }
-                if !surplus.lost.is_empty() {
-                    // The status must not promise what is deleted.
-                    (self.tenure.audit_due, self.tenure.round_due.0) = (Duration::ZERO, Duration::ZERO);
-                }
-                surplus.delete(self.archive).await
-            }
-            Err(error) => Err(error),
-        };
+        let Writer { source, archive, plan, attempts, .. } = *self;
+        let pruning = prune(archive, session.writer, plan.retention);
+        let pruning = attempts.run(Job::Pruning, Urgency::Scheduled, pruning);
+        let Some(pruned) = self.beside_rounds(pruning).await.transpose() else { return };
+        if !pruned.as_ref().is_ok_and(|removed| removed.names.is_empty()) {
+            // The status must not promise what is deleted.
+            self.tenure.audit_due = Duration::ZERO;
+            self.tenure.round_due.0 = Duration::ZERO;
+        }
         let refused = pruned.map_or_else(Some, |removed| removed.refused);
         self.tenure.keeps_objects = refused.is_some();
         self.tenure.prune_due = refused.as_ref().map(|_| self.source.elapsed() + PRUNE_RETRY);
         self.control.state.lock().status.retention_error = refused.as_ref().map(Error::to_string);
-        if let Some(error) = refused {
-            tracing::warn!(%error, "cannot delete backups that are no longer needed");
+        match refused {
+            None => source.completed(Job::Pruning),
+            Some(error) => tracing::warn!(%error, "cannot delete backups that are no longer needed"),
         }
     }
 

@@ -3,12 +3,10 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::human_size;
 use api::limits::TXN_STACK_BYTES;
 use backup::{
     Archive, Beginning, Control, Error, Full, Moment, Moments, Origin, Route, Source, Taken, time_text,
@@ -23,8 +21,10 @@ use wal::LogReader;
 
 use crate::background::give_way;
 use crate::config::Backups;
+use crate::jobs::Job;
 use crate::member::Member;
 use crate::snapshots::backup::{BackupError, begin_backup};
+use crate::snapshots::drill;
 use crate::spawn;
 
 /// The pieces of a full backup that are read ahead of the upload.
@@ -36,9 +36,6 @@ pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
 
 /// How long a stopping member waits for an increment once it has closed its connections, or if the last round has failed.
 const LAST_INCREMENT: Duration = Duration::from_secs(5);
-
-/// The free space that a restore drill leaves to the member.
-const SPARE: u64 = 256 << 20;
 
 /// What the member shares with its backup thread.
 #[derive(Default)]
@@ -68,7 +65,7 @@ pub(crate) fn run(member: &Arc<Member>, reader: &LogReader, backups: &Backups) {
 
 fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io::Result<()> {
     // The threads that the runtime starts inherit the priority.
-    give_way();
+    let _paced = give_way(member.backend().pace());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let archive =
         Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
@@ -76,7 +73,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     let beginning = Beginning { parent, is_forced: member.config().force_new_cluster };
     let source = ThisMember { member: Arc::clone(member), reader, beginning };
     // A drill that was interrupted has left its files.
-    let _ = std::fs::remove_dir_all(drill_dir(member));
+    let _ = std::fs::remove_dir_all(member.config().dir().drill());
     let control = &member.scheduled_backups.control;
     runtime.block_on(async {
         let mut writing = pin!(backup::run(&source, &archive, &backups.plan, control));
@@ -165,22 +162,12 @@ pub async fn back_up_now(member: &Member) -> Result<Full, String> {
     member.scheduled_backups.control.back_up().await
 }
 
-fn drill_dir(member: &Member) -> PathBuf {
-    member.config().dir().drill()
-}
-
-/// Restores a route beside the member's data, and compares the hashes of both.
-fn drill(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) -> Result<(), Error> {
-    let needed = 3 * route.full.size + 2 * route.log.iter().map(|part| part.size).sum::<u64>() + SPARE;
-    if let Some(free) = crate::disk_free(member).filter(|free| *free < needed) {
-        let (needed, free) = (human_size(needed), human_size(free));
-        return Err(Error::Local(format!("it needs {needed} in the data directory, where {free} are free")));
+fn job_of(job: backup::Job) -> Job {
+    match job {
+        backup::Job::Full => Job::Backup,
+        backup::Job::Drill => Job::Drill,
+        backup::Job::Pruning => Job::Pruning,
     }
-    let dir = drill_dir(member);
-    std::fs::create_dir_all(&dir).map_err(|error| Error::Local(format!("{}: {error}", dir.display())))?;
-    let restored = runtime.block_on(backup::rehearse(archive, route, &dir));
-    let _ = std::fs::remove_dir_all(&dir);
-    backups::check_drill(member.store(), route, &restored?)
 }
 
 struct ThisMember {
@@ -282,8 +269,22 @@ impl Source for ThisMember {
         let (done, result) = oneshot::channel();
         // It inherits the low priority, and needs the stack of the thread that applies entries.
         let thread = std::thread::Builder::new().name("backup-drill".to_owned()).stack_size(TXN_STACK_BYTES);
-        let started = thread.spawn(move || drop(done.send(drill(&member, &archive, &route, &runtime))));
+        let started = thread.spawn(move || drop(done.send(drill::run(&member, &archive, &route, &runtime))));
         started.map_err(|error| Error::Local(error.to_string()))?;
         result.await.unwrap_or_else(|_| Err(Error::Local("it panicked".to_owned())))
+    }
+
+    fn completed(&self, job: backup::Job) {
+        self.member.jobs().completed(job_of(job));
+    }
+
+    fn postponed(&self, job: backup::Job, why: &str) {
+        self.member.jobs().skip(job_of(job), why);
+    }
+
+    fn nothing_due(&self) {
+        for job in [Job::Backup, Job::Drill, Job::Pruning] {
+            self.member.jobs().not_due(job);
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! A cluster without a network: one state machine and its log, of which each member has its own view and its own clock.
 
+use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use raft::{Entry, EntryKind, Index, Term};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::{Archive, Beginning, Control, Error, Moment, Moments, Plan, Route, Source, Taken};
+use crate::{Archive, Beginning, Control, Error, Job, Moment, Moments, Plan, Route, Source, Taken};
 
 /// The time at which tests begin, in seconds since 1970.
 pub(super) const EPOCH: i64 = 1_700_000_000;
@@ -104,7 +105,14 @@ pub(super) struct Cluster {
     dice: Dice,
     backend: Backend,
     views: [View; 3],
-    fails_fulls: AtomicBool,
+    pub(super) fails_fulls: AtomicBool,
+    pub(super) skips_drills: AtomicBool,
+    /// How many drills were started.
+    pub(super) drills: AtomicU64,
+    /// The jobs that were completed, in order.
+    pub(super) completed: Mutex<Vec<Job>>,
+    /// The jobs that were postponed since their last completion, with the reason.
+    pub(super) postponed: Mutex<BTreeMap<Job, String>>,
 }
 
 /// What one member knows.
@@ -163,6 +171,10 @@ impl Cluster {
             backend,
             views: Default::default(),
             fails_fulls: false.into(),
+            skips_drills: false.into(),
+            drills: 0.into(),
+            completed: Mutex::default(),
+            postponed: Mutex::default(),
         });
         let ticking = Arc::downgrade(&cluster);
         tokio::spawn(async move {
@@ -262,7 +274,7 @@ impl Cluster {
         self.propose(request.encode_to_vec());
     }
 
-    fn propose(&self, data: Vec<u8>) {
+    pub(super) fn propose(&self, data: Vec<u8>) {
         let (index, term) = (Index(self.index() + 1), Term(self.inner.lock().term));
         self.append(Entry { term, index, kind: EntryKind::Normal, data: data.into() });
     }
@@ -441,11 +453,25 @@ impl Source for Member {
     }
 
     async fn drill(&self, archive: &Archive, route: Route) -> Result<(), Error> {
-        let hash = crate::rehearse(archive, &route, scratch().path()).await?;
+        self.cluster.drills.fetch_add(1, Relaxed);
+        if self.cluster.skips_drills.load(Relaxed) {
+            return Err(Error::Skipped("it does not fit".to_owned()));
+        }
+        let hash = crate::rehearse(archive, &route, scratch().path(), crate::Room::Unlimited).await?;
         let crate::Target::Entry(index) = route.target else {
             unreachable!("a drill restores the end of a manifest")
         };
         assert_eq!(hash, self.cluster.state(index).unwrap().hash);
+        self.completed(Job::Drill);
         Ok(())
+    }
+
+    fn completed(&self, job: Job) {
+        self.cluster.completed.lock().push(job);
+        self.cluster.postponed.lock().remove(&job);
+    }
+
+    fn postponed(&self, job: Job, why: &str) {
+        self.cluster.postponed.lock().insert(job, why.to_owned());
     }
 }

@@ -355,6 +355,10 @@ impl World {
         self.other.borrow_mut().iter_mut().for_each(|(_, process)| *process = None);
         self.production.write();
         sleep(Duration::from_secs(700)).await;
+        if self.production.postponed.lock().contains_key(&crate::Job::Drill) {
+            // The wait after two leaders have died during a drill.
+            sleep(Duration::from_secs(2_400)).await;
+        }
         let control = Arc::clone(&self.processes.borrow()[self.production.leader()].control);
         for timeline in control.status().conflicts {
             crate::retire(&self.oracle(), timeline, |_| {}).await.map_err(|error| error.to_string())?;

@@ -1,0 +1,225 @@
+//! Keeps a job that ends its process from ending one leader after another.
+//!
+//! A leader writes the empty object `job/JOB-MEMBER-UNIQUE` before it starts a job. It deletes that
+//! record when the job ends in any way that the process survives, including a leader change and an
+//! orderly stop. If the bucket refuses the deletion, an object with the suffix `.ended` cancels it.
+//!
+//! So a record of another process means that the job is still running there, or that the process
+//! has died. The job then waits, and each further record makes the wait four times as long. The wait
+//! counts from when this process first saw the record, so it needs no correct clock. A success
+//! removes all records of the job. Earlier releases ignore the folder.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::source::Source;
+use crate::writer::{AUDITS, TICK};
+
+/// The folder of the records.
+const JOBS: &str = "job";
+
+/// The suffix of the object that cancels a record.
+const ENDED: &str = ".ended";
+
+/// The time that a former leader has to remove its record before the wait is reported.
+const HANDOVER: Duration = Duration::from_secs(4);
+
+/// The long-running work of a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Job {
+    /// A full backup.
+    Full,
+    /// A restore drill.
+    Drill,
+    /// The deletion of backups that the retention does not keep.
+    Pruning,
+}
+
+impl Job {
+    /// The prefix of the names of its records.
+    fn prefix(self) -> String {
+        let name = match self {
+            Job::Full => "full",
+            Job::Drill => "drill",
+            Job::Pruning => "pruning",
+        };
+        format!("{JOBS}/{name}-")
+    }
+}
+
+/// Why a job is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// An operator has requested it.
+    Requested,
+    /// New writes cannot be restored without it.
+    Needed,
+    /// Its time has come.
+    Scheduled,
+}
+
+impl Urgency {
+    /// How long the job waits after so many attempts that have not ended.
+    fn delay(self, attempts: usize) -> Duration {
+        let (first, longest) = match self {
+            Urgency::Requested => (0, 0),
+            Urgency::Needed => (5, 300),
+            Urgency::Scheduled => (600, 86_400),
+        };
+        let factor = attempts.checked_sub(1).map_or(0, |further| 1 << (2 * further.min(8)));
+        Duration::from_secs((first * factor).min(longest))
+    }
+}
+
+/// The records of one job at the last listing.
+#[derive(Clone, Default)]
+struct Records {
+    /// The attempts of other processes that have not ended.
+    open: BTreeSet<String>,
+    /// The records that an object with the suffix [`ENDED`] cancels.
+    cancelled: Vec<String>,
+    /// When the newest open one was first seen.
+    since: Duration,
+    /// When a waiting job lists the folder again.
+    expires: Duration,
+}
+
+impl Records {
+    fn time_left(&self, urgency: Urgency, now: Duration) -> Duration {
+        (self.since + urgency.delay(self.open.len())).saturating_sub(now)
+    }
+}
+
+/// The attempts at jobs, as one process sees them.
+pub(crate) struct Attempts<'a, S> {
+    source: &'a S,
+    archive: &'a Archive,
+    listed: Mutex<BTreeMap<Job, Records>>,
+    /// The records that are still to be removed from the folder.
+    ended: Mutex<BTreeSet<String>>,
+}
+
+/// Marks an attempt as ended when it is dropped, so also when its job is cancelled.
+struct Running<'a> {
+    record: String,
+    ended: &'a Mutex<BTreeSet<String>>,
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.ended.lock().insert(std::mem::take(&mut self.record));
+    }
+}
+
+impl<'a, S: Source> Attempts<'a, S> {
+    pub(crate) fn new(source: &'a S, archive: &'a Archive) -> Self {
+        Attempts { source, archive, listed: Mutex::default(), ended: Mutex::default() }
+    }
+
+    /// Runs `work` as an attempt at `job`. Returns none if the job has to wait; call it again then.
+    pub(crate) async fn run<T>(
+        &self,
+        job: Job,
+        urgency: Urgency,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<Option<T>, Error> {
+        let Some(earlier) = self.admit(job, urgency).await? else { return Ok(None) };
+        let record = format!("{}{:x}-{:016x}", job.prefix(), self.source.id(), self.source.random());
+        let running = Running { record, ended: &self.ended };
+        // Pruning must work in a bucket that is too full for the record.
+        let _ = self.archive.objects.put(&running.record, Vec::new()).await;
+        let result = work.await;
+        drop(running);
+        if result.is_ok() {
+            self.ended.lock().extend(earlier.open);
+            self.remove_cancelled(&earlier.cancelled).await;
+        }
+        self.remove_ended().await;
+        result.map(Some)
+    }
+
+    /// Returns the records of a job if it may start. Otherwise reports why it waits.
+    async fn admit(&self, job: Job, urgency: Urgency) -> Result<Option<Records>, Error> {
+        let known = self.listed.lock().get(&job).cloned().unwrap_or_default();
+        let now = self.source.elapsed();
+        if now < known.expires && !known.time_left(urgency, now).is_zero() {
+            return Ok(None);
+        }
+        let (open, cancelled) = self.list(job).await?;
+        let since = if open.is_subset(&known.open) { known.since } else { now };
+        let expires = now + (now - since).min(AUDITS);
+        let records = Records { open, cancelled, since, expires };
+        self.listed.lock().insert(job, records.clone());
+        let left = records.time_left(urgency, now);
+        if left.is_zero() {
+            return Ok(Some(records));
+        }
+        if now >= since + HANDOVER {
+            let members = records.open.iter().filter_map(|record| record.split('-').nth(1));
+            let mut members: Vec<&str> = members.collect();
+            members.dedup();
+            let why = format!(
+                "member {} has died during it, or is still running it; the next attempt waits up to {} min",
+                members.join(" and member "),
+                urgency.delay(records.open.len()).as_secs().div_ceil(60)
+            );
+            self.source.postponed(job, &why);
+        }
+        Ok(None)
+    }
+
+    /// The open and the cancelled records of a job.
+    async fn list(&self, job: Job) -> Result<(BTreeSet<String>, Vec<String>), Error> {
+        let ended = self.ended.lock().clone();
+        let prefix = job.prefix();
+        let mut open = BTreeSet::new();
+        let mut cancelled = Vec::new();
+        let names = self.archive.objects.list(JOBS).await?.into_iter().map(|object| object.name);
+        for name in names.filter(|name| name.starts_with(&prefix) && !ended.contains(name)) {
+            // The listing is sorted, so a record precedes the object that cancels it.
+            if let Some(record) = name.strip_suffix(ENDED) {
+                open.remove(record);
+                cancelled.push(record.to_owned());
+            } else {
+                open.insert(name);
+            }
+        }
+        Ok((open, cancelled))
+    }
+
+    /// Removes the records of cancelled jobs, and those that a failing bucket has kept. Never returns.
+    pub(crate) async fn tidy(&self) {
+        loop {
+            let is_done = self.remove_ended().await;
+            self.source.sleep(if is_done { TICK } else { AUDITS }).await;
+        }
+    }
+
+    /// Removes the records of the attempts that have ended. False if the bucket has failed.
+    pub(crate) async fn remove_ended(&self) -> bool {
+        let objects = &self.archive.objects;
+        let ended = self.ended.lock().clone();
+        for record in ended {
+            if objects.delete(&record).await.is_err()
+                && objects.put(&format!("{record}{ENDED}"), Vec::new()).await.is_err()
+            {
+                return false;
+            }
+            self.ended.lock().remove(&record);
+        }
+        true
+    }
+
+    /// Deletes cancelled records, if the bucket allows that by now.
+    async fn remove_cancelled(&self, records: &[String]) {
+        let objects = &self.archive.objects;
+        if !records.is_empty() && objects.delete_all(records).await.1.is_none() {
+            let notes: Vec<String> = records.iter().map(|record| format!("{record}{ENDED}")).collect();
+            let _ = objects.delete_all(&notes).await;
+        }
+    }
+}
