@@ -35,7 +35,7 @@ func startApplication(number int) *application {
 	}()
 	put(client, prefix+"alive", "", clientv3.WithLease(session.Lease()))
 	a := &application{client, prefix, watch(client, prefix)}
-	every(3*time.Second, a.step)
+	every(*pause, a.step)
 	return a
 }
 

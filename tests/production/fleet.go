@@ -8,7 +8,6 @@ import (
 	"hash/crc32"
 	random "math/rand/v2"
 	"sync"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
@@ -84,13 +83,13 @@ func (p *pod) record(response *clientv3.TxnResponse) {
 // start begins what goes on during a calm too: a watch, updates of random pods, and lists.
 func (f *fleet) start() {
 	f.events = watch(f.client, podPrefix)
-	every(100*time.Millisecond, func() {
+	every(*pause/30, func() {
 		number := random.N(len(f.pods))
 		f.pods[number].Lock()
 		defer f.pods[number].Unlock()
 		f.write(number, f.newVersion(number))
 	})
-	every(10*time.Second, func() { get(f.client, namespace(random.N(len(f.pods))), clientv3.WithPrefix()) })
+	every(*pause*3, func() { get(f.client, namespace(random.N(len(f.pods))), clientv3.WithPrefix()) })
 }
 
 // rollOut deletes the oldest pods. It creates a successor for each, and updates that once.

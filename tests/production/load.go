@@ -33,6 +33,7 @@ var (
 	template   = flag.String("pod", "", "a file with a pod as Kubernetes stores it")
 	kept       = flag.Duration("keep-history", 0, "as the members have it")
 	compaction = flag.Duration("compaction", 0, "the interval of compactions")
+	pause      = flag.Duration("pause", 0, "between the writes of an application; the other rates of a calm follow from it")
 
 	running, stop = context.WithCancel(context.Background())
 	loops         sync.WaitGroup

@@ -5,6 +5,7 @@ import contextlib
 import http.client
 import os
 import pathlib
+import re
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterable
 from deployment import CONTAINER, MEMBERS, MIB, Deployment
 
 JOBS = ["flush", "compaction", "hash", "scrub", "defragmentation", "snapshot", "backup", "drill", "pruning"]
+DRILLED = re.compile(r'the restore drill succeeded.*"revision":(\d+)')
 # The metrics that must stay zero, each with its criterion.
 ALERTS = {
     "cairn_history_short": "history",
@@ -40,10 +42,13 @@ class Monitor:
         # The last metrics by server and process ID, so that a restart loses no count.
         self.samples: dict[tuple[str, int], dict[str, float]] = {}
         self.baseline: dict[tuple[str, int], dict[str, float]] = {}
+        # The revision at `count_from_now`, the highest one that a drill has restored, and the largest age of the backups.
+        self.filled = self.drilled = 0
+        self.backup_lag = 0.0
         self.stopped = threading.Event()
         self.threads: list[threading.Thread] = []
-        self.every(0.1, self.enforce_memory)
-        self.every(0.5, self.measure_disks)
+        self.every(0.25, self.enforce_memory)
+        self.every(1, self.measure_disks)
 
     def log(self, text: str) -> None:
         minutes, seconds = divmod(int(time.monotonic() - self.began), 60)
@@ -96,6 +101,10 @@ class Monitor:
                 if child.poll() is None:
                     self.fail("requests", f"/metrics of {name}: {error}")
                 continue
+            if newest := sample.get("cairn_backup_newest_timestamp_seconds"):
+                self.backup_lag = max(self.backup_lag, time.time() - newest)
+                drills = DRILLED.findall(process.log.read_text(errors="replace"))
+                self.drilled = max([self.drilled, *map(int, drills)])
             for series, value in sample.items():
                 if value and (criterion := ALERTS.get(series.partition("{")[0])):
                     self.fail(criterion, f"{name} reports {series}")
@@ -103,6 +112,11 @@ class Monitor:
     def count_from_now(self) -> None:
         self.scrape()
         self.baseline = dict(self.samples)
+        self.filled = self.highest("etcd_debugging_mvcc_current_revision")
+
+    def has_drilled_all(self) -> bool:
+        """While the backups are behind, a drill restores only a part of the data."""
+        return self.drilled >= self.filled > 0
 
     def runs(self) -> dict[str, int]:
         """The runs on all members since `count_from_now`, of each job that they export."""

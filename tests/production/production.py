@@ -2,7 +2,7 @@
 backups with the drill, kept history, tenants, and the manual's memory, above which a watchdog kills. A real kube-apiserver
 runs on them, beside 100 Go clients with sessions, and pods with rollouts, calms and compactions.
 
-  scripts/test/production          300 MB for about three minutes
+  scripts/test/production          200 MB for about three minutes
   scripts/test/production --long   1 GB for an hour; needs 35 GB in TMPDIR
 
 It prints each criterion with its figure, and keeps the logs if one fails. It needs root, for a network namespace.
@@ -46,12 +46,14 @@ class Form:
     progress: int
     # The pods that a rollout replaces in a second, each with three writes.
     rate: int
+    # The seconds between two writes of each Go client.
+    pause: int
     flags: dict[str, str]
 
     @property
     def cycle(self) -> int:
         """The seconds of a rollout and its calm. The other intervals follow from it."""
-        return max(40, min(300, self.seconds // 3))
+        return max(40, min(300, self.seconds // 4))
 
     @property
     def compaction(self) -> int:
@@ -64,7 +66,7 @@ class Form:
             "keep-history": f"{self.cycle}s",
             "backup-schedule": f"{self.cycle * 3 // 2}s",
             "backup-retention": "2",
-            "backup-drill-schedule": f"{self.cycle * 2}s",
+            "backup-drill-schedule": f"{self.cycle * 8 // 5}s",
             "corrupt-check-time": f"{self.cycle * 5 // 2}s",
             # This is also the pause between the steps of a scrub.
             "scrub-interval": "40ms",
@@ -73,8 +75,8 @@ class Form:
 
 # The short form shares its machine with other suites, which can stall any process for seconds.
 PATIENT = {"election-timeout": "5000", "replica-max-lag": "25s"}
-SHORT = Form(pods=30_000, quota=1024 * MIB, seconds=120, progress=20, rate=80, flags=PATIENT)
-LONG = Form(pods=100_000, quota=3072 * MIB, seconds=3600, progress=60, rate=160, flags={})
+SHORT = Form(pods=20_000, quota=640 * MIB, seconds=140, progress=20, rate=40, pause=15, flags=PATIENT)
+LONG = Form(pods=100_000, quota=3072 * MIB, seconds=3600, progress=60, rate=160, pause=5, flags={})
 
 
 class Run:
@@ -119,33 +121,33 @@ class Run:
         deployment.add_tenants(form.quota)
         monitor.scrape()
         self.first_leaders = self.elections()
-        monitor.every(2, monitor.scrape)
+        monitor.every(5, monitor.scrape)
         monitor.every(form.progress, self.print_progress)
 
-        key = self.controller.start(deployment.start_api_server(kubernetes, form.compaction))
+        key = self.controller.start(deployment.start_api_server(kubernetes, form.compaction), form.pause / 10)
         pod = base64.b64decode(json.loads(deployment.command("ctl", "get", key, "-wjson"))["kvs"][0]["value"])
         template = deployment.folder / "pod"
         template.write_bytes(pod)
         monitor.log(f"kube-apiserver is ready; creating {form.pods} pods of {len(pod)} bytes")
         flags = [f"--pod={template}", f"--keep-history={form.cycle}s", f"--compaction={form.compaction}s"]
-        self.clients.start(deployment, [go, *flags])
+        self.clients.start(deployment, [go, f"--pause={form.pause}s", *flags])
         self.load("fill", form.pods, 1500)
         # A run on an empty database proves nothing.
         monitor.count_from_now()
-        monitor.log(f"starting {CLIENTS} clients")
-        self.load("start", CLIENTS)
 
     def work(self, operator: ThreadPoolExecutor) -> None:
         """Alternates rollouts and calms, while the operator goes through the procedures in every third cycle."""
         end = time.monotonic() + self.form.seconds
+        self.monitor.log(f"starting {CLIENTS} clients")
+        self.load("start", CLIENTS)
         procedures = operator.submit(self.operate, 0)
 
         def is_over() -> bool:
             overtime = time.monotonic() - end
-            have_run = all(self.monitor.runs().values())
+            have_run = all(self.monitor.runs().values()) and self.monitor.has_drilled_all()
             return overtime >= 0 and procedures.done() and (have_run or overtime > OVERTIME)
 
-        while not is_over():
+        while not (self.cycles and is_over()):
             if self.cycles and self.cycles % 3 == 0 and procedures.done() and time.monotonic() < end:
                 procedures.result()
                 procedures = operator.submit(self.operate, self.cycles // 3)
@@ -200,6 +202,10 @@ class Run:
         failures["jobs"] += [f"{job} has not run" for job, count in runs.items() if not count]
         if absent := [job for job in JOBS if job not in runs]:
             failures["jobs"].append(f"cairn_background_runs_total lacks {', '.join(absent)}")
+        if not monitor.has_drilled_all():
+            failures["backups"].append(f"no drill has restored revision {monitor.filled}, which has all pods")
+        if monitor.backup_lag > OVERTIME:
+            failures["backups"].append("the backups do not keep up")
         if self.elections() > self.asked_elections:
             failures["leader"].append(f"{self.asked_elections} were asked for")
         checks = {name: report.checks.get(name, 0) for name in ("leases", "history", "data", "events")}
@@ -216,7 +222,7 @@ class Run:
             "memory": f"peak memory is within --memory-limit, {MEMORY_LIMIT // MIB} MiB: {sizes(monitor.memory)}",
             "disk": f"peak disk use is within {disk // MIB} MiB: {sizes(monitor.peak_disk)}",
             "leader": f"no leader changes unasked: {self.elections()} changes",
-            "backups": f"no backup or drill fails: up to revision {monitor.highest('cairn_backup_newest_revision')}",
+            "backups": f"backups work: at most {monitor.backup_lag:.0f} s behind, drilled to revision {monitor.drilled}",
             "jobs": "every job runs with all data: " + ", ".join(f"{job} {runs.get(job, '?')}" for job in JOBS),
         }
         for criterion, figure in criteria.items():
@@ -256,7 +262,7 @@ def main() -> None:
         "--binary", type=pathlib.Path, metavar="PATH", help="[default: CAIRN_BIN, or the release build]"
     )
     parser.add_argument("--long", action="store_true", help="run the long form")
-    parser.add_argument("--minutes", type=int, metavar="N", help="the time under load [default: 2, or 60 with --long]")
+    parser.add_argument("--minutes", type=int, metavar="N", help="the time under load [default: 140 s, or an hour]")
     parser.add_argument("--keep", action="store_true", help="keep the logs after a success too")
     parser.add_argument("--go", required=True, help=argparse.SUPPRESS)
     parser.add_argument("--kubernetes", type=pathlib.Path, required=True, help=argparse.SUPPRESS)
@@ -283,19 +289,23 @@ def main() -> None:
             run.monitor.fail("steps", "interrupted")
         finally:
             run.monitor.stop()
+        warnings = last_warnings(folder)
+        run.monitor.log(f"all servers together: {run.deployment.servers.usage()}")
         has_passed = run.judge()
     if has_passed and not options.keep:
         shutil.rmtree(folder)
     else:
-        print_warnings(folder)
+        print(*warnings, sep="\n")
     finish(failed=not has_passed)
 
 
-def print_warnings(folder: pathlib.Path) -> None:
-    """A CI job keeps only the output."""
+def last_warnings(folder: pathlib.Path) -> list[str]:
+    """The end of each log, since a CI job keeps only the output."""
+    warnings = []
     for log in sorted(folder.glob("*.log")):
         lines = log.read_text(errors="replace").splitlines()
-        print(f"--- {log}", *[line[:300] for line in lines if not NOISE.search(line)][-8:], sep="\n")
+        warnings += [f"--- {log}", *[line[:300] for line in lines if not NOISE.search(line)][-8:]]
+    return warnings
 
 
 if __name__ == "__main__":

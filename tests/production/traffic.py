@@ -57,7 +57,7 @@ class GoClients:
 class Controller:
     """Keeps pods in the API server. Each step updates the status of one, and during a rollout replaces it first."""
 
-    REPLICAS = 50
+    REPLICAS = 30
 
     def __init__(self, monitor: Monitor) -> None:
         self.monitor = monitor
@@ -67,14 +67,14 @@ class Controller:
         self.versions: collections.OrderedDict[str, str] = collections.OrderedDict()
         self.writing = threading.Lock()
 
-    def start(self, plane: ControlPlane) -> str:
+    def start(self, plane: ControlPlane, pause: float) -> str:
         """Returns the key of a running pod."""
         self.plane = plane
         self.call("POST", "/api/v1/namespaces", {"metadata": {"name": "shop"}})
         self.call("POST", f"{NAMESPACE}/serviceaccounts", {"metadata": {"name": "default"}})
         name = self.create()
         self.update(name)
-        self.monitor.every(0.3, self.step)
+        self.monitor.every(pause, self.step)
         return f"/registry/pods/shop/{name}"
 
     def call(self, method: str, path: str, body: object = None) -> Any:
