@@ -343,6 +343,7 @@ fn measuring(command: Command) -> Command {
                 .value_parser(value_parser!(f64))
                 .help("length of each window [default: 5, quick 1]"),
         )
+        .arg(count("warmup", "seconds of load before each window [default: 3, quick 0.3]"))
         .arg(count("members", "members of each system that is started here [default: 1]"))
         .arg(count("threads", "driver threads [default: one per core, at most 4]"))
         .arg(count("clients", "clients in the rows with 1,000 [default: 1000]"))
@@ -466,9 +467,10 @@ fn measure(matches: &ArgMatches, systems: Vec<System>, check: bool) -> Result<Me
     let seconds = matches.get_one::<f64>("seconds").copied().unwrap_or(if quick { 1.0 } else { 5.0 });
     ensure!(seconds > 0.0 && seconds <= 3600.0, "--seconds must be above 0 and at most 3600");
     let gigabytes = matches.get_one("gigabytes").copied();
+    let warmup = number(matches, "warmup").map(|seconds| Duration::from_secs(seconds as u64));
     let settings = Settings {
         threads: number(matches, "threads").unwrap_or_else(|| cores().min(4)),
-        warmup: if quick { Duration::from_millis(300) } else { WARM_UP },
+        warmup: warmup.unwrap_or(if quick { Duration::from_millis(300) } else { WARM_UP }),
         window: Duration::from_secs_f64(seconds),
         reduced: quick,
         gigabytes,
@@ -621,7 +623,7 @@ mod tests {
         let base = ["benches", "run", "--endpoint", "127.0.0.1:1", "--gigabytes=0.5"];
         let Ok(Task::Measure(sized)) = parsed(&base) else { panic!("refused") };
         assert_eq!((sized.rounds, sized.settings.gigabytes), (1, Some(0.5)));
-        assert_eq!(sized.rows.len(), 8);
+        assert_eq!(sized.rows.len(), 11);
         assert!(parsed(&[&base[..], &["--rows=put-hashkv"]].concat()).is_ok());
         assert!(parsed(&[&base[..], &["--rows=put-1"]].concat()).is_err());
     }

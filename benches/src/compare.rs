@@ -41,7 +41,8 @@ pub(crate) const ETCD: &str = "etcd";
 impl System {
     fn takes(&self, row: &Row) -> bool {
         let started = matches!(self.source, Source::Start(_));
-        (started || !row.starts_server) && row.members.include(self.members())
+        let has_feature = self.name == CAIRN || !row.cairn_only;
+        has_feature && (started || !row.starts_server) && row.members.include(self.members())
     }
 
     /// The number of members. For a running endpoint only one is known.
@@ -57,7 +58,7 @@ impl System {
         match &self.source {
             Source::Running(address, probe) => {
                 let (addresses, probe) = (vec![*address], probe.clone());
-                run(Subject { addresses, probe, server: None })
+                run(Subject { addresses, probe, server: None, is_cairn: false })
             }
             Source::Start(program) => {
                 let mut server = match stores.remove(self.name) {
@@ -65,9 +66,15 @@ impl System {
                     None => Server::start(program)?,
                 };
                 let (addresses, probe) = (server.addresses()?, server.probe());
-                let result = run(Subject { addresses, probe, server: Some(&mut server) })?;
+                let is_cairn = self.name == CAIRN;
+                let result = run(Subject { addresses, probe, server: Some(&mut server), is_cairn })?;
                 if settings.gigabytes.is_some() {
+                    // Cairn postpones a job during which it was killed.
+                    if is_cairn {
+                        server.stop()?;
+                    }
                     server.kill();
+                    server.change_program(program);
                     stores.insert(self.name, server);
                 }
                 Ok(result)
@@ -127,8 +134,8 @@ impl Outcome {
         let Some(cairn) = self.of(CAIRN) else { return Vec::new() };
         let whole = |result: &SystemResult| result.failure.is_none();
         let etcd = self.of(ETCD).filter(|result| whole(result));
-        // etcd has no replicas, so their rows keep their own targets.
-        let is_compared = !self.row.shares_store && !self.row.name.starts_with("replica-");
+        let is_compared =
+            !self.row.shares_store && !self.row.cairn_only && !self.row.name.starts_with("update-");
         let is_for_memory = self.row.targets.iter().any(|target| target.metric == Metric::PeakRss);
         let for_any = self.row.members == Members::Any && is_compared && !is_for_memory;
         let targets = if self.several && for_any { OF_SEVERAL } else { self.row.targets };
@@ -180,6 +187,8 @@ pub(crate) fn run_row(
         if round % 2 == 1 {
             order.reverse();
         }
+        // A row with a failed round is not judged.
+        order.retain(|at| runs[*at].1.is_none());
         for at in order {
             let result =
                 taking[at].run(row, settings, stores).with_context(|| format!("round {}", round + 1));
@@ -234,6 +243,14 @@ mod tests {
             "start-2k",
             "many-keys",
             "put-backup",
+            "put-scrub",
+            "put-drill",
+            "put-prune",
+            "rollouts",
+            "steady-2k",
+            "steady-10k",
+            "backup-lag",
+            "backup-backlog",
             "replica-tree",
             "replica-lag",
             "replica-lag-light",

@@ -12,9 +12,14 @@ use anyhow::{Context as _, Result};
 /// # Errors
 /// The server does not answer, or has no such value.
 pub(crate) fn gauge(address: SocketAddr, name: &str) -> Result<f64> {
+    exported(address, name)?.with_context(|| format!("{address} has no {name}"))
+}
+
+/// The value of a series, if the server exports it. `name` includes the labels.
+pub(crate) fn exported(address: SocketAddr, name: &str) -> Result<Option<f64>> {
     let text = read(address)?;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    Ok(value.with_context(|| format!("{address} has no {name}"))?.trim().parse()?)
+    Ok(value.map(|value| value.trim().parse()).transpose()?)
 }
 
 fn read(address: SocketAddr) -> Result<String> {

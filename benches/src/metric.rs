@@ -77,8 +77,22 @@ metrics! {
     SpeedRatio: "operations_during_over_before", "ops/s during / before", number;
     /// The duration of the compaction, in seconds.
     CompactionTime: "compaction_seconds", "compaction", time;
-    /// The duration of the first run of other work, in seconds.
+    /// The duration of other work, in seconds.
     WorkTime: "work_seconds", "the work", time;
+    /// The highest resident set of a member, divided by its memory limit.
+    MemoryShare: "peak_rss_over_limit", "peak RSS / memory limit", percent;
+    /// Bytes of the copies that have replaced the database file.
+    Copied: "defragmentation_bytes", "copied by defragmentation", megabytes;
+    /// The largest size of the database file, divided by the most keys and values that it had to hold.
+    Held: "file_over_held", "file / versions held", number;
+    /// Its largest size in the last quarter of a run, divided by the largest before.
+    Growth: "file_last_quarter_over_before", "file, last quarter / before", number;
+    /// The greatest age of a write that could not be restored, in seconds.
+    BackupLag: "backup_lag_seconds", "longest lag of the backup", time;
+    /// The bytes of a burst that could not be restored at its end.
+    Backlog: "backup_backlog_bytes", "backlog", megabytes;
+    /// The longest time in which the restorable revision did not advance, in seconds.
+    BackupPause: "backup_pause_seconds", "longest pause of the backup", time;
     /// The size of the database, divided by that of its live keys and values.
     Space: "database_over_live", "database / live keys and values", number;
     /// Bytes written to disk, log included, per byte of keys and values put.

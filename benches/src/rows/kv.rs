@@ -8,11 +8,12 @@ use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use bytes::Bytes;
 use tonic::Status;
 
 use super::subject::{CONNECTIONS, Settings, Subject, VALUE};
 use crate::client::call_raw;
-use crate::engine::{Shard, measure};
+use crate::engine::{Plan, Shard, measure};
 use crate::keys::{key, prefix_end, value};
 use crate::load::{Caller, Clients, Load, Step, closed_loop, connect, histogram, nanos, offer, total};
 use crate::metric::Sample;
@@ -80,11 +81,23 @@ pub(super) fn put_at(subject: &mut Subject<'_>, settings: &Settings, rate: f64) 
 }
 
 fn put_on(subject: &mut Subject<'_>, settings: &Settings, connections: usize, rate: f64) -> Result<Sample> {
+    offered(subject, &subject.plan(settings), rate, async |shard| putters(shard, connections).await)
+}
+
+/// Measures an open loop. `calls` prepares the calls of each thread.
+pub(super) fn offered<C>(
+    subject: &Subject<'_>,
+    plan: &Plan,
+    rate: f64,
+    calls: impl AsyncFn(&Shard<'_>) -> Result<Vec<C>> + Sync,
+) -> Result<Sample>
+where
+    C: AsyncFn() -> Result<(), Status> + 'static,
+{
     subject.probe.reset_peak();
-    let plan = subject.plan(settings);
     let rate = rate / plan.threads as f64;
-    let (usage, parts) = measure(&plan, &subject.probe, async |shard: Shard<'_>| {
-        let calls = putters(&shard, connections).await?;
+    let (usage, parts) = measure(plan, &subject.probe, async |shard: Shard<'_>| {
+        let calls = calls(&shard).await?;
         let window = shard.ready()?;
         let (mut operations, mut latencies) = (0, histogram());
         for call in offer(window, rate, Arc::new(AtomicBool::new(false)), calls).await? {
@@ -196,20 +209,7 @@ pub(super) fn compare_and_put(subject: &mut Subject<'_>, settings: &Settings) ->
             // failure branch returns the revision.
             let mut known = 0;
             Ok(async move || {
-                let put = PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
-                let get = RangeRequest { key: key.clone(), ..Default::default() };
-                let request = TxnRequest {
-                    compare: vec![Compare {
-                        result: CompareResult::Equal as i32,
-                        target: CompareTarget::Mod as i32,
-                        key: key.clone(),
-                        target_union: Some(TargetUnion::ModRevision(known)),
-                        ..Default::default()
-                    }],
-                    success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
-                    failure: vec![RequestOp { request: Some(Request::RequestRange(get)) }],
-                };
-                let answer = kv.txn(request).await?.into_inner();
+                let answer = kv.txn(update(&key, &value, known)).await?.into_inner();
                 known = match answer.responses.into_iter().next().and_then(|op| op.response) {
                     Some(Response::ResponsePut(_)) => answer.header.map_or(0, |header| header.revision),
                     Some(Response::ResponseRange(range)) => range.kvs.first().map_or(0, |kv| kv.mod_revision),
@@ -219,6 +219,23 @@ pub(super) fn compare_and_put(subject: &mut Subject<'_>, settings: &Settings) ->
             })
         })?;
     subject.sample(&load)
+}
+
+/// Kubernetes' update: a put if the key has the revision `known`, or else a get.
+pub(super) fn update(key: &Bytes, value: &Bytes, known: i64) -> TxnRequest {
+    let put = PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
+    let get = RangeRequest { key: key.clone(), ..Default::default() };
+    TxnRequest {
+        compare: vec![Compare {
+            result: CompareResult::Equal as i32,
+            target: CompareTarget::Mod as i32,
+            key: key.clone(),
+            target_union: Some(TargetUnion::ModRevision(known)),
+            ..Default::default()
+        }],
+        success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
+        failure: vec![RequestOp { request: Some(Request::RequestRange(get)) }],
+    }
 }
 
 pub(super) fn mix(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {

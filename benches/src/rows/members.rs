@@ -6,8 +6,9 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 
 use super::kv;
-use super::subject::{Settings, Subject};
-use super::upkeep::{STORE, Times, beside};
+use super::subject::{Settings, Subject, VALUE};
+use super::updates::Updates;
+use super::upkeep::{Baseline, STORE};
 use crate::histograms::gauge;
 use crate::metric::{Metric, Sample};
 use crate::process::Server;
@@ -82,9 +83,11 @@ const LOOKS: u32 = 50;
 /// Adds a learner to a cluster with a full store, and promotes it as soon as the leader agrees.
 pub(super) fn new_member(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     subject.fill_store(settings, STORE)?;
+    let updates = Updates::prepare(subject, RATE, VALUE)?;
+    let baseline = Baseline::measure(subject, settings, updates)?;
     let server = subject.server.take().context("this row needs a server that the driver starts itself")?;
     let mut installing = Duration::ZERO;
-    let mut sample = beside(subject, settings, Times::Once, || {
+    let mut sample = baseline.against(subject, || {
         installing = become_voter(server)?;
         Ok(())
     })?;

@@ -1,5 +1,6 @@
 //! The rows of the table: loads with their targets.
 
+mod backups;
 mod bulk;
 mod crowds;
 pub(crate) mod kv;
@@ -8,7 +9,9 @@ mod members;
 mod pause;
 mod replicas;
 mod sizes;
+mod space;
 mod subject;
+mod updates;
 mod upkeep;
 mod watch;
 
@@ -26,6 +29,8 @@ pub(crate) struct Row {
     pub(crate) title: &'static str,
     /// It kills the server or removes its data, so it cannot use a running one.
     pub(crate) starts_server: bool,
+    /// It measures a feature that etcd does not have.
+    pub(crate) cairn_only: bool,
     /// The targets are for the full size. A quick run is not judged.
     pub(crate) sized: bool,
     /// It works on a store whose size can be chosen, and which rows of one run share then.
@@ -75,6 +80,7 @@ const PLAIN: Row = Row {
     name: "",
     title: "",
     starts_server: false,
+    cairn_only: false,
     sized: false,
     shares_store: false,
     long: false,
@@ -102,6 +108,30 @@ const TWICE_AS_FAST: &[Target] =
 /// Puts beside work on the whole database.
 const UPKEEP: Row = Row { sized: true, shares_store: true, targets: &[UNDISTURBED], ..PLAIN };
 
+const WITHIN_LIMIT: Target = Target { metric: Metric::MemoryShare, bound: Bound::AtMost(1.0) };
+
+/// Updates beside a background job.
+const JOB: Row = Row {
+    targets: &[Target { metric: Metric::Slowdown, bound: Bound::AtMost(2.0) }, WITHIN_LIMIT],
+    ..UPKEEP
+};
+
+/// The same for a job that only Cairn has.
+const OWN_JOB: Row = Row { starts_server: true, cairn_only: true, long: true, ..JOB };
+
+const NO_COPY: Target = Target { metric: Metric::Copied, bound: Bound::AtMost(0.0) };
+
+/// The database file over many compaction cycles.
+const SPACE: Row = Row {
+    starts_server: true,
+    targets: &[
+        Target { metric: Metric::Held, bound: Bound::AtMost(1.5) },
+        Target { metric: Metric::Growth, bound: Bound::AtMost(1.02) },
+        NO_COPY,
+    ],
+    ..DISK
+};
+
 const DISK: Row = Row { members: Members::One, sized: true, long: true, targets: PACKED, ..PLAIN };
 
 /// Ten times as much of something as large clusters have.
@@ -111,11 +141,12 @@ const CROWD: Row =
 const SOONER_AND_SMALLER: &[Target] =
     &[Target { metric: Metric::WorkTime, bound: Bound::TimesAtMost(1.0) }, SMALLER];
 
-/// Replicas below the leader, which only Cairn has.
-const REPLICAS: Row = Row { starts_server: true, sized: true, long: true, targets: &[], ..PLAIN };
+/// Replicas and backups, which only Cairn has.
+const CAIRN_ALONE: Row =
+    Row { cairn_only: true, starts_server: true, sized: true, long: true, targets: &[], ..PLAIN };
 
 /// All rows, in the order of the table.
-pub(crate) static ROWS: [Row; 54] = [
+pub(crate) static ROWS: [Row; 65] = [
     Row { name: "put-1", title: "put, 1 client", run: kv::put_one, ..PLAIN },
     Row {
         name: "put-1000",
@@ -295,37 +326,107 @@ pub(crate) static ROWS: [Row; 54] = [
         ..PLAIN
     },
     Row {
-        name: "put-snapshot",
-        title: "put, 1,000/s offered, while a snapshot of 1 GiB is saved",
-        run: upkeep::snapshot,
-        ..UPKEEP
+        name: "update-100",
+        title: "compare-and-put of 10 kB, 100/s offered",
+        run: |subject, settings| updates::at_rate(subject, settings, 100.0),
+        ..PLAIN
     },
     Row {
-        name: "put-backup",
-        title: "put, 1,000/s offered, while a scheduled backup of 1 GiB is written to a folder (Cairn alone)",
-        starts_server: true,
-        long: true,
-        targets: &[Target { metric: Metric::Slowdown, bound: Bound::AtMost(1.5) }],
-        run: upkeep::backup,
-        ..UPKEEP
+        name: "update-500",
+        title: "compare-and-put of 10 kB, 500/s offered",
+        run: |subject, settings| updates::at_rate(subject, settings, 500.0),
+        ..PLAIN
+    },
+    Row {
+        name: "update-2000",
+        title: "compare-and-put of 10 kB, 2,000/s offered",
+        run: |subject, settings| updates::at_rate(subject, settings, 2_000.0),
+        ..PLAIN
+    },
+    Row {
+        name: "put-snapshot",
+        title: "500 updates/s of 10 kB while a snapshot of 1 GiB is saved",
+        run: upkeep::snapshot,
+        ..JOB
     },
     Row {
         name: "put-defragment",
-        title: "put, 1,000/s offered, while 1 GiB is defragmented",
+        title: "500 updates/s of 10 kB while 1 GiB is defragmented",
         run: upkeep::defragment,
-        ..UPKEEP
+        ..JOB
     },
     Row {
         name: "put-compact",
-        title: "put, 1,000/s offered, while the replaced half of 1 GiB is compacted",
+        title: "500 updates/s of 10 kB while the replaced tenth of 1 GiB is compacted",
         run: upkeep::compaction,
-        ..UPKEEP
+        ..JOB
     },
     Row {
         name: "put-hashkv",
-        title: "put, 1,000/s offered, while 1 GiB is hashed",
+        title: "500 updates/s of 10 kB while 1 GiB is hashed",
         run: upkeep::hash_kv,
-        ..UPKEEP
+        ..JOB
+    },
+    Row {
+        name: "put-scrub",
+        title: "500 updates/s of 10 kB while 1 GiB is scrubbed (Cairn alone)",
+        run: upkeep::scrub,
+        ..OWN_JOB
+    },
+    Row {
+        name: "put-backup",
+        title: "500 updates/s of 10 kB while 1 GiB is backed up to a folder (Cairn alone)",
+        run: upkeep::backup,
+        ..OWN_JOB
+    },
+    Row {
+        name: "put-drill",
+        title: "500 updates/s of 10 kB while a drill restores 1 GiB (Cairn alone)",
+        run: upkeep::drill,
+        ..OWN_JOB
+    },
+    Row {
+        name: "put-prune",
+        title: "500 updates/s of 10 kB while a backup of 1 GiB is pruned (Cairn alone)",
+        run: upkeep::pruning,
+        ..OWN_JOB
+    },
+    Row {
+        name: "rollouts",
+        title: "100 MB of pods, ten cycles of rollout, compaction and calm",
+        targets: &[NO_COPY],
+        run: space::rollouts,
+        ..SPACE
+    },
+    Row {
+        name: "steady-2k",
+        title: "100 MB in values of 2 kB, 32 cycles of random updates and compaction",
+        run: |subject, settings| space::steady(subject, settings, 2_000),
+        ..SPACE
+    },
+    Row {
+        name: "steady-10k",
+        title: "100 MB in values of 10 kB, 32 cycles of random updates and compaction",
+        run: |subject, settings| space::steady(subject, settings, 10_000),
+        ..SPACE
+    },
+    Row {
+        name: "backup-lag",
+        title: "backups to a folder, 20 MB/s of updates offered (Cairn alone)",
+        targets: &[
+            Target { metric: Metric::BackupLag, bound: Bound::AtMost(5.0) },
+            Target { metric: Metric::Throughput, bound: Bound::AtLeast(1_950.0) },
+            WITHIN_LIMIT,
+        ],
+        run: backups::lag,
+        ..CAIRN_ALONE
+    },
+    Row {
+        name: "backup-backlog",
+        title: "backups to a folder after a burst of 300 MB, 20 MB/s of updates offered (Cairn alone)",
+        targets: &[Target { metric: Metric::BackupPause, bound: Bound::AtMost(2.0) }, WITHIN_LIMIT],
+        run: backups::backlog,
+        ..CAIRN_ALONE
     },
     Row {
         name: "put-2k",
@@ -460,7 +561,7 @@ pub(crate) static ROWS: [Row; 54] = [
         name: "new-member",
         members: Members::Several,
         long: true,
-        title: "put, 1,000/s offered, while a new member gets 1 GiB and becomes a voter",
+        title: "compare-and-put, 1,000/s offered, while a new member gets 1 GiB and becomes a voter",
         targets: &[UNDISTURBED, Target { metric: Metric::WorkTime, bound: Bound::AtMost(120.0) }],
         run: members::new_member,
         ..UPKEEP
@@ -486,28 +587,28 @@ pub(crate) static ROWS: [Row; 54] = [
         title: "put, 1,000/s offered, with one replica and then with six in a tree (Cairn alone)",
         targets: &[Target { metric: Metric::LeaderCost, bound: Bound::AtMost(1.1) }],
         run: replicas::tree,
-        ..REPLICAS
+        ..CAIRN_ALONE
     },
     Row {
         name: "replica-lag",
         title: "events three levels of replicas down, 5,000 puts/s offered (Cairn alone)",
         targets: &[Target { metric: Metric::LagP99, bound: Bound::AtMost(0.02) }],
         run: |subject, settings| replicas::lag(subject, settings, 5_000.0),
-        ..REPLICAS
+        ..CAIRN_ALONE
     },
     Row {
         name: "replica-lag-light",
         title: "events three levels of replicas down, 1,000 puts/s offered (Cairn alone)",
         targets: &[Target { metric: Metric::LagP99, bound: Bound::AtMost(0.02) }],
         run: |subject, settings| replicas::lag(subject, settings, replicas::LIGHT_RATE),
-        ..REPLICAS
+        ..CAIRN_ALONE
     },
     Row {
         name: "replica-watchers",
         title: "events to 100,000 watchers of 1,000 keys at one replica, 1,000 puts/s offered (Cairn alone)",
         targets: &[Target { metric: Metric::P99, bound: Bound::AtMost(0.1) }],
         run: replicas::watchers,
-        ..REPLICAS
+        ..CAIRN_ALONE
     },
 ];
 
@@ -577,7 +678,7 @@ mod tests {
     }
 
     fn subject() -> Subject<'static> {
-        Subject { addresses: vec![stub()], probe: Probe::default(), server: None }
+        Subject { addresses: vec![stub()], probe: Probe::default(), server: None, is_cairn: false }
     }
 
     fn run(name: &str) -> Result<Sample> {

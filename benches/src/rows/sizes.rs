@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use api::etcdserverpb::{CompactionRequest, DefragmentRequest, PutRequest, StatusRequest};
 
 use super::kv::put;
-use super::subject::{CONNECTIONS, Settings, Subject};
+use super::subject::{self, CONNECTIONS, Settings, Subject};
+use super::updates::POD;
 use crate::client::{Connection, run_calls};
 use crate::engine::{Shard, measure};
 use crate::histograms::Histograms;
@@ -71,8 +72,7 @@ fn disk(subject: &Subject<'_>, settings: &Settings, length: usize) -> Result<Sam
     let revision = subject.fill("disk/", 0..keys / 2, length)?;
     std::thread::sleep(FLUSHED);
     let written = subject.probe.written().zip(written).map(|(now, before)| now - before);
-    let compaction = CompactionRequest { revision, physical: true };
-    run_calls(async { Ok(Connection::open(subject.address()).await?.kv().compact(compaction).await?) })?;
+    subject::compact(subject.address(), revision)?;
     std::thread::sleep(REST);
     let database = run_calls(async {
         let mut maintenance = Connection::open(subject.address()).await?.maintenance();
@@ -100,8 +100,7 @@ pub(super) fn compact(subject: &mut Subject<'_>, settings: &Settings) -> Result<
     std::thread::sleep(FLUSHED);
     let probe = &subject.probe;
     let (began, written, cpu) = (Instant::now(), probe.written(), probe.cpu_seconds());
-    let compaction = CompactionRequest { revision, physical: true };
-    run_calls(async { Ok(Connection::open(subject.address()).await?.kv().compact(compaction).await?) })?;
+    subject::compact(subject.address(), revision)?;
     let took = began.elapsed();
     // The server may make its file smaller now.
     std::thread::sleep(2 * FLUSHED);
@@ -134,9 +133,8 @@ pub(super) fn start(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sa
     Ok(sample)
 }
 
-/// The number and the size of the pods, and the number of writes per second.
+/// The number of pods, and the number of writes per second.
 const PODS: u64 = 10_000;
-const POD: usize = 10_000;
 const POD_RATE: f64 = 600.0;
 
 /// The duration. Kubernetes compacts every 150 seconds.

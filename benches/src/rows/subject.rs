@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use api::etcdserverpb::RangeRequest;
+use api::etcdserverpb::{CompactionRequest, RangeRequest};
 use bytes::Bytes;
 
 use crate::client::{Connection, run_calls};
@@ -24,6 +24,8 @@ pub(super) const CONNECTIONS: usize = 50;
 /// The prefix of the store that rows share, and the size of its values. Kubernetes' smallest objects have as many.
 pub(super) const STORED: &str = "store/";
 pub(super) const STORED_VALUE: usize = 2_000;
+
+const MEMORY_LIMIT: &str = "--memory-limit=";
 
 /// Durations and sizes.
 #[derive(Clone, Debug)]
@@ -50,6 +52,16 @@ impl Settings {
         if self.reduced { full / 10 } else { full }
     }
 
+    /// Cairn's memory limit in the rows that set one: 512 MiB, and more for a store of over 2 GB.
+    fn memory_limit(&self) -> u64 {
+        (self.gigabytes.unwrap_or(0.0).max(2.0) * f64::from(256 << 20)) as u64
+    }
+
+    /// The time after which a background job counts as stuck.
+    pub(super) fn job_limit(&self) -> Duration {
+        Duration::from_secs(300).mul_f64(self.gigabytes.unwrap_or(0.0).max(1.0))
+    }
+
     /// The clients of rows with many.
     pub(super) fn many(&self) -> Clients {
         Clients { callers: self.clients, connections: CONNECTIONS.min(self.clients) }
@@ -64,6 +76,8 @@ pub(crate) struct Subject<'a> {
     pub(crate) probe: Probe,
     /// The server, if the driver has started it.
     pub(crate) server: Option<&'a mut Server>,
+    /// True if the driver has started it as Cairn.
+    pub(crate) is_cairn: bool,
 }
 
 impl Subject<'_> {
@@ -119,6 +133,27 @@ impl Subject<'_> {
         self.server.as_deref_mut().context("this row needs a server that the driver starts itself")
     }
 
+    /// Restarts Cairn with a memory limit and these further flags, which override earlier ones. Leaves other servers alone.
+    pub(super) fn restart_cairn(&mut self, settings: &Settings, more: &[&str]) -> Result<()> {
+        let Some(server) = self.server.as_deref_mut().filter(|_| self.is_cairn) else { return Ok(()) };
+        let mut flags = server.program().flags.clone();
+        flags.push(format!("{MEMORY_LIMIT}{}", settings.memory_limit()));
+        flags.extend(more.iter().map(|flag| flag.to_string()));
+        server.stop()?;
+        server.start_with(flags)?;
+        self.addresses = server.addresses()?;
+        self.probe = server.probe();
+        Ok(())
+    }
+
+    /// The highest peak memory of a member, divided by the memory limit if there is one.
+    pub(super) fn memory_share(&self) -> Option<f64> {
+        let server = self.server.as_deref()?;
+        let limit = server.program().flags.iter().find_map(|flag| flag.strip_prefix(MEMORY_LIMIT))?;
+        let peak = (0..server.size()).filter_map(|at| server.member(at).probe().peak_rss()).max()?;
+        Some(peak as f64 / limit.parse::<f64>().ok()?)
+    }
+
     /// The metrics that all loads have.
     pub(super) fn sample(&self, load: &Load) -> Result<Sample> {
         ensure!(load.operations > 0, "no request completed within the window");
@@ -136,4 +171,17 @@ impl Subject<'_> {
         sample.set(Metric::Disk, self.probe.disk_bytes().map(|bytes| bytes as f64));
         Ok(sample)
     }
+}
+
+/// The current revision of a member.
+pub(super) fn revision(address: SocketAddr) -> Result<i64> {
+    let get = RangeRequest { key: keys::key("none/", 0), serializable: true, ..Default::default() };
+    let response = run_calls(async { Ok(Connection::open(address).await?.kv().range(get).await?) })?;
+    Ok(response.into_inner().header.context("a response without a header")?.revision)
+}
+
+/// Compacts, and waits until the versions are removed.
+pub(super) fn compact(address: SocketAddr, revision: i64) -> Result<()> {
+    let compaction = CompactionRequest { revision, physical: true };
+    run_calls(async { Ok(Connection::open(address).await?.kv().compact(compaction).await?) }).map(drop)
 }
