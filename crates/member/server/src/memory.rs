@@ -65,7 +65,7 @@ pub(crate) fn engine_settings(config: &Config) -> engine::Settings {
 }
 
 /// The memory of this process that no file backs, in bytes.
-fn anonymous_bytes() -> Option<usize> {
+pub fn anonymous_bytes() -> Option<usize> {
     let pages = read(Path::new("/proc/self/statm"))?;
     let mut pages = pages.split(' ').skip(1).map(|pages| pages.parse::<usize>().ok());
     let (resident, of_files) = (pages.next()??, pages.next()??);
@@ -89,6 +89,13 @@ impl Memory {
         Some(self.limit.load(Ordering::Relaxed)).filter(|&limit| limit > 0)
     }
 
+    /// The bytes that background work may still allocate before requests have to wait, measured now. None without a limit, or if
+    /// the system does not report the memory of a process.
+    pub(crate) fn spare(&self) -> Option<usize> {
+        self.limit()?;
+        Some(self.budget.mark().saturating_sub(anonymous_bytes()?))
+    }
+
     /// The number of calls that were canceled because their client did not read.
     pub fn stalled_readers(&self) -> u64 {
         self.budget.stalled_readers()
@@ -108,7 +115,8 @@ impl Memory {
         }
     }
 
-    fn refused(&self) -> u64 {
+    /// The number of requests that were refused since the start.
+    pub fn refused(&self) -> u64 {
         Resource::ALL.iter().map(|&resource| self.budget.usage(resource).refused).sum()
     }
 

@@ -174,8 +174,14 @@ pub fn prepare<'a, 'b>(
     target: Target<'a>,
 ) -> Result<Prepared<'a>, Failure> {
     let received = received.into();
-    let meta = received.meta.clone();
-    let incoming = receive(backend, body, received, target)?;
+    load(receive(backend, body, received, target)?, received.meta.clone())
+}
+
+/// The second half of [`prepare`]: reads the index, the leases and the users into memory.
+///
+/// # Errors
+/// Those of [`prepare`].
+pub fn load(incoming: Incoming<'_>, meta: SnapshotMeta) -> Result<Prepared<'_>, Failure> {
     let (cluster, alarms) = (Cluster::load(&incoming)?, Alarms::load(&incoming)?);
     cluster.version.as_deref().map_or(Ok(()), cluster::check_version).map_err(|what| {
         let (index, term) = (meta.index, meta.term);
@@ -239,7 +245,11 @@ pub fn finish<'a>(
     Ok(true)
 }
 
-fn receive<'a>(
+/// The first half of [`prepare`]: writes the body to `target`. Memory use does not depend on its size.
+///
+/// # Errors
+/// Those of [`prepare`].
+pub fn receive<'a>(
     backend: &Backend,
     body: impl Read + Seek,
     received: Received<'_>,

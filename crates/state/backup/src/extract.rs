@@ -27,6 +27,7 @@ use crate::error::Error;
 use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::replay::Replay;
+use crate::room::Room;
 use crate::search::{RestorePoint, Search, Wanted};
 use crate::timeline::Route;
 
@@ -69,7 +70,8 @@ async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Mom
     let mut scan = Scan { rows, waiting: BytesMut::new(), others: Sparse::default() };
     archive.read_full(&route.full, |bytes: &[u8]| scan.add(bytes).map_err(damaged)).await?;
     let body = Cursor::new(scan.into_database().map_err(damaged)?);
-    let mut replay = Replay::open(&route.full, body, Storage::memory(), backend::Target::memory())?;
+    let mut replay =
+        Replay::open(&route.full, body, Storage::memory(), backend::Target::memory(), Room::Unlimited)?;
     replay.follow(archive, &route.log, route.target, |entry| needed.reduce(entry), &mut |_, _, _| {}).await?;
     let found = replay.shared.store.range(&RangeQuery::new(range.clone())).map_err(Error::local)?;
     let mut pairs: Vec<KeyValue> = found.records.iter().map(mvcc::Record::decode).collect();

@@ -1,26 +1,30 @@
 //! Rebuilds a state: opens a full backup, and applies the entries after it with the code that members use. The clock stands
-//! still meanwhile, so no lease expires.
+//! still meanwhile, so no lease expires. Compacted versions are removed at every flush, so the state is never much larger
+//! than the member's was.
 
 use std::fs::File;
-use std::io::{BufReader, BufWriter, Read, Seek, Write as _};
+use std::io::{BufWriter, Read, Seek, Write};
 use std::path::Path;
 use std::time::Duration;
 
 use apply::snapshot::{self, Received};
 use apply::{Machine, Options, Shared};
+use backend::pace::{self, SteppedFile};
 use backend::{Backend, Storage};
-use mvcc::HashKv;
+use mvcc::{HashKv, ProgressState};
 use raft::{ConfState, Entry, Index, SnapshotMeta, Term};
+use tempfile::NamedTempFile;
 
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::manifest::{Full, Part};
 use crate::moment::Moment;
+use crate::room::{Checked, Room};
 use crate::search::{RestorePoint, Search, Wanted};
 use crate::timeline::{Route, Target};
 
-/// How much is applied before it is written to the scratch store.
-const UNWRITTEN: usize = 64 << 20;
+/// The compacted rows that are removed in one step.
+const COMPACTION_ROWS: usize = 4_096;
 
 /// Reports progress: the step, and how many of how many bytes are done.
 pub type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
@@ -41,7 +45,7 @@ pub async fn save(
     loop {
         let found = search.next().await?;
         let work = tempfile::tempdir_in(scratch).map_err(cannot_write(scratch))?;
-        let mut made = tempfile::NamedTempFile::new_in(&work).map_err(cannot_write(scratch))?;
+        let mut made = NamedTempFile::new_in(&work).map_err(cannot_write(scratch))?;
         match write(archive, &found.route, work.path(), made.as_file_mut(), progress).await {
             Ok((index, revision)) => {
                 made.as_file().sync_all().map_err(cannot_write(file))?;
@@ -56,9 +60,14 @@ pub async fn save(
 /// Rebuilds the end of a route in the empty directory `scratch`, and returns the hash of its keys.
 ///
 /// # Errors
-/// An object is damaged or missing, or the disk failed.
-pub async fn rehearse(archive: &Archive, route: &Route, scratch: &Path) -> Result<HashKv, Error> {
-    let mut replay = Replay::download(archive, &route.full, scratch, &mut |_, _, _| {}).await?;
+/// An object is damaged or missing, or the disk failed. [`Error::Skipped`] as soon as `room` refuses.
+pub async fn rehearse(
+    archive: &Archive,
+    route: &Route,
+    scratch: &Path,
+    room: Room<'_>,
+) -> Result<HashKv, Error> {
+    let mut replay = Replay::download(archive, &route.full, scratch, room, &mut |_, _, _| {}).await?;
     replay.follow(archive, &route.log, route.target, |entry| entry, &mut |_, _, _| {}).await?;
     replay.hash()
 }
@@ -72,11 +81,12 @@ async fn write(
     progress: Progress<'_>,
 ) -> Result<(u64, i64), Error> {
     if route.log.is_empty() {
-        download(archive, &route.full, file, scratch, progress).await?;
+        download(archive, &route.full, file, scratch, Room::Unlimited, progress).await?;
         return Ok((route.full.index, route.full.revision));
     }
-    let mut replay = Replay::download(archive, &route.full, scratch, progress).await?;
+    let mut replay = Replay::download(archive, &route.full, scratch, Room::Unlimited, progress).await?;
     replay.follow(archive, &route.log, route.target, |entry| entry, progress).await?;
+    replay.flush()?;
     let size = replay.backend.size();
     progress("writing", 0, size);
     let taken = snapshot::take(&replay.backend).map_err(Error::local)?;
@@ -93,12 +103,16 @@ async fn write(
 async fn download(
     archive: &Archive,
     full: &Full,
-    file: &mut File,
+    file: impl Write,
     dir: &Path,
+    room: Room<'_>,
     progress: Progress<'_>,
 ) -> Result<(), Error> {
-    let (mut to, mut done) = (BufWriter::new(file), 0);
+    let mut to = BufWriter::new(file);
+    let mut steps = room.steps();
+    let mut done = 0;
     let sink = |bytes: &[u8]| {
+        steps.advance(bytes.len())?;
         done += bytes.len() as u64;
         progress("reading", done, full.size);
         to.write_all(bytes).map_err(cannot_write(dir))
@@ -111,26 +125,38 @@ pub(crate) fn cannot_write<E: std::fmt::Display>(path: &Path) -> impl FnOnce(E) 
     move |error| Error::Local(format!("cannot write to {}: {error}", path.display()))
 }
 
+/// A downloaded full backup. It has a name, so that a member can count its space as temporary.
+struct Download(NamedTempFile);
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        // If this fails, closing the file frees the space.
+        let _ = std::fs::remove_file(&self.0).and_then(|()| pace::free_space(self.0.as_file()));
+    }
+}
+
 /// A state machine that is moved forward through increments.
-pub(crate) struct Replay {
+pub(crate) struct Replay<'a> {
     machine: Machine,
     pub(crate) shared: Shared,
     backend: Backend,
+    room: Room<'a>,
 }
 
-impl Replay {
+impl<'a> Replay<'a> {
     /// Opens a full backup in a store in the empty directory `scratch`.
     pub(crate) async fn download(
         archive: &Archive,
         full: &Full,
         scratch: &Path,
+        room: Room<'a>,
         progress: Progress<'_>,
-    ) -> Result<Replay, Error> {
-        let mut file = tempfile::tempfile_in(scratch).map_err(cannot_write(scratch))?;
-        download(archive, full, &mut file, scratch, progress).await?;
-        file.rewind().map_err(Error::local)?;
+    ) -> Result<Self, Error> {
+        let file = Download(NamedTempFile::new_in(scratch).map_err(cannot_write(scratch))?);
+        let writer = SteppedFile::new(file.0.as_file());
+        download(archive, full, writer, scratch, room, progress).await?;
         let storage = Storage::File(scratch.join("state.redb"));
-        Replay::open(full, BufReader::new(file), storage, backend::Target::Beside)
+        Replay::open(full, file.0.as_file(), storage, backend::Target::Beside, room)
     }
 
     /// Opens `body`, which has the state of `full`.
@@ -139,7 +165,8 @@ impl Replay {
         body: impl Read + Seek,
         storage: Storage,
         target: backend::Target<'_>,
-    ) -> Result<Replay, Error> {
+        room: Room<'a>,
+    ) -> Result<Self, Error> {
         let damaged = |why: &str| Error::damaged(&full.name, why);
         if full.index == 0 {
             return Err(damaged("its manifest says that nothing had been applied"));
@@ -147,12 +174,17 @@ impl Replay {
         let conf_state = bytes_of(&full.conf_state).and_then(|bytes| ConfState::decode(&bytes).ok());
         let conf_state = conf_state.ok_or_else(|| damaged("its manifest has no members"))?;
         let meta = SnapshotMeta { conf_state, index: Index(full.index), term: Term(full.term) };
-        let backend = Backend::open(storage, backend::Options::default()).map_err(Error::local)?;
+        let backend = Backend::open(storage, room.options()).map_err(Error::local)?;
         let (mut machine, shared) =
             Machine::open(backend.clone(), Options::default()).map_err(Error::local)?;
-        let prepared = snapshot::prepare(&backend, body, Received::from(&meta), target);
+        let mut body = Checked::new(body, room);
+        let incoming = snapshot::receive(&backend, &mut body, Received::from(&meta), target);
+        body.finish()?;
+        let incoming = incoming.map_err(|failure| failed(&full.name, &failure))?;
+        room.check_state(&incoming)?;
+        let prepared = snapshot::load(incoming, meta);
         machine.install(prepared.map_err(|failure| failed(&full.name, &failure))?).map_err(Error::local)?;
-        let replay = Replay { machine, shared, backend };
+        let replay = Replay { machine, shared, backend, room };
         replay.check_revision(&full.name, full.revision)?;
         Ok(replay)
     }
@@ -176,6 +208,8 @@ impl Replay {
         progress: Progress<'_>,
     ) -> Result<(), Error> {
         let (mut done, total) = (0, log.iter().map(|part| part.size).sum());
+        let mut steps = self.room.steps();
+        self.room.check_increments(log)?;
         for part in log {
             progress("applying", done, total);
             done += part.size;
@@ -184,15 +218,14 @@ impl Replay {
             }
             for entry in archive.read_increment(part).await?.entries {
                 if entry.index.0 > self.state().index && !target.is_reached_by(self.state()) {
+                    steps.advance(entry.size())?;
+                    pace::worked(entry.size());
                     self.apply(&adapt(entry), part)?;
                 }
             }
             self.machine.seal();
             if self.state().index == part.last {
                 self.check_revision(&part.name, part.revision)?;
-            }
-            if self.backend.buffered_bytes() >= UNWRITTEN {
-                self.backend.flush_all().map_err(Error::local)?;
             }
         }
         if !target.is_reached_by(self.state()) || target.is_passed_by(self.state()) {
@@ -211,7 +244,27 @@ impl Replay {
                 format!("entry {} of term {} cannot follow {index} of term {term}", entry.index, entry.term);
             return Err(Error::damaged(&part.name, why));
         }
-        self.machine.apply(entry, Duration::ZERO).map(drop).map_err(|failure| failed(&part.name, &failure))
+        self.machine.apply(entry, Duration::ZERO).map_err(|failure| failed(&part.name, &failure))?;
+        if self.is_buffer_full() { self.flush() } else { Ok(()) }
+    }
+
+    fn is_buffer_full(&self) -> bool {
+        self.backend.buffered_bytes() >= self.room.options().flush_bytes
+    }
+
+    /// Writes what was applied to the store, and removes the versions that were compacted.
+    fn flush(&mut self) -> Result<(), Error> {
+        self.machine.seal();
+        loop {
+            let step = self.shared.store.compact_step(COMPACTION_ROWS).map_err(Error::local)?;
+            let is_done = step.state == ProgressState::Done;
+            if is_done || self.is_buffer_full() {
+                self.backend.flush_all().map_err(Error::local)?;
+            }
+            if is_done {
+                return Ok(());
+            }
+        }
     }
 
     fn check_revision(&self, name: &str, expected: i64) -> Result<(), Error> {

@@ -11,6 +11,7 @@ use crate::manifest::{Id, Manifest, PUBLISHED};
 use crate::moment::time_text;
 use crate::planted::{Fault, is_planted};
 use crate::replay::{Progress, Replay, cannot_write};
+use crate::room::Room;
 use crate::search::{Until, Wanted, choose, find};
 use crate::timeline::Target;
 
@@ -94,7 +95,8 @@ async fn check(
 ) -> Result<Option<HashKv>, Error> {
     let (name, end) = (&manifest.full.name, manifest.end());
     let work = tempfile::tempdir_in(scratch).map_err(cannot_write(scratch))?;
-    let mut replay = Replay::download(archive, &manifest.full, work.path(), progress).await?;
+    let mut replay =
+        Replay::download(archive, &manifest.full, work.path(), Room::Unlimited, progress).await?;
     if expected.is_some() && expected != Some(replay.hash()?) {
         return Err(Error::damaged(name, "the previous backup and its log lead to another state"));
     }

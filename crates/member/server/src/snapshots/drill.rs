@@ -1,0 +1,59 @@
+//! The restore drill, within the memory and the disk space that clients leave.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use api::key_range::KeyRange;
+use backup::{Archive, Error, Room, Route};
+use tokio::runtime::Handle;
+
+use crate::jobs::{Job, Needs, check_room};
+use crate::member::Member;
+
+/// The disk space that must be available at each check while the drill runs.
+const DISK_STEP: u64 = 16 << 20;
+
+/// Restores a route beside the member's data, and compares the hashes of both. It blocks the calling thread.
+///
+/// # Errors
+/// [`Error::Skipped`] if memory or disk space is short, at the beginning or later. Otherwise the restore has failed.
+pub(crate) fn run(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) -> Result<(), Error> {
+    let _paced = member.backend().give_way();
+    let result = restore(member, archive, route, runtime);
+    match &result {
+        Err(Error::Skipped(reason)) => member.jobs().skip(Job::Drill, reason.clone()),
+        Ok(()) => member.jobs().completed(Job::Drill),
+        Err(_) => member.jobs().not_due(Job::Drill),
+    }
+    result
+}
+
+fn restore(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) -> Result<(), Error> {
+    check_room(member, needs(member, route)).map_err(Error::Skipped)?;
+    let dir = member.config().dir().drill();
+    fs::create_dir_all(&dir).map_err(|error| Error::Local(format!("{}: {error}", dir.display())))?;
+    let check = |memory| check_room(member, Needs { memory, disk: DISK_STEP });
+    let restored = runtime.block_on(backup::rehearse(archive, route, &dir, Room::Shared(&check)));
+    remove(&dir);
+    duties::backups::check_drill(member.store(), route, &restored?)
+}
+
+/// An estimate from the member's state, at which the route ends.
+fn needs(member: &Member, route: &Route) -> Needs {
+    let versions = member.store().sizes(&KeyRange::all()).versions as usize;
+    let leases = member.lessor().lock().len();
+    // At first there are the download and the store that is made from it, and later only the store.
+    let first = (route.full.size / 4).saturating_mul(9);
+    let last = member.backend().size_in_use() / 2 * 3;
+    Needs { memory: backup::drill_memory(route, versions, leases), disk: first.max(last).max(DISK_STEP) }
+}
+
+/// Removes the drill's files, and frees their space in steps. After a failure, the next start does.
+fn remove(dir: &Path) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if let Ok(file) = File::options().write(true).open(entry.path()) {
+            let _ = fs::remove_file(entry.path()).and_then(|()| backend::pace::free_space(&file));
+        }
+    }
+    let _ = fs::remove_dir_all(dir);
+}

@@ -1,0 +1,154 @@
+//! The memory and the disk space of a replay.
+//!
+//! A drill shares both with the clients of its member. So it checks for room before each large allocation and after each
+//! [`STEP`] of its input, and ends at the first refusal.
+
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::ControlFlow;
+
+use api::mvccpb::KeyValue;
+use backend::{Incoming, Table};
+use mvcc::Revision;
+use prost::Message as _;
+
+use crate::error::Error;
+use crate::manifest::Part;
+use crate::timeline::Route;
+
+/// The bytes of input between two checks. The page cache and the write buffer of a drill have this size, too.
+const STEP: usize = 1 << 20;
+
+/// The memory of the cache and of all buffers of a drill.
+const BUFFERS: usize = 8 * STEP;
+
+/// The memory of a version while the index is built or hashed, without its key.
+const VERSION_BYTES: usize = 96;
+
+/// The memory of a lease, without its keys.
+const LEASE_BYTES: usize = 768;
+
+/// The copies of an increment that exist while it is decoded.
+const INCREMENT_COPIES: usize = 2;
+
+/// What a replay may use.
+#[derive(Clone, Copy)]
+pub enum Room<'a> {
+    /// It has the process to itself.
+    Unlimited,
+    /// It runs within a member. The function gets the bytes of memory that are about to be allocated, and returns the reason
+    /// if the replay must end.
+    Shared(&'a dyn Fn(usize) -> Result<(), String>),
+}
+
+/// The least memory that a drill of `route` needs, if the state has so many versions and leases.
+pub fn drill_memory(route: &Route, versions: usize, leases: usize) -> usize {
+    BUFFERS + increment_memory(&route.log) + versions * VERSION_BYTES + leases * LEASE_BYTES
+}
+
+fn increment_memory(log: &[Part]) -> usize {
+    let largest = log.iter().map(|part| part.size).max().unwrap_or(0);
+    INCREMENT_COPIES * largest.min(u32::MAX.into()) as usize
+}
+
+/// An estimate of the memory that loading a state needs. Long values are not read.
+fn state_memory(state: &Incoming<'_>) -> Result<usize, backend::Error> {
+    let mut bytes = 0;
+    let first = Revision::default().to_row_key();
+    let end = Revision::new(i64::MAX, 0).to_row_key();
+    state.view().for_each_head(first, end, |_, _, head, _| {
+        // Loading reports a malformed row.
+        let pair = KeyValue::decode(head).unwrap_or_default();
+        // A lease has its own copy of each key.
+        let copies = if pair.lease == 0 { 1 } else { 2 };
+        bytes += copies * (VERSION_BYTES + pair.key.len());
+        ControlFlow::Continue(())
+    })?;
+    state.scan_table(Table::Lease, |_, _| bytes += LEASE_BYTES)?;
+    Ok(bytes)
+}
+
+impl<'a> Room<'a> {
+    /// The options of the replay's store. Rows are written and read in order, so a large cache gains nothing.
+    pub(crate) fn options(self) -> backend::Options {
+        let bytes = match self {
+            Room::Unlimited => 16 * STEP,
+            Room::Shared(_) => STEP,
+        };
+        backend::Options { cache_bytes: bytes, flush_bytes: bytes, ..backend::Options::default() }
+    }
+
+    /// Checks that a state can be loaded, which cannot be interrupted.
+    pub(crate) fn check_state(self, state: &Incoming<'_>) -> Result<(), Error> {
+        match self {
+            Room::Unlimited => Ok(()),
+            Room::Shared(_) => self.check(state_memory(state).map_err(Error::local)?),
+        }
+    }
+
+    /// Checks that the largest of these increments can be read. Each reuses the memory of the previous one.
+    pub(crate) fn check_increments(self, log: &[Part]) -> Result<(), Error> {
+        self.check(increment_memory(log))
+    }
+
+    pub(crate) fn steps(self) -> Steps<'a> {
+        Steps { room: self, unchecked: 0 }
+    }
+
+    fn check(self, memory: usize) -> Result<(), Error> {
+        match self {
+            Room::Unlimited => Ok(()),
+            Room::Shared(check) => check(memory + STEP).map_err(Error::Skipped),
+        }
+    }
+}
+
+/// Counts input, and checks for room after each [`STEP`].
+pub(crate) struct Steps<'a> {
+    room: Room<'a>,
+    unchecked: usize,
+}
+
+impl Steps<'_> {
+    pub(crate) fn advance(&mut self, bytes: usize) -> Result<(), Error> {
+        self.unchecked += bytes;
+        if self.unchecked < STEP {
+            return Ok(());
+        }
+        self.unchecked = 0;
+        self.room.check(0)
+    }
+}
+
+/// A reader that fails once there is no room.
+pub(crate) struct Checked<'a, R> {
+    reader: R,
+    steps: Steps<'a>,
+    refusal: Option<Error>,
+}
+
+impl<'a, R> Checked<'a, R> {
+    pub(crate) fn new(reader: R, room: Room<'a>) -> Self {
+        Checked { reader, steps: room.steps(), refusal: None }
+    }
+
+    /// Returns the refusal, if there was one. The failed read must not be taken for a damaged backup then.
+    pub(crate) fn finish(self) -> Result<(), Error> {
+        self.refusal.map_or(Ok(()), Err)
+    }
+}
+
+impl<R: Read> Read for Checked<'_, R> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        if let Err(refusal) = self.steps.advance(to.len()) {
+            self.refusal = Some(refusal);
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        self.reader.read(to)
+    }
+}
+
+impl<R: Seek> Seek for Checked<'_, R> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.reader.seek(to)
+    }
+}
