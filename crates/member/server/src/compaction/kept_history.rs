@@ -1,27 +1,64 @@
 //! The memory and the disk that kept history may occupy, and how far it reaches.
 
+use std::collections::VecDeque;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::time::Duration;
 
 use api::cairnpb::KeptHistory;
 use api::key_range::KeyRange;
 
-use crate::compaction::free_space::{RESERVE, disk_free};
+use crate::compaction::free_space::{copy_bytes, disk_free};
+use crate::jobs::DISK_RESERVE;
 use crate::member::Member;
 
 /// The memory of an old version in the index, without the name of a deleted key.
 const VERSION_BYTES: u64 = 128;
 
-/// See [`duties::CompactionHost::shortage`]. Old versions may have a quarter of the memory limit, or a thirty-second while the process
-/// is near it. The disk must have room for a copy of the store.
+/// How long the space of a temporary file may still be occupied after its removal. It is freed in steps, and some file systems
+/// report that late.
+const FREEING: Duration = Duration::from_secs(60);
+
+/// See [`duties::CompactionHost::shortage`]. Old versions may have a quarter of the memory limit, and the disk must have room for
+/// a copy of the store. What requests and background jobs occupy does not count: they return it, but history is deleted for good.
 pub(crate) fn shortage(member: &Member) -> Option<&'static str> {
     let sizes = member.store().sizes(&KeyRange::all());
     let memory = (sizes.old_versions() * VERSION_BYTES + sizes.deleted_bytes) as usize;
-    let parts = if member.memory().budget().is_short() { 32 } else { 4 };
-    if member.memory().limit().is_some_and(|limit| memory > limit / parts) {
+    if member.memory().limit().is_some_and(|limit| memory > limit / 4) {
         return Some("has no more room for it within its --memory-limit");
     }
-    let needed = member.backend().size_in_use() / 4 * 5 + RESERVE;
-    disk_free(member).filter(|free| *free < needed).map(|_| "has little free space on its disk")
+    let needed = copy_bytes(member) + DISK_RESERVE;
+    // In this order, a file that grows meanwhile does not cause a shortage.
+    let free = disk_free(member)?;
+    let temporary = temporary_bytes(member);
+    let temporary = member.compaction.temporary_space.lock().update(member.now(), temporary);
+    (free.saturating_add(temporary) < needed).then_some("has little free space on its disk")
+}
+
+/// The disk space of a drill, of received snapshots and of copies of the store.
+fn temporary_bytes(member: &Member) -> u64 {
+    let dir = member.config().dir();
+    let paths = [dir.drill(), dir.snapshots()].into_iter().flat_map(std::fs::read_dir).flatten().flatten();
+    // After a takeover, etcd's database may stay among the snapshots.
+    let paths = paths.map(|entry| entry.path()).filter(|path| *path != dir.etcd_database());
+    paths.map(|path| allocated_bytes(&path)).sum::<u64>() + member.backend().file().temporary_bytes()
+}
+
+fn allocated_bytes(file: &Path) -> u64 {
+    file.metadata().map_or(0, |metadata| metadata.blocks() * 512)
+}
+
+/// The largest measurement within [`FREEING`]. It keeps those that no later one has reached, with their times.
+#[derive(Default)]
+pub(super) struct RecentPeak(VecDeque<(Duration, u64)>);
+
+impl RecentPeak {
+    /// Adds a measurement, and returns the peak.
+    fn update(&mut self, now: Duration, bytes: u64) -> u64 {
+        self.0.retain(|&(time, earlier)| earlier > bytes && now < time + FREEING);
+        self.0.push_back((now, bytes));
+        self.0[0].1
+    }
 }
 
 /// Describes the kept history, if this member asks for some or the cluster has some.
@@ -50,4 +87,19 @@ pub fn kept_history(member: &Member) -> Option<KeptHistory> {
         oldest_time: oldest_time.unwrap_or(0),
         shortfall,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn temporary_space_counts_for_a_minute_after_its_removal() {
+        let mut peak = RecentPeak::default();
+        for (second, bytes, expected) in
+            [(0, 5, 5), (1, 9, 9), (30, 4, 9), (60, 0, 9), (61, 0, 4), (90, 0, 0)]
+        {
+            assert_eq!(peak.update(Duration::from_secs(second), bytes), expected, "{second}");
+        }
+    }
 }
