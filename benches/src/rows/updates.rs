@@ -93,7 +93,8 @@ impl Updates {
             let value = value(self.length);
             async move || {
                 let (permits, idle, random) = &*shared;
-                let _permit = permits.acquire().await;
+                // A failed update returns neither its key nor its permit.
+                permits.acquire().await.expect("it is never closed").forget();
                 let at = random.borrow_mut().below(idle.borrow().len() as u64);
                 let mut object = idle.borrow_mut().swap_remove(at as usize);
                 let request = update(&object.key, &value, object.mod_revision);
@@ -103,6 +104,7 @@ impl Updates {
                 }
                 object.mod_revision = response.header.map_or(0, |header| header.revision);
                 idle.borrow_mut().push(object);
+                permits.add_permits(1);
                 Ok(())
             }
         });
