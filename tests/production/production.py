@@ -2,7 +2,7 @@
 backups with the drill, kept history, tenants, and the manual's memory, above which a watchdog kills. A real kube-apiserver
 runs on them, beside 100 Go clients with sessions, and pods with rollouts, calms and compactions.
 
-  scripts/test/production          200 MB for about three minutes
+  scripts/test/production          350 MB for about three minutes
   scripts/test/production --long   1 GB for an hour; needs 35 GB in TMPDIR
 
 It prints each criterion with its figure, and keeps the logs if one fails. It needs root, for a network namespace.
@@ -48,7 +48,8 @@ class Form:
     rate: int
     # The seconds between two writes of each Go client.
     pause: int
-    flags: dict[str, str]
+    # Other suites run beside it, which can stall any process for seconds.
+    shares_machine: bool
 
     @property
     def cycle(self) -> int:
@@ -61,7 +62,8 @@ class Form:
         return self.cycle // 3
 
     def settings(self) -> dict[str, str]:
-        return self.flags | {
+        patience = {"election-timeout": "5000", "replica-max-lag": "25s"} if self.shares_machine else {}
+        return patience | {
             "quota-backend-bytes": str(self.quota),
             "keep-history": f"{self.cycle}s",
             "backup-schedule": f"{self.cycle * 3 // 2}s",
@@ -73,10 +75,8 @@ class Form:
         }
 
 
-# The short form shares its machine with other suites, which can stall any process for seconds.
-PATIENT = {"election-timeout": "5000", "replica-max-lag": "25s"}
-SHORT = Form(pods=20_000, quota=640 * MIB, seconds=140, progress=20, rate=40, pause=15, flags=PATIENT)
-LONG = Form(pods=100_000, quota=3072 * MIB, seconds=3600, progress=60, rate=160, pause=5, flags={})
+SHORT = Form(pods=35_000, quota=1024 * MIB, seconds=140, progress=20, rate=40, pause=15, shares_machine=True)
+LONG = Form(pods=100_000, quota=3072 * MIB, seconds=3600, progress=60, rate=160, pause=5, shares_machine=False)
 
 
 class Run:
@@ -123,6 +123,8 @@ class Run:
         self.first_leaders = self.elections()
         monitor.every(5, monitor.scrape)
         monitor.every(form.progress, self.print_progress)
+        if form.shares_machine:
+            monitor.every(0.5, deployment.level_priorities)
 
         key = self.controller.start(deployment.start_api_server(kubernetes, form.compaction), form.pause / 10)
         pod = base64.b64decode(json.loads(deployment.command("ctl", "get", key, "-wjson"))["kvs"][0]["value"])
