@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::disk::{Disk, DiskFile, Guard};
@@ -17,6 +17,8 @@ pub(crate) struct MemoryDisk {
     scarce: Arc<AtomicBool>,
     /// The error that reads return, unless it is 0.
     read_error: Arc<AtomicI32>,
+    /// The bytes that were read from all files.
+    pub(crate) bytes_read: Arc<AtomicUsize>,
     /// The error that opening and creating files returns.
     shortage: Mutex<Option<i32>>,
 }
@@ -68,7 +70,7 @@ impl MemoryDisk {
     }
 }
 
-struct MemoryFile(Contents, Arc<AtomicBool>, Arc<AtomicI32>);
+struct MemoryFile(Contents, Arc<AtomicBool>, Arc<AtomicI32>, Arc<AtomicUsize>);
 
 struct Claim(Arc<AtomicBool>);
 
@@ -99,14 +101,24 @@ impl Disk for MemoryDisk {
         }
         let contents = Contents::default();
         files.insert(path.into(), contents.clone());
-        Ok(Box::new(MemoryFile(contents, self.scarce.clone(), self.read_error.clone())))
+        Ok(Box::new(MemoryFile(
+            contents,
+            self.scarce.clone(),
+            self.read_error.clone(),
+            self.bytes_read.clone(),
+        )))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.check_files()?;
         let files = self.files.lock().expect("no user of the disk panics while it holds it");
         let contents = files.get(path).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(MemoryFile(contents.clone(), self.scarce.clone(), self.read_error.clone())))
+        Ok(Box::new(MemoryFile(
+            contents.clone(),
+            self.scarce.clone(),
+            self.read_error.clone(),
+            self.bytes_read.clone(),
+        )))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -150,6 +162,7 @@ impl DiskFile for MemoryFile {
         let from = offset as usize;
         let bytes = data.get(from..from + buf.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
         buf.copy_from_slice(bytes);
+        self.3.fetch_add(buf.len(), Ordering::SeqCst);
         Ok(())
     }
 

@@ -243,6 +243,12 @@ impl LogReader {
             at += 1;
             let end = map.runs.get(at).map_or(Index(u64::MAX), |next| next.first);
             let (file, path, size) = self.open(view, run.seq)?;
+            // The reader would read ahead many times the length of a run.
+            let size = map
+                .runs
+                .get(at)
+                .filter(|next| next.seq == run.seq)
+                .map_or(size, |next| next.offset.min(size));
             let mut reader = Reader::resume(&*file, &path, size, (run.offset, run.crc));
             loop {
                 let (header, offset) = match reader.step()? {
@@ -258,8 +264,11 @@ impl LogReader {
                 let damaged =
                     |reason: &str| WalError::Damaged { file: path.clone(), offset, reason: reason.into() };
                 let place = record::entry_place(reader.data()).map_err(damaged)?;
-                if place.1 >= end || place.1 > upto {
+                if place.1 >= end {
                     break;
+                }
+                if place.1 > upto {
+                    return Ok(term.map(|term| (term, entries)));
                 }
                 if place.1 == after {
                     term = Some(place.0);

@@ -9,6 +9,7 @@ mod torn;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use raft::{Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term};
 
@@ -126,4 +127,22 @@ fn other_failures_to_prepare_a_file_end_the_log() {
     wal.sync().unwrap();
     assert!(wal.prepare().is_err());
     assert!(matches!(wal.append(None, &[entry(1, 21, b"")]), Err(WalError::Poisoned(_))));
+}
+
+#[test]
+fn a_reader_reads_little_more_than_it_returns() {
+    let disk = Arc::new(MemoryDisk::default());
+    let mut wal = create(&disk, 4 << 20);
+    let entries: Vec<_> = (1..=200).map(|index| entry(1, index, &[7; 10_000])).collect();
+    wal.append(Some(&state(1, 0, 200)), &entries).unwrap();
+    wal.sync().unwrap();
+    let reader = wal.reader();
+    reader.read(Index(0), Index(1), 0).unwrap();
+    for count in [1, 100] {
+        disk.bytes_read.store(0, Ordering::SeqCst);
+        let (_, found) = reader.read(Index(10), Index(10 + count as u64), usize::MAX).unwrap().unwrap();
+        assert!(found == entries[10..10 + count]);
+        let read = disk.bytes_read.load(Ordering::SeqCst);
+        assert!(read < (count + 20) * 10_000, "{read} bytes for {count} entries");
+    }
 }
