@@ -257,8 +257,8 @@ fn s3(
     check_names(&setting(S3Key::Region).unwrap_or_default(), name)?;
     let builder = builder
         .with_bucket_name(name)
+        .with_retry(retry(&connector))
         .with_http_connector(connector)
-        .with_retry(retry())
         .with_allow_http(true);
     let store = builder.clone().build().map_err(|error| error.to_string())?;
     let single = builder.with_credentials(Arc::clone(store.credentials())).with_disable_bulk_delete(true);
@@ -292,7 +292,7 @@ fn google(
     }
     check_endpoint(builder.get_config_value(&GoogleKey::BaseUrl))?;
     check_names("", name)?;
-    let builder = builder.with_bucket_name(name).with_http_connector(connector).with_retry(retry());
+    let builder = builder.with_bucket_name(name).with_retry(retry(&connector)).with_http_connector(connector);
     builder.build().map(Bucket::of).map_err(|error| error.to_string())
 }
 
@@ -350,8 +350,8 @@ fn azure(
     check_names(&account, name)?;
     let builder = builder
         .with_container_name(name)
+        .with_retry(retry(&connector))
         .with_http_connector(connector)
-        .with_retry(retry())
         .with_allow_http(true);
     let store = builder.build().map_err(|error| error.to_string())?;
     let url = format!("{}/{name}", endpoint.trim_end_matches('/'));
@@ -360,8 +360,10 @@ fn azure(
     Ok(Bucket { single_deletes, ..Bucket::of(store) })
 }
 
-fn retry() -> RetryConfig {
-    RetryConfig { max_retries: 5, retry_timeout: RETRY, ..RetryConfig::default() }
+/// The library counts from the first attempt, so the limit includes the time in which that may time out.
+pub(super) fn retry(connector: &Connector) -> RetryConfig {
+    let attempt = connector.silence.max(connector.connect_timeout);
+    RetryConfig { max_retries: 5, retry_timeout: attempt + RETRY, ..RetryConfig::default() }
 }
 
 /// The library panics at the first request if the endpoint is not a URL.

@@ -343,6 +343,16 @@ async fn the_timeout_in_the_url_applies() {
     assert!(error.contains("does not answer") && !error.contains("in 30"), "{error}");
 }
 
+#[test]
+fn a_request_that_has_timed_out_has_time_for_a_retry() {
+    let mut connector = crate::http::Connector::new(tls::Client::default());
+    for _ in 0..2 {
+        let retry = bucket::retry(&connector);
+        assert!(retry.retry_timeout > connector.silence + retry.backoff.max_backoff);
+        connector.silence *= 10;
+    }
+}
+
 /// Each response breaks off after `step` bytes, more often than the library retries.
 #[tokio::test]
 async fn a_download_is_resumed_while_it_makes_progress() {
