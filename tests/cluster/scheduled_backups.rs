@@ -52,7 +52,6 @@ async fn what_was_deleted_comes_back_although_the_leader_died_meanwhile() -> Res
     for _ in 0..12 {
         client.put("large", vec![7; 1 << 20], None).await?;
     }
-    // All of them, since `verify` waits only some seconds for the manifest of an increment that is being written.
     let last = client.get("greeting", None).await?.header().context("a header")?.revision();
     wait_for("the increments of the next leader", async || newest(&url).ok().filter(|found| *found == last))
         .await?;
@@ -202,6 +201,7 @@ async fn a_stop_without_a_quorum_saves_the_last_write_and_an_unrestored_member_i
         cluster.kill(follower)?;
     }
     cluster.terminate(leader).await?;
+    ensure!(!cluster.log(leader).contains("cannot back up the last writes"), "a false warning");
     assert_eq!(cairn(&["backup", "get", "state", "--url", &url, "--print-value-only"])?, "last\n");
 
     for member in [0, 1] {

@@ -1,19 +1,21 @@
 //! Reads and writes the objects of one cluster, and checks what it reads against the manifest.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 
 use backend::pace;
 use bytes::Bytes;
-use raft::SnapshotMeta;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use raft::{Entry, SnapshotMeta};
 use sha2::{Digest as _, Sha256};
 
 use crate::catalog::damage_note;
 use crate::clock::periods;
 use crate::codec::{Decoder, Encoder, Sink};
 use crate::error::Error;
-use crate::increment::Increment;
+use crate::increment::{Increment, Outline};
 use crate::manifest::{
-    FULLS, Full, LOGS, Listed, MANIFESTS, MEMBERS, Manifest, PUBLISHED, Part, cluster_folder, digest, hex,
+    FULLS, Full, LOGS, Listed, MANIFESTS, MEMBERS, Manifest, PUBLISHED, Part, Stored, cluster_folder, hex,
 };
 use crate::moment::Moment;
 use crate::objects::{Objects, Pieces};
@@ -119,15 +121,53 @@ impl Archive {
         let (term, conf_state) = (meta.term.0, hex(&meta.conf_state.encode()));
         let stamp = chrono::DateTime::from_timestamp(time, 0).unwrap_or_default().format("%Y%m%dT%H%M%SZ");
         let name = format!("{FULLS}/{index:020}-{term:010}-{stamp}-{unique:016x}.db");
+        let pieces = stream::poll_fn(move |context| pieces.poll_recv(context)).map_err(Error::Local);
+        // Only the encoding of a full backup rests: increments have to keep up with clients.
+        let pieces = pieces.inspect_ok(|piece| pace::worked(piece.len()));
+        let (sha256, stored) = self.write(&name, size, pieces).await?;
+        let (entry, stored) = (String::new(), Some(stored));
+        Ok(Full { name, size, sha256, index, term, conf_state, revision, time, entry, stored })
+    }
+
+    /// Uploads an increment while its entries are being read.
+    pub(crate) async fn write_increment(
+        &self,
+        outline: Outline,
+        entries: impl Stream<Item = Result<Vec<Entry>, Error>>,
+        unique: u64,
+    ) -> Result<Part, Error> {
+        let Outline { before: (after, term_before), end, term, entry, size, moments, spans } = outline;
+        let Moment { time, index: last, revision } = end;
+        let first = after + 1;
+        let name = format!("{LOGS}/{first:020}-{last:020}-{term:010}-{unique:016x}.log");
+        let times = spans.iter().map(|span| span.from).min().zip(spans.iter().map(|span| span.until).max());
+        let periods = periods(spans.iter().copied());
+        let head = Increment::encode_head(self.cluster, term_before);
+        let tail = Increment::encode_tail(moments, spans);
+        let size = size + (head.len() + tail.len()) as u64;
+        let entries = entries.map_ok(Increment::encode_entries);
+        let pieces = stream::iter([Ok(head)]).chain(entries).chain(stream::iter([Ok(tail)]));
+        let (sha256, stored) = self.write(&name, size, pieces).await?;
+        let stored = Some(stored);
+        Ok(Part { name, size, sha256, first, last, term, revision, time, entry, stored, times, periods })
+    }
+
+    /// Encodes and uploads `size` bytes, a few pieces at a time. Returns their SHA-256, and how they are stored.
+    async fn write(
+        &self,
+        name: &str,
+        size: u64,
+        pieces: impl Stream<Item = Result<Bytes, Error>>,
+    ) -> Result<(String, Stored), Error> {
         let mut encoder = Encoder::new(self.keys.first(), self.zstd)?;
         let bound = encoder.bound(size);
         let (send, receive) = tokio::sync::mpsc::channel(4);
         let encoding = async move {
+            let mut pieces = pin!(pieces);
             let (mut hash, mut found) = (Sha256::new(), 0);
             // A failed send means that the upload has failed, which reports the cause.
             let encoded = async {
-                while let Some(piece) = pieces.recv().await {
-                    let piece = piece.map_err(Error::Local)?;
+                while let Some(piece) = pieces.try_next().await? {
                     hash.update(&piece);
                     found += piece.len() as u64;
                     encoder.add(&piece)?;
@@ -138,7 +178,7 @@ impl Archive {
                     }
                 }
                 if found != size {
-                    return Err(Error::Local(format!("the database ended after {found} of {size} bytes")));
+                    return Err(Error::Local(format!("{name} ended after {found} of {size} bytes")));
                 }
                 let (rest, stored) = encoder.end()?;
                 // An empty piece marks the end.
@@ -153,58 +193,21 @@ impl Archive {
             }
             encoded
         };
-        let (encoded, written) = tokio::join!(encoding, self.objects.put_pieces(&name, bound, receive));
+        let (encoded, written) = tokio::join!(encoding, self.objects.put_pieces(name, bound, receive));
         let encoded = encoded?;
         written?;
-        let (sha256, stored) = encoded.ok_or_else(|| Error::local("the upload ended early"))?;
-        let (entry, stored) = (String::new(), Some(stored));
-        Ok(Full { name, size, sha256, index, term, conf_state, revision, time, entry, stored })
-    }
-
-    /// Uploads an increment that ends at `end`, where the log has the fingerprint `entry`.
-    pub(crate) async fn write_increment(
-        &self,
-        increment: &Increment,
-        (end, entry): (Moment, String),
-        unique: u64,
-    ) -> Result<Part, Error> {
-        let ((first, last), plain) = (increment.range(), increment.encode());
-        assert_eq!(last.0, end.index, "an increment ends with the entry whose revision is known");
-        let term = increment.entries.last().map_or(0, |last| last.term.0);
-        let name = format!("{LOGS}/{:020}-{:020}-{term:010}-{unique:016x}.log", first.0, last.0);
-        let (sha256, size) = (digest(&plain), plain.len() as u64);
-        let mut encoder = Encoder::new(self.keys.first(), self.zstd)?;
-        encoder.add(&plain)?;
-        drop(plain);
-        let (bytes, stored) = encoder.end()?;
-        self.objects.put(&name, bytes.into()).await?;
-        let spans = &increment.spans;
-        let times = spans.iter().map(|span| span.from).min().zip(spans.iter().map(|span| span.until).max());
-        let (Moment { time, revision, .. }, stored) = (end, Some(stored));
-        Ok(Part {
-            name,
-            size,
-            sha256,
-            first: first.0,
-            last: last.0,
-            term,
-            revision,
-            time,
-            entry,
-            stored,
-            times,
-            periods: periods(spans.iter().copied()),
-        })
+        encoded.ok_or_else(|| Error::local("the upload ended early"))
     }
 
     pub(crate) async fn read_increment(&self, part: &Part) -> Result<Increment, Error> {
         let mut bytes = Vec::new();
+        bytes.try_reserve_exact(usize::try_from(part.size).map_err(Error::local)?).map_err(Error::local)?;
         let collect = |piece: &[u8]| {
             bytes.extend_from_slice(piece);
             Ok(())
         };
         self.read((&part.name, part.stored.as_ref()), (part.size, &part.sha256), collect).await?;
-        let increment = Increment::decode(&bytes).map_err(|why| Error::damaged(&part.name, why))?;
+        let increment = Increment::decode(bytes.into()).map_err(|why| Error::damaged(&part.name, why))?;
         let range = increment.range();
         if increment.cluster_id != self.cluster || (range.0.0, range.1.0) != (part.first, part.last) {
             return Err(Error::damaged(&part.name, "it has other entries than its manifest lists"));

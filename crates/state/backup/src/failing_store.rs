@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -25,6 +25,8 @@ pub struct FailingStore {
     is_lost: Trouble,
     /// Whether this client may not delete.
     pub refuses_deletes: AtomicBool,
+    /// The bytes of all objects from which on this client cannot write; 0 for no limit.
+    pub capacity: AtomicU64,
 }
 
 impl FailingStore {
@@ -38,6 +40,7 @@ impl FailingStore {
             inner: InMemory::new(),
             is_lost: Box::new(move || Box::pin(is_lost())),
             refuses_deletes,
+            capacity: AtomicU64::new(0),
         }
     }
 
@@ -48,6 +51,12 @@ impl FailingStore {
         Waits: Future<Output = bool> + Send + 'static,
     {
         FailingStore { inner: self.inner.clone(), ..FailingStore::new(is_lost) }
+    }
+
+    /// The bytes of all objects.
+    pub async fn used(&self) -> u64 {
+        let objects: Vec<_> = self.inner.list(None).collect().await;
+        objects.iter().flatten().map(|object| object.size).sum()
     }
 
     fn pass(&self) -> impl Future<Output = Result<()>> + Send + 'static {
@@ -77,6 +86,10 @@ impl fmt::Display for FailingStore {
 impl ObjectStore for FailingStore {
     async fn put_opts(&self, to: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         self.pass().await?;
+        let capacity = self.capacity.load(Ordering::Relaxed);
+        if capacity > 0 && self.used().await + payload.content_length() as u64 > capacity {
+            return Err(Error::Generic { store: "failing", source: "the store is full".into() });
+        }
         let done = self.inner.put_opts(to, payload, options).await;
         self.pass().await?;
         done

@@ -1,7 +1,9 @@
 //! An increment: the entries that were committed since the last one, and when.
 //!
 //! The object is a protobuf message. Its fields never change their meaning; a reader refuses a `format` that it does not know.
+//! It is written in pieces, since concatenated messages are read as one.
 
+use bytes::Bytes;
 use prost::Message;
 use raft::{Entry, Index, Term};
 
@@ -20,8 +22,8 @@ struct Encoded {
     #[prost(uint64, tag = "3")]
     term_before: u64,
     /// Each is a `raftpb.Entry`.
-    #[prost(bytes = "vec", repeated, tag = "4")]
-    entries: Vec<Vec<u8>>,
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    entries: Vec<Bytes>,
     /// In order.
     #[prost(message, repeated, tag = "5")]
     moments: Vec<Moment>,
@@ -45,6 +47,22 @@ pub(crate) struct Increment {
     pub spans: Vec<Span>,
 }
 
+/// All that is known about an increment before its entries are uploaded.
+pub(crate) struct Outline {
+    /// The index and the term of the entry before the first one.
+    pub(crate) before: (u64, Term),
+    /// The state after the last entry.
+    pub(crate) end: Moment,
+    /// That entry's term.
+    pub(crate) term: u64,
+    /// The fingerprint of the log up to it.
+    pub(crate) entry: String,
+    /// The encoded size of the entries.
+    pub(crate) size: u64,
+    pub(crate) moments: Vec<Moment>,
+    pub(crate) spans: Vec<Span>,
+}
+
 impl Increment {
     /// The first and last index.
     pub(crate) fn range(&self) -> (Index, Index) {
@@ -52,21 +70,31 @@ impl Increment {
         ends.map_or_else(Default::default, |(first, last)| (first.index, last.index))
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let encoded = Encoded {
-            format: FORMAT,
-            cluster_id: self.cluster_id,
-            term_before: self.term_before.0,
-            entries: self.entries.iter().map(Entry::encode).collect(),
-            moments: self.moments.clone(),
-            spans: self.spans.clone(),
-        };
-        encoded.encode_to_vec()
+    /// The piece before the entries.
+    pub(crate) fn encode_head(cluster_id: u64, Term(term_before): Term) -> Bytes {
+        Encoded { format: FORMAT, cluster_id, term_before, ..Encoded::default() }.encode_to_vec().into()
+    }
+
+    /// A piece with some of the entries.
+    pub(crate) fn encode_entries(entries: Vec<Entry>) -> Bytes {
+        let entries = entries.into_iter().map(|entry| entry.encode().into()).collect();
+        Encoded { entries, ..Encoded::default() }.encode_to_vec().into()
+    }
+
+    /// The bytes of an entry in such a piece: a tag, a length and the message.
+    pub(crate) fn encoded_size(entry: &Entry) -> u64 {
+        let length = entry.encode().len();
+        (1 + prost::length_delimiter_len(length) + length) as u64
+    }
+
+    /// The piece after the entries.
+    pub(crate) fn encode_tail(moments: Vec<Moment>, spans: Vec<Span>) -> Bytes {
+        Encoded { moments, spans, ..Encoded::default() }.encode_to_vec().into()
     }
 
     /// # Errors
     /// The reason why it cannot be applied, in words.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Increment, String> {
+    pub(crate) fn decode(bytes: Bytes) -> Result<Increment, String> {
         let encoded = Encoded::decode(bytes).map_err(|error| error.to_string())?;
         if encoded.format != FORMAT {
             return Err(format!("format {} is of another version of Cairn", encoded.format));
@@ -99,6 +127,13 @@ mod tests {
         Entry { term: Term(term), index: Index(index), kind: EntryKind::Normal, data: vec![7; 3].into() }
     }
 
+    fn encode(increment: Increment) -> Bytes {
+        let mut pieces = vec![Increment::encode_head(increment.cluster_id, increment.term_before)];
+        pieces.extend(increment.entries.into_iter().map(|entry| Increment::encode_entries(vec![entry])));
+        pieces.push(Increment::encode_tail(increment.moments, increment.spans));
+        pieces.concat().into()
+    }
+
     #[test]
     fn what_was_written_is_read_and_nothing_else() {
         let moments = vec![Moment { time: 5, index: 4, revision: 2 }];
@@ -110,17 +145,17 @@ mod tests {
             spans: Vec::new(),
         };
         let good = made(vec![entry(3, 1), entry(4, 2)]);
-        assert_eq!(Increment::decode(&good.encode()).unwrap(), good);
+        assert_eq!(Increment::decode(encode(good.clone())).unwrap(), good);
         assert_eq!(good.range(), (Index(3), Index(4)));
         for (entries, why) in [
             (vec![], "no entries"),
             (vec![entry(3, 1), entry(5, 1)], "follow"),
             (vec![entry(3, 2), entry(4, 1)], "follow"),
         ] {
-            assert!(Increment::decode(&made(entries).encode()).unwrap_err().contains(why));
+            assert!(Increment::decode(encode(made(entries))).unwrap_err().contains(why));
         }
         let later = Encoded { format: 2, ..Encoded::default() };
-        assert!(Increment::decode(&later.encode_to_vec()).unwrap_err().contains("another version"));
-        assert!(Increment::decode(b"nonsense").is_err());
+        assert!(Increment::decode(later.encode_to_vec().into()).unwrap_err().contains("another version"));
+        assert!(Increment::decode("nonsense".into()).is_err());
     }
 }

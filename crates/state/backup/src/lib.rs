@@ -40,6 +40,7 @@
 //! | `room` | how a drill stays within the memory and the disk of its member |
 //! | `prune`, `retention`, `schedule` | what is deleted, and when backups are due |
 //! | `moment`, `clock` | the map from time to revision, and where a wrong clock has made it unreliable |
+//! | `revisions` | the map from entry to revision, by which an increment can end anywhere |
 //! | `origin` | what a restored member knows about its state |
 //! | `archive`, `manifest`, `increment`, `codec`, `seal` | the objects and their formats |
 //! | `objects`, `folder`, `http`, `proxy` | folders and buckets |
@@ -67,6 +68,7 @@ mod proxy;
 mod prune;
 mod replay;
 mod retention;
+mod revisions;
 mod room;
 mod schedule;
 mod seal;

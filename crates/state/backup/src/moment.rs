@@ -14,6 +14,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::{ClockHistory, periods};
+use crate::revisions::Revisions;
 
 /// The state of a cluster at a second.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -131,6 +132,7 @@ pub struct Moments(Mutex<Noted>);
 struct Noted {
     /// The last applied entry and the revision after it.
     newest: (u64, i64),
+    revisions: Revisions,
     /// Indexes do not decrease.
     kept: VecDeque<Note>,
     /// How many notes this process has made.
@@ -157,7 +159,9 @@ impl Moments {
 
     /// Records the state after an applied entry. Called for each, so it does as little as possible.
     pub fn applied(&self, index: u64, revision: i64) {
-        self.0.lock().newest = (index, revision);
+        let mut noted = self.0.lock();
+        noted.newest = (index, revision);
+        noted.revisions.record(index, revision);
     }
 
     /// From now on this member may apply entries that were written long before: it starts, or has no leader.
@@ -205,6 +209,18 @@ impl Moments {
     pub fn newest(&self, time: i64) -> Moment {
         let (index, revision) = self.0.lock().newest;
         Moment { time, index, revision }
+    }
+
+    /// The first state from entry `index` on whose revision is known, at the latest `upto`. It has the
+    /// time of the first note that includes it.
+    pub(crate) fn first_known(&self, index: u64, upto: Moment) -> Moment {
+        let noted = self.0.lock();
+        let next = noted.kept.get(noted.kept.partition_point(|note| note.moment.index < index));
+        let next = next.map(|note| note.moment).filter(|next| next.index < upto.index).unwrap_or(upto);
+        match noted.revisions.first_from(index) {
+            Some((index, revision)) if index < next.index => Moment { index, revision, ..next },
+            _ => next,
+        }
     }
 
     /// The moments whose entries are after `after` and not after `upto`.

@@ -16,8 +16,9 @@ use crate::times;
 /// How many damaged or missing objects a search works around.
 const DETOURS: usize = 20;
 
-/// How often a reader lists again, and at which interval, until the manifest of a new increment has arrived.
-const LISTINGS: (usize, Duration) = (12, Duration::from_millis(250));
+/// How long a reader waits for the manifest of a new increment: until the increment is as old as the
+/// second number of seconds, but at least for the first, since clocks may differ.
+const MANIFEST_WAIT: (i64, i64) = (3, 30);
 
 /// Within so many seconds, a running leader writes its next manifest.
 pub(crate) const HEARTBEAT: i64 = 25;
@@ -152,7 +153,8 @@ impl<'a> Search<'a> {
     /// Lists the folder, and finds a route.
     pub(crate) async fn next(&mut self) -> Result<RestorePoint, Error> {
         let mut missing_before = Defects::new();
-        let (mut awaited, mut listings) = (None, 0);
+        let mut awaited = None;
+        let mut waited = Duration::ZERO;
         loop {
             let catalog = Catalog::load(self.archive).await?;
             let timelines = catalog.timelines();
@@ -168,8 +170,9 @@ impl<'a> Search<'a> {
                     else {
                         return Ok(found);
                     };
-                    listings += 1;
-                    if listings > LISTINGS.0 {
+                    let age = unix_time() - catalog.objects.get(name).map_or(0, |object| object.written);
+                    let seconds = waited.as_secs() as i64;
+                    if seconds >= MANIFEST_WAIT.0 && seconds.max(age) >= MANIFEST_WAIT.1 {
                         let why = format!(
                             "{name} has later writes than revision {}, but its manifest is lost or was never written",
                             found.moment.revision
@@ -182,7 +185,9 @@ impl<'a> Search<'a> {
                             Some(why),
                         ));
                     }
-                    sleep(LISTINGS.1).await;
+                    let pause = (waited / 4).max(Duration::from_millis(250));
+                    sleep(pause).await;
+                    waited += pause;
                 }
                 // Objects may have been pruned between the two listings. Then their manifests are gone now, too.
                 Err(Error::NotCovered(_))

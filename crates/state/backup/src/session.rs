@@ -5,20 +5,34 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{Stream, stream};
 
 use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, beginning_note};
 use crate::error::Error;
-use crate::increment::Increment;
+use crate::increment::{Increment, Outline};
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, Parent};
 use crate::moment::Moment;
+use crate::search::HEARTBEAT;
 use crate::source::{Source, continues, fingerprint, read_log};
 use crate::timeline::{Defects, Timeline};
+
+/// The bytes of entries that are read from the log at a time.
+pub(crate) const READ: usize = 512 << 10;
+
+/// An increment ends after so many bytes, so that a bucket gets it in one request and a replay needs little memory.
+const INCREMENT: usize = 6 << 20;
 
 /// What one leader writes in one term.
 pub(crate) struct Session {
     pub(crate) timeline: Id,
     pub(crate) writer: Id,
+    /// The writer of the newest manifest of this cluster: an earlier leader, until this one has published.
+    pub(crate) last_writer: Option<Id>,
+    /// No pruning before this time. A copy of a cluster looks like its successor until the original writes again.
+    pub(crate) settled_at: Duration,
     history: u32,
     parent: Option<Parent>,
     after: BTreeMap<Id, u64>,
@@ -68,9 +82,13 @@ impl Session {
             let is_succeeded = is_continued && timeline.newest().member != format!("{:x}", source.id());
             timeline.is_latest && !timeline.newest().closed && !timeline.end.name.is_legacy && !is_succeeded
         };
+        let before = own.or(may_be_own);
+        let doubt = if before.is_none_or(|timeline| timeline.newest().closed) { 0 } else { HEARTBEAT };
         let mut session = Session {
             timeline: Id::of(source.random()),
             writer: Id::of(source.random()),
+            settled_at: source.elapsed() + Duration::from_secs(doubt.unsigned_abs()),
+            last_writer: before.map(|timeline| timeline.end.name.writer),
             history: catalog.names.iter().map(|name| name.history.saturating_add(1)).max().unwrap_or(0),
             parent: own.map(branch).or(source.beginning().parent),
             after: BTreeMap::new(),
@@ -199,30 +217,30 @@ impl Session {
         self.gaps += 1;
     }
 
-    /// Uploads the entries after the manifest's last one, up to the last applied one, in increments of about `bytes`.
+    /// Whether the manifest lacks entries up to this state.
+    pub(crate) fn is_behind(&self, upto: Moment) -> bool {
+        self.manifest.as_ref().is_some_and(|manifest| manifest.end().index < upto.index)
+    }
+
+    /// Uploads one increment of about `bytes`, if the manifest ends before `upto`.
     pub(crate) async fn append(
         &mut self,
         source: &impl Source,
         archive: &Archive,
+        upto: Moment,
         bytes: usize,
     ) -> Result<(), Error> {
-        let upto = source.moments().newest(source.time());
-        while let Some(manifest) = self.manifest.as_mut().filter(|manifest| manifest.end().index < upto.index)
-        {
-            let from = manifest.end();
-            let Some((mut increment, end)) = next_increment(source, archive, manifest, upto, bytes).await?
-            else {
-                self.manifest = None;
-                self.lose(from.revision, upto.revision);
-                break;
-            };
-            // An earlier leader may have known more about the state before these entries.
-            let earlier = manifest.spans.iter().filter(|span| !increment.spans.contains(span));
-            increment.spans = earlier.chain(&increment.spans).copied().collect();
-            let entry = fingerprint(source, end.index).await?.unwrap_or_default();
-            manifest.log.push(archive.write_increment(&increment, (end, entry), source.random()).await?);
-            manifest.spans.clear();
-        }
+        let is_behind = self.is_behind(upto);
+        let Some(manifest) = self.manifest.as_mut().filter(|_| is_behind) else { return Ok(()) };
+        let from = manifest.end();
+        let Some(outline) = outline(source, manifest, upto, bytes.min(INCREMENT) as u64).await? else {
+            self.manifest = None;
+            self.lose(from.revision, upto.revision);
+            return Ok(());
+        };
+        let entries = entries(source, from.index, outline.end.index);
+        manifest.log.push(archive.write_increment(outline, entries, source.random()).await?);
+        manifest.spans.clear();
         Ok(())
     }
 
@@ -256,6 +274,7 @@ impl Session {
         let (file, bytes) = manifest.encode(self.timeline, self.writer, self.sequence)?;
         archive.write_manifest(&file, bytes).await?;
         self.published = Some(file);
+        self.last_writer = Some(self.writer);
         Ok(Some(Arc::new(manifest.clone())))
     }
 
@@ -277,32 +296,56 @@ impl Session {
     }
 }
 
-/// The next increment of a manifest, and the state after it; none if the log no longer has its entries.
-async fn next_increment(
+/// Measures the next increment of a manifest; none if the log no longer has its entries. Once it has
+/// `bytes`, it ends at the first entry whose revision is known.
+async fn outline(
     source: &impl Source,
-    archive: &Archive,
     manifest: &Manifest,
     upto: Moment,
-    bytes: usize,
-) -> Result<Option<(Increment, Moment)>, Error> {
+    bytes: u64,
+) -> Result<Option<Outline>, Error> {
     let after = manifest.end().index;
-    let Some((term_before, mut entries)) = read_log(source, (after, upto.index), bytes).await? else {
-        return Ok(None);
-    };
-    if term_before.0 != manifest.end_entry().0 {
-        return Ok(None);
+    let (mut term, _) = manifest.end_entry();
+    let before = (after, raft::Term(term));
+    let mut last = after;
+    let mut end = upto;
+    let mut size = 0;
+    while last < end.index {
+        let read = read_log(source, (last, end.index), READ).await?;
+        let Some((_, entries)) = read.filter(|(before, _)| before.0 == term) else { return Ok(None) };
+        for entry in entries {
+            last = entry.index.0;
+            term = entry.term.0;
+            size += Increment::encoded_size(&entry);
+            if size >= bytes {
+                end = source.moments().first_known(last, end);
+            }
+            if last == end.index {
+                break;
+            }
+        }
     }
-    let last = entries.last().map_or(after, |last| last.index.0);
-    let mut moments = source.moments().between(after, upto.index);
-    // An increment ends where the revision is known, even if a second had more than fits.
-    let fitting = moments.iter().chain([&upto]).rfind(|moment| moment.index <= last);
-    let end = *fitting.or(moments.first()).unwrap_or(&upto);
-    if end.index > last {
-        let Some((_, more)) = read_log(source, (last, end.index), usize::MAX).await? else { return Ok(None) };
-        entries.extend(more);
-    }
-    entries.retain(|entry| entry.index.0 <= end.index);
-    moments.retain(|moment| moment.index <= end.index);
-    let spans = source.moments().spans(after, end.index);
-    Ok(Some((Increment { cluster_id: archive.cluster, term_before, entries, moments, spans }, end)))
+    let moments = source.moments().between(after, last);
+    let own = source.moments().spans(after, last);
+    // An earlier leader may have known more about the state before these entries.
+    let spans = manifest.spans.iter().filter(|span| !own.contains(span)).chain(&own).copied().collect();
+    let entry = fingerprint(source, last).await?.unwrap_or_default();
+    Ok(Some(Outline { before, end, term, entry, size, moments, spans }))
+}
+
+/// The entries after `after` up to `upto`, in steps of [`READ`].
+fn entries(
+    source: &impl Source,
+    after: u64,
+    upto: u64,
+) -> impl Stream<Item = Result<Vec<raft::Entry>, Error>> {
+    stream::try_unfold(after, move |after| async move {
+        if after == upto {
+            return Ok(None);
+        }
+        let gone = || Error::Local(format!("the WAL no longer has the entries after {after}"));
+        let (_, entries) = read_log(source, (after, upto), READ).await?.ok_or_else(gone)?;
+        let last = after + entries.len() as u64;
+        Ok(Some((entries, last)))
+    })
 }

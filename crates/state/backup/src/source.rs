@@ -83,17 +83,17 @@ pub struct Beginning {
 /// How far a fingerprint looks back for a request.
 const LOOK_BACK: u64 = 256;
 
-/// As [`Source::read_log`], but waits for entries that a quorum has committed before this member's disk has them. With `bytes`
-/// of `usize::MAX` it returns all entries.
+/// As [`Source::read_log`], but waits for entries that a quorum has committed before this member's disk has them.
+/// So it returns at least one entry.
 pub(crate) async fn read_log(
     source: &impl Source,
     (after, upto): (u64, u64),
     bytes: usize,
 ) -> Result<Option<(Term, Vec<Entry>)>, Error> {
-    let needed = if bytes == usize::MAX { upto } else { after + 1 };
+    let needed = after + 1;
     for _ in 0..100 {
         match source.read_log(Index(after), Index(upto), bytes).await.map_err(Error::Local)? {
-            Some((_, entries)) if entries.last().is_none_or(|last| last.index.0 < needed) => {
+            Some((_, entries)) if entries.is_empty() => {
                 source.sleep(Duration::from_millis(50)).await;
             }
             read => return Ok(read),
@@ -109,7 +109,7 @@ pub(crate) async fn read_log(
 pub(crate) async fn fingerprint(source: &impl Source, index: u64) -> Result<Option<String>, Error> {
     let mut bytes = Vec::new();
     for index in (1..=index).rev().take(LOOK_BACK as usize) {
-        let read = read_log(source, (index - 1, index), usize::MAX).await?;
+        let read = read_log(source, (index - 1, index), 0).await?;
         let Some(entry) = read.and_then(|(_, mut entries)| entries.pop()) else { break };
         bytes.extend(entry.encode());
         if entry.kind == EntryKind::Normal && !entry.data.is_empty() {

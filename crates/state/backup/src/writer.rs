@@ -44,13 +44,19 @@ pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// How often it checks that the objects of its manifest still exist.
 pub(crate) const AUDITS: Duration = Duration::from_secs(30);
 
+/// How often the manifest is published while a backlog is written.
+const PROGRESS: Duration = Duration::from_secs(2);
+
+/// After so many failed writes in a row the folder may be full, so the retention is applied.
+const MAY_BE_FULL: u64 = 3;
+
 /// How often a member registers in the folder.
 const REGISTRATIONS: Duration = Duration::from_secs(600);
 
 /// The longest backoff after failures.
 const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 
-/// When pruning is repeated after a failure. It reads a full backup, and a bucket may lock its objects for weeks.
+/// When pruning is repeated after a refusal. It reads a full backup, and a bucket may lock its objects for weeks.
 const PRUNE_RETRY: Duration = Duration::from_secs(3_600);
 
 /// How long after losing its leadership a stopping member still writes the last increment of its term.
@@ -150,8 +156,10 @@ struct Tenure {
     full_at: i64,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
     has_new_full: bool,
-    /// When pruning is due: after a new full backup, and some time after it has failed.
+    /// When pruning is due: after a new full backup or repeated failures to write, and some time after it has failed.
     prune_due: Option<Duration>,
+    /// Whether the last round has read the folder, confirmed the leadership and checked for other writers.
+    knows_folder: bool,
     /// Whether the bucket has refused a deletion since the last full backup.
     keeps_objects: bool,
 }
@@ -243,6 +251,7 @@ impl<S: Source> Writer<'_, S> {
         self.tenure.round_due = (if result.is_ok() { began + self.plan.increments } else { began }, logged);
         if self.source.leading_term() == self.tenure.term {
             self.tenure.rounds.record(&result, self.source.elapsed());
+            self.make_room_after(self.tenure.rounds.failures);
         }
         self.report();
         match &result {
@@ -257,6 +266,7 @@ impl<S: Source> Writer<'_, S> {
 
     async fn try_round(&mut self) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
+        self.tenure.knows_folder = false;
         let is_audit_due = source.elapsed() >= self.tenure.audit_due;
         if let Some(own) = self.tenure.session.as_ref().and_then(|session| session.published.as_ref())
             && is_audit_due
@@ -291,6 +301,7 @@ impl<S: Source> Writer<'_, S> {
                 "another cluster writes backups to the same folder"
             );
         }
+        self.tenure.knows_folder = true;
         self.write_increments().await?;
         if let Some(session) = self.tenure.session.as_mut().filter(|session| session.uploaded.is_some()) {
             session.switch(archive.cluster);
@@ -307,10 +318,31 @@ impl<S: Source> Writer<'_, S> {
         Ok(())
     }
 
-    /// Uploads the new entries, and publishes the manifest.
+    /// Uploads the new entries, and publishes the manifest: at the end, and during a backlog.
     async fn write_increments(&mut self) -> Result<(), Error> {
+        let Writer { source, archive, plan, .. } = *self;
+        let upto = source.moments().newest(source.time());
+        let mut publish_at = source.elapsed() + PROGRESS;
+        while let Some(session) = &mut self.tenure.session {
+            session.append(source, archive, upto, plan.increment_bytes).await?;
+            if !session.is_behind(upto) {
+                break;
+            }
+            if source.elapsed() >= publish_at {
+                let is_stopping = session.is_closed;
+                self.publish().await?;
+                self.report();
+                if source.leading_term() != self.tenure.term && !is_stopping {
+                    return Err(Error::local("this member is no longer the leader"));
+                }
+                publish_at = source.elapsed() + PROGRESS;
+            }
+        }
+        self.publish().await
+    }
+
+    async fn publish(&mut self) -> Result<(), Error> {
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
-        session.append(self.source, self.archive, self.plan.increment_bytes).await?;
         let drilled = self.control.status().drilled;
         if let Some(published) = session.publish(self.source, self.archive, drilled).await? {
             self.is_forced = false;
@@ -394,6 +426,10 @@ impl<S: Source> Writer<'_, S> {
             return Some(Urgency::Needed);
         }
         let now = self.source.time();
+        // A failure is reported until a retry succeeds, so a requested backup is retried too.
+        if self.tenure.fulls.failures > 0 {
+            return Some(Urgency::Scheduled);
+        }
         if !self.plan.schedule.is_due(self.tenure.full_at, now) {
             return None;
         }
@@ -412,6 +448,7 @@ impl<S: Source> Writer<'_, S> {
         let urgency = if waiting.is_empty() { urgency } else { Urgency::Requested };
         let Some(uploaded) = self.upload_full(urgency).await.transpose() else { return };
         self.tenure.fulls.record(&uploaded, self.source.elapsed());
+        self.make_room_after(self.tenure.fulls.failures);
         let result = match uploaded {
             Ok(full) => {
                 self.tenure.full_at = full.time;
@@ -473,27 +510,40 @@ impl<S: Source> Writer<'_, S> {
         }
     }
 
+    /// Makes pruning due if writes keep failing. In a conflict, the backups may be the other cluster's.
+    fn make_room_after(&mut self, failures: u64) {
+        if failures >= MAY_BE_FULL && self.tenure.knows_folder && self.control.status().conflicts.is_empty() {
+            self.tenure.prune_due.get_or_insert(Duration::ZERO);
+        }
+    }
+
     async fn prune_if_due(&mut self) {
-        let Some(session) = self.tenure.session.as_ref().filter(|session| session.uploaded.is_none()) else {
+        let settled =
+            self.tenure.session.as_ref().filter(|session| self.source.elapsed() >= session.settled_at);
+        let Some(writer) = settled.and_then(|session| session.last_writer) else {
             return;
         };
-        if self.tenure.rounds.failures > 0
-            || self.tenure.prune_due.is_none_or(|due| self.source.elapsed() < due)
-        {
+        if !self.tenure.knows_folder || self.tenure.prune_due.is_none_or(|due| self.source.elapsed() < due) {
             return;
         }
         let Writer { source, archive, plan, attempts, .. } = *self;
-        let pruning = prune(archive, session.writer, plan.retention);
-        let pruning = attempts.run(Job::Pruning, Urgency::Scheduled, pruning);
+        let pruning = prune(archive, writer, plan.retention);
+        let urgency = if self.tenure.rounds.failures > 0 { Urgency::Needed } else { Urgency::Scheduled };
+        let pruning = attempts.run(Job::Pruning, urgency, pruning);
         let Some(pruned) = self.beside_rounds(pruning).await.transpose() else { return };
         if !pruned.as_ref().is_ok_and(|removed| removed.names.is_empty()) {
             // The status must not promise what is deleted.
             self.tenure.audit_due = Duration::ZERO;
             self.tenure.round_due.0 = Duration::ZERO;
         }
+        if pruned.as_ref().is_ok_and(|removed| !removed.names.is_empty()) {
+            self.tenure.rounds.retry_at = Duration::ZERO;
+            self.tenure.fulls.retry_at = Duration::ZERO;
+        }
+        let retry = if pruned.is_ok() { PRUNE_RETRY } else { LONGEST_BACKOFF };
         let refused = pruned.map_or_else(Some, |removed| removed.refused);
         self.tenure.keeps_objects = refused.is_some();
-        self.tenure.prune_due = refused.as_ref().map(|_| self.source.elapsed() + PRUNE_RETRY);
+        self.tenure.prune_due = refused.as_ref().map(|_| self.source.elapsed() + retry);
         self.control.state.lock().status.retention_error = refused.as_ref().map(Error::to_string);
         match refused {
             None => source.completed(Job::Pruning),
@@ -527,7 +577,7 @@ impl<S: Source> Writer<'_, S> {
         if published.is_none_or(|index| index >= applied && !leads) {
             return Ok(());
         }
-        let last = read_log(self.source, (applied - 1, applied), usize::MAX).await?;
+        let last = read_log(self.source, (applied - 1, applied), 0).await?;
         if last.and_then(|(_, entries)| entries.last().map(|entry| entry.term.0)) == self.tenure.term
             && !self.is_saved_by_successor(applied).await
         {

@@ -100,6 +100,7 @@ pub(crate) fn flush(member: &Member) {
         return;
     }
     let limit = if member.scheduled_backups.status().failures == 0 { LAST_UPLOAD } else { LAST_INCREMENT };
+    let has_backup = member.scheduled_backups.status().newest.is_some();
     // The caller may be within a runtime.
     let wait = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
@@ -108,8 +109,13 @@ pub(crate) fn flush(member: &Member) {
     let flushed = std::thread::scope(|scope| {
         std::thread::Builder::new().spawn_scoped(scope, wait).ok()?.join().ok()?
     });
-    if let Err(error) = flushed.unwrap_or_else(|| Err("timed out".to_owned())) {
-        tracing::warn!(error, "cannot back up the last writes before stopping");
+    match flushed.unwrap_or_else(|| Err("timed out".to_owned())) {
+        Ok(()) => {}
+        // A round needs a quorum, and there is none when all members stop. Either writer logs its own failure.
+        Err(reason) if has_backup => {
+            tracing::info!(reason, "leaving the last writes to the final increment or the next leader");
+        }
+        Err(error) => tracing::warn!(error, "cannot back up the last writes before stopping"),
     }
 }
 

@@ -415,6 +415,7 @@ impl Source for Member {
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
         let inner = self.cluster.inner.lock();
+        assert!(bytes <= crate::session::READ, "the writer reads the log in bounded steps");
         if after.0 < inner.dropped {
             return Ok(None);
         }

@@ -90,8 +90,8 @@ fn pruning_keeps_the_backup_that_replaces_a_damaged_one() {
         ("1", &[3], 2),
         ("1", &[2, 3], 1),
         ("2", &[2], 1),
-        ("all=35s", &[], 2),
-        ("all=35s", &[2], 1),
+        ("all=45s", &[], 2),
+        ("all=45s", &[2], 1),
     ];
     for ((retention, damaged, first), key) in
         cases.into_iter().flat_map(|case| [(case, None), (case, Some(1))])

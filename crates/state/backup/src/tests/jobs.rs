@@ -1,14 +1,16 @@
 //! When the jobs of a leader run: after a death, a stop, a failure, and with a backlog.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use api::key_range::KeyRange;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, Process};
-use super::{Bucket, CLUSTER, plan, simulate};
-use crate::{Archive, FailingStore, Job, Keys, Objects, Plan, Schedule};
+use super::{Bucket, CLUSTER, Damage, plan, simulate};
+use crate::{Archive, FailingStore, Job, Keys, Objects, Plan, Schedule, Until};
 
 const JOBS: [(Job, &str); 3] = [(Job::Full, "full"), (Job::Drill, "drill"), (Job::Pruning, "pruning")];
 
@@ -71,10 +73,12 @@ impl Scene {
 fn a_job_during_which_leaders_die_waits_longer_each_time_and_the_others_go_on() {
     for (job, name) in JOBS {
         simulate(async || {
-            let scene = Scene::new();
+            let mut scene = Scene::new();
+            scene.plan.retention.newest = 2;
             let mut process = scene.lead(0);
             scene.run_for(150).await;
-            for (next, delay) in [(1, 600), (2, 2_400)] {
+            let deaths = if job == Job::Drill { 2 } else { 1 };
+            for (next, delay) in [(1, 600), (2, 2_400)].into_iter().take(deaths) {
                 scene.until_started(name).await;
                 process = scene.lead(next);
                 let completed = scene.run_for(delay).await;
@@ -139,5 +143,102 @@ fn a_skipped_drill_is_no_failure_and_waits_for_its_next_turn() {
         assert_eq!((scene.cluster.drills.load(Relaxed), process.control.status().problem()), (3, None));
         scene.cluster.skips_drills.store(false, Relaxed);
         assert!(scene.run_for(130).await.contains(&Job::Drill));
+    });
+}
+
+#[test]
+fn a_burst_becomes_small_increments_that_are_published_while_the_rest_is_written() {
+    simulate(async || {
+        let mut scene = Scene::new();
+        scene.plan.increment_bytes = 300;
+        let process = scene.lead(0);
+        scene.run_for(30).await;
+        let before = scene.cluster.index();
+        (0..400).for_each(|_| scene.cluster.write());
+        let mut reported = BTreeSet::new();
+        for _ in 0..40 {
+            sleep(Duration::from_secs(1)).await;
+            let index = process.control.status().newest.unwrap().index;
+            if index > before && reported.insert(index) {
+                let reader = scene.bucket.archive(Keys::default());
+                let found = crate::get(&reader, Until::Entry(index).into(), &KeyRange::all()).await;
+                assert_eq!(found.unwrap().1, scene.cluster.state(index).unwrap().keys);
+            }
+        }
+        assert!(reported.len() > 3 && reported.contains(&scene.cluster.index()), "{reported:?}");
+        for part in crate::find(&scene.archive, Until::Newest.into()).await.unwrap().route.log {
+            assert!(part.last - part.first < 20, "{part:?}");
+            assert_eq!(part.revision, scene.cluster.state(part.last).unwrap().revision);
+        }
+    });
+}
+
+#[test]
+fn a_full_folder_is_pruned_to_the_retention_and_no_further() {
+    // With some room only full backups fail. Without the log, the leader begins a new timeline.
+    for (room, drops_log, keeps_all) in
+        [(0, false, false), (12_000, false, false), (0, true, false), (0, false, true)]
+    {
+        simulate(async || {
+            let mut scene = Scene::new();
+            scene.plan.drills = None;
+            let process = scene.lead(0);
+            scene.run_for(600).await;
+            process.control.finish();
+            scene.run_for(120).await;
+            let before = scene.bucket.names("full").await;
+            scene.client.capacity.store(scene.client.used().await + room, Relaxed);
+            if drops_log {
+                scene.cluster.drop_log();
+            }
+            if !keeps_all {
+                scene.plan.retention.newest = 2;
+            }
+            let process = scene.lead(0);
+            assert_eq!(scene.run_for(60).await.contains(&Job::Full), !keeps_all, "{room} {drops_log}");
+            let after = scene.bucket.names("full").await;
+            assert!(after.contains(before.last().unwrap()));
+            assert_eq!(after.contains(&before[0]), keeps_all);
+            assert_eq!(process.control.status().problem().is_some(), keeps_all);
+        });
+    }
+}
+
+#[test]
+fn a_requested_backup_that_fails_is_reported_only_while_the_cause_lasts() {
+    simulate(async || {
+        let mut scene = Scene::new();
+        scene.plan.schedule = Schedule::Every(3_600);
+        let process = scene.lead(0);
+        scene.run_for(20).await;
+        scene.cluster.fail_full_backups();
+        process.control.back_up().await.unwrap_err();
+        scene.run_for(20).await;
+        assert!(process.control.status().failures > 0);
+        scene.cluster.fails_fulls.store(false, Relaxed);
+        scene.run_for(40).await;
+        assert_eq!(process.control.status().problem(), None);
+    });
+}
+
+#[test]
+fn a_manifest_whose_upload_is_slow_is_not_lost() {
+    simulate(async || {
+        let scene = Scene::new();
+        let process = scene.lead(0);
+        scene.run_for(30).await;
+        scene.cluster.write();
+        process.control.flush().await.unwrap();
+        drop(process);
+        let name = scene.bucket.names("manifest").await.pop().unwrap();
+        let bytes = scene.bucket.damage(&name, Damage::Delete).await;
+        scene.bucket.damage(&name.replace("manifest", "published"), Damage::Delete).await;
+        let upload = async {
+            sleep(Duration::from_secs(10)).await;
+            scene.bucket.put(&name, bytes).await;
+        };
+        let reader = scene.bucket.archive(Keys::default());
+        let (found, ()) = tokio::join!(crate::find(&reader, Until::Newest.into()), upload);
+        assert_eq!(found.unwrap().moment.index, scene.cluster.index());
     });
 }

@@ -451,16 +451,16 @@ fn the_three_properties_hold_under_concurrent_faults() {
 fn the_model_finds_each_planted_fault() {
     // The search begins at a seed that is known to find the fault, which saves time.
     for (fault, first, symptom) in [
-        (Fault::SkipsReplacedManifest, 7, "was reported"),
+        (Fault::SkipsReplacedManifest, 10, "was reported"),
         (Fault::PrunesPendingObjects, 12, "is missing"),
         (Fault::IgnoresRestoredState, 0, "would accept each other"),
         (Fault::KeepsChainAfterKeyChange, 0, "is encrypted with the key"),
-        (Fault::LastLifeWins, 1, "has won the restore"),
+        (Fault::LastLifeWins, 6, "has won the restore"),
         (Fault::HighestCounterWins, 0, "was reported"),
-        (Fault::SkipsDamagedManifest, 13, "was reported"),
+        (Fault::SkipsDamagedManifest, 27, "was reported"),
         (Fault::FallsBackInGap, 0, "gave revision"),
         (Fault::TrustsWrongClock, 0, "gave revision"),
-        (Fault::VerifiesOnlyNewest, 5, "has missed damage"),
+        (Fault::VerifiesOnlyNewest, 29, "has missed damage"),
         (Fault::GetsValuesAsText, 0, "no cluster ever had"),
     ] {
         PLANTED.set(Some(fault));
