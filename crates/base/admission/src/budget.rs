@@ -216,7 +216,9 @@ impl Budget {
         self.0.limit.store(limit, Relaxed);
         let memory =
             POOLS.into_iter().filter(|resource| resource.is_memory()).map(|resource| self.pool(resource));
-        let used = used.unwrap_or_else(|| {
+        // The bytes of waiting requests may not have arrived yet, and only half of the margin is for them.
+        let unseen = self.pool(Queue).usage().used.saturating_sub(limit.saturating_sub(self.mark()) / 2);
+        let used = used.map(|used| used + unseen).unwrap_or_else(|| {
             let reserved: usize = memory.clone().map(|pool| pool.usage().used).sum();
             reserved.saturating_add_signed(-gauge.promised.load(Relaxed))
         });

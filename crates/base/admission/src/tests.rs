@@ -262,3 +262,21 @@ fn a_container_sees_the_limit_of_a_hidden_parent_group() {
     });
     assert_eq!(limit, Some(6_000));
 }
+
+#[test]
+fn waiting_requests_that_arrive_late_leave_half_of_the_margin() {
+    let limit = 384 << 20;
+    let budget = Budget::new(Mode::Enforce, Some(limit), 2);
+    let connection = Connection::new(String::new());
+    let client = Client { connection, user: String::new(), class: Class::Normal };
+    let window = budget.stream_window();
+    let mut places = Vec::new();
+    for arrived in 0..500 {
+        budget.measured(Some(limit), Some(limit / 4 + arrived * window));
+        places.push(budget.charge(Resource::Queue, &client, window + crate::CALL_BYTES));
+    }
+    assert!(places.iter().all(Result::is_ok), "one client may send 500 large requests at once");
+    // None of them has arrived, and other calls have filled the process.
+    budget.measured(Some(limit), Some(budget.mark().midpoint(limit) - 500 * window));
+    assert!(budget.is_short());
+}
