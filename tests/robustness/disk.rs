@@ -12,6 +12,7 @@ use etcd_client::{CompactionOptions, DeleteOptions, GetOptions};
 use tests::{Cluster, Plan, Server, System, wait_for};
 use tokio_stream::StreamExt as _;
 
+use crate::memory_limit::{has_history, wait_for_space_checks, write_history};
 use crate::support::get;
 
 /// A file system that is visible to this test only.
@@ -126,6 +127,27 @@ async fn a_defragmentation_leaves_space_for_writes() -> Result<()> {
     // A scheduled job does not fail while there is no space to gain.
     disk.fill(12 << 10)?;
     client.defragment().await?;
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_full_disk_deletes_history_unless_a_job_occupies_it() -> Result<()> {
+    let check = async |file: &str, is_temporary: bool| {
+        let disk = Disk::small(300 << 10)?;
+        let server = Server::start(&disk.path().join("data"), &["--keep-history=1h"])?;
+        write_history(&server, 20).await?;
+        let member = disk.path().join("data/member");
+        std::fs::create_dir_all(member.join("drill"))?;
+        std::fs::write(member.join(file), vec![0; 120 << 20])?;
+        if is_temporary {
+            wait_for_space_checks(&server).await?;
+            ensure!(has_history(&server), "{file}");
+            return Ok(());
+        }
+        wait_for("history is removed", async || (!has_history(&server)).then_some(())).await
+    };
+    tokio::try_join!(check("drill/state.redb", true), check("snap/tmp1", true), check("other", false))?;
     Ok(())
 }
 

@@ -19,6 +19,7 @@ mod idle_streams;
 mod kill;
 mod limits;
 mod mass_expiry;
+mod memory_limit;
 mod other_client;
 mod overload;
 mod peer_port;
