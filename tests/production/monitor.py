@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from deployment import CONTAINER, MEMBERS, MIB, Deployment
 
 JOBS = ["flush", "compaction", "hash", "scrub", "defragmentation", "snapshot", "backup", "drill", "pruning"]
+REVISION = "etcd_debugging_mvcc_current_revision"
 DRILLED = re.compile(r'the restore drill succeeded.*"revision":(\d+)')
 # The metrics that must stay zero, each with its criterion.
 ALERTS = {
@@ -112,7 +113,7 @@ class Monitor:
     def count_from_now(self) -> None:
         self.scrape()
         self.baseline = dict(self.samples)
-        self.filled = self.highest("etcd_debugging_mvcc_current_revision")
+        self.filled = self.highest(REVISION)
 
     def has_drilled_all(self) -> bool:
         """While the backups are behind, a drill restores only a part of the data."""
@@ -130,7 +131,9 @@ class Monitor:
         return runs
 
     def highest(self, series: str) -> int:
-        return int(max((sample.get(series, 0) for sample in list(self.samples.values())), default=0))
+        """The highest value among the members."""
+        values = [sample.get(series, 0) for (name, _), sample in list(self.samples.items()) if name in MEMBERS]
+        return int(max(values, default=0))
 
 
 def allocated(folder: pathlib.Path, pid: int) -> int:

@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from deployment import CONTAINER, MEMBERS, MEMORY_LIMIT, MIB, Deployment
-from monitor import JOBS, Monitor
+from monitor import JOBS, REVISION, Monitor
 from servers import NOISE
 from suite import finish, isolate
 from traffic import Controller, GoClients
@@ -39,7 +39,9 @@ OVERTIME = 300
 
 @dataclasses.dataclass(frozen=True)
 class Form:
+    # The pods, and how many of them are created in a second.
     pods: int
+    fill: int
     quota: int
     # The time under load with all pods, and that between two lines of progress.
     seconds: int
@@ -75,8 +77,10 @@ class Form:
         }
 
 
-SHORT = Form(pods=35_000, quota=1024 * MIB, seconds=140, progress=20, rate=40, pause=15, shares_machine=True)
-LONG = Form(pods=100_000, quota=3072 * MIB, seconds=3600, progress=60, rate=160, pause=5, shares_machine=False)
+SHORT = Form(pods=35_000, fill=1500, quota=1024 * MIB, seconds=140, progress=20, rate=40, pause=15, shares_machine=True)
+LONG = Form(
+    pods=100_000, fill=800, quota=3072 * MIB, seconds=3600, progress=60, rate=160, pause=5, shares_machine=False
+)
 
 
 class Run:
@@ -133,9 +137,11 @@ class Run:
         monitor.log(f"kube-apiserver is ready; creating {form.pods} pods of {len(pod)} bytes")
         flags = [f"--pod={template}", f"--keep-history={form.cycle}s", f"--compaction={form.compaction}s"]
         self.clients.start(deployment, [go, f"--pause={form.pause}s", *flags])
-        self.load("fill", form.pods, 1500)
+        self.load("fill", form.pods, form.fill)
         # A run on an empty database proves nothing.
         monitor.count_from_now()
+        # The members do not wait for the standby, so a bulk load leaves it behind.
+        self.wait(lambda: deployment.is_ready("standby") and deployment.metrics("standby")[REVISION] >= monitor.filled)
 
     def work(self, operator: ThreadPoolExecutor) -> None:
         """Alternates rollouts and calms, while the operator goes through the procedures in every third cycle."""
