@@ -45,7 +45,7 @@ const REST: Duration = MINUTE;
 const CALM: Duration = Duration::from_secs(30);
 const LONGEST_REST: Duration = Duration::from_secs(3600);
 /// The limit for the store over its live data.
-const PACKED: f64 = 1.25;
+const PACKED: f64 = 1.5;
 
 /// The parameters of a run.
 pub(crate) struct Task {
@@ -355,11 +355,7 @@ fn compare(
 
     let packed = sizes.iter().all(|size| *size <= PACKED);
     let figures = show(sizes.iter().map(|size| format!("{size:.2}")));
-    add(
-        "the database is defragmented",
-        format!("{figures} of its live data, at most {PACKED}"),
-        Some(packed),
-    );
+    add("the database is packed", format!("{figures} of its live data, at most {PACKED}"), Some(packed));
     // A replacement whose put has failed leaves an object out.
     let gone = filled.objects.saturating_sub(count(members, PODS)?);
     let figures = format!("{gone} of {} are gone", filled.objects);

@@ -133,9 +133,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     );
     report("after removing", &store);
     let at = Instant::now();
-    let done = store.file().reclaim(0)?;
-    println!("reclaim: {done} in {:?}", at.elapsed());
-    report("after reclaiming", &store);
+    store.file().defragment()?;
+    println!("defragment: {:?}", at.elapsed());
+    report("after defragmenting", &store);
     std::fs::copy(&path, &crashed)?;
     std::fs::File::open(&crashed)?.sync_all()?;
     let at = Instant::now();

@@ -1,6 +1,13 @@
 //! Advises the kernel how the store's file will be read.
 
+use crate::error::is_lost;
+use crate::pace;
 use std::fs::File;
+use std::io::{self, Read as _};
+
+/// Bytes that are read ahead at a time. If they are partly cached, the kernel reads the missing pages at the
+/// same time, so they must be few.
+const READ_BYTES: usize = 64 << 10;
 
 /// Turns read-ahead off for the store's file until this is dropped. Reading only the rows skips the values
 /// between them, so read-ahead would read megabytes for nothing.
@@ -21,6 +28,22 @@ impl Drop for RandomReads {
 }
 
 /// Turns read-ahead off or on for a handle. Ignores errors, since advice is optional.
-pub(crate) fn advise(file: &File, scattered: bool) {
+fn advise(file: &File, scattered: bool) {
     platform::advise(file, if scattered { platform::Advice::Random } else { platform::Advice::Normal });
+}
+
+/// Reads a file sequentially into the page cache, before its pages are read in another order.
+pub(crate) fn read_ahead(mut file: File) -> io::Result<()> {
+    // The kernel would cache many pages as one. To change one of them later would then count as writing all.
+    advise(&file, true);
+    let mut buffer = vec![0; READ_BYTES];
+    loop {
+        match pace::on_disk(READ_BYTES, || file.read(&mut buffer)) {
+            Ok(0) => return Ok(()),
+            Ok(_) => {}
+            // The sector may be a free one. If it is not, the read that needs it reports the damage.
+            Err(error) if is_lost(&error) => return Ok(()),
+            Err(error) => return Err(error),
+        }
+    }
 }

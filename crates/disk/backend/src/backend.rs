@@ -3,7 +3,7 @@
 //! | lock | guards | held by |
 //! |---|---|---|
 //! | `copying` | | a defragmentation or an installation, from beginning to end |
-//! | `writer` | redb's write side, the count of live bytes | a flush; a defragmentation at its beginning and end; an installation at its end |
+//! | `writer` | redb's write side, the count of live bytes | a flush; a step of repacking; a defragmentation at its beginning and end; an installation at its end |
 //! | `queue` | writes to the young generation, sealed batches | the applying thread per row; a flush, briefly |
 //! | `overlay` | table changes that are not flushed | the applying thread per seal; readers of tables |
 //! | `snapshot` | what readers see | readers to clone an `Arc`; writers to replace it |
@@ -17,8 +17,8 @@ use crate::error::{Error, failed};
 use crate::flush::{self, Live};
 use crate::health::{Closing, Health};
 use crate::open::{self, Opened};
+use crate::pace::{Clients, GivingWay, Pace};
 use crate::tables::{Consistent, Row, RowKey, Seal, Table, TableOp, row_bytes};
-use crate::throttle::Throttle;
 use crate::tombstones::Tombstones;
 use crate::view::{Durable, Snapshot, View};
 use crate::written::{Cause, Written};
@@ -32,6 +32,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+
+/// For how long a commit gives way. On a disk with slow syncs, its steps would look like a disk that hangs.
+const COMMIT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A handle to the store, which clones share. Dropping the last one does not flush.
 #[derive(Clone)]
@@ -56,7 +59,9 @@ pub(crate) struct Shared {
     pub(crate) snapshot: RwLock<Arc<Snapshot>>,
     pub(crate) consistent: Mutex<Consistent>,
     /// Memory that is freed by a flush, in bytes.
-    pub(crate) buffered: AtomicUsize,
+    pub(crate) buffered: Arc<AtomicUsize>,
+    /// Bytes of the rows that were removed since removals last caused a flush.
+    pub(crate) removed_bytes: AtomicUsize,
     /// Live bytes that a flush will add.
     pub(crate) promised: AtomicU64,
     /// Live bytes in redb.
@@ -65,12 +70,13 @@ pub(crate) struct Shared {
     pub(crate) density: AtomicU64,
     /// How long flushes waited for the last defragmentation, in nanoseconds.
     pub(crate) defragment_blocked: AtomicU64,
-    written: AtomicU64,
     /// Counts the starts and the ends of the commits of flushes, so it is odd during one.
     commit_steps: AtomicU64,
     /// Bytes written to the disk, by cause.
     pub(crate) disk: Written,
-    pub(crate) throttle: Throttle,
+    clients: Clients,
+    /// Whether the last process ended during a defragmentation.
+    pub(crate) was_copying: bool,
     pub(crate) flush_signal: FlushSignal,
     /// Views and exports hold it too. It is the last field in each, so it outlives the database: see [`Closing`].
     pub(crate) health: Arc<Health>,
@@ -117,6 +123,8 @@ impl Backend {
     /// [`Error::NotOurs`] and [`Error::InUse`], which change nothing; [`Error::Corrupt`] if the store is
     /// damaged; [`Error::Storage`] if the disk fails.
     pub fn open(storage: Storage, options: Options) -> Result<Backend, Error> {
+        let was_copying =
+            matches!(&storage, Storage::File(path) if open::sibling(path, open::COPYING).exists());
         let (opened, path) = match storage {
             Storage::File(path) => (open::open_file(&path, options.cache_bytes), Some(path)),
             Storage::Custom(disk) => (open::open_custom(disk, options.cache_bytes), None),
@@ -155,15 +163,16 @@ impl Backend {
             overlay: Mutex::default(),
             snapshot: RwLock::new(Arc::new(snapshot)),
             consistent: Mutex::new(consistent),
-            buffered: AtomicUsize::new(0),
+            buffered: Arc::default(),
+            removed_bytes: AtomicUsize::new(0),
             promised: AtomicU64::new(0),
             live: AtomicU64::new(live.0),
             density: crate::copy::unknown_density(),
             defragment_blocked: AtomicU64::new(0),
-            written: AtomicU64::new(0),
             commit_steps: AtomicU64::new(0),
             disk: Written::default(),
-            throttle: Throttle::default(),
+            clients: Clients::default(),
+            was_copying,
             flush_signal: FlushSignal::default(),
         };
         Ok(Backend { shared: Arc::new(shared) })
@@ -192,7 +201,7 @@ impl Backend {
     /// # Panics
     /// If `index` is lower than that of the previous seal.
     pub fn seal(&self, seal: Seal) {
-        self.shared.throttle.note_use();
+        self.shared.clients.note_use();
         {
             let mut queue = self.shared.queue.lock();
             let memory = queue.seal(seal, &mut self.shared.overlay.lock());
@@ -345,6 +354,7 @@ impl Backend {
         // The work is no longer in the queue. If it does not become durable, even because of a panic, later
         // flushes must fail.
         let unfinished = Unfinished(self);
+        let _hurry = shared.hurry_for_flushes();
         generations.reverse();
         // Planted: the index becomes durable before its effects.
         if planted::is("index-apart-from-rows")
@@ -360,10 +370,7 @@ impl Backend {
         })?;
         let (rows, bytes) = (commit.rows, commit.bytes);
         failpoints::hit("beforeCommit");
-        shared.commit_steps.fetch_add(1, Ordering::Relaxed);
-        let finished = shared.health.guard(|| commit.finish());
-        shared.commit_steps.fetch_add(1, Ordering::Relaxed);
-        writer.live = finished?;
+        writer.live = shared.finish(commit)?;
         let cause = if work.removals.is_empty() { Cause::Flush } else { Cause::Compaction };
         shared.disk.add(cause, writer.take_written());
         failpoints::hit("afterCommit");
@@ -385,7 +392,6 @@ impl Backend {
             Flushed { rows, bytes, more: work.more, ..Flushed::at(&consistent) }
         };
         shared.live.store(writer.live.0, Ordering::Relaxed);
-        shared.written.fetch_add(bytes as u64, Ordering::Relaxed);
         shared.promised.fetch_sub(work.disk, Ordering::Relaxed);
         shared.buffered.fetch_sub(work.memory, Ordering::Relaxed);
         shared.queue.lock().finished();
@@ -427,7 +433,7 @@ impl Backend {
     /// # Errors
     /// If the store has failed.
     pub fn view(&self) -> Result<View, Error> {
-        self.shared.throttle.note_use();
+        self.shared.clients.note_use();
         self.shared.health.check()?;
         Ok(View::new(self.shared.snapshot(), self.shared.health.clone()))
     }
@@ -515,11 +521,6 @@ impl Backend {
         self.shared.live.load(Ordering::Relaxed) + self.shared.promised.load(Ordering::Relaxed)
     }
 
-    /// Bytes of rows and table entries that flushes have written since the store was opened.
-    pub fn written(&self) -> u64 {
-        self.shared.written.load(Ordering::Relaxed)
-    }
-
     /// Bytes written to the disk since the store was opened, with the name of their cause.
     pub fn written_by_cause(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.shared.disk.by_cause()
@@ -530,9 +531,14 @@ impl Backend {
         StoreFile(self)
     }
 
-    /// Pauses background work for this long, if a request has used the store since its last pause.
-    pub fn pause(&self, time: Duration) {
-        self.shared.throttle.pause(time);
+    /// The [pace](crate::pace) of work that gives way to the clients of this store.
+    pub fn pace(&self) -> Pace {
+        self.shared.clients.pace()
+    }
+
+    /// Lets the calling thread work at that pace until the result is dropped.
+    pub fn give_way(&self) -> GivingWay {
+        self.pace().enter()
     }
 
     /// The number of bytes that a row with a record of this length adds to
@@ -543,6 +549,25 @@ impl Backend {
 }
 
 impl Shared {
+    /// For a thread that holds `writer`: it stops giving way once another flush is due.
+    pub(crate) fn hurry_for_flushes(&self) -> GivingWay {
+        let two_flushes = self.options.flush_bytes.saturating_mul(2);
+        Pace::current().hurry_after(COMMIT_PATIENCE).hurry_at(&self.buffered, two_flushes).enter()
+    }
+
+    /// Commits to the store's own file, where [`Backend::commit_in_progress`] sees it.
+    pub(crate) fn finish(&self, commit: flush::Commit) -> Result<Live, Error> {
+        self.commit_steps.fetch_add(1, Ordering::Relaxed);
+        let finished = self.health.guard(|| commit.finish());
+        self.commit_steps.fetch_add(1, Ordering::Relaxed);
+        finished
+    }
+
+    /// The last commit.
+    pub(crate) fn durable(&self) -> Arc<Durable> {
+        self.snapshot.read().durable.clone()
+    }
+
     /// Publishes a new redb transaction, without the generations that it contains.
     pub(crate) fn publish(&self, writer: &mut Writer, durable: Durable, through: u64) {
         let mut snapshot = self.snapshot.write();

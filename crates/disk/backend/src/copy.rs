@@ -1,35 +1,37 @@
 //! Frees space by copying the live data to a new file, which then replaces the old one.
 //!
 //! redb truncates only free space at the end of its file, and compacts in place only without readers. So the
-//! store is copied from a read transaction while flushes continue. The keys that flushes change meanwhile are
+//! store is copied in chunks while flushes continue, each from the newest commit, so that the old file can
+//! reuse its pages. The keys that flushes change meanwhile are
 //! recorded and copied again, in rounds that get shorter. Flushes wait only for the last round, the rename
 //! and the switch. Readers continue in the old file. If anything fails before the rename, only the copy is
-//! lost. All rounds but the last one are throttled (`throttle.rs`).
+//! lost.
 //!
 //! The same copy converts a store of the previous format, and is then compared with the original.
 
 use crate::Backend;
+use crate::advice::read_ahead;
 use crate::backend::{Touched, Writer};
 use crate::error::{Error, failed, io_failed};
 use crate::flush::{Commit, Live};
 use crate::hash::hash_of;
-use crate::medium::Throttling;
 use crate::open::{self, COPYING, Opened};
-use crate::tables::{Table, TableOp};
-use crate::throttle::{free_in_steps, read_ahead, timed};
+use crate::pace::{self, timed};
+use crate::tables::{Row, RowKey, Table, TableOp};
 use crate::view::Durable;
 use crate::written::Cause;
 use bytes::Bytes;
 use redb::{Database, ReadableTable, ReadableTableMetadata as _};
 use std::fs::File;
+use std::ops::Bound;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Maximum number of rows or entries, and of bytes, per transaction of a copy.
+/// Maximum number of rows or entries per transaction of a copy.
 const CHUNK: usize = 16_384;
-const CHUNK_BYTES: usize = 16 << 20;
 /// Flushes may wait while this many changed keys are copied.
 const FINAL_ROUND_KEYS: usize = 2_048;
 /// Maximum number of rounds before flushes have to wait for the last one.
@@ -37,6 +39,10 @@ const ROUNDS: usize = 16;
 
 /// Minimum free space that justifies a copy.
 const MIN_FREE_BYTES: u64 = 4 << 20;
+
+/// The most live bytes of a copy that is truncated beside clients. redb does that in one step, with memory for
+/// each page, and the unused end of a file occupies no blocks anyway.
+const MAX_TRUNCATED: u64 = 64 << 20;
 
 /// Free space that counts as none.
 const MIN_GAIN: u64 = 1 << 20;
@@ -71,7 +77,7 @@ impl StoreFile<'_> {
     /// # Errors
     /// If the disk fails.
     pub fn is_of_earlier_format(&self) -> Result<bool, Error> {
-        let durable = self.0.shared.snapshot.read().durable.clone();
+        let durable = self.0.shared.durable();
         Ok(self.0.shared.path.is_some()
             && self.0.shared.health.guard(|| open::is_taken_over(durable.transaction()))?)
     }
@@ -101,13 +107,10 @@ impl StoreFile<'_> {
         done
     }
 
-    /// Whether the free space exceeds a fifth of what the live data needs. `soon` is the number of bytes that
-    /// are expected to be written soon, and is subtracted from the free space.
-    pub fn is_sparse(&self, soon: u64) -> bool {
-        // The density was measured by the last copy.
-        let needed = (self.0.size_in_use() as f64 * self.0.shared.density()) as u64;
-        let free = self.0.size().saturating_sub(needed);
-        self.0.shared.path.is_some() && free > needed / 5 + MIN_FREE_BYTES + soon
+    /// Whether the free space exceeds half of what the live data needs, which is more than repacking leaves.
+    pub fn is_sparse(&self) -> bool {
+        let needed = self.bytes_in_use();
+        self.0.shared.path.is_some() && self.0.size().saturating_sub(needed) > needed / 2 + MIN_FREE_BYTES
     }
 
     /// Whether a copy would be noticeably smaller than the store's file.
@@ -116,19 +119,21 @@ impl StoreFile<'_> {
         size.saturating_sub(self.bytes_in_use()) > size / 50 + MIN_GAIN
     }
 
-    /// Defragments if the store [is sparse](StoreFile::is_sparse), and returns whether it did. A background
-    /// thread should call it regularly.
-    ///
-    /// # Errors
-    /// As [`defragment`](StoreFile::defragment), except [`Error::Busy`].
-    pub fn reclaim(&self, soon: u64) -> Result<bool, Error> {
-        if !self.is_sparse(soon) {
-            return Ok(false);
-        }
-        match self.defragment() {
-            Err(Error::Busy) => Ok(false),
-            done => done.map(|()| true),
-        }
+    /// Whether the process that had the store before ended during a defragmentation.
+    pub fn was_defragmenting(&self) -> bool {
+        self.0.shared.was_copying
+    }
+
+    /// The memory of a defragmentation, in bytes: a second cache, a chunk, its pages, and the checksums of the copy.
+    pub fn defragment_memory(&self) -> usize {
+        let options = self.0.shared.options;
+        options.cache_bytes + 2 * options.flush_bytes + (self.0.size_in_use() / 256) as usize
+    }
+
+    /// The disk space of unfinished copies and received states beside the store.
+    pub fn temporary_bytes(&self) -> u64 {
+        let files = self.0.shared.path.as_deref().and_then(|path| open::temporary_files(path).ok());
+        files.iter().flatten().map(|file| allocated(file)).sum()
     }
 
     /// How long flushes had to wait for the last defragmentation.
@@ -143,15 +148,14 @@ impl StoreFile<'_> {
         (live as u64).saturating_add(EMPTY_FILE_BYTES).min(self.0.size())
     }
 
-    /// Reads the store's file into the page cache, sequentially and throttled, before it is read in key
-    /// order. This delays the log's syncs less than random reads. It takes about three times as long as the
-    /// disk needs.
+    /// Reads the store's file into the page cache, sequentially, before it is read in key order. This delays
+    /// the log's syncs less than random reads.
     ///
     /// # Errors
     /// If the disk fails.
     pub fn read_ahead(&self) -> Result<(), Error> {
         let Some(path) = &self.0.shared.path else { return Ok(()) };
-        let read = File::open(path).and_then(|file| read_ahead(file, &self.0.shared.throttle));
+        let read = File::open(path).and_then(read_ahead);
         read.map_err(|error| io_failed("cannot read", path, &error))
     }
 
@@ -165,30 +169,28 @@ impl StoreFile<'_> {
         failpoints::failure("defragOpenFileError").map_or(Ok(()), |error| Err(Error::Storage(error)))?;
         failpoints::failure("defragdbFail").map_or(Ok(()), |error| Err(Error::Storage(error)))?;
         failpoints::hit("defragBeforeCopy");
-        let source = self.start_noting()?;
         self.read_ahead()?;
+        let source = self.start_noting()?;
+        // A conversion is always compared, so all of it is of one commit.
+        let original = open::is_taken_over(source.transaction())?.then_some(Arc::new(source));
+        let source = || original.clone().unwrap_or_else(|| self.0.shared.durable());
         let mut copy = Copy::create(temporary, self.0)?;
         let _counted = self.0.shared.disk.count(Cause::Defragment, copy.written.clone());
-        if self.0.shared.options.throttled {
-            copy.throttling.start(&self.0.shared.throttle);
-        }
-        copy.copy_all(&source, &mut progress)?;
-        copy.compact()?;
+        copy.copy_rows(&source, &mut progress)?;
+        copy.copy_tables(&source())?;
+        copy.compact(temporary)?;
         copy.check_installs()?;
-        // Applies to `defragment` as well: a conversion is always compared.
-        if open::is_taken_over(source.transaction())? {
-            copy.compare(&source)?;
+        if let Some(original) = original {
+            copy.compare(&original)?;
         }
-        drop(source);
         for _ in 0..ROUNDS {
-            let (touched, source) = self.take_touched()?;
+            let touched = self.0.shared.writer.lock().touched.replace(Touched::default()).unwrap_or_default();
             let is_final = touched.len() <= FINAL_ROUND_KEYS;
-            copy.copy_again(&touched, &source)?;
+            copy.copy_again(&touched)?;
             if is_final {
                 break;
             }
         }
-        copy.throttling.stop();
         let mut writer = self.0.shared.writer.lock();
         let (old, took) = timed(|| self.catch_up_and_switch(&mut writer, copy, path, temporary));
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
@@ -199,7 +201,7 @@ impl StoreFile<'_> {
         // If a reader still uses the old file, its space is freed at once when a later flush closes it.
         if let Some(old) = old.ok().filter(|_| is_closed) {
             // If this fails, the space is freed when the file is closed.
-            let _ = free_in_steps(&old, |time| self.0.shared.throttle.pause(time));
+            let _ = pace::free_space(&old);
         }
         Ok(())
     }
@@ -215,9 +217,8 @@ impl StoreFile<'_> {
     ) -> Result<std::io::Result<File>, Error> {
         self.0.shared.health.check()?;
         let touched = writer.touched.take().unwrap_or_default();
-        let source = Durable::of(&writer.database, &writer.length)?;
-        copy.copy_again(&touched, &source)?;
-        drop(source);
+        let _hurry = self.0.shared.hurry_for_flushes();
+        copy.copy_again(&touched)?;
         copy.record_allocator()?;
         let old = File::options().write(true).open(path);
         self.switch(writer, copy, path, temporary)?;
@@ -228,12 +229,6 @@ impl StoreFile<'_> {
         let mut writer = self.0.shared.writer.lock();
         writer.touched = Some(Touched::default());
         Durable::of(&writer.database, &writer.length)
-    }
-
-    fn take_touched(&self) -> Result<(Touched, Durable), Error> {
-        let mut writer = self.0.shared.writer.lock();
-        let touched = writer.touched.replace(Touched::default()).unwrap_or_default();
-        Ok((touched, Durable::of(&writer.database, &writer.length)?))
     }
 
     /// Replaces the old file by the finished copy, which is already durable.
@@ -269,7 +264,6 @@ struct Copy<'a> {
     database: Arc<Database>,
     length: Arc<AtomicU64>,
     written: Arc<AtomicU64>,
-    throttling: Arc<Throttling>,
     live: Live,
     /// File bytes per live byte.
     density: f64,
@@ -277,10 +271,9 @@ struct Copy<'a> {
 
 impl<'a> Copy<'a> {
     fn create(path: &Path, of: &'a Backend) -> Result<Copy<'a>, Error> {
-        let Opened { database, length, written, throttling, .. } =
-            open::create_at(path, of.shared.options.cache_bytes)?;
+        let Opened { database, length, written, .. } = open::create_at(path, of.shared.options.cache_bytes)?;
         let database = Arc::new(database);
-        Ok(Copy { of, database, length, written, throttling, live: Live::default(), density: 1.0 })
+        Ok(Copy { of, database, length, written, live: Live::default(), density: 1.0 })
     }
 
     /// Fails if a received snapshot waits to be installed.
@@ -296,28 +289,34 @@ impl<'a> Copy<'a> {
         Ok(())
     }
 
-    fn copy_all(&mut self, source: &Durable, progress: &mut Option<Progress<'_>>) -> Result<(), Error> {
+    /// Copies the rows up to the one that is the last now. `source` returns the commit for the next chunk.
+    fn copy_rows(
+        &mut self,
+        source: &dyn Fn() -> Arc<Durable>,
+        progress: &mut Option<Progress<'_>>,
+    ) -> Result<(), Error> {
         let health = &self.of.shared.health;
-        let all = health.guard(|| source.rows.len().map_err(failed))?;
+        let options = self.of.shared.options;
+        let all = health.guard(|| source().rows.len().map_err(failed))?;
+        let last = health.guard(|| Ok(source().rows.last().map_err(failed)?.map(|(key, _)| *key.value())))?;
+        let Some(last) = last else { return Ok(()) };
+        let mut from = Bound::Unbounded;
         let mut copied = 0;
-        let apart = self.of.shared.options.apart_bytes;
-        let mut rows = health.guard(|| source.rows.iter().map_err(failed))?.peekable();
-        while rows.peek().is_some() {
-            let mut chunk = Vec::new();
-            let mut bytes = 0;
-            while chunk.len() < CHUNK && bytes < CHUNK_BYTES {
-                let Some(entry) = rows.next() else { break };
-                let (key, value) = health.guard(|| entry.map_err(failed))?;
-                let row = health.guard(|| source.reader().into_row(key.value(), value.value()))?;
-                bytes += row.record.len();
-                chunk.push((*key.value(), row));
-            }
+        loop {
+            let range = (from.as_ref(), Bound::Included(&last));
+            let chunk = health.guard(|| read_chunk(&source(), range, options.flush_bytes))?;
+            let Some((end, _)) = chunk.last() else { return Ok(()) };
+            from = Bound::Excluded(*end);
             copied += chunk.len() as u64;
-            self.commit(|commit| commit.put_rows(chunk.into_iter(), apart))?;
+            self.commit(|commit| commit.put_rows(chunk.into_iter(), options.apart_bytes))?;
             if let Some(progress) = progress {
                 progress(copied, all);
             }
         }
+    }
+
+    fn copy_tables(&mut self, source: &Durable) -> Result<(), Error> {
+        let health = &self.of.shared.health;
         for table in Table::ALL {
             let entries = health.guard(|| source.table(table))?;
             let mut entries = health.guard(|| entries.iter().map_err(failed))?.peekable();
@@ -333,13 +332,15 @@ impl<'a> Copy<'a> {
         Ok(())
     }
 
-    /// Truncates the copy, whose file was doubled as it grew.
-    fn compact(&mut self) -> Result<(), Error> {
-        let database = Arc::get_mut(&mut self.database);
-        let database = database.ok_or_else(|| Error::Storage("the copy is being read".into()))?;
-        database.compact().map_err(failed)?;
+    /// Truncates the copy, whose file was doubled as it grew, and measures its density.
+    fn compact(&mut self, path: &Path) -> Result<(), Error> {
+        if self.live.0 <= MAX_TRUNCATED || !pace::is_background() {
+            let database = Arc::get_mut(&mut self.database);
+            let database = database.ok_or_else(|| Error::Storage("the copy is being read".into()))?;
+            database.compact().map_err(failed)?;
+        }
         if self.live.0 >= MIN_DENSITY_SAMPLE {
-            self.density = self.length.load(Ordering::Relaxed) as f64 / self.live.0 as f64;
+            self.density = allocated(path) as f64 / self.live.0 as f64;
         }
         Ok(())
     }
@@ -362,8 +363,8 @@ impl<'a> Copy<'a> {
         Ok(())
     }
 
-    /// Copies these keys again from `source`.
-    fn copy_again(&mut self, touched: &Touched, source: &Durable) -> Result<(), Error> {
+    /// Copies these keys again, as they are now.
+    fn copy_again(&mut self, touched: &Touched) -> Result<(), Error> {
         let apart = self.of.shared.options.apart_bytes;
         let health = &self.of.shared.health;
         let mut keys = touched.rows.clone();
@@ -371,8 +372,9 @@ impl<'a> Copy<'a> {
         keys.dedup();
         let mut keys = keys.into_iter().peekable();
         while keys.peek().is_some() {
+            let source = self.of.shared.durable();
             let (mut present, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
-            while present.len() + gone.len() < CHUNK && bytes < CHUNK_BYTES {
+            while present.len() + gone.len() < CHUNK && bytes < self.of.shared.options.flush_bytes {
                 let Some(key) = keys.next() else { break };
                 match health.guard(|| source.rows.get(&key).map_err(failed))? {
                     Some(value) => {
@@ -392,6 +394,7 @@ impl<'a> Copy<'a> {
         entries.sort_unstable();
         entries.dedup();
         for entries in entries.chunks(CHUNK) {
+            let source = self.of.shared.durable();
             let mut ops = Vec::new();
             for (table, key) in entries {
                 let value = health.guard(|| {
@@ -404,6 +407,31 @@ impl<'a> Copy<'a> {
         }
         Ok(())
     }
+}
+
+/// Reads the first rows of a range, until they have `room` bytes.
+fn read_chunk(
+    source: &Durable,
+    range: (Bound<&RowKey>, Bound<&RowKey>),
+    room: usize,
+) -> Result<Vec<(RowKey, Row)>, Error> {
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
+    for entry in source.rows.range::<&RowKey>(range).map_err(failed)?.take(CHUNK) {
+        let (key, value) = entry.map_err(failed)?;
+        let row = source.reader().into_row(key.value(), value.value())?;
+        bytes += row.record.len();
+        chunk.push((*key.value(), row));
+        if bytes >= room {
+            break;
+        }
+    }
+    Ok(chunk)
+}
+
+/// The disk space of a file; 0 if it is gone.
+fn allocated(path: &Path) -> u64 {
+    path.metadata().map_or(0, |file| file.blocks() * 512)
 }
 
 impl Touched {

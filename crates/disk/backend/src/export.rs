@@ -9,7 +9,6 @@ use crate::error::{Error, failed};
 use crate::health::Health;
 use crate::open;
 use crate::tables::{Consistent, RowKey, STORAGE_VERSION, Stored, Table, decode_row};
-use crate::throttle::{Throttle, ThrottledWriter};
 use crate::view::Durable;
 use bytes::Bytes;
 use redb::ReadableTable as _;
@@ -27,7 +26,6 @@ pub struct Export {
     durable: Arc<Durable>,
     consistent: Consistent,
     health: Arc<Health>,
-    throttle: Throttle,
 }
 
 impl Backend {
@@ -42,12 +40,11 @@ impl Backend {
         if newest.is_none() {
             self.flush_all()?;
         }
-        let durable = self.shared.snapshot.read().durable.clone();
+        let durable = self.shared.durable();
         // The position is read from the same transaction as the state.
         let mut consistent = self.shared.health.guard(|| open::position(durable.transaction()))?;
         consistent.conf_state = newest.flatten().or(consistent.conf_state);
-        let (health, throttle) = (self.shared.health.clone(), self.shared.throttle.clone());
-        Ok(Export { durable, consistent, health, throttle })
+        Ok(Export { durable, consistent, health: self.shared.health.clone() })
     }
 }
 
@@ -84,13 +81,12 @@ impl Export {
         writer.finish().map_err(sink_failed)
     }
 
-    /// Computes the layout for [`Export::stream`], throttled. Long values are not read, only their lengths.
+    /// Computes the layout for [`Export::stream`]. Long values are not read, only their lengths.
     ///
     /// # Errors
     /// The store's own failure.
     pub fn measure(&self, storage_version: Option<&str>) -> Result<bolt::Layout, Error> {
-        let sink = ThrottledWriter::new(io::sink(), self.throttle.clone());
-        let mut writer = bolt::Writer::measure(sink).map_err(sink_failed)?;
+        let mut writer = bolt::Writer::measure(io::sink()).map_err(sink_failed)?;
         self.fill(&mut writer, storage_version, Records::Lengths)?;
         Ok(writer.end().map_err(sink_failed)?.1)
     }
@@ -170,6 +166,7 @@ impl Export {
                 Records::Whole => reader.record(key, value.value()),
                 Records::Lengths => placeholder(key, value.value(), &mut room),
             })?;
+            crate::pace::worked(record.len());
             name[..key.len()].copy_from_slice(key);
             let name = if tombstone { &name[..] } else { &name[..key.len()] };
             writer.put(bucket, name, record).map_err(sink_failed)?;

@@ -2,11 +2,12 @@
 //!
 //! A flush is one redb transaction with the rows and table changes of complete batches, removals, the
 //! consistent index, term and configuration of the last batch, and the count of live bytes. Beside it only a
-//! new store, a defragmentation's copy and an install are committed, so the index and its effects always
-//! become durable together.
+//! new store, a defragmentation's copy, an install and moved values are committed, so the index and its
+//! effects always become durable together.
 
 use crate::buffer::{Generation, Work, main_of};
 use crate::error::{Error, failed};
+use crate::pace;
 use crate::tables::{
     LIVE_BYTES, OWN, ROWS, Row, RowKey, Table, TableOp, decode_row, encode_row, encode_row_apart,
     entry_bytes, field_apart, position, row_bytes,
@@ -16,6 +17,9 @@ use bytes::Bytes;
 use redb::{Database, Durability, ReadableTable, WriteTransaction};
 use std::ops::Bound;
 use std::sync::Arc;
+
+/// Writing a short row is as much work as this many bytes of a long one.
+const ROW_WORK: usize = 512;
 
 /// The count of live bytes, updated with every change and stored in the same commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,6 +75,7 @@ impl Commit {
         let transaction = &self.transaction;
         let mut values = None;
         let mut encode = |key: &RowKey, row: &Row, value: &mut Vec<u8>| {
+            pace::worked(row.record.len().max(ROW_WORK));
             match field_apart(row, apart) {
                 Some(field) => {
                     let values = match &mut values {
@@ -192,7 +197,7 @@ impl Commit {
 }
 
 /// Whether the next row to remove follows after so few others that passing them takes less than a search.
-fn is_close(key: &RowKey, next: &RowKey) -> bool {
+pub(crate) fn is_close(key: &RowKey, next: &RowKey) -> bool {
     const CLOSE: u64 = 32;
     key < next && main_of(next) - main_of(key) <= CLOSE
 }

@@ -15,7 +15,7 @@ impl Backend {
     /// If the disk fails.
     pub fn hash_tables(&self) -> Result<u32, Error> {
         self.flush_all()?;
-        let durable = self.shared.snapshot.read().durable.clone();
+        let durable = self.shared.durable();
         self.shared.health.guard(|| hash_of(&durable))
     }
 }

@@ -11,19 +11,20 @@
 //! Reads that have begun keep the old file open until they finish. For the last two steps the caller excludes
 //! applying entries and compaction; defragmentations and other installs are excluded here.
 
-use crate::Backend;
 use crate::backend::{Shared, Writer};
 use crate::buffer::Generation;
 use crate::error::{Error, failed, io_failed};
 use crate::export::{ROW_BUCKET, TOMBSTONE_MARK};
 use crate::flush::{Commit, Live};
 use crate::open::{self, INSTALLING, Opened};
+use crate::pace::{self, Pace};
 use crate::tables::{
     CONF_STATE, CONSISTENT_INDEX, Consistent, ROWS, Row, RowKey, STORAGE_VERSION, TERM, Table, TableOp,
     position,
 };
 use crate::view::{Durable, Snapshot, View};
 use crate::written::Cause;
+use crate::{Backend, Options};
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _, StorageBackend};
@@ -32,9 +33,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
-/// Maximum number of rows and entries, and of bytes, per transaction while a body is written.
+/// Maximum number of rows and entries per transaction while a body is written.
 const CHUNK: usize = 16_384;
-const CHUNK_BYTES: usize = 16 << 20;
 
 /// The location of a new state, and how it replaces the old one.
 pub enum Target<'a> {
@@ -162,8 +162,8 @@ impl Backend {
         let Opened { database, length, written, .. } = opened;
         // Planted: the new state keeps the old one's index.
         let old = planted::is("old-index-after-install").then(|| self.consistent());
-        let apart = self.shared.options.apart_bytes;
-        let (live, newest) = fill(&database, body, expected, old.as_ref().unwrap_or(&at), apart)?;
+        let (live, newest) =
+            fill(&database, body, expected, old.as_ref().unwrap_or(&at), self.shared.options)?;
         let database = Arc::new(database);
         let durable = Arc::new(Durable::of(&database, &length)?);
         self.shared.disk.add(Cause::Snapshot, written.load(Ordering::Relaxed));
@@ -292,7 +292,7 @@ fn fill(
     body: impl Read + Seek,
     at: Option<&Consistent>,
     to: &Consistent,
-    apart: usize,
+    options: Options,
 ) -> Result<(Live, Option<RowKey>), Error> {
     let (found, live) = open::read_position(database)?;
     let rows = database.begin_read().map_err(failed)?.open_table(ROWS).map_err(failed)?.len();
@@ -300,17 +300,20 @@ fn fill(
         return Err(Error::Storage("the medium for the new state is not empty".into()));
     }
     // One chunk is written while the next is read.
-    let (chunks, read) = mpsc::sync_channel::<Chunk>(1);
+    let (chunks, read) = mpsc::sync_channel::<Chunk>(0);
+    let pace = Pace::current();
     std::thread::scope(|scope| {
-        let writing = scope
-            .spawn(move || read.into_iter().try_fold(live, |live, chunk| chunk.write(database, live, apart)));
+        let writing = scope.spawn(move || {
+            let _giving_way = pace.enter();
+            read.into_iter().try_fold(live, |live, chunk| chunk.write(database, live, options.apart_bytes))
+        });
         let (mut chunk, mut newest) = (Chunk::default(), None);
         let walked = walk(body, at, |pair| {
             if let Pair::Row { key, .. } = pair {
                 newest = Some(key);
             }
             chunk.add(&pair);
-            if !chunk.is_full() {
+            if !chunk.is_full(options.flush_bytes) {
                 return Ok(());
             }
             // The other thread has ended with an error, which is returned below.
@@ -349,6 +352,7 @@ fn walk(
         }
         let mut pairs = reader.pairs(&bucket).map_err(body_failed)?;
         while let Some((key, value)) = pairs.next().map_err(body_failed)? {
+            pace::worked(key.len() + value.len());
             match table {
                 None => {
                     let (key, tombstone) = row_of(key)?;
@@ -427,8 +431,8 @@ impl Chunk {
         };
     }
 
-    fn is_full(&self) -> bool {
-        self.rows.len() + self.ops.len() >= CHUNK || self.bytes >= CHUNK_BYTES
+    fn is_full(&self, bytes: usize) -> bool {
+        self.rows.len() + self.ops.len() >= CHUNK || self.bytes >= bytes
     }
 
     fn write(self, database: &Database, live: Live, apart: usize) -> Result<Live, Error> {

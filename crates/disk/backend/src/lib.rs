@@ -27,7 +27,7 @@
 //!
 //! # Invariants
 //!
-//! - Only [`Backend::flush`] writes to the store. Removals and local table changes are queued behind the
+//! - Only [`Backend::flush`] changes what is stored. Removals and local table changes are queued behind the
 //!   batches that precede them. (A new store, a defragmentation's copy and a received snapshot are written
 //!   under another name first.)
 //! - A removal never becomes durable before the batch that wrote the row, nor a table change before earlier
@@ -46,10 +46,9 @@
 //! small part of the store. Commits contain the allocator's state (redb's quick repair), so a start after a
 //! crash takes milliseconds.
 //!
-//! redb doubles a growing file and truncates only free space at its end. So free space is reclaimed by
-//! copying the live data to a new file while reads and writes continue: by [`StoreFile::reclaim`], which a
-//! background thread calls regularly, or [`StoreFile::defragment`] on request. The same copy converts a store
-//! of the previous format.
+//! New rows reuse the space of removed ones (`removal.rs`). redb doubles a growing file and truncates only free
+//! space at its end, so [`StoreFile::defragment`] returns space to the file system by copying the live data to a
+//! new file while reads and writes continue. The same copy converts a store of the previous format.
 //!
 //! # Damage
 //!
@@ -78,13 +77,15 @@ mod export;
 mod flush;
 mod hash;
 mod health;
+mod held_pages;
 mod install;
 mod medium;
 mod open;
+pub mod pace;
 mod page;
+mod removal;
 mod scrub;
 mod tables;
-mod throttle;
 mod tombstones;
 mod values;
 mod view;
@@ -98,9 +99,9 @@ pub use export::Export;
 pub use health::Closing;
 pub use install::{Incoming, Installed, Target};
 pub use redb::StorageBackend;
+pub use removal::Repacking;
 pub use scrub::ScrubCursor;
 pub use tables::{Consistent, Row, RowKey, Seal, Table, TableOp, row_key};
-pub use throttle::{free_space, pause};
 pub use tombstones::Tombstones;
 pub use view::View;
 
@@ -128,7 +129,7 @@ impl Storage {
 pub struct Options {
     /// Size of redb's page cache, in bytes.
     pub cache_bytes: usize,
-    /// Buffered bytes from which a flush is due.
+    /// Buffered bytes from which a flush is due, and the bytes per transaction of a copy.
     pub flush_bytes: usize,
     /// Buffered bytes above which `wait_for_room` blocks the writer.
     pub buffer_bytes: usize,
@@ -137,8 +138,6 @@ pub struct Options {
     pub flush_rows: usize,
     /// Values of at least this length in bytes are packed beside the rows.
     pub apart_bytes: usize,
-    /// Whether a defragmentation makes way for other work on the store and its disk.
-    pub throttled: bool,
 }
 
 impl Default for Options {
@@ -149,7 +148,6 @@ impl Default for Options {
             buffer_bytes: 128 << 20,
             flush_rows: 16_384,
             apart_bytes: 512,
-            throttled: true,
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::error::{Error, NOT_REDB, failed, io_failed, read_failed};
 use crate::flush::{Commit, Live};
-use crate::medium::{Medium, Throttling};
+use crate::medium::Medium;
 use crate::page::{Damage, HEADER, Header, MAGIC, PAGE};
 use crate::scrub::read_format;
 use crate::tables::{
@@ -30,7 +30,6 @@ pub(crate) struct Opened {
     pub(crate) length: Arc<AtomicU64>,
     /// The number of bytes written to it.
     pub(crate) written: Arc<AtomicU64>,
-    pub(crate) throttling: Arc<Throttling>,
     /// The open file of an existing store.
     pub(crate) file: Option<File>,
 }
@@ -83,7 +82,7 @@ pub(crate) fn open_custom(disk: Box<dyn StorageBackend>, cache: usize) -> Result
             disk.set_len(0).map_err(broken)?;
         }
     }
-    let opened = open_medium(Medium::new(disk).map_err(broken)?, cache)?;
+    let opened = open_medium(disk, cache)?;
     let reads = opened.database.begin_read().map_err(failed)?;
     if reads.list_tables().map_err(failed)?.next().is_none() {
         initialize(&opened.database)?;
@@ -131,6 +130,11 @@ pub(crate) fn remove_stale(path: &Path) -> Result<(), Error> {
 
 /// Removes what an earlier process has left beside the store, which is locked now.
 fn remove_temporary(path: &Path) -> Result<(), Error> {
+    temporary_files(path)?.iter().try_for_each(|file| remove_stale(file))
+}
+
+/// The unfinished copies beside a store.
+pub(crate) fn temporary_files(path: &Path) -> Result<Vec<PathBuf>, Error> {
     let parent = parent_of(path);
     let broken = |error| io_failed("cannot read", parent, &error);
     // Received states have numbers after the suffix.
@@ -139,13 +143,14 @@ fn remove_temporary(path: &Path) -> Result<(), Error> {
         let rest = name.strip_prefix(own).unwrap_or_default();
         [CREATING, COPYING, INSTALLING].iter().any(|suffix| rest.starts_with(suffix.as_bytes()))
     };
+    let mut files = Vec::new();
     for entry in fs::read_dir(parent).map_err(broken)? {
         let name = entry.map_err(broken)?.file_name();
         if is_temporary(name.as_encoded_bytes()) {
-            remove_stale(&parent.join(name))?;
+            files.push(parent.join(name));
         }
     }
-    Ok(())
+    Ok(files)
 }
 
 fn create_file(path: &Path, cache: usize) -> Result<Opened, Error> {
@@ -168,20 +173,18 @@ fn existing(path: &Path, cache: usize) -> Result<Opened, Error> {
     Ok(Opened { file: same, ..opened })
 }
 
-fn file_medium(file: File) -> Result<Medium, Error> {
-    let file = FileBackend::new(file).map_err(failed)?;
-    Medium::new(Box::new(file)).map_err(|error| Error::Storage(error.to_string()))
+fn file_medium(file: File) -> Result<Box<dyn StorageBackend>, Error> {
+    Ok(Box::new(FileBackend::new(file).map_err(failed)?))
 }
 
-fn open_medium(medium: Medium, cache: usize) -> Result<Opened, Error> {
-    let (length, written, throttling) = (medium.length(), medium.written(), medium.throttling());
+fn open_medium(disk: Box<dyn StorageBackend>, cache: usize) -> Result<Opened, Error> {
+    let medium = Medium::new(disk, cache).map_err(|error| Error::Storage(error.to_string()))?;
+    let (length, written) = (medium.length(), medium.written());
     // redb may panic on a damaged file. Nothing is shared with it yet, so the panic can be caught and
     // reported as damage.
     let open = || Builder::new().set_cache_size(cache).create_with_backend(medium);
     match std::panic::catch_unwind(std::panic::AssertUnwindSafe(open)) {
-        Ok(opened) => {
-            Ok(Opened { database: opened.map_err(failed)?, length, written, throttling, file: None })
-        }
+        Ok(opened) => Ok(Opened { database: opened.map_err(failed)?, length, written, file: None }),
         Err(_) => Err(Error::Corrupt("redb cannot make sense of it".into())),
     }
 }

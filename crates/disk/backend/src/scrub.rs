@@ -1,7 +1,8 @@
 //! Checks the store's file page by page, without redb and its cache, to find damage in data that is not read.
 //!
 //! A scrub takes hours, and a snapshot that old would make the file grow. So each step checks a part of the
-//! newest commit, and the next step continues behind the last key that was checked.
+//! newest commit, and the next step continues behind the last key that was checked. Clients may append to a
+//! table faster than that, so the scrub leaves it after as many bytes as the file had when it began there.
 
 use crate::StoreFile;
 use crate::error::{Error, io_failed, read_failed};
@@ -20,6 +21,8 @@ pub struct ScrubCursor {
     table: Vec<u8>,
     /// The keys of this table up to here are checked.
     after: Option<Vec<u8>>,
+    /// The most bytes of this table that are older than the pass and not checked.
+    left: u64,
 }
 
 /// The device and the inode of the file at `path`.
@@ -75,7 +78,8 @@ impl StoreFile<'_> {
         // Under this lock the path, the header and the published snapshot belong to the same commit. The snapshot
         // keeps the pages of Cairn's tables from being reused, but not those of redb's own.
         let writer = self.0.shared.writer.lock();
-        let _pinned = self.0.shared.snapshot.read().durable.clone();
+        let _pinned = self.0.shared.durable();
+        let hurry = self.0.shared.hurry_for_flushes();
         let mut reader = Reader { read_at: &open()?, budget: usize::MAX };
         let header = reader.header()?;
         if *from == ScrubCursor::default() {
@@ -83,17 +87,24 @@ impl StoreFile<'_> {
                 reader.walk(root, None, &mut |_| {})?;
             }
         }
-        drop(writer);
+        let length = writer.length.load(Ordering::Relaxed);
+        drop((hurry, writer));
         let tables = reader.tables(header.tables)?;
         reader.budget = bytes;
         let mut tables = tables.into_iter().filter(|(table, _)| *table >= from.table).peekable();
         while let Some((table, root)) = tables.next() {
             let after = from.after.as_deref().filter(|_| table == from.table);
-            if let Some(after) = reader.walk(root, after, &mut |_| {})? {
-                return Ok(Some(ScrubCursor { table, after: Some(after) }));
+            let mut left = if after.is_some() { from.left } else { length };
+            let mut count = |page: &Page<'_>| {
+                let bytes: usize = page.entries().map(|(key, value)| key.len() + value.len()).sum();
+                left = left.saturating_sub(bytes as u64);
+            };
+            let after = reader.walk(root, after, &mut count)?;
+            if after.is_some() && left > 0 {
+                return Ok(Some(ScrubCursor { table, after, left }));
             }
             if let Some((next, _)) = tables.peek().filter(|_| reader.budget == 0) {
-                return Ok(Some(ScrubCursor { table: next.clone(), after: None }));
+                return Ok(Some(ScrubCursor { table: next.clone(), ..ScrubCursor::default() }));
             }
         }
         Ok(None)
@@ -188,7 +199,8 @@ impl Reader<'_> {
         buffer.resize(length + PAGE, 0);
         let padding = buffer.as_ptr().addr().wrapping_neg() % PAGE;
         let bytes = &mut buffer[padding..][..length];
-        (self.read_at)(bytes, offset).map_err(|error| read_failed(offset, &error))?;
+        let read = crate::pace::on_disk(length, || (self.read_at)(bytes, offset));
+        read.map_err(|error| read_failed(offset, &error))?;
         Ok(bytes)
     }
 }

@@ -14,12 +14,12 @@
 //! and snapshots include both.
 //!
 //! A block is removed once none of its bytes belong to a row. Until then the table `dead_values` counts those
-//! that do not. A defragmentation (see `copy.rs`) drops them.
+//! that do not. Repacking (`removal.rs`) bounds them.
 //!
 //! Invariant: every block but the last is full.
 
 use crate::error::{Error, failed};
-use redb::{AccessGuard, ReadableTable, Table, TableDefinition, WriteTransaction};
+use redb::{AccessGuard, ReadTransaction, ReadableTable, Table, TableDefinition, WriteTransaction};
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 
@@ -43,6 +43,21 @@ pub(crate) struct Span {
 }
 
 impl Span {
+    /// Reads its blocks into the caches.
+    pub(crate) fn prefetch(self, values: &impl ReadableTable<u64, &'static [u8]>) -> Result<(), Error> {
+        self.pieces().try_for_each(|(block, _)| values.get(block).map(drop).map_err(failed))
+    }
+
+    /// Its share of the dead bytes in its blocks.
+    pub(crate) fn dead_share(self, dead: &impl ReadableTable<u64, u32>) -> Result<u64, Error> {
+        let mut share = 0;
+        for (block, bytes) in self.pieces().filter(|(_, bytes)| bytes.len() < BLOCK) {
+            let dead = dead.get(block).map_err(failed)?.map_or(0, |count| count.value() as usize);
+            share += dead * bytes.len() / BLOCK.saturating_sub(dead).max(bytes.len());
+        }
+        Ok(share as u64)
+    }
+
     /// The blocks that contain it, each with the range of its bytes.
     fn pieces(self) -> impl Iterator<Item = (u64, Range<usize>)> {
         let mut begin = self.begin;
@@ -155,6 +170,7 @@ pub(crate) fn mark_dead(transaction: &WriteTransaction, spans: &[Span]) -> Resul
     let mut dead = transaction.open_table(DEAD_VALUES).map_err(failed)?;
     let last = values.last().map_err(failed)?.map(|(number, bytes)| (number.value(), bytes.value().len()));
     for (block, bytes) in blocks {
+        crate::pace::worked(bytes);
         let before = dead.get(block).map_err(failed)?.map_or(0, |count| count.value() as usize);
         let length = last.filter(|(number, _)| *number == block).map_or(BLOCK, |(_, length)| length);
         let now = before + bytes;
@@ -169,6 +185,12 @@ pub(crate) fn mark_dead(transaction: &WriteTransaction, spans: &[Span]) -> Resul
         }
     }
     Ok(())
+}
+
+/// The dead bytes of all blocks.
+pub(crate) fn dead_bytes(transaction: &ReadTransaction) -> Result<u64, Error> {
+    let dead = transaction.open_table(DEAD_VALUES).map_err(failed)?;
+    dead.iter().map_err(failed)?.map(|entry| Ok(u64::from(entry.map_err(failed)?.1.value()))).sum()
 }
 
 /// Reads spans. It keeps the last block, which the next value of a scan usually shares.

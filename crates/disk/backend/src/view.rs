@@ -24,7 +24,7 @@ use std::sync::atomic::AtomicU64;
 pub(crate) struct Durable {
     // The order matters: tables and transactions must be dropped before the database.
     pub(crate) rows: ReadOnlyTable<&'static RowKey, &'static [u8]>,
-    values: ReadOnlyTable<u64, &'static [u8]>,
+    pub(crate) values: ReadOnlyTable<u64, &'static [u8]>,
     transaction: ReadTransaction,
     pub(crate) length: Arc<AtomicU64>,
     database: Arc<Database>,
@@ -36,6 +36,10 @@ impl Durable {
         let rows = transaction.open_table(ROWS).map_err(failed)?;
         let values = transaction.open_table(VALUES).map_err(failed)?;
         Ok(Durable { rows, values, transaction, length: length.clone(), database: database.clone() })
+    }
+
+    pub(crate) fn is_of(&self, database: &Arc<Database>) -> bool {
+        Arc::ptr_eq(&self.database, database)
     }
 
     pub(crate) fn reader(&self) -> RowReader<'_> {

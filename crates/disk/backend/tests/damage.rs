@@ -16,7 +16,7 @@ const ROWS: i64 = 1_200;
 
 /// Without a cache, so that every call reads the disk.
 fn options() -> Options {
-    Options { cache_bytes: 0, throttled: false, ..Options::default() }
+    Options { cache_bytes: 0, ..Options::default() }
 }
 
 fn open(path: &Path) -> Result<Backend, Error> {

@@ -9,3 +9,4 @@ mod install;
 mod model;
 mod opening;
 mod readers;
+mod upkeep;

@@ -1,8 +1,8 @@
 //! Compares the store with maps over thousands of random steps: inserts, seals, removals, partial and
-//! complete flushes, restarts, defragmentations, and old views.
+//! complete flushes, restarts, defragmentations, repacking, and old views.
 
 use crate::common::{MemoryDisk, Model, all_rows, entries_of, rows_of};
-use backend::{Backend, Options, RowKey, Storage, View, row_key};
+use backend::{Backend, Options, Repacking, RowKey, Storage, View, row_key};
 use std::collections::BTreeMap;
 use std::path::Path;
 use testkit::Random;
@@ -71,11 +71,13 @@ fn check_reads(store: &Backend, model: &Model, rng: &mut Random) {
 fn run(seed: u64, steps: usize, location: Location) {
     let rng = &mut Random::new(seed);
     let mut model = Model::default();
-    let mut options = Options { flush_rows: 1 + rng.below(24), apart_bytes: 60, ..Options::default() };
+    let mut options =
+        Options { flush_rows: 1 + rng.below(24), flush_bytes: 500, apart_bytes: 60, ..Options::default() };
     let mut store = location.open(options);
     let mut old: Vec<Old> = Vec::new();
+    let mut repacking = Repacking::default();
     for _ in 0..steps {
-        match rng.below(40) {
+        match rng.below(43) {
             0..14 => model.insert(&store, rng),
             14..20 => model.seal(&store, rng),
             20..23 => model.remove(&store, rng),
@@ -112,6 +114,8 @@ fn run(seed: u64, steps: usize, location: Location) {
                 assert_eq!(before, live_bytes(&store), "the count of live bytes drifted");
             }
             37 => store.file().defragment().unwrap(),
+            38 => store.plan_repacking(&mut repacking).unwrap(),
+            39..41 => _ = store.repack_step(&mut repacking).unwrap(),
             _ => check_reads(&store, &model, rng),
         }
     }

@@ -141,7 +141,7 @@ fn a_failed_defragmentation_leaves_the_old_file_in_use() {
     assert_eq!(store.get(&row_key(299, 0)).unwrap().unwrap(), record(1, 100, false));
 }
 
-/// For values of any size, the file has at most 1.25 times the size of its live data after `reclaim`, the
+/// For values of any size, the file has at most 1.25 times the size of its live data after a copy, the
 /// bytes written stay close to the size of the values, and reading only the keys reads a small part of the
 /// file.
 #[test]
@@ -158,23 +158,19 @@ fn values_of_any_size_are_packed() {
             let (file, live) = (allocated(&path), store.size_in_use());
             assert!(file * 4 <= live * 5, "{when}: {file} bytes hold {live}, in values of {size}");
         };
-        store.file().reclaim(0).unwrap();
         packed("full");
         // Removes two of three rows, as a compaction does.
         store.delete_rows((1..=count).filter(|main| main % 3 > 0).map(|main| row_key(main, 0)).collect());
         store.flush_all().unwrap();
-        assert!(
-            !store.file().reclaim(1 << 30).unwrap(),
-            "a gibibyte that is about to be written needs the room"
-        );
-        assert!(store.file().reclaim(0).unwrap());
+        assert!(store.file().is_sparse());
+        store.file().defragment().unwrap();
         packed("after a compaction");
         for main in 1..=count {
             let found = store.get(&row_key(main, 0)).unwrap();
             assert_eq!(found.is_some(), main % 3 == 0);
             assert!(found.is_none_or(|found| found == record(1, size, false)));
         }
-        assert!(!store.file().reclaim(0).unwrap(), "once is enough");
+        assert!(!store.file().is_sparse(), "once is enough");
     }
 }
 
@@ -188,18 +184,19 @@ fn freed_space_comes_back_when_there_is_enough_of_it() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let store = open(&path).unwrap();
-    assert!(!store.file().reclaim(0).unwrap());
+    assert!(!store.file().is_sparse());
     fill(&store, 1..12_000, 9_000);
-    assert!(!store.file().reclaim(0).unwrap(), "nothing was freed");
+    assert!(!store.file().is_sparse(), "nothing was freed");
     let full = store.size();
     store.delete_rows((1..11_990).map(|main| row_key(main, 0)).collect());
     store.flush_all().unwrap();
     let freed = store.size_in_use();
-    assert!(store.file().reclaim(0).unwrap());
+    assert!(store.file().is_sparse());
+    store.file().defragment().unwrap();
     assert!(store.size() < full / 20, "{} of {full} bytes are left", store.size());
     assert_eq!(allocated(&path), store.size());
     assert_eq!(store.size_in_use(), freed);
-    assert!(!store.file().reclaim(0).unwrap(), "once is enough");
+    assert!(!store.file().is_sparse(), "once is enough");
     fill(&store, 12_000..13_000, 9_000);
     assert_eq!(allocated(&path), store.size(), "the size of another file");
 }

@@ -9,7 +9,7 @@
 //!
 //! The first two hash the whole store on every member when they run. The third compares the hashes that each member made at
 //! its last compactions: the compactor hashes the history that it is about to compact, so a member that compacts every five
-//! minutes reads its store once in that time, with low priority. The last one reads nothing: each member sums up what it
+//! minutes reads its store once in that time, in the background. The last one reads nothing: each member sums up what it
 //! applies, and keeps a checksum of its users, roles, leases, member list and revision ([`apply::Sums`]). Members of etcd
 //! have no such sums.
 //!

@@ -86,6 +86,8 @@ pub enum Measurement<'a> {
     CompactionStep(Duration, usize),
     /// A compaction is complete after this time.
     CompactionFinished(Duration),
+    /// The history was hashed before a compaction.
+    HistoryHashed,
     /// The member has cleared its alarm `NOSPACE`.
     NospaceCleared,
     /// The scrub has checked all data, and found no damage.

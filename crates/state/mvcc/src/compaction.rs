@@ -102,6 +102,9 @@ const WINDOW: usize = 1 << 20;
 /// Maximum number of index leaves visited in one step: some hundred thousand keys.
 const LEAVES_PER_STEP: usize = 16_384;
 
+/// About the size of a leaf.
+const LEAF_BYTES: usize = 2 << 10;
+
 impl Sweep {
     pub(crate) fn new(finished: i64) -> Sweep {
         Sweep { finished, running: None, interrupted: false }
@@ -141,7 +144,7 @@ impl Writer {
 
 impl Store {
     /// Removes up to `max_rows` rows of the physical compaction, in the order of revisions. Meant for a background
-    /// thread; it holds index locks for microseconds at a time.
+    /// thread; it holds index locks for microseconds at a time. It removes fewer rows if they are large, and may flush.
     ///
     /// # Errors
     /// When the backend fails.
@@ -165,12 +168,13 @@ impl Store {
         // Rows are removed oldest first, so a tombstone never goes before the versions that it deletes:
         // a crash in between must not restore them.
         let rows = running.next_rows(max_rows);
-        let count = rows.len();
-        if count > 0 {
+        let mut count = 0;
+        if !rows.is_empty() {
             failpoints::hit("compactBeforeCommitBatch");
-            shared.backend.delete_rows(rows);
+            count = shared.backend.remove_first(&rows)?;
             failpoints::hit("compactAfterCommitBatch");
         }
+        running.advance(count);
         let mut state = ProgressState::More;
         if running.is_finished() {
             let finished = running.target;
@@ -194,6 +198,7 @@ impl Running {
     /// Finds the rows of the window and removes them from the index, as far as a bounded number of leaves allows.
     fn visit_index(&mut self, shared: &Shared) {
         for _ in 0..LEAVES_PER_STEP {
+            backend::pace::worked(LEAF_BYTES);
             match &self.phase {
                 Phase::Find(from) => {
                     let state = shared.state.read();
@@ -218,16 +223,21 @@ impl Running {
         }
     }
 
-    /// Takes the next rows to remove, and begins another window after the last one.
-    fn next_rows(&mut self, max_rows: usize) -> Vec<RowKey> {
+    /// The next rows to remove.
+    fn next_rows(&self, max_rows: usize) -> Vec<RowKey> {
         if !matches!(self.phase, Phase::RemoveRows) {
             return Vec::new();
         }
-        let rows = self.window.take(max_rows);
-        if self.window.is_empty() && !self.window.is_last() {
+        let rows = self.window.rows[self.window.removed..].iter().take(max_rows);
+        rows.map(|revision| revision.to_row_key()).collect()
+    }
+
+    /// Counts removed rows, and begins another window after the last one.
+    fn advance(&mut self, removed: usize) {
+        self.window.removed += removed;
+        if self.is_finished() && !self.window.is_last() {
             *self = Running::new(self.target);
         }
-        rows
     }
 
     fn is_finished(&self) -> bool {
@@ -279,13 +289,6 @@ impl Window {
     fn close(&mut self) {
         self.rows.sort_unstable();
         self.rows.dedup();
-    }
-
-    fn take(&mut self, max_rows: usize) -> Vec<RowKey> {
-        let end = self.rows.len().min(self.removed + max_rows);
-        let rows = self.rows[self.removed..end].iter().map(|revision| revision.to_row_key()).collect();
-        self.removed = end;
-        rows
     }
 
     fn is_empty(&self) -> bool {

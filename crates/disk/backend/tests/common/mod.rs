@@ -35,6 +35,8 @@ pub struct DiskState {
     written: Vec<u8>,
     /// The sectors that changed since the last sync.
     dirty: std::collections::BTreeSet<usize>,
+    /// The most bytes that one sync has written.
+    pub largest_sync: usize,
     pub calls: u64,
     pub fail_at: Option<u64>,
     /// Whether every call after the failing one fails too, as in a power loss.
@@ -134,6 +136,7 @@ impl StorageBackend for MemoryDisk {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.call()?;
+        state.largest_sync = state.largest_sync.max(state.dirty.len() * SECTOR);
         let DiskState { synced, written, dirty, .. } = &mut *state;
         synced.resize(written.len(), 0);
         for sector in std::mem::take(dirty) {

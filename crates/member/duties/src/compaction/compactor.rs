@@ -1,16 +1,14 @@
-//! Removes compacted versions, in limited steps.
+//! Removes compacted versions in limited steps, and then repacks the values that are left.
 
 use std::time::Duration;
 
 use api::human_size;
 use apply::Failure;
+use backend::Repacking;
 use mvcc::ProgressState;
 
 use super::CompactionHost;
 use crate::Measurement;
-
-/// The number of removed rows after which the compactor flushes them itself, so that they do not fill the write buffer.
-const FLUSH_ROWS: usize = 1 << 17;
 
 /// The pause after hashing, as a multiple of its time. A client that compacts a large store every second gets fewer
 /// hashes, not more of the disk.
@@ -22,7 +20,7 @@ const SHORT_HASH: Duration = Duration::from_millis(50);
 /// What the caller waits for before the next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
-    /// Rows were removed, and more follow: pause if clients use the store.
+    /// Rows were removed or moved, and more follow: pause if clients use the store.
     AfterThrottle,
     /// No rows could be removed yet: pause.
     AfterSleep,
@@ -37,7 +35,7 @@ pub struct Compactor {
     began: Option<Duration>,
     /// The rows that this compaction has removed.
     removed: usize,
-    unflushed: usize,
+    repacking: Repacking,
     /// After a start the last compaction is usually complete, and is not reported again.
     has_finished_one: bool,
     next_hash: Duration,
@@ -59,11 +57,6 @@ impl Compactor {
             (revision, step)
         };
         self.removed += step.rows;
-        self.unflushed += step.rows;
-        if self.unflushed >= FLUSH_ROWS {
-            host.engine().backend().flush_all().map_err(Failure::Backend)?;
-            self.unflushed = 0;
-        }
         Ok(match step.state {
             ProgressState::More if step.rows > 0 => NextStep::AfterThrottle,
             ProgressState::More => NextStep::AfterSleep,
@@ -71,8 +64,13 @@ impl Compactor {
                 if host.compaction().finish(revision) && (self.has_finished_one || self.removed > 0) {
                     report(host, revision, host.now() - compaction_began, self.removed);
                 }
+                let backend = host.engine().backend();
+                if self.removed > 0 {
+                    backend.plan_repacking(&mut self.repacking).map_err(Failure::Backend)?;
+                }
                 (self.began, self.removed, self.has_finished_one) = (None, 0, true);
-                NextStep::OnRequest
+                let has_moved = backend.repack_step(&mut self.repacking).map_err(Failure::Backend)?;
+                if has_moved { NextStep::AfterThrottle } else { NextStep::OnRequest }
             }
         })
     }
@@ -86,6 +84,7 @@ impl Compactor {
         }
         if let Some(hash) = host.store().hash_before_compaction()? {
             let took = host.now() - began;
+            host.measure(Measurement::HistoryHashed);
             if took > SHORT_HASH {
                 self.next_hash = host.now() + took * HASH_PAUSE_FACTOR;
             }
