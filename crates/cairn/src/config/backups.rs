@@ -53,6 +53,18 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
                 schedule => Some(schedule.parse().map_err(words)?),
             },
         },
-        log_bytes: given.unsigned("backup-log-bytes"),
+        log_bytes: log_bytes(given),
     }))
+}
+
+/// `--backup-log-bytes`. The disk is sized by the quota, so the default does not exceed that, unless it is below three segments.
+fn log_bytes(given: &Given) -> u64 {
+    let bytes = given.unsigned("backup-log-bytes");
+    let quota = i64::try_from(given.number("quota-backend-bytes")).unwrap_or(i64::MAX);
+    match apply::Quota::from_flag(quota).limit() {
+        Some(quota) if !given.has("backup-log-bytes") => {
+            bytes.min(quota.max(3 * wal::Options::default().segment_bytes))
+        }
+        _ => bytes,
+    }
 }

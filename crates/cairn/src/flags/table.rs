@@ -254,7 +254,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(CAIRNS, "backup-drill-schedule", Text, "1d", Active,
         "How often the leader restores its newest backup as a test: an interval, a cron expression, or off."),
     row(CAIRNS, "backup-log-bytes", Unsigned, "512000000", Active,
-        "Maximum amount of WAL, in bytes, to retain while backups cannot be written."),
+        "Bytes of WAL to retain in case backups cannot be written. A smaller quota lowers the default."),
     row(CAIRNS, "enable-console", Bool, "true", Active,
         "Serve the web console at /console/ on every listener that has the JSON gateway."),
     row(CAIRNS, "enable-console-writes", Bool, "false", Active,

@@ -411,6 +411,13 @@ impl Wal {
         self.size() - older as u64 * self.options.segment_bytes
     }
 
+    /// The index to [release](Wal::release_to) so that the log has at most `bytes`, or two segments. None if it has no more.
+    pub fn excess(&self, bytes: u64) -> Option<Index> {
+        let allowed = usize::try_from(bytes / self.options.segment_bytes).unwrap_or(usize::MAX).max(2);
+        let surplus = self.segments.len().saturating_sub(allowed.max(self.kept));
+        (surplus > 0).then(|| Index(self.segments[surplus].first))
+    }
+
     /// The number of segments.
     pub fn segment_count(&self) -> usize {
         self.segments.len()

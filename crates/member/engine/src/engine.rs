@@ -34,6 +34,8 @@ pub struct Engine {
     /// Set if a thread has panicked while it ran raft, which must not be used again.
     pub(crate) broken: AtomicBool,
     pub(crate) log_queue: Queue<LogJob>,
+    /// Set while the WAL is larger than it may stay.
+    pub(crate) is_log_too_large: AtomicBool,
     pub(crate) log_reads: Queue<LogRead>,
     pub(crate) apply_queue: ApplyQueue,
     pub(crate) mailboxes: Vec<Mailbox>,
@@ -126,6 +128,7 @@ impl Engine {
             node: None,
             broken: AtomicBool::new(false),
             log_queue: Queue::default(),
+            is_log_too_large: AtomicBool::new(false),
             log_reads: Queue::default(),
             apply_queue: ApplyQueue::new(ApplyWorker::new(machine, shards)),
             mailboxes: (0..shards).map(|_| Mailbox::new(settings.mailbox_bytes)).collect(),

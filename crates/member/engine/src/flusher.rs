@@ -1,5 +1,6 @@
 //! The flush: moves applied changes from the write buffer to the store's file, and then lets the log drop old segments.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use backend::Flushed;
@@ -55,7 +56,8 @@ impl Flusher {
         self.flushed_at = host.now();
         let (index, last) = (flushed.index, self.last_record);
         assert!(index >= last, "the store falls back to entry {index}, and the log has a record of {last}");
-        if flushed.index >= self.last_record + policy.entries_per_record {
+        let is_log_too_large = host.engine().is_log_too_large.load(Ordering::Relaxed);
+        if index - last >= if is_log_too_large { 1 } else { policy.entries_per_record } {
             self.last_record = flushed.index;
             write_snapshot_record(host, policy, &flushed);
         }

@@ -3,6 +3,7 @@
 //! It takes all writes that wait, appends them, and syncs once: group commit. There is no deliberate delay, since the
 //! next batch gathers while a sync runs. A write or sync that fails ends the member: nothing is acknowledged after it.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft::{Index, Persist, PersistId, SnapshotMeta};
@@ -110,8 +111,17 @@ impl LogWriter {
         }
         // Nobody waits now, so this is the time to create the next segment, which a batch would otherwise wait for.
         self.wal.prepare()?;
+        host.engine().is_log_too_large.store(self.excess(host).is_some(), Ordering::Relaxed);
         host.log_is_busy(false);
         Ok(())
+    }
+
+    /// The entries that the WAL has beyond its limit, whatever their number: a quarter of the quota, or the size of the
+    /// data if that is more. A follower that needs them gets a snapshot, which is smaller.
+    fn excess<H: Host>(&self, host: &H) -> Option<Index> {
+        let engine = host.engine();
+        let quota = engine.shared.quota.limit().unwrap_or(apply::quota::DEFAULT_BYTES);
+        self.wal.excess(engine.backend.size_in_use().max(quota / 4))
     }
 
     fn append<H: Host>(&mut self, host: &H, job: LogJob, batch: &mut Batch) -> Result<(), WalError> {
@@ -138,7 +148,9 @@ impl LogWriter {
                 batch.must_sync = true;
                 let needed =
                     needed_after.filter(|index| wal.size_after(*index) <= host.engine().backend.size());
-                batch.release_to = Some(needed.map_or(release_to, |needed| needed.min(release_to)));
+                let wanted = needed.map_or(release_to, |needed| needed.min(release_to));
+                let excess = self.excess(host).map(|excess| excess.min(meta.index));
+                batch.release_to = Some(wanted).max(excess);
             }
         }
         Ok(())
