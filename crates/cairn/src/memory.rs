@@ -3,9 +3,32 @@
 //! etcd locks its database, which it maps into memory. Cairn reads its store into ordinary memory, so it locks all
 //! pages in use, now and later. Pages that are reserved but never touched stay unlocked, since allocators reserve far
 //! more than they use.
+//!
+//! The allocator returns freed memory with `MADV_DONTNEED`, which fails for locked pages. They would count as used for ever, so
+//! one burst of requests would leave memory short until a restart. [`monitor`] therefore suspends the lock to return them.
+
+use std::hint::black_box;
+use std::sync::Arc;
+use std::thread::{self, sleep};
+use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use server::{Member, anonymous_bytes};
+
+/// The interval at which [`monitor`] checks the budget.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// One size for each kind of mimalloc's pages, which it keeps in separate regions. The last has a page of its own.
+const BLOCK_SIZES: [usize; 4] = [8 << 10, 64 << 10, 256 << 10, OWN_PAGE];
+const OWN_PAGE: usize = 1 << 20;
+
+/// The bytes that are allocated between two measurements. Once the process has grown by as many, no freed memory is left.
+const STEP: usize = 1 << 20;
+
+/// mimalloc returns memory a second after it was freed, a part each time that it frees a page.
+const PURGE_INTERVAL: Duration = Duration::from_millis(100);
+const PURGES: usize = 20;
 
 /// Locks the memory of this process, now and later.
 ///
@@ -27,6 +50,58 @@ pub(crate) fn lock() -> Result<(), String> {
         error => go::system_words(&error.into()),
     };
     Err(format!("cannot lock memory (--memory-mlock): {why}"))
+}
+
+/// Starts a thread that returns freed memory whenever memory is short or requests were refused. It ends after the member.
+///
+/// # Errors
+/// The system has no thread for it.
+pub(crate) fn monitor(member: &Arc<Member>) -> Result<(), String> {
+    let member = Arc::downgrade(member);
+    let check = move || {
+        sleep(CHECK_INTERVAL);
+        let member = member.upgrade()?;
+        Some((member.memory().budget().is_short(), member.memory().refused()))
+    };
+    let run = move || {
+        let mut refused_before = 0;
+        while let Some((is_short, refused)) = check() {
+            if (is_short || refused > refused_before)
+                && let Err(error) = return_freed_memory()
+            {
+                tracing::error!(%error, "cannot lock memory again (--memory-mlock)");
+            }
+            refused_before = refused;
+        }
+    };
+    let started = thread::Builder::new().name("memory-lock".to_owned()).spawn(run);
+    started.map(drop).map_err(|error| format!("cannot start a thread for --memory-mlock: {error}"))
+}
+
+/// Unlocks the memory for two seconds, in which the allocator returns what is free.
+fn return_freed_memory() -> Result<(), Errno> {
+    platform::unlock_memory()?;
+    BLOCK_SIZES.into_iter().for_each(free_again);
+    for _ in 0..PURGES {
+        sleep(PURGE_INTERVAL);
+        drop(untouched(OWN_PAGE));
+    }
+    platform::lock_memory()
+}
+
+/// Allocates the freed memory in blocks of this size and frees it, because the allocator tries only once to return a page.
+fn free_again(size: usize) {
+    let Some(before) = anonymous_bytes() else { return };
+    let mut blocks = Vec::new();
+    while blocks.len() * size < before
+        && anonymous_bytes().is_some_and(|now| now < before + STEP + size_of_val(&blocks[..]))
+    {
+        blocks.extend((0..STEP / size).map(|_| untouched(size)));
+    }
+}
+
+fn untouched(size: usize) -> Vec<u8> {
+    black_box(Vec::with_capacity(size))
 }
 
 /// True if the capabilities of this process are limited to a user namespace, as in a rootless container. The limit of

@@ -111,6 +111,9 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     })?;
     let (runtime, interrupt, terminate) =
         signals.map_err(|error| format!("cannot listen for signals: {error}"))?;
+    if config.memory_mlock {
+        memory::monitor(handle.member())?;
+    }
     for url in &config.listen_metrics_urls {
         tracing::info!(address = %url, "serving metrics");
     }

@@ -1,7 +1,7 @@
 //! The calls that only Linux offers.
 
 use std::fs::File;
-use std::io::{self, IoSliceMut, Write as _};
+use std::io::{self, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::linux::net::SocketAddrExt as _;
@@ -10,8 +10,8 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 
 use rustix::fs::{self, FallocateFlags, MemfdFlags, OFlags, SealFlags};
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
-use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::io::Errno;
+use rustix::mm::{MlockAllFlags, mlockall, munlockall};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::thread::{CapabilitySet, capabilities};
 
@@ -42,22 +42,9 @@ pub fn advise(file: &File, advice: Advice) {
     let _ = fs::fadvise(file, 0, None, advice);
 }
 
-/// Reads the next bytes of a file as far as they are in the page cache. `None` if the first is not cached, the file has
-/// ended, or the file system does not support this. Linux 5.9 and 5.10 return 0 bytes for what is not cached.
-pub fn read_cached(file: &File, buffer: &mut [u8]) -> Option<usize> {
-    /// Selects the file's position, and advances it.
-    const NEXT: u64 = u64::MAX;
-    preadv2(file, &mut [IoSliceMut::new(buffer)], NEXT, ReadWriteFlags::NOWAIT).ok().filter(|read| *read > 0)
-}
-
 /// Opens a file for reads that bypass the page cache.
 pub fn open_direct(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path)
-}
-
-/// Sets the nice value of the calling thread. If that is refused, the priority stays as it is.
-pub fn set_thread_nice(nice: i32) {
-    let _ = rustix::process::setpriority_process(None, nice);
 }
 
 /// Disables transparent huge pages for this process, if the kernel allows it.
@@ -78,6 +65,11 @@ pub fn may_lock_any_memory() -> bool {
 /// Locks every page of this process in memory when it is first used. `EINVAL` if the kernel cannot do that.
 pub fn lock_memory() -> Result<(), Errno> {
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)
+}
+
+/// Reverts [`lock_memory`].
+pub fn unlock_memory() -> Result<(), Errno> {
+    munlockall()
 }
 
 /// Delays the acknowledgments of a TCP socket for a while. This is only an optimization, so errors are ignored.

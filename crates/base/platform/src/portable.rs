@@ -21,18 +21,10 @@ pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
 /// Does nothing: advice is optional.
 pub fn advise(_: &File, _: Advice) {}
 
-/// Reports that nothing is cached.
-pub fn read_cached(_: &File, _: &mut [u8]) -> Option<usize> {
-    None
-}
-
 /// Fails, so that the caller reads through the page cache.
 pub fn open_direct(_: &Path) -> io::Result<File> {
     Err(only_on_linux("direct reads"))
 }
-
-/// Does nothing: the nice value would apply to the whole process.
-pub fn set_thread_nice(_: i32) {}
 
 /// Does nothing: there are no transparent huge pages.
 pub fn disable_huge_pages() {}
@@ -47,6 +39,11 @@ pub fn may_lock_any_memory() -> bool {
 
 /// Fails with `EINVAL`: pages cannot be locked when they are first used.
 pub fn lock_memory() -> Result<(), Errno> {
+    Err(Errno::INVAL)
+}
+
+/// Fails with `EINVAL`, as [`lock_memory`] does.
+pub fn unlock_memory() -> Result<(), Errno> {
     Err(Errno::INVAL)
 }
 
