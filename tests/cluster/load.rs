@@ -234,7 +234,7 @@ pub(crate) async fn history(endpoint: &str, end: i64) -> Result<Vec<Event>> {
     let mut watch = client.watch(PREFIX, Some(options)).await?;
     let mut events: Vec<Event> = Vec::new();
     while events.last().is_none_or(|event| event.revision < end) {
-        // The member may still be receiving a snapshot, which is sent at low priority.
+        // The member may still be receiving a snapshot, which is sent in the background.
         let message = tokio::time::timeout(5 * tests::TIMEOUT, watch.message()).await;
         let message = message.context("the history ends early")??.context("the watch goes on")?;
         ensure!(!message.canceled(), "the watch was cancelled: {}", message.cancel_reason());

@@ -24,7 +24,7 @@ pub async fn wait_for_same_data(endpoints: &[String]) -> Result<i64> {
     let head = retry("the revision is read", async || first.get("?", None).await).await?;
     let revision = head.header().context("a header")?.revision();
     let mut last = BTreeMap::new();
-    // A member may first have to receive a snapshot, which is sent at low priority.
+    // A member may first have to receive a snapshot, which is sent in the background.
     let same = wait_for_within(3 * TIMEOUT, "all members have the same data", async || {
         for (endpoint, client) in &mut clients {
             let hashed = client.hash_kv(revision).await;

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import http.client
-import os
 import pathlib
 import re
 import secrets
@@ -75,14 +74,6 @@ class Deployment:
             self.processes[name] = self.servers.run(name, flags, functools.partial(self.is_ready, name))
         for name in names:
             self.processes[name].wait_until_ready()
-
-    def level_priorities(self) -> None:
-        """Gives background threads the usual priority. Other suites would leave them a tenth of a core or less."""
-        usual = os.getpriority(os.PRIO_PROCESS, 0)
-        for process in self.processes.values():
-            with contextlib.suppress(OSError):
-                for thread in os.listdir(f"/proc/{process.child.pid}/task"):
-                    os.setpriority(os.PRIO_PROCESS, int(thread), usual)
 
     def add_tenants(self, quota: int) -> None:
         """Enables authentication, and divides the quota of the database. Only Kubernetes has no password."""

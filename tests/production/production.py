@@ -127,8 +127,6 @@ class Run:
         self.first_leaders = self.elections()
         monitor.every(5, monitor.scrape)
         monitor.every(form.progress, self.print_progress)
-        if form.shares_machine:
-            monitor.every(0.5, deployment.level_priorities)
 
         key = self.controller.start(deployment.start_api_server(kubernetes, form.compaction), form.pause / 10)
         pod = base64.b64decode(json.loads(deployment.command("ctl", "get", key, "-wjson"))["kvs"][0]["value"])

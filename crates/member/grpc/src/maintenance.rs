@@ -24,9 +24,6 @@ use tonic::{Response, Status};
 use crate::messages::{RpcOutput, stream_body};
 use crate::status;
 
-/// The size in bytes below which a store is rewritten in a few seconds.
-const SMALL_STORE: u64 = 512 << 20;
-
 /// Computes a hash in its turn, on a background thread, since it reads the whole store.
 async fn hash_in_turn<T: Send + 'static>(
     member: &Member,
@@ -39,7 +36,12 @@ async fn hash_in_turn<T: Send + 'static>(
         let _turn = turn;
         hash()
     };
-    server::run_in_background("maintenance", work).await.map_err(|error| Status::internal(error.to_string()))
+    // Rests must not cost the client its deadline. They are at most an eighth of it.
+    let patience = call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 4);
+    let pace = member.backend().pace().hurry_after(patience);
+    server::run_in_background("maintenance", pace, work)
+        .await
+        .map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Counts a call that may wait for a background thread.
@@ -99,7 +101,7 @@ pub(crate) async fn defragment(
     let _in_flight = admit(member, call)?;
     let member = Arc::clone(member);
     let patience = call.deadline.map(|deadline| deadline.saturating_sub(member.now()));
-    let is_small = member.backend().size() < SMALL_STORE;
+    let pace = member.backend().pace();
     let work = move || {
         let started = Instant::now();
         tracing::info!("starting defragment");
@@ -111,13 +113,7 @@ pub(crate) async fn defragment(
         done
     };
     // A task of its own, which goes on if its caller waits no longer.
-    let work = tokio::spawn(async move {
-        if is_small {
-            server::run_soon("defragment", work).await
-        } else {
-            server::run_in_background("defragment", work).await
-        }
-    });
+    let work = tokio::spawn(server::run_in_background("defragment", pace, work));
     let failed = |error: &dyn Display| Status::internal(error.to_string());
     // An answer shortly before the deadline: clients take a missed one for a failure.
     let patience = patience.map_or(Duration::MAX, |patience| patience.mul_f64(0.8));
@@ -142,6 +138,7 @@ pub(crate) async fn hash(member: &Member, call: &Call, _: HashRequest) -> Result
         backend.hash_tables()
     });
     let hash = hash.await?.map_err(|error| Status::internal(error.to_string()))?;
+    member.jobs().completed(server::Job::Hash);
     member.metrics().hash.observe(started.elapsed().as_secs_f64());
     Ok(HashResponse { header: Some(member.header(revision)), hash })
 }
@@ -161,6 +158,7 @@ pub(crate) async fn hash_kv(
         store.hash_kv(revision)
     });
     let hash = hash.await?.map_err(status::store)?;
+    member.jobs().completed(server::Job::Hash);
     member.metrics().hash_rev.observe(started.elapsed().as_secs_f64());
     Ok(HashKvResponse {
         header: Some(member.header(current)),

@@ -377,7 +377,7 @@ fn machine_options(config: &Config) -> apply::Options {
 
 pub(crate) fn backend_options(config: &Config) -> Options {
     let shares = crate::memory::shares(config);
-    let flush_bytes = crate::flush_thread::FLUSH_BYTES.min(shares.write_buffer / 4);
+    let flush_bytes = crate::flush_thread::flush_bytes(shares.write_buffer, crate::run::random());
     Options {
         cache_bytes: shares.cache,
         buffer_bytes: shares.write_buffer,

@@ -12,7 +12,6 @@ use duties::compaction::CompactionProgress;
 use duties::compaction::compactor::{Compactor, NextStep};
 use parking_lot::{Condvar, Mutex};
 
-use crate::background::give_way;
 use crate::member::Member;
 
 /// The interval at which an idle compactor checks for a hash that was postponed.
@@ -22,6 +21,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct Compaction {
     pub(crate) progress: CompactionProgress,
+    temporary_space: Mutex<kept_history::RecentPeak>,
     is_requested: Mutex<bool>,
     requested: Condvar,
 }
@@ -44,13 +44,20 @@ impl Compaction {
 
 /// Removes compacted rows until `stop` is set.
 pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), Failure> {
-    give_way();
+    let _giving_way = member.backend().give_way();
     let (mut compactor, pause) = (Compactor::default(), member.config().compaction_sleep);
     while !stop.load(Ordering::Acquire) {
         match compactor.step(member)? {
-            NextStep::AfterThrottle => member.backend().pause(pause),
-            NextStep::AfterSleep => std::thread::sleep(pause),
-            NextStep::OnRequest => member.compaction.wait_for_request(),
+            NextStep::AfterThrottle if !backend::pace::is_giving_way() => {}
+            NextStep::AfterThrottle | NextStep::AfterSleep => std::thread::sleep(pause),
+            NextStep::OnRequest => {
+                member.compaction.wait_for_request();
+                // A compaction that a start finds in the database is not hashed. So a hash during which the process
+                // died is not repeated.
+                if member.compaction.progress.is_due(member.store().compact_revision()) {
+                    member.backend().flush_all().map_err(Failure::Backend)?;
+                }
+            }
         }
     }
     Ok(())

@@ -28,6 +28,7 @@ use service::consensus::{self, ProposalMode};
 use crate::background;
 use crate::compaction::{defragment, kept_history};
 use crate::config::Config;
+use crate::jobs::Job;
 use crate::member::Member;
 use crate::spawn;
 
@@ -124,11 +125,16 @@ impl LocalMember for Member {
                 metrics.compacted_keys.inc_by(rows as u64);
             }
             Measurement::CompactionFinished(took) => {
+                self.jobs().completed(Job::Compaction);
                 metrics.compaction_total.observe(millis(took));
                 metrics.compaction_last.set(backup::unix_time());
             }
             Measurement::NospaceCleared => metrics.alarms_lowered.inc(),
-            Measurement::ScrubFinished => metrics.scrub_finished.set(backup::unix_time()),
+            Measurement::ScrubFinished => {
+                self.jobs().completed(Job::Scrub);
+                metrics.scrub_finished.set(backup::unix_time());
+            }
+            Measurement::HistoryHashed => self.jobs().completed(Job::Hash),
         }
     }
 }
@@ -179,8 +185,11 @@ impl MembershipHost for Member {
 impl CorruptionHost for Member {
     async fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
         let (store, began) = (self.store().clone(), Instant::now());
-        let hash = background::run("hash", move || store.hash_kv(revision)).await;
+        // Another member waits for it, with a timeout of some seconds.
+        let pace = self.backend().pace().hurry_after(Duration::from_secs(1));
+        let hash = background::run("hash", pace, move || store.hash_kv(revision)).await;
         let hash = hash.map_err(|error| ReadError::Storage(backend::Error::Storage(error.to_string())))??;
+        self.jobs().completed(Job::Hash);
         self.metrics().hash_rev.observe(began.elapsed().as_secs_f64());
         Ok(hash)
     }

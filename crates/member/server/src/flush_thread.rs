@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use engine::{FlushPolicy, Flusher};
 
+use crate::jobs::Job;
 use crate::member::Member;
 use crate::snapshots::remove_incoming;
 
-/// The age at which applied changes are flushed. A flush competes with the log for the disk, and must delay less than
-/// one put of a hundred.
+/// The age at which applied changes are flushed.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
 /// The size at which they are flushed earlier, unless the memory limit makes the write buffer small.
@@ -18,6 +18,13 @@ pub(crate) const FLUSH_BYTES: usize = 8 << 20;
 /// The interval at which the age of what is buffered is checked. A full buffer wakes this thread.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The size of a flush for a write buffer of this size. Two of them fit below the half at which writers wait. It differs by
+/// chance, so that the members of a quorum do not flush at the same entry.
+pub(crate) fn flush_bytes(write_buffer: usize, random: u64) -> usize {
+    let most = FLUSH_BYTES.min(write_buffer / 5);
+    most - random as usize % (most / 4).max(1)
+}
+
 /// Runs until the member stops; the last flush leaves the buffer empty.
 pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), backend::Error> {
     let policy = FlushPolicy {
@@ -25,6 +32,7 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), backend::Err
         entries_per_record: member.config().snapshot_count,
         catch_up_entries: member.config().catchup_entries,
     };
+    let _giving_way = member.backend().give_way();
     let mut flusher = Flusher::new(member.now());
     loop {
         if !stop.load(Ordering::Acquire) {
@@ -34,11 +42,12 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), backend::Err
         // It may have been set meanwhile.
         let stopping = stop.load(Ordering::Acquire);
         for index in member.snapshots.remove_stale(member) {
-            remove_incoming(&member.config().snapshot_dir(), index);
+            remove_incoming(member, index);
         }
         if let Some((flushed, took)) = flusher.flush_if_due(member, &policy, stopping)? {
             if flushed.bytes > 0 {
                 member.metrics().committed(flushed.bytes, took);
+                member.jobs().completed(Job::Flush);
             }
             if stopping && !flushed.more {
                 return Ok(());

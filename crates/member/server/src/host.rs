@@ -100,7 +100,7 @@ impl Host for Member {
         self.moments().fall_behind();
         self.moments().applied(index.0, installed.revision);
         // The received file is no longer needed, and neither are earlier ones.
-        remove_incoming(&self.config().snapshot_dir(), index);
+        remove_incoming(self, index);
         if !self.replication.is_replica() {
             peer_events::replace(self, &before, &self.cluster());
         }
@@ -118,7 +118,7 @@ impl Host for Member {
     }
 
     fn discard(&self, files: Vec<Box<dyn DiskFile>>) {
-        background::free(files);
+        background::free(self.backend().pace(), files);
     }
 
     fn leadership_changed(&self, before: Leadership, now: Leadership) {

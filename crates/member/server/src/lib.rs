@@ -23,7 +23,7 @@
 //! | when revisions were written, also before the start | `moments` |
 //! | slow requests | `slow` |
 //! | what `cairn dev` does to a member | `controls` |
-//! | work with low priority | `background` |
+//! | background jobs, and their threads | `jobs`, `background` |
 //!
 //! # Locks
 //!
@@ -52,6 +52,7 @@ pub mod controls;
 mod duty_host;
 mod flush_thread;
 mod host;
+mod jobs;
 mod joining;
 mod member;
 mod membership;
@@ -75,7 +76,7 @@ pub use crate::joining::{InitialCluster, JoinConfig, find_cluster};
 pub use access_log::{AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED};
 pub use authors::{Authors, LeaseEnd, Writer};
 pub use backend::Closing;
-pub use background::{give_way, run as run_in_background, run_soon};
+pub use background::run as run_in_background;
 pub use bootstrap::StartError;
 pub use bootstrap::first_start::founders;
 pub use bootstrap::log_id::bind_log;
@@ -93,9 +94,10 @@ pub use duties::membership::downgrade::DowngradeError;
 pub use duties::membership::ids::{cluster_id, member_id};
 pub use duties::repair::damage_advice;
 pub use engine::{Error, MAX_SHARDS, RaftStatus};
+pub use jobs::{Job, JobStatus, Jobs};
 pub use member::{Member, REQUEST_OVERHEAD};
 pub use membership::voting::voting_obstacle;
-pub use memory::Memory;
+pub use memory::{Memory, anonymous_bytes};
 pub use metrics::histogram::Times;
 pub use metrics::scrape::scrape;
 pub use metrics::{ETCD_VERSION, Metrics};

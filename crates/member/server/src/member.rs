@@ -24,6 +24,7 @@ use crate::access::passwords::Passwords;
 use crate::compaction::Compaction;
 use crate::compaction::defragment::Defragmentations;
 use crate::config::Config;
+use crate::jobs::Jobs;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::moments::MomentsFile;
@@ -61,6 +62,7 @@ pub struct Member {
     /// Removed members whose connections are still open, and the times of their removal.
     pub(crate) leaving: Mutex<Vec<(u64, Instant)>>,
     pub(crate) compaction: Compaction,
+    jobs: Jobs,
     memory: Memory,
     metrics: Metrics,
     /// Produces this member's reports for the consoles of its peers.
@@ -98,6 +100,7 @@ impl Member {
             leaving: Mutex::default(),
             compaction: Compaction::default(),
             reports: crate::Reports::default(),
+            jobs: Jobs::default(),
             memory,
             metrics: Metrics::new(),
             passwords: Passwords::new(config.bcrypt_cost),
@@ -118,6 +121,11 @@ impl Member {
     /// The member's settings.
     pub fn config(&self) -> &Config {
         &self.config
+    }
+
+    /// The status of the background jobs.
+    pub fn jobs(&self) -> &Jobs {
+        &self.jobs
     }
 
     /// The memory limit, and the budget for requests and responses.

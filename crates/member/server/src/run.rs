@@ -343,7 +343,7 @@ fn read_log(member: &Member, reader: &LogReader) -> Result<(), WalError> {
 
 /// Scrubs until the sender of `stop` is dropped.
 fn scrub(member: &Member, log: LogReader, stop: &Receiver<Infallible>) -> Result<(), Infallible> {
-    crate::give_way();
+    let _giving_way = member.backend().give_way();
     let mut wait = member.config().scrub_interval;
     let mut scrubber = Scrubber::new(log, wait);
     while stop.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {

@@ -1,6 +1,7 @@
 //! The files of received snapshots, and the threads that transfer snapshots and backups. [`duties::snapshots`] has the design.
 
 pub(crate) mod backup;
+mod drill;
 mod pieces;
 pub(crate) mod scheduled;
 pub(crate) mod transfer;
@@ -10,10 +11,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use apply::snapshot;
+use backend::pace::{self, Pace};
 use datadir::DataDir;
 use raft::Index;
 
 use crate::background;
+use crate::member::Member;
 
 /// The suffix of files that earlier releases made for other members.
 const OUTGOING: &str = ".out.db";
@@ -46,20 +49,21 @@ struct Removed(File);
 impl Drop for Removed {
     fn drop(&mut self) {
         // If this fails, the space is freed when the file is closed.
-        let _ = backend::free_space(&self.0);
+        let _ = pace::free_space(&self.0);
     }
 }
 
 /// Removes the file of a snapshot, and frees its space in the background.
-fn remove(path: &Path) {
+fn remove(pace: Pace, path: &Path) {
     let file = File::options().write(true).open(path);
     let _ = fs::remove_file(path);
-    background::free(file.into_iter().map(Removed).collect());
+    background::free(pace, file.into_iter().map(Removed).collect());
 }
 
 /// Removes the files of a received snapshot that was installed or is useless.
-pub(crate) fn remove_incoming(dir: &Path, index: Index) {
-    remove(&incoming_path(dir, index));
+pub(crate) fn remove_incoming(member: &Member, index: Index) {
+    let dir = member.config().snapshot_dir();
+    remove(member.backend().pace(), &incoming_path(&dir, index));
     let _ = fs::remove_file(dir.join(snapshot::members_file_name(index)));
 }
 

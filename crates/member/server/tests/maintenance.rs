@@ -178,7 +178,7 @@ async fn wait_for_version(member: &Member, version: &str) {
     wait_for("the cluster's version", condition).await;
 }
 
-/// The space that a compaction frees goes back to the file system at its end, without a call of Defragment.
+/// The space that a compaction frees goes back to the file system if it stays free, without a call of Defragment.
 #[test]
 #[ignore = "needs time"]
 fn a_compaction_shrinks_the_file() {
@@ -187,7 +187,7 @@ fn a_compaction_shrinks_the_file() {
     for length in [100, 10_000] {
         let directory = tempfile::tempdir().unwrap();
         let config = Config {
-            space_interval: Duration::from_millis(50),
+            space_interval: Duration::from_millis(1),
             compaction_batch: (PUT / length / 50).max(1),
             ..calm_config(directory.path().join("data"))
         };
@@ -216,7 +216,7 @@ fn a_compaction_shrinks_the_file() {
             service::ServiceHost::remove_compacted(&*member, revision, false).await;
             // A record is a value, a key, and some numbers.
             let live = (keys / 2) as u64 * Backend::row_cost(length + 32) + 1_000;
-            // A fifth of what the data needs may stay free, and 4 MiB.
+            // The copy is packed.
             let limit = live / 4 * 5 + (4 << 20);
             assert!(limit < full, "{full}");
             let given_back = async || {
@@ -230,4 +230,32 @@ fn a_compaction_shrinks_the_file() {
             wait_for_within(Duration::from_secs(600), &what, given_back).await;
         });
     }
+}
+
+/// A few hundred entries are far below `--snapshot-count` and `--snapshot-catchup-entries`.
+#[test]
+#[ignore = "needs time"]
+fn large_values_do_not_make_the_wal_outgrow_a_small_quota() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = Config { quota_bytes: 100 << 20, ..calm_config(directory.path().join("data")) };
+    run_with(config.clone(), |member| async move {
+        for number in 1..=220 {
+            let put = PutRequest {
+                key: "key".into(),
+                value: vec![number; 1 << 20].into(),
+                ..PutRequest::default()
+            };
+            let revision = member.propose(put).await.unwrap().unwrap().revision;
+            if number % 20 == 0 {
+                member.propose(CompactionRequest { revision, physical: true }).await.unwrap().unwrap();
+                service::ServiceHost::remove_compacted(&*member, revision, true).await;
+            }
+        }
+        let segments = || {
+            let files = fs::read_dir(member.config().dir().wal()).unwrap().flatten();
+            files.filter(|file| file.path().extension().is_some_and(|ending| ending == "wal")).count()
+        };
+        wait_for("two of four segments are left", async || (segments() == 2).then_some(())).await;
+    });
+    run_with(config, |member| async move { assert_eq!(member.store().current_revision(), 221) });
 }

@@ -8,9 +8,15 @@ use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use backend::pace::{self, STEP, SteppedFile};
+use backend::pace::{self, Pace, STEP, SteppedFile};
 use bytes::Bytes;
+
+/// Increments must keep up with the clients' writes, also where each sync is slow. So a file of up to this size gives way only
+/// for so long.
+const SMALL_FILE: u64 = 16 << 20;
+const SMALL_FILE_PATIENCE: Duration = Duration::from_millis(150);
 
 /// Creates a folder with those above it. Only its owner may read them: backups have everything.
 pub(crate) fn create(dir: &Path) -> io::Result<()> {
@@ -64,6 +70,7 @@ fn fill(
     pieces: impl IntoIterator<Item = Result<Bytes, String>>,
     words: impl Fn(io::Error) -> String,
 ) -> Result<(), String> {
+    let _hurry = (size <= SMALL_FILE).then(|| Pace::current().hurry_after(SMALL_FILE_PATIENCE).enter());
     let mut stepped = SteppedFile::new(file);
     let mut written = 0;
     let mut has_ended = false;

@@ -58,7 +58,7 @@ pub trait Source: Send + Sync {
     /// Begins a full backup.
     fn take(&self) -> impl Future<Output = Result<Taken, String>> + Send;
 
-    /// Restores a route at low priority, see [`crate::rehearse`], and compares the result with the member's own state.
+    /// Restores a route in the background, see [`crate::rehearse`], and compares the result with the member's own state.
     fn drill(&self, archive: &Archive, route: Route) -> impl Future<Output = Result<(), Error>>;
 
     /// Reports that a full backup or a pruning run is complete.

@@ -96,6 +96,9 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     if let Some(backup) = overview.backup.as_ref().filter(|backup| !backup.error.is_empty()) {
         advice.push(format!("The backups have a problem: {}", backup.error));
     }
+    for (job, status) in member.jobs().all() {
+        advice.extend(status.skipped.map(|reason| format!("The {job} is skipped: {reason}.")));
+    }
     advice
 }
 

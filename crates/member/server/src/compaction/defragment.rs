@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use crate::compaction::free_space::check_room_on_request;
+use crate::jobs::Job;
 use crate::member::Member;
 use crate::spawn;
 
@@ -16,7 +17,11 @@ pub(crate) async fn compacted(member: &Member, revision: i64) {
     member.compaction.progress.finished(revision).await;
     let backend = member.backend().clone();
     // A failure of the backend ends the member, which its flusher reports.
-    let _ = spawn::blocking(move || backend.flush_all()).await;
+    let _ = spawn::blocking(move || {
+        let _giving_way = backend.give_way();
+        backend.flush_all()
+    })
+    .await;
 }
 
 /// Rewrites the store's file without its free space, after the compactions that were requested before and after any
@@ -37,7 +42,10 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
         match member.backend().file().defragment() {
             Err(backend::Error::Busy) => std::thread::sleep(BUSY_POLL),
             Err(error) => return Err(error),
-            Ok(()) => break,
+            Ok(()) => {
+                member.jobs().completed(Job::Defragmentation);
+                break;
+            }
         }
     }
     member.metrics().backend_defrag.observe(started.elapsed().as_secs_f64());

@@ -1,6 +1,7 @@
-//! Rewrites the store's file when much of it is free, so that nobody has to call Defragment.
+//! Rewrites the store's file when much of it stays free, so that nobody has to call Defragment.
 //!
-//! Requests go on meanwhile. If the process ends during a rewrite, the old file is still in use.
+//! Space that a rollout needed will be needed by the next one. So the file must be sparse for hours on end, unless the disk is
+//! short. Requests go on during a rewrite. If the process ends meanwhile, the old file is still in use.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,61 +9,115 @@ use std::time::{Duration, Instant};
 use backend::Error;
 
 use crate::background;
+use crate::jobs::{DISK_RESERVE, Job, Needs, check_room};
 use crate::member::Member;
 
-/// Free space that writes will fill within this time is kept.
-const SOON: Duration = Duration::from_secs(300);
+/// The checks in a row that must find the file sparse. That is three hours: three automatic compactions, or 36 of Kubernetes.
+const SPARSE_CHECKS: u32 = 1_080;
 
-/// The time after a failed rewrite, which most likely lacked space.
-const RETRY: Duration = Duration::from_secs(600);
+/// The checks that are left out after a rewrite has failed or the process has ended during one: ten minutes.
+const RETRY_CHECKS: u32 = 60;
 
-/// The disk space that a rewrite leaves for the log and the old file: a write that finds none ends the member.
-pub(super) const RESERVE: u64 = 128 << 20;
-
-/// The same for one that somebody asks for, on disks that are hardly larger than the store.
+/// The disk space that a requested rewrite leaves, on disks that are hardly larger than the store.
 const MIN_RESERVE: u64 = 16 << 20;
 
-/// Rewrites a store of an earlier version, and then the file whenever much of it is free, until the member stops.
+/// Rewrites a store of an earlier version, and then the file whenever that is due, until the member stops.
 pub(crate) async fn monitor(member: &Arc<Member>) {
     let interval = member.config().space_interval;
+    let mut schedule = Schedule::default();
+    if member.backend().file().was_defragmenting() {
+        schedule.fail("the process ended during the last one");
+    }
     loop {
-        // If the rewrite failed, or another one was running, the store may still be of the earlier version.
-        let mut done = rewrite(member, |member| migrate(&member)).await;
-        let before = member.backend().written();
+        let on = Arc::clone(member);
+        let work = move || {
+            check(&on, &mut schedule);
+            schedule
+        };
+        schedule = background::run("free-space", member.backend().pace(), work).await.unwrap_or_default();
         tokio::time::sleep(interval).await;
-        let written = member.backend().written().saturating_sub(before);
-        let soon = (written as f64 * SOON.as_secs_f64() / interval.as_secs_f64()) as u64;
-        done = done && rewrite(member, move |member| give_back(&member, soon)).await;
-        if !done {
-            tokio::time::sleep(RETRY).await;
-        }
     }
 }
 
-/// Runs this work on a thread with low priority. True if it has succeeded.
-async fn rewrite(
-    member: &Arc<Member>,
-    work: impl FnOnce(Arc<Member>) -> Result<(), Error> + Send + 'static,
-) -> bool {
-    let on = Arc::clone(member);
-    let done = background::run("free-space", move || work(on)).await;
-    match done.map_err(|error| Error::Storage(error.to_string())).flatten() {
+/// What a check finds.
+#[derive(Clone, Copy, Default)]
+struct Space {
+    is_of_earlier_format: bool,
+    is_sparse: bool,
+    /// Whether the disk has less than twice the room for a copy. Later there might be none.
+    is_disk_short: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Decision {
+    NotDue,
+    Skip(String),
+    Rewrite,
+}
+
+#[derive(Default)]
+struct Schedule {
+    sparse_checks: u32,
+    /// The checks until the next attempt, and why the last one failed.
+    retry_in: u32,
+    failure: String,
+}
+
+impl Schedule {
+    fn decide(&mut self, space: Space) -> Decision {
+        self.sparse_checks = if space.is_sparse { self.sparse_checks.saturating_add(1) } else { 0 };
+        self.retry_in = self.retry_in.saturating_sub(1);
+        let patience = if space.is_disk_short { 1 } else { SPARSE_CHECKS };
+        if !space.is_of_earlier_format && self.sparse_checks <= patience {
+            Decision::NotDue
+        } else if self.retry_in > 0 {
+            Decision::Skip(format!("{}; it is tried again within ten minutes", self.failure))
+        } else {
+            Decision::Rewrite
+        }
+    }
+
+    fn fail(&mut self, failure: &str) {
+        self.retry_in = RETRY_CHECKS;
+        self.failure = failure.to_owned();
+    }
+}
+
+fn check(member: &Member, schedule: &mut Schedule) {
+    let file = member.backend().file();
+    let needs = Needs { memory: file.defragment_memory(), disk: copy_bytes(member) };
+    let space = Space {
+        // A store that cannot be read ends the member.
+        is_of_earlier_format: file.is_of_earlier_format().unwrap_or(false),
+        is_sparse: file.is_sparse(),
+        is_disk_short: disk_free(member).is_some_and(|free| free < 2 * (needs.disk + DISK_RESERVE)),
+    };
+    match schedule.decide(space) {
+        Decision::NotDue => return member.jobs().not_due(Job::Defragmentation),
+        Decision::Skip(reason) => return member.jobs().skip(Job::Defragmentation, reason),
+        Decision::Rewrite => {}
+    }
+    // A copy made during a compaction would keep the space of its rows.
+    if !space.is_of_earlier_format && member.compaction.progress.is_due(member.store().compact_revision()) {
+        return;
+    }
+    if let Err(reason) = check_room(member, needs) {
+        return member.jobs().skip(Job::Defragmentation, reason);
+    }
+    match if space.is_of_earlier_format { migrate(member) } else { give_back(member) } {
+        Ok(()) => member.jobs().completed(Job::Defragmentation),
         // A client's Defragment is doing the same.
-        Ok(()) | Err(Error::Busy) => true,
+        Err(Error::Busy) => {}
         Err(error) => {
             tracing::warn!(%error, "failed to defragment the database; keeping the old file");
-            false
+            schedule.fail(&error.to_string());
         }
     }
 }
 
 fn migrate(member: &Member) -> Result<(), Error> {
     let backend = member.backend();
-    if !backend.file().is_of_earlier_format()? {
-        return Ok(());
-    }
     let (began, before) = (Instant::now(), backend.size());
-    check_room(member)?;
     tracing::info!(size = before, "the database has an old format; converting it");
     let mut told = began;
     backend.file().defragment_with_progress(|rows, of| {
@@ -76,22 +131,18 @@ fn migrate(member: &Member) -> Result<(), Error> {
     Ok(())
 }
 
-fn give_back(member: &Member, soon: u64) -> Result<(), Error> {
+fn give_back(member: &Member) -> Result<(), Error> {
     let backend = member.backend();
-    // A copy made during a compaction would keep the space of its rows, and soon have to be made again.
-    if member.compaction.progress.is_due(member.store().compact_revision()) {
-        return Ok(());
-    }
-    // Removed rows count as live until they are flushed. The next check sees that.
     let before = backend.size();
-    if !backend.file().is_sparse(soon) {
-        return Ok(());
-    }
-    check_room(member)?;
-    if backend.file().reclaim(soon)? {
-        tracing::info!(before, after = backend.size(), "defragmented the database automatically");
-    }
+    backend.flush_all()?;
+    backend.file().defragment()?;
+    tracing::info!(before, after = backend.size(), "defragmented the database automatically");
     Ok(())
+}
+
+/// The disk space that a copy of the store may need.
+pub(super) fn copy_bytes(member: &Member) -> u64 {
+    member.backend().size_in_use() / 4 * 5
 }
 
 /// The free bytes on the store's disk; none if the file system does not say.
@@ -102,18 +153,45 @@ pub fn disk_free(member: &Member) -> Option<u64> {
 
 /// Refuses a copy that somebody asks for if it would fill the disk.
 pub(crate) fn check_room_on_request(member: &Member) -> Result<(), Error> {
-    check_room_with(member, MIN_RESERVE)
-}
-
-fn check_room(member: &Member) -> Result<(), Error> {
-    check_room_with(member, RESERVE)
-}
-
-fn check_room_with(member: &Member, reserve: u64) -> Result<(), Error> {
-    let needed = member.backend().size_in_use() / 4 * 5 + reserve;
+    let needed = copy_bytes(member) + MIN_RESERVE;
     // If the file system does not say, try it.
     let Some(free) = disk_free(member).filter(|free| *free < needed) else { return Ok(()) };
     Err(Error::Storage(format!(
         "defragmentation needs {needed} bytes of free disk space, but only {free} are available"
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SPARSE: Space = Space { is_of_earlier_format: false, is_sparse: true, is_disk_short: false };
+
+    /// The number of checks before the one that rewrites, if one of `most` does.
+    fn checks_until_rewrite(schedule: &mut Schedule, space: Space, most: u32) -> Option<u32> {
+        (0..most).find(|_| schedule.decide(space) == Decision::Rewrite)
+    }
+
+    #[test]
+    fn space_that_rollouts_need_again_is_kept_unless_the_disk_is_short() {
+        let mut schedule = Schedule::default();
+        for _ in 0..10 {
+            assert_eq!(checks_until_rewrite(&mut schedule, SPARSE, 360), None, "a calm of an hour");
+            assert_eq!(schedule.decide(Space::default()), Decision::NotDue);
+        }
+        assert_eq!(checks_until_rewrite(&mut schedule, SPARSE, 10_000), Some(SPARSE_CHECKS));
+        let short = Space { is_disk_short: true, ..SPARSE };
+        assert_eq!(checks_until_rewrite(&mut Schedule::default(), short, 10), Some(1));
+    }
+
+    #[test]
+    fn a_rewrite_that_did_not_end_is_not_repeated_at_once() {
+        let old = Space { is_of_earlier_format: true, ..Space::default() };
+        let mut schedule = Schedule::default();
+        assert_eq!(schedule.decide(old), Decision::Rewrite);
+        schedule.fail("it died");
+        assert!(matches!(schedule.decide(old), Decision::Skip(reason) if reason.starts_with("it died")));
+        assert_eq!(schedule.decide(Space::default()), Decision::NotDue, "nothing waits");
+        assert_eq!(checks_until_rewrite(&mut schedule, old, 100), Some(RETRY_CHECKS - 3));
+    }
 }

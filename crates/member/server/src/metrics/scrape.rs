@@ -20,6 +20,7 @@ pub fn scrape(member: &Member) -> Vec<u8> {
     let mut families = member.metrics().registry().gather();
     families.extend(current_values(member).gather());
     families.extend(memory(member.memory()).gather());
+    families.extend(jobs(member.jobs()).gather());
     families.sort_by(|a, b| a.name().cmp(b.name()));
     let mut text = Vec::new();
     // This fails only for a family without samples, which a registry never returns.
@@ -48,6 +49,22 @@ impl Readings {
         gauge.with_label_values(&[value]).set(1.0);
         self.0.register(Box::new(gauge)).expect("a metric name used once");
     }
+}
+
+/// The background jobs. The label is not `job`, which Prometheus sets itself.
+fn jobs(jobs: &crate::Jobs) -> Registry {
+    let runs = Opts::new("cairn_background_runs_total", "Completed runs of a background job.");
+    let runs = IntCounterVec::new(runs, &["kind"]).expect("a valid metric name");
+    let skipped = Opts::new("cairn_background_skipped", "1 while a background job is due and is skipped.");
+    let skipped = GaugeVec::new(skipped, &["kind"]).expect("a valid metric name");
+    for (name, status) in jobs.all() {
+        runs.with_label_values(&[name]).inc_by(status.runs);
+        skipped.with_label_values(&[name]).set(flag(status.skipped.is_some()));
+    }
+    let registry = Registry::new();
+    registry.register(Box::new(runs)).expect("a metric name used once");
+    registry.register(Box::new(skipped)).expect("a metric name used once");
+    registry
 }
 
 /// The memory limit, and each resource of the budget.

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use raft::SnapshotMeta;
 use tokio::sync::mpsc;
 
-use crate::background::give_way;
+use crate::jobs::Job;
 use crate::member::Member;
 use crate::snapshots::pieces::Pieces;
 use crate::spawn;
@@ -81,7 +81,7 @@ pub(crate) fn begin_backup(
     let (member, (send, receive)) = (Arc::clone(member), mpsc::channel(AHEAD));
     let make = move || {
         let _turn = turn;
-        give_way();
+        let _giving_way = member.backend().give_way();
         if let Err(error) = make(&member, &send, begun) {
             // If the client has disconnected, this is no failure.
             if !send.is_closed() {
@@ -117,13 +117,14 @@ fn make(member: &Member, channel: &Channel, begun: impl FnOnce(Begun)) -> Result
         remaining = remaining.saturating_sub(bytes.len() as u64);
         piece(bytes, remaining)
     };
-    let pieces = Pieces::new(channel, PIECE, 1.0, wrap).map_err(|error| words(&error))?;
+    let pieces = Pieces::new(channel, PIECE, wrap).map_err(|error| words(&error))?;
     let pieces = taken.stream(&layout, pieces).map_err(|error| words(&error))?;
     // This frees the disk space that the view held.
     drop(taken);
     let rest = pieces.end().map_err(|error| words(&error))?;
     let digest = Bytes::copy_from_slice(&digest.finish());
     rest.send(piece(digest, 0)).map_err(|error| words(&error))?;
+    member.jobs().completed(Job::Snapshot);
     member.metrics().backend_snapshot.observe(began.elapsed().as_secs_f64());
     tracing::info!("total-bytes" = size, took = ?began.elapsed(), "successfully sent database snapshot to client");
     Ok(())

@@ -1,14 +1,11 @@
 //! Cuts a database into pieces while it is made, for a receiver that may be slow.
 
 use std::io::{self, Write};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
-
-/// The bytes after which the thread pauses, unless the receiver has made it wait: others need the cores, too.
-const STEP: usize = 256 << 10;
 
 /// The longest time that a receiver may take for a piece. The state that is being read holds disk space.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -38,22 +35,13 @@ pub(super) struct Pieces<'a, T, Wrap: FnMut(Bytes) -> T> {
     wrap: Wrap,
     /// The bytes of a piece.
     size: usize,
-    /// The length of a pause, as a share of the time that the bytes before it took.
-    rest: f64,
     piece: BytesMut,
-    /// The end of the last pause.
-    since: Instant,
-    /// The time since then that was spent waiting for the receiver.
-    waited: Duration,
-    /// The bytes since then.
-    sent: usize,
 }
 
 impl<'a, T, Wrap: FnMut(Bytes) -> T> Pieces<'a, T, Wrap> {
-    pub(super) fn new(to: &'a mpsc::Sender<T>, size: usize, rest: f64, wrap: Wrap) -> io::Result<Self> {
+    pub(super) fn new(to: &'a mpsc::Sender<T>, size: usize, wrap: Wrap) -> io::Result<Self> {
         let channel = Channel { to, runtime: Builder::new_current_thread().enable_time().build()? };
-        let (piece, waited, sent) = Default::default();
-        Ok(Pieces { channel, wrap, size, rest, piece, since: Instant::now(), waited, sent })
+        Ok(Pieces { channel, wrap, size, piece: BytesMut::new() })
     }
 
     /// Sends the rest, and returns the channel for what follows.
@@ -64,21 +52,7 @@ impl<'a, T, Wrap: FnMut(Bytes) -> T> Pieces<'a, T, Wrap> {
 
     fn send_piece(&mut self) -> io::Result<()> {
         let piece = self.piece.split().freeze();
-        self.sent += piece.len();
-        let message = (self.wrap)(piece);
-        let ready = Instant::now();
-        self.channel.send(message)?;
-        self.waited += ready.elapsed();
-        if self.sent >= STEP {
-            self.pause();
-        }
-        Ok(())
-    }
-
-    fn pause(&mut self) {
-        let worked = self.since.elapsed().saturating_sub(self.waited);
-        backend::pause(worked.mul_f64(self.rest).saturating_sub(self.waited));
-        (self.since, self.waited, self.sent) = (Instant::now(), Duration::ZERO, 0);
+        self.channel.send((self.wrap)(piece))
     }
 }
 

@@ -19,7 +19,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use wal::LogReader;
 
-use crate::background::give_way;
 use crate::config::Backups;
 use crate::jobs::Job;
 use crate::member::Member;
@@ -64,8 +63,7 @@ pub(crate) fn run(member: &Arc<Member>, reader: &LogReader, backups: &Backups) {
 }
 
 fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io::Result<()> {
-    // The threads that the runtime starts inherit the priority.
-    let _paced = give_way(member.backend().pace());
+    let _paced = member.backend().give_way();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let archive =
         Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
@@ -273,7 +271,7 @@ impl Source for ThisMember {
     async fn drill(&self, archive: &Archive, route: Route) -> Result<(), Error> {
         let (member, archive, runtime) = (Arc::clone(&self.member), archive.clone(), Handle::current());
         let (done, result) = oneshot::channel();
-        // It inherits the low priority, and needs the stack of the thread that applies entries.
+        // It needs the stack of the thread that applies entries.
         let thread = std::thread::Builder::new().name("backup-drill".to_owned()).stack_size(TXN_STACK_BYTES);
         let started = thread.spawn(move || drop(done.send(drill::run(&member, &archive, &route, &runtime))));
         started.map_err(|error| Error::Local(error.to_string()))?;

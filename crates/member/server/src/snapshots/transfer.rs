@@ -15,8 +15,8 @@ use peer::{Database, Receipt};
 use raft::{Message, NodeId, Snapshot};
 use tokio::sync::mpsc;
 
-use crate::background::give_way;
 use crate::calls::members::wait;
+use crate::jobs::Job;
 use crate::member::Member;
 use crate::snapshots::keep_members;
 use crate::snapshots::pieces::Pieces;
@@ -28,9 +28,6 @@ const APPLIED_POLL: Duration = Duration::from_millis(1);
 /// The bytes of a piece of a database, and the pieces that are read ahead of the receiver.
 const PIECE: usize = 128 << 10;
 const AHEAD: usize = 4;
-
-/// The share of its time that the thread pauses after each step. A backup pauses longer, since no member waits for it.
-const PAUSE_SHARE: f64 = 0.25;
 
 /// Runs `work` on a new thread. Returns false if there is none.
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> bool {
@@ -52,9 +49,10 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
         let backend = taker.backend().clone();
         // What this thread has read by then is read faster below.
         spawn("read-ahead", move || {
-            give_way();
+            let _giving_way = backend.give_way();
             let _ = backend.file().read_ahead();
         });
+        let _giving_way = taker.backend().give_way();
         taker.snapshots.take(&*taker, to, || {
             std::thread::sleep(APPLIED_POLL);
             !taker.phases.stopping.is_set()
@@ -70,13 +68,19 @@ pub(crate) fn send(member: &Member, message: Message) {
     let Some(state) = member.snapshots.begin_transfer(member, &message) else { return };
     let (channel, pieces) = mpsc::channel(AHEAD);
     let database = Database { bytes: state.layout.size(), pieces };
-    let duration = member.metrics().backend_snapshot.clone();
+    let pace = member.backend().pace();
+    let sender = member.this().as_ref().map(Arc::downgrade).unwrap_or_default();
     // Without a thread the database ends early, which fails the transfer.
     spawn("snapshot", move || {
-        give_way();
+        let _giving_way = pace.enter();
         let began = Instant::now();
         match stream(state, &channel) {
-            Ok(()) => duration.observe(began.elapsed().as_secs_f64()),
+            Ok(()) => {
+                if let Some(sender) = sender.upgrade() {
+                    sender.jobs().completed(Job::Snapshot);
+                    sender.metrics().backend_snapshot.observe(began.elapsed().as_secs_f64());
+                }
+            }
             Err(error) => _ = channel.blocking_send(Err(error.to_string())),
         }
     });
@@ -85,7 +89,7 @@ pub(crate) fn send(member: &Member, message: Message) {
 
 /// Reads a state as a database, at the pace of its receiver.
 fn stream(state: OutgoingState, channel: &mpsc::Sender<Result<Bytes, String>>) -> io::Result<()> {
-    let pieces = Pieces::new(channel, PIECE, PAUSE_SHARE, Ok)?;
+    let pieces = Pieces::new(channel, PIECE, Ok)?;
     state.view.stream(&state.layout, pieces).map_err(io::Error::other)?.end().map(drop)
 }
 

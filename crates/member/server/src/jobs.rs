@@ -1,0 +1,138 @@
+//! The background jobs of a member: whether one fits, how often each has run, and why one is skipped.
+//!
+//! `docs/reference/background.md` lists their bounds. [`crate::background`] has their threads.
+
+use api::binary_size;
+use parking_lot::Mutex;
+
+use crate::member::Member;
+
+/// The disk space that a job leaves for the WAL and the database: a write that finds none ends the member.
+pub(crate) const DISK_RESERVE: u64 = 128 << 20;
+
+/// A kind of background work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Job {
+    /// Writes applied changes to the database.
+    Flush,
+    /// Removes compacted versions.
+    Compaction,
+    /// Hashes the history.
+    Hash,
+    /// Checks the files for damage.
+    Scrub,
+    /// Copies the database without its free space.
+    Defragmentation,
+    /// Sends the database to a client, a member or a replica.
+    Snapshot,
+    /// Writes a full backup.
+    Backup,
+    /// Restores the newest backup as a test.
+    Drill,
+    /// Deletes old backups.
+    Pruning,
+}
+
+/// The name of each [`Job`], in the order of the variants.
+const NAMES: [&str; Job::Pruning as usize + 1] =
+    ["flush", "compaction", "hash", "scrub", "defragmentation", "snapshot", "backup", "drill", "pruning"];
+
+/// What a member knows about one job.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JobStatus {
+    /// The runs that were completed since the member started.
+    pub runs: u64,
+    /// Why the job is due and does not run.
+    pub skipped: Option<String>,
+}
+
+/// The status of all jobs.
+#[derive(Default)]
+pub struct Jobs(Mutex<[JobStatus; NAMES.len()]>);
+
+impl Jobs {
+    /// Counts a complete run.
+    pub fn completed(&self, job: Job) {
+        let status = &mut self.0.lock()[job as usize];
+        *status = JobStatus { runs: status.runs + 1, skipped: None };
+    }
+
+    /// Reports why a job does not run, until it is completed or [no longer due](Jobs::not_due).
+    pub(crate) fn skip(&self, job: Job, reason: impl Into<String>) {
+        let reason = reason.into();
+        let before = self.0.lock()[job as usize].skipped.replace(reason.clone());
+        if before.is_none() {
+            tracing::warn!(job = NAMES[job as usize], reason, "skipped a background job");
+        }
+    }
+
+    /// Ends the report of [`Jobs::skip`].
+    pub(crate) fn not_due(&self, job: Job) {
+        self.0.lock()[job as usize].skipped = None;
+    }
+
+    /// The name and the status of each job.
+    pub fn all(&self) -> impl Iterator<Item = (&'static str, JobStatus)> + use<> {
+        NAMES.into_iter().zip(self.0.lock().clone())
+    }
+}
+
+/// What a job occupies while it runs, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Needs {
+    pub(crate) memory: usize,
+    /// In the data directory, without [`DISK_RESERVE`].
+    pub(crate) disk: u64,
+}
+
+/// Checks that a job fits beside the clients' work now. The error is the reason for [`Jobs::skip`].
+pub(crate) fn check_room(member: &Member, needs: Needs) -> Result<(), String> {
+    needs.check(member.memory().spare(), crate::disk_free(member))
+}
+
+impl Needs {
+    /// What is not known counts as enough.
+    fn check(self, memory: Option<usize>, disk: Option<u64>) -> Result<(), String> {
+        if let Some(spare) = memory.filter(|spare| *spare < self.memory) {
+            return Err(format!(
+                "it needs {} of memory, and --memory-limit leaves {}",
+                binary_size(self.memory as u64),
+                binary_size(spare as u64)
+            ));
+        }
+        let needed = self.disk + DISK_RESERVE;
+        match disk.filter(|free| *free < needed) {
+            Some(free) => Err(format!(
+                "it needs {} in the data directory, where {} are free",
+                binary_size(needed),
+                binary_size(free)
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_is_refused_only_for_what_is_known_to_be_missing() {
+        let needs = Needs { memory: 100, disk: 200 };
+        let disk = 200 + DISK_RESERVE;
+        assert_eq!(needs.check(None, None), Ok(()));
+        assert_eq!(needs.check(Some(100), Some(disk)), Ok(()));
+        assert!(needs.check(Some(99), Some(disk)).is_err_and(|why| why.contains("--memory-limit")));
+        assert!(needs.check(Some(100), Some(disk - 1)).is_err_and(|why| why.contains("data directory")));
+    }
+
+    #[test]
+    fn a_skipped_job_is_reported_until_it_has_run() {
+        let jobs = Jobs::default();
+        let changed = || jobs.all().filter(|(_, one)| *one != JobStatus::default()).collect::<Vec<_>>();
+        jobs.skip(Job::Drill, "no room");
+        assert_eq!(changed(), [("drill", JobStatus { runs: 0, skipped: Some("no room".into()) })]);
+        jobs.completed(Job::Drill);
+        assert_eq!(changed(), [("drill", JobStatus { runs: 1, skipped: None })]);
+    }
+}
