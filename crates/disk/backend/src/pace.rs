@@ -30,8 +30,12 @@ pub const STEP: usize = 256 << 10;
 /// The bytes per sync of a [`SteppedFile`] while its thread does not give way.
 const UNPACED_STEP: usize = 8 << 20;
 
-/// The bytes that are freed in one step. Freeing blocks the disk, and takes far longer in small steps.
-const FREE_STEP: u64 = 64 << 20;
+/// The bytes that are freed in one step, with and without giving way. Freeing blocks a disk that discards.
+const FREE_STEP: u64 = 2 << 20;
+const UNPACED_FREE_STEP: u64 = 64 << 20;
+
+/// The bytes per second that freeing must reach. On some disks a small step takes as long as a large one.
+const FREE_RATE: f64 = 100e6;
 
 const MAX_REST: Duration = Duration::from_millis(200);
 
@@ -240,8 +244,9 @@ pub fn free_space(file: &File) -> io::Result<()> {
     let metadata = file.metadata()?;
     // A file with another hard link is kept.
     let mut length = if metadata.nlink() == 0 { metadata.len() } else { 0 };
+    let _hurry = Pace::current().hurry_after(Duration::from_secs_f64(length as f64 / FREE_RATE)).enter();
     while length > 0 {
-        length = length.saturating_sub(FREE_STEP);
+        length = length.saturating_sub(if is_giving_way() { FREE_STEP } else { UNPACED_FREE_STEP });
         on_disk(STEP, || file.set_len(length))?;
     }
     Ok(())

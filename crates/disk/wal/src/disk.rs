@@ -106,6 +106,11 @@ pub trait DiskFile: Send + Sync {
     fn allocate(&self, size: u64) -> io::Result<()>;
     /// Cuts the file, or lengthens it with zeros.
     fn set_len(&self, size: u64) -> io::Result<()>;
+
+    /// The file of the operating system, if this is one and nothing more.
+    fn into_file(self: Box<Self>) -> Option<File> {
+        None
+    }
     /// Locks the file until it is closed, because etcd locks its segments and not the directory; `WouldBlock`
     /// if another process holds the lock.
     fn claim(&self) -> io::Result<()>;
@@ -196,6 +201,10 @@ impl Disk for RealDisk {
 }
 
 impl DiskFile for File {
+    fn into_file(self: Box<Self>) -> Option<File> {
+        Some(*self)
+    }
+
     fn size(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }

@@ -132,13 +132,19 @@ impl LogReader {
         upto: Index,
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, WalError> {
-        let view = self.view();
         let mut map = self.map.lock().unwrap_or_else(PoisonError::into_inner);
         // A read that fails or panics may leave the map inconsistent with its scan, so it is dropped then.
         let mut known = std::mem::take(&mut *map);
-        let result = self.look_up(&mut known, &view, after, upto, bytes);
+        let result = loop {
+            let view = self.view();
+            let result = self.look_up(&mut known, &view, after, upto, bytes);
+            if self.keeps(view.segments[0].seq) {
+                break result;
+            }
+            known = Map::default();
+        };
         match result {
-            // The writer has removed the segment meanwhile.
+            // Another process has deleted the segment, which the scrub reports.
             Err(WalError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
             Ok(found) => {
                 *map = known;
@@ -146,6 +152,12 @@ impl LogReader {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Whether this segment is still part of the log. A released one may be truncated while it is read, so the
+    /// result of a read counts only if this holds afterwards.
+    pub(crate) fn keeps(&self, seq: u64) -> bool {
+        Frontier::lock(&self.frontier).segments[0].seq <= seq
     }
 
     pub(crate) fn view(&self) -> View {

@@ -79,8 +79,12 @@ impl LogScrub {
             Some(Position { seq: name.seq, offset: 0, crc, replay })
         };
         let Some(position) = self.current.take().or_else(next) else { return Ok(false) };
+        let seq = position.seq;
         self.current = match self.check(position, bytes) {
-            // Unless the segment is still in use, the writer has removed it meanwhile.
+            _ if !self.log.keeps(seq) => {
+                self.chain = None;
+                None
+            }
             Err(WalError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 self.log.check_files().map(|()| None)?
             }

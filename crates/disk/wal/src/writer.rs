@@ -344,7 +344,7 @@ impl Wal {
     }
 
     /// Removes the segments without entries behind `index`, which a durable snapshot must cover, unless they are
-    /// [kept](Wal::keep). The last segment always stays. Returns the removed files open: dropping them frees their space, which takes
+    /// [kept](Wal::keep). The last segment always stays. Returns the removed files open: truncating or dropping them frees their space, which takes
     /// long and can be done on another thread.
     pub fn release_to(&mut self, index: Index) -> Result<Vec<Box<dyn DiskFile>>, WalError> {
         self.check()?;

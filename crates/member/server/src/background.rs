@@ -7,23 +7,24 @@ use std::io;
 
 use backend::pace::{self, Pace};
 use tokio::sync::{Semaphore, oneshot};
+use wal::DiskFile;
 
 use crate::spawn;
 
 /// The jobs on the whole store that may run at the same time. Others wait.
 static TURNS: Semaphore = Semaphore::const_new(8);
 
-/// Frees the space of removed files by dropping them, one after the other, on a thread of its own: for a gibibyte a disk
-/// needs half a second, in which the caller could neither acknowledge nor send heartbeats. A file of the log is freed as
-/// a whole, since many small pieces delay the syncs of a disk with discard for far longer.
-pub(crate) fn free<File: Send + 'static>(pace: Pace, files: Vec<File>) {
+/// Frees the space of removed files in steps, on a thread of its own: for a gibibyte a disk needs half a second, in which
+/// the caller could neither acknowledge nor send heartbeats.
+pub(crate) fn free(pace: Pace, files: Vec<Box<dyn DiskFile>>) {
     if files.is_empty() {
         return;
     }
     let sweep = move || {
         let _giving_way = pace.enter();
-        for file in files {
-            pace::on_disk(pace::STEP, || drop(file));
+        for file in files.into_iter().filter_map(DiskFile::into_file) {
+            // If this fails, the space is freed when the file is closed.
+            let _ = pace::free_space(&file);
         }
     };
     // Without a thread the files are freed here, as the closure is dropped.

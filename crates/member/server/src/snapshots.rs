@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use apply::snapshot;
-use backend::pace::{self, Pace};
+use backend::pace::Pace;
 use datadir::DataDir;
 use raft::Index;
 
@@ -43,21 +43,13 @@ pub(crate) fn keep_members(dir: &DataDir, index: Index, members: &[u8]) -> io::R
     Ok(dir.write_beside_snapshots(&snapshot::members_file_name(index), members)?)
 }
 
-/// A removed file, whose space is freed in steps when this is dropped: it is as large as the state.
-struct Removed(File);
-
-impl Drop for Removed {
-    fn drop(&mut self) {
-        // If this fails, the space is freed when the file is closed.
-        let _ = pace::free_space(&self.0);
-    }
-}
-
 /// Removes the file of a snapshot, and frees its space in the background.
 fn remove(pace: Pace, path: &Path) {
     let file = File::options().write(true).open(path);
     let _ = fs::remove_file(path);
-    background::free(pace, file.into_iter().map(Removed).collect());
+    if let Ok(file) = file {
+        background::free(pace, vec![Box::new(file)]);
+    }
 }
 
 /// Removes the files of a received snapshot that was installed or is useless.

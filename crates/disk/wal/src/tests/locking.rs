@@ -70,3 +70,28 @@ fn on_a_real_disk_what_was_synced_is_read_again() {
     let (_wal, recovered) = Wal::open_with(disk, &path, Index(200), options).unwrap();
     assert_eq!(recovered.entries, all[200..]);
 }
+
+#[test]
+fn a_released_segment_may_be_truncated_under_its_readers() {
+    let disk: Arc<MemoryDisk> = Arc::default();
+    let mut wal = create(&disk, 16 << 10);
+    let reader = wal.reader();
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(move || {
+            for index in 1..3_000 {
+                wal.append(Some(&state(1, 1, index)), &[entry(1, index, &[7; 8_000])]).unwrap();
+                wal.sync().unwrap();
+                for file in wal.release_to(Index(index.saturating_sub(2))).unwrap() {
+                    file.set_len(100).unwrap();
+                }
+            }
+        });
+        while !writing.is_finished() {
+            let after = reader.view().segments[0].first;
+            if let Some((_, entries)) = reader.read(Index(after), Index(u64::MAX), usize::MAX).unwrap() {
+                assert!(entries.iter().zip(after + 1..).all(|(entry, index)| entry.index.0 == index));
+            }
+            reader.scrub().step(1 << 20).unwrap();
+        }
+    });
+}
