@@ -148,7 +148,7 @@ mod tests {
 
     /// The lag and the pause with one poll and ten writes per second.
     fn figures(restorable: [i64; 5]) -> (f64, f64) {
-        let poll = |(at, restorable)| Poll { at: at as f64, written: 10 * at, restorable };
+        let poll = |(at, restorable): (i64, i64)| Poll { at: at as f64, written: 10 * at, restorable };
         let polls: Vec<Poll> = (0..).zip(restorable).map(poll).collect();
         (longest_lag(&polls), longest_pause(&polls))
     }
