@@ -366,8 +366,12 @@ impl World {
         sleep(Duration::from_secs(30)).await;
         let status = control.status();
         ensure!(status.problem().is_none() && status.drilled.is_some(), "no recovery: {status:?}");
-        let found =
-            crate::get(&self.bucket.archive(self.own_key()), Until::Newest.into(), &KeyRange::all()).await;
+        // If no manifest of another timeline can be read, nothing shows that it is older. The operator must choose then.
+        let catalog = Catalog::load(&self.oracle()).await.unwrap();
+        let is_readable = |timeline| catalog.entries.iter().any(|entry| entry.name.timeline == timeline);
+        let must_choose = catalog.broken_heads().any(|(name, _)| !is_readable(name.timeline));
+        let wanted = Wanted { timeline: status.timeline.filter(|_| must_choose), until: Until::Newest };
+        let found = crate::get(&self.bucket.archive(self.own_key()), wanted, &KeyRange::all()).await;
         let (found, pairs) = found.map_err(|error| format!("no recovery: {error}"))?;
         ensure!(
             found.moment.index == self.production.index() && pairs == self.production.last().keys,
