@@ -555,6 +555,10 @@ async fn backups_continue_in_a_new_timeline_that_has_no_rival() -> Result<()> {
     cluster.client(&[0]).await?.put("key", "1", None).await?;
     promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
     assert!(cairn(&cluster, standby, "backup now")?.0);
+    // While the old member restarts as a replica, it has no handler for the signal.
+    let has_restarted =
+        async || (cluster.log(0).matches("ready to serve client requests").count() > 1).then_some(());
+    wait_for("the old member serves as a replica", has_restarted).await?;
     cluster.terminate(0).await?;
 
     let listed = Command::new(tests::binary()).args(["backup", "list", "--url", &url]).output()?;

@@ -50,7 +50,7 @@ class Form:
     rate: int
     # The seconds between two writes of each Go client.
     pause: int
-    # Other suites run beside it, which can stall any process for seconds.
+    # It runs on the shared machines of CI, which can stall any process for seconds.
     shares_machine: bool
 
     @property

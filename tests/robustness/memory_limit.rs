@@ -22,6 +22,12 @@ fn mib(server: &Server, name: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() >> 10
 }
 
+/// What the process has read.
+fn read_mib(server: &Server) -> u64 {
+    let io = std::fs::read_to_string(format!("/proc/{}/io", server.pid())).unwrap();
+    io.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse::<u64>().unwrap() >> 20
+}
+
 fn is_short(server: &Server) -> bool {
     metric(server, "cairn_budget_withheld{resource=\"response_bytes\"}") > 0.0
 }
@@ -68,13 +74,20 @@ async fn a_drill_of_more_data_than_memory_succeeds_within_the_limit() -> Result<
     server.terminate()?;
     let url = format!("--backup-url=file://{}", backups.path().display());
     let server = Server::start(directory.path(), &["--memory-limit=80MiB", &url, DRILLS])?;
-    wait_for("a drill succeeds", async || {
-        let used = mib(&server, "RssAnon");
-        assert!(used < 80, "{used} MiB");
-        server.log().iter().any(|line| line.contains("the restore drill succeeded")).then_some(())
-    })
-    .await
-    .with_context(|| server.log().join("\n"))
+    let has_succeeded = || server.log().iter().any(|line| line.contains("the restore drill succeeded"));
+    // The time of all this work depends on the other tests, so only its progress has a deadline.
+    for step in 1..=200 {
+        let has_advanced = async || {
+            let used = mib(&server, "RssAnon");
+            assert!(used < 80, "{used} MiB");
+            (has_succeeded() || read_mib(&server) >= 10 * step).then_some(())
+        };
+        wait_for("the backup or its drill advances", has_advanced)
+            .await
+            .with_context(|| server.log().join("\n"))?;
+    }
+    ensure!(has_succeeded(), "{}", server.log().join("\n"));
+    Ok(())
 }
 
 #[tokio::test]
