@@ -473,25 +473,25 @@ pub(crate) static ROWS: [Row; 65] = [
     },
     Row {
         name: "disk-100",
-        title: "400 MB in values of 100 bytes, half of them replaced, a minute after the compaction",
+        title: "400 MB in values of 100 bytes, half of them replaced, compacted and defragmented",
         run: sizes::disk_100,
         ..DISK
     },
     Row {
         name: "disk-2k",
-        title: "400 MB in values of 2,000 bytes, half of them replaced, a minute after the compaction",
+        title: "400 MB in values of 2,000 bytes, half of them replaced, compacted and defragmented",
         run: sizes::disk_2k,
         ..DISK
     },
     Row {
         name: "disk-10k",
-        title: "400 MB in values of 10,000 bytes, half of them replaced, a minute after the compaction",
+        title: "400 MB in values of 10,000 bytes, half of them replaced, compacted and defragmented",
         run: sizes::disk_10k,
         ..DISK
     },
     Row {
         name: "disk-1m",
-        title: "400 MB in values of 1,000,000 bytes, half of them replaced, a minute after the compaction",
+        title: "400 MB in values of 1,000,000 bytes, half of them replaced, compacted and defragmented",
         run: sizes::disk_1m,
         ..DISK
     },

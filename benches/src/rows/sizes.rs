@@ -41,9 +41,6 @@ fn put_many(subject: &mut Subject<'_>, settings: &Settings, length: usize) -> Re
 /// The size of all values in a store.
 const STORE: u64 = 400_000_000;
 
-/// The time between a compaction and the measurement.
-const REST: Duration = Duration::from_secs(60);
-
 /// After this time all puts are in the database.
 const FLUSHED: Duration = Duration::from_secs(10);
 
@@ -63,7 +60,7 @@ pub(super) fn disk_1m(subject: &mut Subject<'_>, settings: &Settings) -> Result<
     disk(subject, settings, 1_000_000)
 }
 
-/// Puts keys, overwrites every second one, and compacts.
+/// Puts keys, overwrites every second one, compacts and defragments.
 fn disk(subject: &Subject<'_>, settings: &Settings, length: usize) -> Result<Sample> {
     let keys = settings.sized(STORE) / length as u64;
     let object = (key("disk/", 0).len() + length) as f64;
@@ -73,9 +70,9 @@ fn disk(subject: &Subject<'_>, settings: &Settings, length: usize) -> Result<Sam
     std::thread::sleep(FLUSHED);
     let written = subject.probe.written().zip(written).map(|(now, before)| now - before);
     subject::compact(subject.address(), revision)?;
-    std::thread::sleep(REST);
     let database = run_calls(async {
         let mut maintenance = Connection::open(subject.address()).await?.maintenance();
+        maintenance.defragment(DefragmentRequest {}).await?;
         Ok(maintenance.status(StatusRequest {}).await?.into_inner().db_size)
     })?;
     let mut sample = Sample::default();
