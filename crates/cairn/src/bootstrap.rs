@@ -4,7 +4,7 @@
 use std::io;
 
 use discovery::{Advertised, Resolver, SrvMembers};
-use server::{ClusterState, InitialCluster, JoinConfig};
+use server::{ClusterState, InitialCluster, JoinConfig, Joined};
 use tls::Listener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -29,33 +29,40 @@ pub(crate) struct Bootstrap {
     pub(crate) server_name: Option<String>,
 }
 
+/// The result of [`find`].
+pub(crate) enum Found {
+    Cluster(Bootstrap),
+    /// The cluster has moved from the machines of `--join` to the members at these peer URLs.
+    Moved(Vec<String>),
+}
+
 /// Finds the members of the cluster. With `--join` or a discovery service it waits for other members.
 ///
 /// `name` is this member's name. `ports` and `peer_tls` are for `--join`, which talks to the other machines.
 ///
 /// # Errors
 /// etcd's message for what is wrong.
-pub(crate) fn bootstrap(
+pub(crate) fn find(
     config: &Config,
     name: &str,
     ports: &[Listener],
     peer_tls: tls::Client,
-) -> Result<Bootstrap, String> {
+) -> Result<Found, String> {
     if config.join.is_on() {
         join(config, name, ports, peer_tls)
     } else if !config.discovery.service.endpoints.is_empty() {
-        from_service(config)
+        from_service(config).map(Found::Cluster)
     } else if !config.discovery.srv.is_empty() {
-        from_srv(config, &Resolver::system())
+        from_srv(config, &Resolver::system()).map(Found::Cluster)
     } else {
         let members = config.initial_members(&config.initial_cluster)?;
-        Ok(Bootstrap {
+        Ok(Found::Cluster(Bootstrap {
             members,
             state: config.member.cluster_state,
             initial_cluster: config.initial_cluster.clone(),
             token: config.member.cluster_token.clone(),
             server_name: None,
-        })
+        }))
     }
 }
 
@@ -68,7 +75,7 @@ pub(crate) fn warn_ignored_discovery(config: &Config, wal_dir: &str) {
 }
 
 /// `--join`: bootstraps a cluster with the other machines, or joins theirs.
-fn join(config: &Config, name: &str, ports: &[Listener], peer_tls: tls::Client) -> Result<Bootstrap, String> {
+fn join(config: &Config, name: &str, ports: &[Listener], peer_tls: tls::Client) -> Result<Found, String> {
     let shared: io::Result<Vec<Listener>> =
         ports.iter().filter_map(|port| port.share().transpose()).collect();
     let shared = shared.map_err(|error| format!("cannot answer other members: {error}"))?;
@@ -81,7 +88,10 @@ fn join(config: &Config, name: &str, ports: &[Listener], peer_tls: tls::Client) 
         tls: peer_tls,
         secret: config.member.secret.clone(),
     };
-    of_cluster(config, wait(server::find_cluster(&join_config, shared))??)
+    match wait(server::find_cluster(&join_config, shared))?? {
+        Joined::Cluster(cluster) => of_cluster(config, cluster).map(Found::Cluster),
+        Joined::Moved(urls) => Ok(Found::Moved(urls)),
+    }
 }
 
 /// A cluster whose members were found over the network.

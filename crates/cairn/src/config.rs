@@ -182,8 +182,7 @@ impl Config {
             extensive_metrics: given.text("metrics") == "extensive",
             traces: settled::traces(&given)?,
             backup: backups::new(&given, notes)?,
-            // The machines of --join belong to the source's cluster.
-            join: if replica_of.is_empty() { url::strings(&join.addresses) } else { Vec::new() },
+            join: url::strings(&join.addresses),
             replica_of,
             ..config.member
         };

@@ -24,6 +24,7 @@ mod flags;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod k0s;
+mod launcher;
 mod listeners;
 mod logging;
 mod memory;

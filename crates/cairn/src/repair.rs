@@ -1,4 +1,4 @@
-//! `--auto-repair`: the restart of the process of a damaged member ([`server::begin_repair`]).
+//! `--auto-repair`: the restart of the process of a damaged member ([`server::repair_after`]).
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -13,9 +13,8 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 use server::InitialCluster;
 
 use crate::bootstrap::wait;
-use crate::config::Config;
 use crate::listeners::Ports;
-use crate::{logging, systemd};
+use crate::logging;
 
 /// The variable that is set if standard input has the [`PIPES`] of the previous process.
 const PIPES_ON_STDIN: &str = "CAIRN_PIPES_ON_STDIN";
@@ -44,14 +43,11 @@ pub(crate) fn read_settings(path: &Path) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// The member was removed for good, the data cannot be set aside, or a signal ends the process.
-pub(crate) fn rejoin(config: &Config, name: &str, ports: Ports) -> Result<Option<InitialCluster>, String> {
-    // The others may take a while.
-    let _extension = systemd::extend_start_timeout();
-    let Ports { mut listeners, peer_tls, .. } = ports;
+pub(crate) fn rejoin(member: &server::Config, ports: Ports) -> Result<Option<InitialCluster>, String> {
+    let mut listeners = ports.listeners;
     let peer = std::mem::take(&mut listeners.peer);
     drop(listeners);
-    let member = server::Config { peer_tls, ..config.member.clone() };
-    wait(server::rejoin(&member, name, peer))?.map_err(|error| error.to_string())
+    wait(server::rejoin(member, peer))?.map_err(|error| error.to_string())
 }
 
 /// Replaces this process with one that has the same arguments and the same id. Nothing in memory outlives the damage, and no

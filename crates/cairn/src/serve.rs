@@ -7,14 +7,14 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use embed::Handle;
-use server::{ClusterState, InitialCluster, StartError};
+use server::{Role, StartError};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::bootstrap::{Bootstrap, bootstrap, of_cluster, warn_ignored_discovery};
 use crate::config::Config;
 use crate::config::{cluster, url};
 use crate::flags;
+use crate::launcher::Launcher;
 use crate::listeners::{self, Ports};
 use crate::logging;
 use crate::memory;
@@ -60,6 +60,12 @@ enum NotStarted {
     Failed(String),
 }
 
+impl NotStarted {
+    fn after(member: &server::Config, error: &StartError) -> Self {
+        if server::repair_after(member, error) { Self::Damaged } else { Self::Failed(error.to_string()) }
+    }
+}
+
 impl From<String> for NotStarted {
     fn from(error: String) -> Self {
         Self::Failed(error)
@@ -72,43 +78,31 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     }
     log_unused_proxies();
     // The ports come first: a port in use is the most common mistake, and is found without touching the data directory.
-    let mut ports = Ports::open(config)?;
-    let mut rejoined = None;
-    if server::is_repairing(&config.member) {
-        rejoined = repair::rejoin(config, &member_name(config), ports)?;
-        ports = Ports::open(config)?;
+    let ports = Ports::open(config)?;
+    let mut member = member_config(config, &ports)?;
+    let mut launcher = Launcher::new(config, ports);
+    let role =
+        server::prepare(&mut member, &mut launcher).map_err(|error| NotStarted::after(&member, &error))?;
+    if matches!(role, Role::Member(Some(_))) {
+        // Machines join a promoted replica, also once --replica-of is removed.
+        member.auto_promote |= !config.is_auto_promote_given;
+        member.auto_replace |= !config.is_auto_replace_given;
     }
-    let Ports { listeners, peer_tls, client_cert_auth, certificates } = ports;
-    let (member, server_name) = member_config(config, &listeners.peer, &peer_tls, rejoined)?;
-    let peer_tls = match server_name {
-        Some(name) => peer_tls.expecting(name),
-        None => peer_tls,
-    };
-    let access_log = logging::access::open(&config.access_log, config.access_log_level)?;
-    let member = server::Config { peer_tls, client_cert_auth, certificates, access_log, ..member };
-    // The time that a takeover needs grows with the data.
-    let extension = member.takes_over().then(systemd::extend_start_timeout);
+    let Ports { listeners, certificates, .. } = launcher.take_ports();
+    member.certificates = certificates;
     let settings = member.clone();
     let embedded = embed::Config { ports: config.ports.clone(), ..embed::Config::new(member, listeners) };
     let before_serving = || {
-        drop(extension);
+        drop(launcher);
         crate::k0s::leave_marker(&settings.snapshot_dir());
         // A signal may follow the first response at once.
         catch_signals()
     };
-    let (handle, signals) = embed::start_with(embedded, before_serving).map_err(|error| {
-        let is_repaired = match &error {
-            // The log says whether it was removed for its repair.
-            embed::Error::Start(StartError::Removed(_)) => server::is_repairing(&settings),
-            embed::Error::Start(error) => {
-                error.is_damage()
-                    && !server::is_replica(&settings)
-                    && server::begin_repair(&settings, &error.to_string())
-            }
-            embed::Error::Runtime(_) => false,
-        };
-        if is_repaired { NotStarted::Damaged } else { NotStarted::Failed(error.to_string()) }
-    })?;
+    let (handle, signals) =
+        embed::start_with(role, embedded, before_serving).map_err(|error| match error {
+            embed::Error::Start(error) => NotStarted::after(&settings, &error),
+            embed::Error::Runtime(_) => NotStarted::Failed(error.to_string()),
+        })?;
     let (runtime, interrupt, terminate) =
         signals.map_err(|error| format!("cannot listen for signals: {error}"))?;
     if config.memory_mlock {
@@ -183,14 +177,11 @@ fn log_unused_proxies() {
 /// this many already deliver more writes than the one thread that applies them can take.
 const MAX_SHARDS: usize = 32;
 
-/// The settings of the member, and the host name in all peers' certificates if they share one.
-fn member_config(
-    config: &Config,
-    ports: &[tls::Listener],
-    peer_tls: &tls::Client,
-    rejoined: Option<InitialCluster>,
-) -> Result<(server::Config, Option<String>), String> {
-    let mut settings = server::Config {
+/// The settings of the member.
+fn member_config(config: &Config, ports: &Ports) -> Result<server::Config, String> {
+    // A damaged member that has no record of its cluster asks these for its repair.
+    let named = cluster::parse(&config.initial_cluster).unwrap_or_default();
+    Ok(server::Config {
         name: member_name(config),
         peer_urls: url::strings(&config.advertise_peer_urls),
         client_urls: url::strings(&config.advertise_client_urls),
@@ -201,77 +192,12 @@ fn member_config(
             true => Duration::ZERO,
             false => LONE_START_DELAY,
         },
+        initial_cluster: named.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect(),
+        peer_tls: ports.peer_tls.clone(),
+        client_cert_auth: ports.client_cert_auth,
+        access_log: logging::access::open(&config.access_log, config.access_log_level)?,
         ..config.member.clone()
-    };
-    if server::is_promoted(&settings) {
-        // Machines join it, also once --replica-of is removed.
-        settings.auto_promote |= !config.is_auto_promote_given;
-        settings.auto_replace |= !config.is_auto_replace_given;
-    }
-    if server::is_promoting(&settings) {
-        // Clients wait.
-        settings.lone_start_delay = Duration::ZERO;
-    }
-    if rejoined.is_some() {
-        // It was promoted before its repair.
-        settings.replica_of.clear();
-    }
-    let has_replica_data = prepare_role(&server::Config { peer_tls: peer_tls.clone(), ..settings.clone() })?;
-    if !has_replica_data && (settings.holds_member() || settings.has_lost_wal()) {
-        // A damaged member that has no record of its cluster asks these for its repair.
-        let named = cluster::parse(&config.initial_cluster).unwrap_or_default();
-        settings.initial_cluster =
-            named.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect();
-        warn_ignored_discovery(config, &settings.wal_dir().to_string_lossy());
-        return Ok((settings, None));
-    }
-    let found = match rejoined {
-        Some(cluster) => of_cluster(config, cluster)?,
-        None => {
-            crate::offline::check_no_restore(&settings.data_dir)?;
-            bootstrap(config, &settings.name, ports, peer_tls.clone())?
-        }
-    };
-    let Bootstrap { members, state, initial_cluster, token, server_name } = found;
-    let message = match state {
-        ClusterState::New => "beginning a new cluster",
-        ClusterState::Existing => "joining an existing cluster",
-    };
-    settings.cluster_state = state;
-    settings.initial_cluster =
-        members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect();
-    if let Some(urls) = settings.initial_cluster.get(&settings.name) {
-        settings.peer_urls.clone_from(urls);
-    }
-    logging::note(
-        &Note::new(Level::Info, message)
-            .text("name", &settings.name)
-            .text("initial-cluster", &initial_cluster)
-            .text("token", &token),
-    );
-    settings.cluster_token = token;
-    settings.joins_with_data = has_replica_data;
-    if has_replica_data {
-        let joining = server::Config { peer_tls: peer_tls.clone(), ..settings.clone() };
-        server::join_with_data(&joining).map_err(|error| error.to_string())?;
-    }
-    Ok((settings, server_name))
-}
-
-/// Fetches the first snapshot of a replica, or finishes its promotion. The start would do that too, but without ending at a signal.
-/// Returns true for a replica that joins its cluster.
-fn prepare_role(settings: &server::Config) -> Result<bool, String> {
-    if settings.replica_of.is_empty() && !server::is_replica(settings) {
-        return Ok(false);
-    }
-    let _extension = systemd::extend_start_timeout();
-    let role = crate::bootstrap::wait(server::prepare_role(settings))?.map_err(|error| error.to_string())?;
-    if matches!(role, server::Role::Member(_)) {
-        tracing::warn!(
-            "this replica has been promoted to a member, so --replica-of is ignored; remove the flag"
-        );
-    }
-    Ok(role == server::Role::Joining)
+    })
 }
 
 /// `--name`. With `--join` or `--replica-of`, where all machines share a command line, the default is the host name.

@@ -128,8 +128,13 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
         // Members with the same ids accept each other's entries whatever their data, unless they compare this.
         let state = Some(backup::state_digest(&shared).map_err(Error::Read)?);
         let unconfirmed = ids.iter().copied().filter(|id| *id != member_id).collect();
-        let origin =
-            Origin { parent: options.parent, state, revision: shared.store.current_revision(), unconfirmed };
+        let origin = Origin {
+            parent: options.parent,
+            state,
+            revision: shared.store.current_revision(),
+            unconfirmed,
+            failover: None,
+        };
         origin.write(&new)?;
         (founded.meta, shared.store.current_revision(), total)
     };

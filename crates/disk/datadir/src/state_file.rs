@@ -38,6 +38,10 @@ pub enum StateFile {
     ReplicaRival,
     /// The promoted replica to which this member's cluster has handed over.
     HandedOver,
+    /// Where the replicas of a member are, and when it had no leader.
+    Standbys,
+    /// The `--replica-of` with which a replica has joined its cluster.
+    FormerSources,
 }
 
 /// The last field of a JSON object whose file cannot have a second line, because earlier releases would reject that.
@@ -60,6 +64,8 @@ impl StateFile {
             Self::ReplicaCurrentAt => "replica-current-at",
             Self::ReplicaRival => "replica-rival",
             Self::HandedOver => "handed-over",
+            Self::Standbys => "standbys",
+            Self::FormerSources => "former-sources",
         }
     }
 

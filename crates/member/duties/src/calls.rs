@@ -8,6 +8,7 @@ pub mod keep_history;
 pub mod members;
 pub(crate) mod promote;
 pub(crate) mod repair;
+pub mod standbys;
 pub(crate) mod sums;
 pub mod versions;
 
@@ -23,10 +24,11 @@ use self::join::JOIN;
 use self::keep_history::KEEP_HISTORY;
 use self::members::MEMBERS;
 use self::repair::{CONDITION, REPAIR, REPAIRED, SUSPECTED};
+use self::standbys::STANDBYS;
 use self::sums::SUMS;
 use self::versions::{DOWNGRADE_ENABLED, VERSION};
 use crate::joining::Probe;
-use crate::{CorruptionHost, LocalMember, RepairHost};
+use crate::{CorruptionHost, IdentityHost, LocalMember};
 
 /// The paths that need no signature, even if the members share a secret.
 pub const OPEN_PATHS: &[&str] = &[MEMBERS, CONDITION, VERSION, DOWNGRADE_ENABLED];
@@ -65,7 +67,7 @@ pub enum Signing {
 }
 
 /// Responds to a request of another member. None if its path is not that of a duty.
-pub async fn respond(host: &impl RepairHost, request: &Request<Bytes>) -> Option<Response<Bytes>> {
+pub async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Option<Response<Bytes>> {
     let (path, method) = (request.uri().path(), request.method());
     Some(match path {
         VERSION | MEMBERS | DOWNGRADE_ENABLED | HASH_KV | SUMS | CONDITION | KEEP_HISTORY
@@ -73,7 +75,9 @@ pub async fn respond(host: &impl RepairHost, request: &Request<Bytes>) -> Option
         {
             not_allowed(&Method::GET)
         }
-        JOIN | REPAIR | REPAIRED | SUSPECTED if method != Method::POST => not_allowed(&Method::POST),
+        JOIN | REPAIR | REPAIRED | SUSPECTED | STANDBYS if method != Method::POST => {
+            not_allowed(&Method::POST)
+        }
         // The data of such a member differs without being corrupt.
         HASH_KV | SUMS if has_other_first_state(host, request) => {
             let mut refusal =
@@ -82,7 +86,8 @@ pub async fn respond(host: &impl RepairHost, request: &Request<Bytes>) -> Option
             with_cluster_id(host, refusal)
         }
         VERSION => versions::respond(host),
-        MEMBERS => with_cluster_id(host, members::encode(host.cluster().members.values())),
+        MEMBERS => crate::identity::describe(host).encode(),
+        STANDBYS => standbys::respond(host, request).await,
         DOWNGRADE_ENABLED => with_cluster_id(host, versions::respond_downgrade_enabled(host).await),
         HASH_KV => hashes::respond(host, request).await,
         SUMS => sums::respond(host),

@@ -21,6 +21,9 @@ pub trait CompactionHost: LocalMember {
     /// The revision that was current so long ago, if the stored map of times has it.
     fn revision_ago(&self, ago: Duration) -> Option<i64>;
 
+    /// Notes for that map that the member has applied all that an earlier process has acknowledged.
+    fn note_caught_up(&self) {}
+
     /// Whether the database counts as full whatever its size, so that the alarm `NOSPACE` stays.
     fn counts_as_full(&self) -> bool {
         false

@@ -13,9 +13,24 @@
 //! once a probe has shown that it was restored too. A disk that was only rolled back is admitted, and Raft recovers its entries
 //! ([`crate::leadership::lost_entries`]).
 //!
-//! [`Identity`] is what a member has learned. It does no I/O: `server` and `sim` bring the evidence, and store what changes.
+//! [`Identity`] is what a member has learned. Neither it nor the table does any I/O. These modules bring the evidence:
+//!
+//! | module | looks for |
+//! |---|---|
+//! | `directories` | a majority that refuses this member |
+//! | `origins` | the peers that were restored with it |
+//! | `outdated` | members that its log has never added |
+//! | `machines` | a second cluster on its machines |
+//! | `standbys` | a standby that was promoted while its cluster was down |
 
 mod decision;
+mod directories;
+mod duty;
+mod machines;
+mod origins;
+pub mod outdated;
+mod rivals;
+mod standbys;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +43,11 @@ use peer::{Directories, Greeting, Refusal};
 use serde::{Deserialize, Serialize};
 
 pub use self::decision::{Evidence, Probed, Stop, Verdict, decide};
+pub use self::duty::{IdentityHost, SharedIdentity, admit, with};
+pub(crate) use self::duty::{check_caught_up, check_start, run};
+pub(crate) use self::machines::describe;
+pub use self::rivals::{Machine, Standing};
+pub use self::standbys::{Outage, note_standby};
 
 /// How long a request of a peer counts as evidence. Peers repeat a refused one ten times in a second.
 pub const RECENT: Duration = Duration::from_secs(5);
@@ -153,7 +173,7 @@ impl Identity {
                 }
                 Err(refusal)
             }
-            Verdict::Admit | Verdict::Stop(_) | Verdict::RefuseRestore => {
+            Verdict::Admit | Verdict::Wait | Verdict::Stop(_) | Verdict::RefuseRestore => {
                 self.objections.remove(&from);
                 self.confirm(from, origin);
                 // A member that joins meets its peers before it knows them as members.

@@ -5,10 +5,11 @@
 //!
 //! | Module | Duty | Needs |
 //! |---|---|---|
+//! | [`start`] | Decides the kind of a start | Nothing |
 //! | [`startup`] | Creates or reads the WAL, and restores Raft | [`startup::DataDirectory`] |
 //! | [`membership`] | Adds, removes and promotes members, and maintains the cluster version | [`MembershipHost`] |
 //! | [`joining`] | Finds the cluster of a machine without data, and decides on admissions and repairs | [`MembershipHost`] |
-//! | [`identity`] | Admits or refuses peers, and stops a member that has the wrong data directory | Nothing |
+//! | [`identity`] | Admits or refuses peers, and stops a member that has the wrong data directory | [`IdentityHost`] |
 //! | [`leadership`] | Ticks, transfers the leadership, and keeps an unfit member from leading or voting | [`MembershipHost`] |
 //! | [`compaction`] | Compacts on schedule and behind the kept history, removes compacted rows, and clears the alarm `NOSPACE` | [`CompactionHost`] |
 //! | [`snapshots`] | Sends and receives snapshots for lagging members | [`engine::Host`] |
@@ -37,12 +38,14 @@ pub mod repair;
 pub mod scrub;
 mod settings;
 pub mod snapshots;
+pub mod start;
 pub mod startup;
 
 pub use calls::{Signing, Transport};
 pub use compaction::CompactionHost;
 pub use corruption::CorruptionHost;
-pub use lifecycle::{DutyFailure, Hooks, resume, run, wait_until_current};
+pub use identity::IdentityHost;
+pub use lifecycle::{DutyFailure, resume, run};
 pub use local::{LocalMember, Measurement, ProposalError, sleep_until_aligned_tick};
 pub use membership::MembershipHost;
 pub use phases::{Latch, Phases};

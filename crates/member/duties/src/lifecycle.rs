@@ -9,13 +9,13 @@ use crate::compaction::{auto_compaction, kept_history, quota};
 use crate::corruption::{self, InitialCheckError};
 use crate::leadership::lost_entries::RecoveryFailure;
 use crate::membership::{self, admission, versions};
-use crate::{CompactionHost, MembershipHost, ProposalError, RepairHost, repair};
+use crate::{CompactionHost, IdentityHost, MembershipHost, ProposalError, RepairHost, identity, repair};
 
 /// The delay before the read or the proposal that publishes a member is retried.
 const RETRY: Duration = Duration::from_millis(10);
 
-/// The peer URL that `cairn snapshot restore` gives a lone member by default.
-const RESTORED_URL: &str = "http://localhost:2380";
+/// The peer URL of a member that was started or restored without one.
+const DEFAULT_URL: &str = "http://localhost:2380";
 
 /// The reason why a duty ends the process.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +29,9 @@ pub enum DutyFailure {
     /// The cluster has shown that the data are not this member's current ones, as the text explains.
     #[error("{0}")]
     Untrusted(String),
+    /// Another cluster has these machines, or has replaced this one. That is no damage, so no repair follows.
+    #[error("{0}")]
+    OtherCluster(String),
     /// The cluster has removed the member for this damage. The next process continues the repair.
     #[error("{0}")]
     RemovedForRepair(String),
@@ -42,26 +45,11 @@ pub fn resume(host: &impl RepairHost, is_first_start: bool) {
     }
 }
 
-/// The checks of the host, which [`run`] awaits at fixed points.
-pub struct Hooks<A, B, C> {
-    /// Comes first. If it returns false, the member does not serve, and the process must end.
-    pub may_serve: A,
-    /// Comes once the member has applied all that an earlier process has acknowledged, and before it serves.
-    pub caught_up: B,
-    /// Runs all the time, and completes with the reason if the member's data cannot be trusted.
-    pub untrusted: C,
-}
-
 /// Runs all asynchronous duties until the member stops. The process must end after a call of `fail`.
-pub async fn run(
-    host: &(impl RepairHost + CompactionHost),
-    hooks: Hooks<impl Future<Output = bool>, impl Future<Output = ()>, impl Future<Output = String>>,
-    fail: impl Fn(DutyFailure),
-) {
-    let Hooks { may_serve, caught_up, untrusted } = hooks;
+pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(DutyFailure)) {
     let serve = async {
-        if !may_serve.await {
-            return;
+        if let Err(failure) = identity::check_start(host).await {
+            return fail(failure);
         }
         if !host.phases().checked.is_set() {
             repair::catch_up(host).await;
@@ -71,7 +59,12 @@ pub async fn run(
             }
             host.phases().checked.set();
         }
-        publish(host, caught_up).await;
+        wait_until_current(host).await;
+        if let Err(failure) = identity::check_caught_up(host).await {
+            return fail(failure);
+        }
+        host.note_caught_up();
+        publish(host).await;
         tokio::join!(
             versions::monitor(host),
             corruption::monitor(host),
@@ -86,7 +79,10 @@ pub async fn run(
     // These begin before the member is ready, which a damaged one may never be.
     let recover = async {
         let lost = async { DutyFailure::Recovery(host.leadership().recovery_failure().await) };
-        let failure = clock::race(lost, async { DutyFailure::Untrusted(untrusted.await) }).await;
+        let failure = clock::race(lost, identity::run(host)).await;
+        if matches!(failure, DutyFailure::OtherCluster(_)) {
+            return fail(failure);
+        }
         if matches!(failure, DutyFailure::Recovery(RecoveryFailure::Diverged)) {
             repair::keep_only_copy(host);
         }
@@ -107,18 +103,16 @@ pub async fn run(
 }
 
 /// Waits until there is a leader, and the member has applied all that an earlier process has acknowledged.
-pub async fn wait_until_current(host: &impl MembershipHost) {
+async fn wait_until_current(host: &impl MembershipHost) {
     host.leadership().wait_for_leader().await;
     while host.linearize().await.is_err() {
         host.sleep(RETRY).await;
     }
 }
 
-/// Proposes the member's name and client URLs, once clients can read no outdated state.
-async fn publish(host: &(impl MembershipHost + CompactionHost), caught_up: impl Future<Output = ()>) {
-    wait_until_current(host).await;
-    caught_up.await;
-    publish_restored_address(host).await;
+/// Proposes the member's name and client URLs.
+async fn publish(host: &(impl MembershipHost + CompactionHost)) {
+    publish_peer_urls(host).await;
     let (cluster, name, client_urls) = (host.cluster(), &host.settings().name, &host.settings().client_urls);
     if cluster.members.get(&host.id()).is_none_or(|own| own.name != *name || own.client_urls != *client_urls)
     {
@@ -148,20 +142,21 @@ async fn publish(host: &(impl MembershipHost + CompactionHost), caught_up: impl 
     host.phases().published.set();
 }
 
-/// Replaces the default address of a restored lone member with its real one, so that machines that join can reach it.
-async fn publish_restored_address(host: &impl MembershipHost) {
-    let (cluster, urls) = (host.cluster(), &host.settings().peer_urls);
-    let is_restored = |own: &apply::Member| own.peer_urls == [RESTORED_URL] && own.peer_urls != *urls;
-    if !host.settings().auto_replace
-        || cluster.members.len() != 1
-        || !cluster.members.get(&host.id()).is_some_and(is_restored)
-    {
+/// Replaces the address from a lone member's first start or restore with the one at which machines that join can reach it.
+async fn publish_peer_urls(host: &impl MembershipHost) {
+    let settings = host.settings();
+    let urls = &settings.peer_urls;
+    let cluster = host.cluster();
+    let Some(own) = cluster.members.get(&host.id()).filter(|_| cluster.members.len() == 1) else { return };
+    let is_named = |urls: &[String]| urls.iter().any(|url| settings.join.contains(url));
+    let is_outdated = own.peer_urls == [DEFAULT_URL] || is_named(urls) && !is_named(&own.peer_urls);
+    if !settings.auto_replace || !is_outdated || own.peer_urls == *urls {
         return;
     }
     match membership::update(host, host.id(), urls).await {
         Ok(_) => {
-            tracing::info!("peer-urls" = urls.join(","), "a restored member has told the cluster its address")
+            tracing::info!("peer-urls" = urls.join(","), "the only member has told the cluster its address")
         }
-        Err(error) => tracing::warn!(%error, "a restored member cannot tell the cluster its address"),
+        Err(error) => tracing::warn!(%error, "the only member cannot tell the cluster its address"),
     }
 }

@@ -5,6 +5,8 @@ use tokio::sync::watch;
 /// The phases that a member has reached.
 #[derive(Default)]
 pub struct Phases {
+    /// No other cluster was found on the same machines, or in place of this one.
+    pub identified: Latch,
     /// The initial corruption check has passed, or is not necessary.
     pub checked: Latch,
     /// The member's name and URLs are published.

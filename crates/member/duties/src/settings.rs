@@ -1,5 +1,6 @@
 //! The settings that duties depend on.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The history that automatic compaction keeps.
@@ -21,6 +22,9 @@ pub struct DutySettings {
     pub name: String,
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
+    pub join: Vec<String>,
+    pub initial_cluster: BTreeMap<String, Vec<String>>,
+    pub lone_start_delay: Duration,
     pub secret: peer::Secret,
     pub heartbeat: Duration,
     pub election_timeout: Duration,

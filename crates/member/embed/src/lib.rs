@@ -111,18 +111,24 @@ impl std::error::Error for Ended {}
 ///
 /// # Errors
 /// See [`Error`]. The sockets are closed then.
-pub fn start(config: Config) -> Result<Handle, Error> {
-    start_with(config, || ()).map(|(handle, ())| handle)
+pub fn start(mut config: Config) -> Result<Handle, Error> {
+    let role = server::prepare(&mut config.member, &mut server::Embedded).map_err(Error::Start)?;
+    start_with(role, config, || ()).map(|(handle, ())| handle)
 }
 
-/// As [`start`], and calls `before_serving` after the data is read and before the first connection is accepted.
+/// As [`start`], for a caller that has run [`server::prepare`] itself. Calls `before_serving` after the data is read and
+/// before the first connection is accepted.
 ///
 /// # Errors
 /// As for [`start`].
-pub fn start_with<T>(config: Config, before_serving: impl FnOnce() -> T) -> Result<(Handle, T), Error> {
+pub fn start_with<T>(
+    role: server::Role,
+    config: Config,
+    before_serving: impl FnOnce() -> T,
+) -> Result<(Handle, T), Error> {
     let Config { member, ports, listeners, on_thread_start } = config;
     let (report, receiver) = mpsc::unbounded_channel();
-    let mut server = Server::start(member, report).map_err(Error::Start)?;
+    let mut server = Server::start_as(role, member, report).map_err(Error::Start)?;
     let member = Arc::clone(server.member());
     let (set_serving, serving) = watch::channel(false);
     let ports = MemberPorts::new(Arc::clone(&member), listeners, ports, move || {

@@ -4,7 +4,7 @@
 //!
 //! Term and vote are synced before any answer that rests on them leaves. A member whose log is shorter than what it once
 //! acknowledged would break its promises, so a disk that was wiped does not come back under the same id: the member is removed
-//! and added anew, and its peers refuse it until then (`membership/directories.rs`).
+//! and added anew, and its peers refuse it until then ([`duties::identity`]).
 //!
 //! Every member executes an entry alike, or not at all. At an entry that this version cannot read (a kind, a request or a member
 //! change of a later version, or a higher cluster version) the member stops before it and names it. A later version continues
@@ -17,11 +17,10 @@
 //! member then refuses to start and says so.
 
 pub(crate) mod first_start;
-pub(crate) mod first_state;
+mod first_state;
 pub(crate) mod force_new_cluster;
 pub(crate) mod log_id;
-pub(crate) mod machines;
-mod missing_files;
+pub(crate) mod mismatch;
 pub(crate) mod takeover;
 pub(crate) mod urls;
 
@@ -43,7 +42,7 @@ use wal::{Disk, Guard, Wal, WalError};
 
 use crate::bootstrap::first_start::FirstStart;
 use crate::config::Config;
-use crate::membership::{directories, outdated, shared_secret};
+use crate::membership::shared_secret;
 use crate::repair::{check_forced_start, move_record};
 use crate::snapshots;
 
@@ -161,11 +160,8 @@ pub(crate) struct Parts {
     pub(crate) lock: Box<dyn Guard>,
 }
 
-/// Takes over etcd's directories, creates those that are missing, and locks the data directory for this process.
-fn claim_dirs(config: &Config, dir: &DataDir) -> Result<Box<dyn Guard>, StartError> {
-    takeover::take_over(config)?;
-    refuse_foreign(config, dir)?;
-    missing_files::check(config)?;
+/// Creates the directories that are missing, and locks the data directory for this process.
+fn claim_dirs(dir: &DataDir) -> Result<Box<dyn Guard>, StartError> {
     dir.create()?;
     let lock = dir.lock()?;
     if let Some(parent) = dir.wal().parent() {
@@ -188,8 +184,8 @@ impl Drop for Closing {
 /// Opens the data directory, and creates it if it is missing.
 pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts, StartError> {
     let dir = config.dir();
-    let lock = claim_dirs(config, &dir)?;
-    outdated::check_start(config)?;
+    let lock = claim_dirs(&dir)?;
+    mismatch::check_not_outdated(config)?;
     // Its readers could not report damage as such.
     backup::Origin::read(&dir)?;
     let new = !dir.has_wal();
@@ -228,7 +224,7 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
         node.limit_backlog(crate::memory::shares(config).log);
         Ordering::Raft(Box::new(node))
     };
-    let directory_ids = directories::open(config, is_unused)?;
+    let directory_ids = first_state::directory_ids(config, is_unused)?;
     let remotes = files.remotes;
     Ok(Parts { id, cluster_id, backend, machine, shared, wal, ordering, directory_ids, new, remotes, lock })
 }
@@ -254,7 +250,7 @@ pub(crate) fn replay(config: &Config, backend: &Backend) -> Result<(u64, Machine
 pub(crate) fn prepare_join(config: &Config) -> Result<FirstLog, StartError> {
     let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
     let first = files.prepare_first_start().map_err(|error| error.into_start_error(config))?;
-    directories::open(config, true)?;
+    first_state::directory_ids(config, true)?;
     Ok(first)
 }
 
@@ -282,7 +278,7 @@ impl OpenError {
             OpenError::Startup(error) => error,
         };
         match error {
-            // `missing_files` cannot tell while another process has the database open.
+            // `start` cannot tell while another process has the database open.
             StartupError::WalMissing(_) => StartError::Wal(WalError::Missing(config.wal_dir())),
             StartupError::Wal(error) => StartError::Wal(error),
             StartupError::Metadata(_) => StartError::NotOurs(config.wal_dir(), error.to_string()),
@@ -384,34 +380,6 @@ pub(crate) fn backend_options(config: &Config) -> Options {
         flush_bytes,
         ..Options::default()
     }
-}
-
-/// Refuses a directory of etcd's, or a file in its place, and leaves it unchanged.
-fn refuse_foreign(config: &Config, dir: &DataDir) -> Result<(), StartError> {
-    if config.data_dir.exists() && !config.data_dir.is_dir() {
-        let what = "it is not a directory".to_owned();
-        return Err(StartError::NotOurs(config.data_dir.clone(), what));
-    }
-    let bolt = dir.etcd_database();
-    if dir.has_etcd_database() && dir.has_database() && !migrate::is_unused(&bolt) {
-        let what = format!(
-            "there is a database of etcd, {}, beside Cairn's store. If etcd has run here since Cairn did, stop it, call \
-             `cairn migrate export --in-place --data-dir {}`, which keeps what both have written, and start again. If \
-             the file was copied here from a restore, move it away, and start on the directory that was restored, or \
-             restore the backup into an empty one",
-            bolt.display(),
-            config.data_dir.display()
-        );
-        return Err(StartError::NotOurs(config.data_dir.clone(), what));
-    }
-    if dir.is_etcd() {
-        let what = format!(
-            "it belongs to etcd, whose database is {}; start without --no-takeover to go on with it",
-            bolt.display()
-        );
-        return Err(StartError::NotOurs(config.data_dir.clone(), what));
-    }
-    Ok(())
 }
 
 /// Syncs the directories above a new member's: synced files in them must not be lost with their directories. Those

@@ -55,7 +55,10 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
     match path {
         replica::wire::PATH => crate::replicas::source::answer(member, &request).await,
         _ if member.replication.is_replica() => {
-            error(StatusCode::SERVICE_UNAVAILABLE, "this is a replica, and not a member")
+            let was_member = member.replication.follower.as_ref().is_some_and(|follower| follower.was_member);
+            duties::calls::members::of_replica(
+                was_member.then(|| replica::ReplicaHost::member_urls(&**member)),
+            )
         }
         reports::REPORT => reports::answer(member, &request).await,
         authors::AUTHORS if method != Method::POST => not_allowed(&Method::POST),
@@ -66,12 +69,6 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
         }
         LEASES | LEASES_BATCH | LEASES_INTERNAL => leases::answer(member, path, request.body()).await,
         _ => match duties::calls::respond(&**member, &request).await {
-            Some(mut response)
-                if path == duties::calls::members::MEMBERS && response.status() == StatusCode::OK =>
-            {
-                crate::bootstrap::first_state::describe(member, response.headers_mut());
-                response
-            }
             Some(response) => response,
             None => go::page::to_clean_path(&request).unwrap_or_else(not_found),
         },

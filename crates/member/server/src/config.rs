@@ -109,9 +109,6 @@ pub struct Config {
     /// since connect meanwhile.
     #[serde(skip)]
     pub lone_start_delay: Duration,
-    /// It was a replica until this start, so it has clients that would not accept a learner's refusals.
-    #[serde(skip)]
-    pub joins_with_data: bool,
     /// `--heartbeat-interval`: one tick of the raft clock.
     #[serde(rename = "heartbeat-interval")]
     #[default(Duration::from_millis(100))]
@@ -341,16 +338,6 @@ impl Config {
         self.dir().wal().to_owned()
     }
 
-    /// True if the data directory has a member's data. Then the flags of a first start are ignored.
-    pub fn holds_member(&self) -> bool {
-        self.dir().has_wal()
-    }
-
-    /// True if the data directory is etcd's, and will be converted at the start.
-    pub fn takes_over(&self) -> bool {
-        !self.no_takeover && self.dir().is_etcd()
-    }
-
     /// The directory of snapshots that are sent or received.
     pub fn snapshot_dir(&self) -> PathBuf {
         self.dir().snapshots()
@@ -387,6 +374,9 @@ impl Config {
             name: self.name.clone(),
             peer_urls: self.peer_urls.clone(),
             client_urls: self.client_urls.clone(),
+            join: self.join.clone(),
+            initial_cluster: self.initial_cluster.clone(),
+            lone_start_delay: self.lone_start_delay,
             secret: self.secret.clone(),
             preferred_leaders: self.preferred_leaders.clone(),
             heartbeat: self.heartbeat,

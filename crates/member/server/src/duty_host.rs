@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use api::raft_request::Command;
 use apply::Rejection;
@@ -11,12 +11,13 @@ use backend::ScrubCursor;
 use bytes::Bytes;
 use clock::Clock;
 use duties::compaction::CompactionProgress;
+use duties::identity::SharedIdentity;
 use duties::joining::{Admissions, Probe};
 use duties::leadership::{self, LeaderState};
 use duties::repair::Repairs;
 use duties::{
-    CompactionHost, CorruptionHost, DutySettings, LocalMember, Measurement, MembershipHost, Phases,
-    ProposalError, RepairHost, ScrubHost, Signing, Transport,
+    CompactionHost, CorruptionHost, DutySettings, IdentityHost, LocalMember, Measurement, MembershipHost,
+    Phases, ProposalError, RepairHost, ScrubHost, Signing, Transport,
 };
 use engine::{Engine, Error};
 use http::{HeaderValue, Request, Response};
@@ -231,6 +232,20 @@ impl RepairHost for Member {
     }
 }
 
+impl IdentityHost for Member {
+    fn shared_identity(&self) -> &SharedIdentity {
+        &self.identity
+    }
+
+    fn dials(&self, id: u64) -> bool {
+        self.peers().status().iter().any(|peer| peer.id == id && peer.is_member)
+    }
+
+    fn unix_millis(&self) -> u64 {
+        SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+    }
+}
+
 impl ScrubHost for Member {
     fn scrub_store(&self, from: &ScrubCursor, bytes: usize) -> Result<Option<ScrubCursor>, backend::Error> {
         self.backend().file().scrub(from, bytes)
@@ -240,6 +255,10 @@ impl ScrubHost for Member {
 impl CompactionHost for Member {
     fn compaction(&self) -> &CompactionProgress {
         &self.compaction.progress
+    }
+
+    fn note_caught_up(&self) {
+        self.moments().catch_up(backup::unix_time());
     }
 
     fn counts_as_full(&self) -> bool {

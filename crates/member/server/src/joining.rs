@@ -42,12 +42,20 @@ pub struct InitialCluster {
     pub members: BTreeMap<String, Vec<String>>,
 }
 
+/// The result of [`find_cluster`].
+pub enum Joined {
+    /// The machine is a member of this cluster.
+    Cluster(InitialCluster),
+    /// The cluster has moved from these machines to the members at these peer URLs.
+    Moved(Vec<String>),
+}
+
 /// Waits until this machine can bootstrap a cluster or has joined one, for as long as that takes. Meanwhile it answers the
 /// other machines on `listeners`.
 ///
 /// # Errors
 /// Two founders have the same address, or there is no random number.
-pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Result<InitialCluster, String> {
+pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Joined, String> {
     let bootstrapping = &config.addresses[..config.founders];
     let by_address = bootstrapping.iter().map(|url| (url.clone(), vec![url.clone()])).collect();
     let ids: Vec<u64> = founders(&by_address, &config.token)?.into_keys().collect();
@@ -63,7 +71,9 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
         tokio::spawn(peer::answer_all(listener, answer.clone()));
     }
     let peers = PeerClient::new(&config.tls, &config.secret);
-    Ok(match duties::joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &peers).await {
+    let found = duties::joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &peers).await;
+    Ok(Joined::Cluster(match found {
+        ClusterToJoin::Moved(urls) => return Ok(Joined::Moved(urls)),
         ClusterToJoin::Bootstrap(names) => InitialCluster {
             state: ClusterState::New,
             members: names.into_iter().zip(bootstrapping.iter().map(|url| vec![url.clone()])).collect(),
@@ -72,7 +82,7 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
             state: ClusterState::Existing,
             members: by_name(&config.name, &peer_urls, &members),
         },
-    })
+    }))
 }
 
 /// The members as `--initial-cluster` would name them. Some have no name yet.

@@ -5,6 +5,7 @@
 //!
 //! | to find | look in |
 //! |---|---|
+//! | the steps before a member or a replica runs | `start` |
 //! | the start and the end of a member, and its threads | `run`, `clock_thread`, `flush_thread` |
 //! | the state that threads and services share | `member` |
 //! | the member as the host of `service`: proposals, reads and watches | `requests`, `shard`, `watching` |
@@ -67,12 +68,13 @@ mod shard;
 mod slow;
 mod snapshots;
 mod spawn;
+mod start;
 mod test_settings;
 #[cfg(test)]
 mod tests;
 mod watching;
 
-pub use crate::joining::{InitialCluster, JoinConfig, find_cluster};
+pub use crate::joining::{InitialCluster, JoinConfig, Joined, find_cluster};
 pub use access_log::{AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED};
 pub use authors::{Authors, LeaseEnd, Writer};
 pub use backend::Closing;
@@ -93,6 +95,7 @@ pub use duties::membership::ChangeError;
 pub use duties::membership::downgrade::DowngradeError;
 pub use duties::membership::ids::{cluster_id, member_id};
 pub use duties::repair::damage_advice;
+pub use duties::start::{Answer, Step};
 pub use engine::{Error, MAX_SHARDS, RaftStatus};
 pub use jobs::{Job, JobStatus, Jobs};
 pub use member::{Member, REQUEST_OVERHEAD};
@@ -103,8 +106,7 @@ pub use metrics::scrape::scrape;
 pub use metrics::{ETCD_VERSION, Metrics};
 pub use moments::revision_at;
 pub use peer::Secret;
-pub use repair::{begin_repair, begin_repair_of, is_repairing, rejoin, repair_advice};
-pub use replicas::directory::{Role, is_promoted, is_promoting, is_replica, join_with_data, prepare_role};
+pub use repair::{begin_repair_of, rejoin, repair_advice};
 pub use replicas::promotion::{PromotionError, promote};
 pub use replicas::{
     Replication, is_superseded, ports_closing, replica_obstacle, replicas, requests_abandoned,
@@ -115,6 +117,7 @@ pub use service::operations::{KeyOperation, OperationKind};
 pub use slow::{READ_STEPS, slow_range};
 pub use snapshots::backup::{Backup, BackupError, Piece, start_backup, start_backup_in_turn};
 pub use snapshots::scheduled::{BackupHealth, LAST_UPLOAD, ScheduledBackups, back_up_now, backup_health};
+pub use start::{Embedded, Launcher, Role, Waiting, prepare, repair_after};
 pub use watching::WatchStream;
 
 /// The version of the cluster that this member would found.

@@ -7,6 +7,7 @@ use api::etcdserverpb::ResponseHeader;
 use apply::{Alarms, Cluster, Shared};
 use backend::Backend;
 use backup::Moments;
+use duties::identity::SharedIdentity;
 use duties::joining::Admissions;
 use duties::leadership::LeaderState;
 use duties::repair::Repairs;
@@ -49,8 +50,7 @@ pub struct Member {
     moments: Moments,
     /// Where that is kept for the next start.
     pub(crate) moments_file: Mutex<Option<MomentsFile>>,
-    pub(crate) identity: crate::membership::identity::SharedIdentity,
-    pub(crate) unknown_peers: crate::membership::outdated::UnknownPeers,
+    pub(crate) identity: SharedIdentity,
     /// The state of the scheduled backups. Only the leader writes them.
     pub scheduled_backups: ScheduledBackups,
     /// Set before raft runs.
@@ -79,7 +79,13 @@ pub struct Member {
 }
 
 impl Member {
-    pub(crate) fn new(config: Config, engine: Engine, replication: Replication, this: Weak<Member>) -> Self {
+    pub(crate) fn new(
+        config: Config,
+        engine: Engine,
+        replication: Replication,
+        identity: SharedIdentity,
+        this: Weak<Member>,
+    ) -> Self {
         let memory = Memory::new(&config);
         Self {
             this,
@@ -91,8 +97,7 @@ impl Member {
             authors: crate::Authors::default(),
             moments: Moments::default(),
             moments_file: Mutex::default(),
-            identity: Default::default(),
-            unknown_peers: Default::default(),
+            identity,
             scheduled_backups: ScheduledBackups::default(),
             peers: OnceLock::new(),
             admissions: Admissions::default(),
@@ -274,17 +279,30 @@ impl Member {
 
     /// Waits until clients may be served: there is a leader, and this member has all that an earlier process has
     /// acknowledged. Without a leader this ends after a while, for clients that need only this member's own data.
+    ///
+    /// A learner that expects its vote waits for it, since its refusals would end the watches of clients for good.
     pub async fn ready(&self) {
+        self.phases.identified.wait().await;
         self.phases.checked.wait().await;
-        if tokio::time::timeout(self.config.ready_timeout, self.phases.published.wait()).await.is_err() {
-            tracing::warn!("timed out waiting for the ready notification");
+        let limit = self.config.ready_timeout;
+        let expects_vote = || {
+            let is_voter = self.cluster().members.get(&self.id()).is_some_and(|own| !own.is_learner);
+            self.config.auto_promote && !self.replication.is_replica() && !is_voter
+        };
+        let mut wait = limit;
+        while tokio::time::timeout(wait, self.published()).await.is_err() {
+            if !expects_vote() && self.identity.conflict().is_none() {
+                return tracing::warn!("timed out waiting for the ready notification");
+            }
+            wait = self.config.heartbeat;
         }
         let votes = async {
-            while self.config.joins_with_data && self.is_learner() {
+            while expects_vote() {
                 tokio::time::sleep(self.config.heartbeat).await;
             }
         };
-        let _ = tokio::time::timeout(self.config.ready_timeout, votes).await;
+        // The leader may have other flags.
+        let _ = tokio::time::timeout(2 * limit, votes).await;
     }
 
     /// Waits until the member's name and URLs are published, without a time limit.

@@ -47,7 +47,7 @@ impl RepairFiles for Config {
     }
 
     fn has_data(&self) -> bool {
-        self.holds_member()
+        self.dir().has_wal()
     }
 
     fn has_begun_to_set_aside(&self, repair: &LastRepair) -> bool {
@@ -104,7 +104,7 @@ fn how_to_undo(dir: &DataDir, repair: &LastRepair) -> String {
 
 /// Records that the member is damaged, so that the next start of the process requests the repair. Returns false if the member
 /// must not be repaired; the leader has then been asked to raise the alarm.
-pub fn begin_repair(config: &Config, damage: &str) -> bool {
+pub(crate) fn begin_repair(config: &Config, damage: &str) -> bool {
     let (settings, peers) = (config.duty_settings(), PeerClient::new(&config.peer_tls, &config.secret));
     if config.auto_repair
         && !config.force_new_cluster
@@ -140,21 +140,16 @@ fn recover_record(
     Ok(config.update_record(|record| *record = found).map_err(Obstacle::from)?)
 }
 
-/// True if a start has to begin with [`rejoin()`].
-pub fn is_repairing(config: &Config) -> bool {
-    rejoin::is_repairing(config, &config.duty_settings())
-}
-
 /// Requests the repair, and sets the damaged data aside once it is granted. Meanwhile it responds on `listeners`, the peer
 /// ports: the leader checks which process has the member's address, and liveness probes connect there.
 ///
-/// Returns the flags of a first start as `name`. Returns none if the repair is blocked and the data are in place: the member
+/// Returns the flags of a first start. Returns none if the repair is blocked and the data are in place: the member
 /// then starts with them, and repeats its request.
 pub async fn rejoin(
     config: &Config,
-    name: &str,
     listeners: Vec<Listener>,
 ) -> Result<Option<InitialCluster>, RejoinError> {
+    let name = &config.name;
     let process = crate::run::random();
     for listener in listeners {
         tokio::spawn(peer::answer_all(listener, apply::to_json(&Condition { process, is_damaged: true })));

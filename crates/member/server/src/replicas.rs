@@ -11,7 +11,7 @@
 //! | `record`, `directory` | the role of a data directory, and its changes at a start |
 //! | `hashes` | compares the data of a replica with the cluster's |
 //! | `promotion`, `checks` | the steps of `cairn replica promote`, and the checks before them |
-//! | `retirement` | makes a member that has handed over a replica of its successor |
+//! | `retirement`, `rejoin` | makes a member that has handed over a replica of its successor, and a member again |
 
 mod checks;
 pub(crate) mod directory;
@@ -19,7 +19,8 @@ pub(crate) mod follower;
 mod hashes;
 mod link;
 pub(crate) mod promotion;
-mod record;
+pub(crate) mod record;
+mod rejoin;
 pub(crate) mod retirement;
 pub(crate) mod source;
 mod transfers;

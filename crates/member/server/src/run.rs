@@ -13,30 +13,30 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use backend::Closing;
+use duties::DutyFailure;
+use duties::identity::SharedIdentity;
 use duties::scrub::Scrubber;
-use duties::{DutyFailure, Hooks};
 use engine::{Engine, Error, LogWriter, RequestId};
 use tokio::sync::mpsc;
 use wal::{Guard, LogReader, WalError};
 
-use crate::bootstrap::{self, Parts, StartError, first_state, machines};
+use crate::bootstrap::{self, Parts, StartError};
 use crate::calls::members::wait;
 use crate::clock_thread;
 use crate::compaction::{self, free_space};
 use crate::config::Config;
 use crate::flush_thread;
 use crate::member::Member;
-use crate::membership::directories;
-use crate::membership::outdated;
 use crate::membership::peer_events;
 use crate::membership::shared_secret;
+use crate::membership::voting;
 use crate::moments;
-use crate::replicas::directory::{Role, prepare_role};
 use crate::replicas::follower::{self, Follower};
 use crate::replicas::{self, Replication};
 use crate::shard::Shard;
 use crate::snapshots::scheduled;
 use crate::spawn;
+use crate::start::{Embedded, Role, prepare};
 
 /// The failure of a thread that the member needs. The process must stop, and nothing is acknowledged after it.
 #[derive(Debug)]
@@ -85,16 +85,29 @@ pub(crate) fn random() -> u64 {
 
 impl Server {
     /// Opens the data directory and starts the threads, whose failures are sent to `failures`.
-    pub fn start(config: Config, failures: mpsc::UnboundedSender<ThreadFailure>) -> Result<Self, StartError> {
-        let role = wait(prepare_role(&config)).expect("the system can start a thread")?;
-        if role == Role::Joining {
-            return Err(StartError::Cluster("this replica has not joined its cluster yet".to_owned()));
-        }
+    pub fn start(
+        mut config: Config,
+        failures: mpsc::UnboundedSender<ThreadFailure>,
+    ) -> Result<Self, StartError> {
+        let role = prepare(&mut config, &mut Embedded)?;
+        Self::start_as(role, config, failures)
+    }
+
+    /// The same after [`prepare`].
+    pub fn start_as(
+        role: Role,
+        config: Config,
+        failures: mpsc::UnboundedSender<ThreadFailure>,
+    ) -> Result<Self, StartError> {
         let quota = apply::Quota::from_flag(config.quota_bytes);
         let as_member = replicas::promotion::settings(&config);
-        let learned = if let Role::Replica(learned) = &role { Some(learned.clone()) } else { None };
-        let config = if learned.is_some() { config.for_replica() } else { config };
-        let parts = bootstrap::open(&config, learned.is_some(), random())?;
+        let (promotion, following) = match role {
+            Role::Member(promotion) => (promotion, None),
+            Role::Replica { learned, was_member } => (None, Some((learned, was_member))),
+        };
+        let is_replica = following.is_some();
+        let config = if is_replica { config.for_replica() } else { config };
+        let parts = bootstrap::open(&config, is_replica, random())?;
         let Parts { id, cluster_id, backend, machine, shared, mut wal, ordering, .. } = parts;
         tracing::info!(
             "local-member-id" = format!("{id:x}"),
@@ -118,7 +131,7 @@ impl Server {
                 let engine =
                     engine::Parts { id, cluster_id, backend, machine, shared, node: (), shards, settings };
                 let follower =
-                    Follower::new(&config, learned.unwrap_or_default(), position, (quota, as_member));
+                    Follower::new(&config, following.unwrap_or_default(), position, (quota, as_member));
                 (
                     Engine::without_raft(engine, config.election_ticks()),
                     position.index,
@@ -127,12 +140,11 @@ impl Server {
                 )
             }
         };
-        let (is_replica, promotion) =
-            (follower.is_some(), if let Role::Member(promotion) = role { promotion } else { None });
+        let identity = SharedIdentity::load(config.dir(), parts.directory_ids)?;
         let replication = Replication::new(follower, promotion, wal.reader());
-        let member = Arc::new_cyclic(|this| Member::new(config, engine, replication, Weak::clone(this)));
+        let member =
+            Arc::new_cyclic(|this| Member::new(config, engine, replication, identity, Weak::clone(this)));
         replicas::follow_lineage(&member);
-        member.identity.load(&member.config().dir(), parts.directory_ids)?;
         shared_secret::resume(member.config());
         member.moments().applied(applied.0, member.store().current_revision());
         moments::resume(&member, last);
@@ -141,6 +153,8 @@ impl Server {
         member.set_peers(peers);
         if is_replica {
             member.config().secret.demand();
+            // Its sources check that.
+            member.phases.identified.set();
             member.replication.feed.activate_at(applied.0);
         } else {
             duties::resume(&*member, parts.new);
@@ -149,6 +163,9 @@ impl Server {
             peer_events::connect(&member, &member.cluster(), &parts.remotes);
         }
         member.memory().check_at_start();
+        if let Some(advice) = voting::changed_scheme(&member) {
+            tracing::warn!(advice, "the flags and the cluster have different peer URLs");
+        }
         let stop_flushing = Arc::new(AtomicBool::new(false));
         let stop_compacting = Arc::new(AtomicBool::new(false));
         let stop_clock = Arc::new(AtomicBool::new(false));
@@ -385,13 +402,11 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
             DutyFailure::InitialCheck(_) => "initial corruption check",
             DutyFailure::Recovery(_) | DutyFailure::Untrusted(_) => "raft",
             DutyFailure::RemovedForRepair(_) => "corruption check",
+            DutyFailure::OtherCluster(_) => "startup",
         };
         // The receiver is gone once the process is ending.
         let _ = failures.send(ThreadFailure { thread: thread.to_owned(), cause: failure.to_string() });
     };
-    // This is no damage, so no repair follows.
-    let stop = |cause| drop(failures.send(ThreadFailure { thread: "startup".to_owned(), cause }));
-    let may_serve = async { machines::check(member, true).await.map_err(stop).is_ok() };
     let once_published = async {
         member.phases.published.wait().await;
         tokio::join!(
@@ -401,21 +416,8 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
             shared_secret::demand_once_shared(member)
         );
     };
-    let caught_up = async {
-        outdated::wait_for_unknown_peers(member).await;
-        member.moments().catch_up(backup::unix_time());
-    };
-    let other_history = async {
-        let reason = directories::monitor(member).await;
-        duties::repair::keep_only_copy(&**member);
-        reason
-    };
-    let untrusted = clock::race(other_history, outdated::monitor(member));
-    let hooks = Hooks { may_serve, caught_up, untrusted };
     tokio::select! {
-        () = duties::run(&**member, hooks, fail) => {}
-        () = first_state::monitor(member) => {}
-        cause = machines::monitor(member) => stop(cause),
+        () = duties::run(&**member, fail) => {}
         () = once_published => {}
         () = replicas::retirement::follow_successor(member) => {}
         () = member.memory().monitor(&**member) => {}

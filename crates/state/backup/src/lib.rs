@@ -91,7 +91,7 @@ pub use failing_store::FailingStore;
 pub use manifest::{Full, Id, Manifest, Parent, Part, Stored};
 pub use moment::{KEPT, Moment, Moments, Note, time_text, unix_time};
 pub use objects::{Objects, Pieces};
-pub use origin::{Origin, default_bump, state_digest};
+pub use origin::{Failover, Origin, default_bump, state_digest};
 pub use prune::{Removed, Surplus, retire};
 pub use replay::{Progress, rehearse, save};
 pub use retention::Retention;

@@ -22,6 +22,18 @@ pub struct Origin {
     /// The members that were to be restored too, and that have not shown that they were.
     #[serde(default)]
     pub unconfirmed: BTreeSet<u64>,
+    /// Set if the state is that of a standby which was promoted without its source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<Failover>,
+}
+
+/// The promotion of a standby that could not reach its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failover {
+    /// The incarnation of that cluster.
+    pub predecessor: u64,
+    /// When the promotion began, in milliseconds since 1970.
+    pub at: u64,
 }
 
 impl Origin {

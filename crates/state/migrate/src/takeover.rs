@@ -90,7 +90,7 @@ pub fn take_over(dirs: &DataDir, mut progress: Progress<'_>) -> Result<TakenOver
             let unconfirmed =
                 shared.cluster.get().members.keys().copied().filter(|id| *id != member_id).collect();
             let revision = shared.store.current_revision();
-            Origin { parent: None, state, revision, unconfirmed }.write(staged.dir())?;
+            Origin { state, revision, unconfirmed, ..Origin::default() }.write(staged.dir())?;
         }
         progress(Phase::Opening, found.bytes, found.bytes);
         hash

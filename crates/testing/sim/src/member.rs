@@ -85,7 +85,7 @@ impl Member {
     pub fn start(disk: &Disk, plan: &Plan, seed: u64) -> Result<Member, Stopped> {
         let peer_urls = vec!["http://localhost:2380".into()];
         let founders = vec![apply::Member { id: ID, peer_urls, ..apply::Member::default() }];
-        let identity = &Identity { id: ID, founders, name: None };
+        let identity = &Identity { id: ID, cluster_id: 1, founders, name: None };
         let files =
             MemberFiles { disk, identity, segment_bytes: plan.segment_bytes, flush_rows: plan.flush_rows };
         let flags = lone_settings();

@@ -41,6 +41,18 @@ fn only_members_with_one_history_work_together_and_a_majority_of_them_always_doe
 }
 
 #[test]
+fn no_procedure_of_an_operator_leaves_two_clusters() {
+    run_scenario("operator", 1..21);
+    run_scenario("incomplete-restore", 1..5);
+    run_scenario("growth", 1..5);
+}
+
+#[test]
+fn a_lost_region_gives_way_to_its_standby_and_a_drill_stops_nothing() {
+    run_scenario("failover", 1..13);
+}
+
+#[test]
 fn the_alarm_names_the_member_whose_data_differ() {
     run_scenario("wrong-hashes", 1..9);
 }

@@ -1,11 +1,28 @@
-//! The member list.
+//! The member list, and what a process tells about itself in the headers beside it.
 
+use std::time::Duration;
+
+use backup::Origin;
 use bytes::Bytes;
-use go::page::reply;
-use http::{Response, StatusCode};
+use go::page::{error, reply};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
+use peer::client;
 
-use super::{CLUSTER_ID, JSON};
+use super::{CLUSTER_ID, JSON, Signing, Transport, hex};
+use crate::identity::Standing;
 use crate::joining::Known;
+
+/// The time limit of a probe.
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The fields of a [`Description`]. Lists have commas, and structures are JSON.
+const ORIGIN: HeaderName = HeaderName::from_static("x-cairn-origin");
+const PROCESS: HeaderName = HeaderName::from_static("x-cairn-process");
+const MACHINES: HeaderName = HeaderName::from_static("x-cairn-machines");
+const STANDING: HeaderName = HeaderName::from_static("x-cairn-standing");
+
+/// From a former member: the peer URLs of the present members.
+const MOVED_TO: HeaderName = HeaderName::from_static("x-cairn-moved-to");
 
 /// The path of the member list. A machine that is not a member yet responds there with its own state.
 pub const MEMBERS: &str = "/members";
@@ -40,4 +57,70 @@ pub fn decode(response: &Response<Bytes>) -> Result<Known, MemberListError> {
     let id = response.headers().get(CLUSTER_ID).and_then(|id| id.to_str().ok());
     let cluster_id = id.and_then(|id| u64::from_str_radix(id, 16).ok()).ok_or(MemberListError::ClusterId)?;
     Ok(Known { cluster_id, members })
+}
+
+/// A member, as it describes itself. etcd and earlier releases leave out what is optional.
+#[derive(Clone, Debug)]
+pub struct Description {
+    /// Its cluster.
+    pub known: Known,
+    /// Its origin, which is the default unless Cairn knows that it was restored.
+    pub origin: Origin,
+    /// The random number by which the process recognizes its own address.
+    pub process: Option<u64>,
+    /// The addresses of the machines that its flags name.
+    pub machines: Option<Vec<String>>,
+    /// How far it has come.
+    pub standing: Option<Standing>,
+}
+
+impl Description {
+    pub(super) fn encode(&self) -> Response<Bytes> {
+        let mut response = encode(&self.known.members);
+        let headers = response.headers_mut();
+        headers.insert(CLUSTER_ID, hex(self.known.cluster_id));
+        headers.extend(self.process.map(|process| (PROCESS, hex(process))));
+        for (name, bytes) in [
+            (MACHINES, self.machines.as_ref().map(|urls| urls.join(",").into())),
+            (ORIGIN, self.origin.state.is_some().then(|| apply::to_json(&self.origin))),
+            (STANDING, self.standing.as_ref().map(apply::to_json)),
+        ] {
+            headers.extend(bytes.and_then(|bytes| Some((name, HeaderValue::from_bytes(&bytes).ok()?))));
+        }
+        response
+    }
+}
+
+/// Asks the process at `url` for its description. None if no member responds.
+pub async fn ask(
+    network: &impl Transport,
+    url: &str,
+    signing: Signing,
+    limit: Duration,
+) -> Option<Description> {
+    let response = network.send(url, client::get(MEMBERS), signing, limit).await.ok()?;
+    let text = |name: HeaderName| response.headers().get(name)?.to_str().ok();
+    Some(Description {
+        known: decode(&response).ok()?,
+        origin: text(ORIGIN).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default(),
+        process: text(PROCESS).and_then(|number| u64::from_str_radix(number, 16).ok()),
+        machines: urls_in(&response, MACHINES),
+        standing: text(STANDING).and_then(|json| serde_json::from_str(json).ok()),
+    })
+}
+
+/// The response of a replica to a request for a member. A former member says where its cluster is now.
+pub fn of_replica(moved_to: Option<Vec<String>>) -> Response<Bytes> {
+    let mut response = error(StatusCode::SERVICE_UNAVAILABLE, "this is a replica, and not a member");
+    let urls = moved_to.and_then(|urls| HeaderValue::try_from(urls.join(",")).ok());
+    response.headers_mut().extend(urls.map(|urls| (MOVED_TO, urls)));
+    response
+}
+
+pub(crate) fn moved_to(response: &Response<Bytes>) -> Option<Vec<String>> {
+    urls_in(response, MOVED_TO)
+}
+
+fn urls_in(response: &Response<Bytes>, name: HeaderName) -> Option<Vec<String>> {
+    Some(response.headers().get(name)?.to_str().ok()?.split(',').map(str::to_owned).collect())
 }

@@ -1,5 +1,7 @@
 //! The one table that admits or refuses a peer, or stops this member.
 
+use std::collections::BTreeMap;
+
 use backup::Origin;
 use peer::{Greeting, Refusal};
 use raft::quorum::majority;
@@ -49,15 +51,13 @@ pub enum Evidence<'a> {
         responding: &'a [u64],
     },
     /// Another process has responded at the address of one of the cluster's machines.
-    Machine {
-        /// Its response.
-        theirs: Probed<'a>,
-        /// The responses of all such processes.
-        responding: &'a [Probed<'a>],
-        /// It was started for the same machines. A stranger may have got the address of one.
-        is_related: bool,
-        /// This member has just started, and waits for the verdict.
-        is_starting: bool,
+    Machine(super::Machine<'a>),
+    /// A standby was promoted without its source.
+    Failover {
+        /// The incarnation that it followed.
+        predecessor: u64,
+        /// For this member and those that have responded: whether it was down or had no leader at that moment.
+        was_out: &'a BTreeMap<u64, bool>,
     },
 }
 
@@ -68,6 +68,8 @@ pub enum Verdict {
     Admit,
     /// The two exchange nothing, and both go on.
     Refuse(Refusal),
+    /// This member must not begin to serve until there is other evidence.
+    Wait,
     /// This member must not serve with its data.
     Stop(Stop),
     /// This directory was restored alone, and would begin a second cluster on the same machines.
@@ -83,8 +85,10 @@ pub enum Stop {
     OtherDirectory,
     /// The cluster has committed the addition of members that this member does not know.
     Outdated,
-    /// A restore has left two clusters on the same machines, and a majority of the other one runs.
+    /// A majority of another cluster runs on the same machines, and has the better claim to them.
     OtherCluster,
+    /// A standby was promoted while a majority of this cluster had no leader.
+    Replaced,
 }
 
 /// Judges evidence. The first matching row wins.
@@ -93,8 +97,9 @@ pub enum Stop {
 /// itself that a majority confirms: by its refusals, by having committed a member's addition, or by running without it.
 #[rustfmt::skip]
 pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> Verdict {
-    use Evidence::{Machine, Probe, Refusals, Request, Response, Stranger};
-    use Verdict::{Admit, Refuse};
+    use Evidence::{Failover, Machine, Probe, Refusals, Request, Response, Stranger};
+    use Verdict::{Admit, Refuse, Wait};
+    let is_new = own.is_newly_restored(view);
     let own = Judge { own, view };
     match evidence {
         Request(Greeting { from, origin, .. }) | Response { from, origin }
@@ -109,10 +114,18 @@ pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> Verdict
         Refusals if own.is_outvoted_by_one_origin()                   => Verdict::Stop(Stop::OtherOrigin),
         Stranger { theirs, has_met, responding }
             if own.is_older_than(theirs, has_met, responding)         => Verdict::Stop(Stop::Outdated),
-        Machine { is_related: false, .. }                             => Admit,
-        Machine { .. } if own.would_begin_a_second_cluster()          => Verdict::RefuseRestore,
-        Machine { theirs, responding, is_starting, .. }
-            if own.is_outvoted_at(theirs, responding, is_starting)    => Verdict::Stop(Stop::OtherCluster),
+        Machine(other) if !other.is_related(view, is_new)             => Admit,
+        Machine(_) if is_new && planted::is("every-restore-serves")   => Admit,
+        Machine(other) if is_new && other.serves()                    => Verdict::RefuseRestore,
+        Machine(other) if !other.is_rival(view)                       => Admit,
+        Machine(other) if other.is_recovering()                       => Wait,
+        Machine(other) if other.outranks(view)                        => Verdict::Stop(Stop::OtherCluster),
+        Machine(_)                                                    => Wait,
+        Failover { predecessor, .. } if !own.may_be(predecessor)      => Admit,
+        Failover { .. } if planted::is("drill-stops-the-cluster")     => Verdict::Stop(Stop::Replaced),
+        Failover { .. } if planted::is("lost-region-serves")          => Admit,
+        Failover { was_out, .. } if own.is_majority_out(was_out)      => Verdict::Stop(Stop::Replaced),
+        Failover { was_out, .. } if was_out.values().all(|out| *out)  => Wait,
         _                                                             => Admit,
     }
 }
@@ -208,42 +221,13 @@ impl Judge<'_> {
         has_met || running >= majority(voters.count()) && running > ours.voters().len()
     }
 
-    fn would_begin_a_second_cluster(&self) -> bool {
-        self.own.is_newly_restored(self.view) && !planted::is("every-restore-serves")
+    /// After a kill, a member may have yet to apply the entry that has begun its incarnation.
+    fn may_be(&self, incarnation: u64) -> bool {
+        [0, incarnation].contains(&self.view.cluster.lineage.incarnation)
     }
 
-    /// A restore that has not served yet counts only against a member that starts at the same time, which it may have missed.
-    fn is_outvoted_at(&self, theirs: Probed<'_>, responding: &[Probed<'_>], is_starting: bool) -> bool {
-        let is_with_them = |other: &&Probed<'_>| {
-            (other.known.cluster_id, &other.origin.state) == (theirs.known.cluster_id, &theirs.origin.state)
-                && self.is_other_cluster(**other)
-        };
-        let voters = theirs.known.members.iter().filter(|other| !other.is_learner).count();
-        let needed = if planted::is("one-machine-stops-a-member") { 1 } else { majority(voters) };
-        voters > 0
-            && self.is_other_cluster(theirs)
-            && responding.iter().filter(is_with_them).count() >= needed
-            && (is_starting || !self.view.has_leader && theirs.known.has_served())
-    }
-
-    /// All restores without member flags have the same cluster ID and the same member ID. Those of one state differ only by
-    /// the address of that member. A directory that etcd has run has lost its origin.
-    fn is_other_cluster(&self, theirs: Probed<'_>) -> bool {
-        let Judge { own, view } = self;
-        let lists = |id: u64, urls: &[String]| {
-            let mut members = theirs.known.members.iter();
-            members.any(|other| other.id == id && other.peer_urls.iter().any(|url| urls.contains(url)))
-        };
-        let ours = || view.cluster.members.values();
-        let have_served_apart = theirs.known.has_served()
-            && ours().any(|one| !one.client_urls.is_empty())
-            && !ours().any(|one| lists(one.id, if one.id == view.id { view.urls } else { &one.peer_urls }))
-            && !planted::is("equal-restores-both-serve");
-        match (&own.origin.state, &theirs.origin.state) {
-            (None, None) => false,
-            _ if theirs.known.cluster_id != view.cluster_id => true,
-            (Some(ours), Some(other)) => ours != other || have_served_apart,
-            _ => !lists(view.id, view.urls),
-        }
+    fn is_majority_out(&self, was_out: &BTreeMap<u64, bool>) -> bool {
+        let voters = self.view.cluster.voters();
+        voters.iter().filter(|id| was_out.get(*id) == Some(&true)).count() >= majority(voters.len())
     }
 }

@@ -1,6 +1,7 @@
 //! Each row of the table, beside the nearest case that it must leave alone.
 
 use super::*;
+use crate::calls::members::Description;
 use crate::joining::Known;
 
 fn member(id: u64, has_started: bool) -> apply::Member {
@@ -141,45 +142,96 @@ fn a_member_gives_way_to_its_own_cluster_or_to_a_majority_only() {
     assert!(!stops(1, &[2], 3, true, &[3]), "a forced cluster");
 }
 
+/// The running processes of a cluster, from words such as `restored voters=3 running=2 serves=100`. They are on the machines from
+/// `first` on. All clusters of one kind have the same IDs.
+fn side(words: &str, first: u64) -> Vec<Description> {
+    let number = |name: &str| words.split(' ').find_map(|word| word.strip_prefix(name)?.parse::<u64>().ok());
+    let voters = number("voters=").unwrap_or(1);
+    let id = |at| if at == first { 1 } else { at };
+    let on_machine = |at| apply::Member { id: id(at), ..member(at, !words.contains("new")) };
+    let members: Vec<_> = (first..first + voters).map(on_machine).collect();
+    let state = words.contains("restored").then(|| "a".to_owned());
+    let describe = |at| Description {
+        known: Known { cluster_id: 7 + u64::from(state.is_some()), members: members.clone() },
+        origin: Origin { state: state.clone(), ..Origin::default() },
+        process: Some(at),
+        machines: Some(vec![if words.contains("stranger") { "x" } else { "all" }.to_owned()]),
+        standing: Some(Standing {
+            id: id(at),
+            revision: number("revision=").unwrap_or(9).cast_signed(),
+            is_recovered: !words.contains("recovering"),
+            serves_for: number("serves=").map(Duration::from_secs),
+            ..Standing::default()
+        }),
+    };
+    (first..first + number("running=").unwrap_or(voters)).map(describe).collect()
+}
+
+/// The verdict of the first of `ours` on the first of `theirs`.
+fn meet(ours: &[Description], theirs: &[Description]) -> Verdict {
+    let own = &ours[0];
+    let members = own.known.members.iter().map(|one| (one.id, one.clone())).collect();
+    let cluster = Cluster { members, ..Cluster::default() };
+    let view =
+        View { cluster_id: own.known.cluster_id, urls: &cluster.members[&1].peer_urls, ..view(&cluster) };
+    let responding = &[&ours[1..], theirs].concat();
+    let machine = Machine { url: "", theirs: &theirs[0], own, responding, is_named: true, has_join: true };
+    decide(
+        &Identity::new(own.origin.clone(), false, DirectoryIds::default()),
+        view,
+        Evidence::Machine(machine),
+    )
+}
+
 #[test]
-fn machines_of_join_do_not_run_as_several_clusters() {
-    let (new, alone, grown) = (cluster(1, false), cluster(1, true), cluster(3, true));
-    let mut twin = alone.clone();
-    twin.members.values_mut().for_each(|own| own.peer_urls = vec!["http://elsewhere:2380".to_owned()]);
-    let (old, stop) = (Identity::default, Verdict::Stop(Stop::OtherCluster));
-    // The states and member lists of both sides, how many of the other side respond, and whether this member is starting.
-    for (own, ours, other, theirs, running, is_starting, expected, case) in [
-        (restored(), &new, restored(), &new, 1, true, Verdict::RefuseRestore, "restored on every machine"),
-        (restored(), &new, old(), &grown, 1, true, Verdict::RefuseRestore, "one old machine runs"),
-        (restored(), &alone, restored(), &twin, 1, true, stop, "each has served while the other was down"),
-        (restored(), &alone, restored(), &new, 1, true, Verdict::Admit, "the other restore is refused"),
-        (restored(), &grown, restored(), &grown, 2, true, Verdict::Admit, "a restart"),
-        (restored(), &alone, old(), &grown, 2, true, stop, "the old cluster has started meanwhile"),
-        (restored(), &grown, old(), &grown, 1, true, Verdict::Admit, "one old machine has started"),
-        (old(), &grown, restored(), &new, 1, true, stop, "both start at once"),
-        (old(), &grown, restored(), &new, 1, false, Verdict::Admit, "an election beside a refused restore"),
-        (old(), &grown, restored(), &grown, 1, false, Verdict::Admit, "a minority of the restored cluster"),
-        (old(), &grown, restored(), &grown, 2, false, stop, "a late member"),
-        (old(), &grown, old(), &grown, 2, true, Verdict::Admit, "nothing was restored"),
+fn of_two_clusters_on_the_same_machines_one_gives_way() {
+    use Verdict::{Admit, RefuseRestore, Wait};
+    let stop = Verdict::Stop(Stop::OtherCluster);
+    for (one, other, expected) in [
+        ("", "", (stop, Wait)),
+        ("revision=20", "", (Wait, stop)),
+        ("revision=20", "serves=1", (stop, Wait)),
+        ("", "revision=1 serves=100", (Wait, stop)),
+        ("voters=3 serves=100", "restored serves=100", (Wait, stop)),
+        ("restored new", "restored new", (stop, Wait)),
+        ("restored new", "restored serves=1", (RefuseRestore, Wait)),
+        ("restored serves=1", "restored", (Wait, stop)),
+        ("restored new", "voters=3 running=1 serves=1", (RefuseRestore, Wait)),
+        ("restored new", "voters=3 running=2", (Wait, stop)),
+        ("restored", "voters=3 running=2 serves=5", (Wait, stop)),
+        ("restored", "voters=3 running=2 serves=100", (stop, Wait)),
+        ("restored", "voters=3 running=1 serves=100", (Admit, stop)),
+        ("restored voters=3 running=1", "voters=3 running=1", (Admit, Admit)),
+        ("restored new", "stranger serves=100", (Admit, Admit)),
     ] {
-        let cluster_id = |side: &Identity| 7 + u64::from(side.origin.state.is_some());
-        let known = Known { cluster_id: cluster_id(&other), ..known(theirs) };
-        let responding = &vec![Probed { known: &known, origin: other.origin() }; running];
-        let view = View { cluster_id: cluster_id(&own), urls: &ours.members[&1].peer_urls, ..view(ours) };
-        let evidence =
-            |is_related| Evidence::Machine { theirs: responding[0], responding, is_related, is_starting };
-        assert_eq!(decide(&own, view, evidence(true)), expected, "{case}");
-        assert_eq!(decide(&own, view, evidence(false)), Verdict::Admit, "a stranger: {case}");
+        let (ones, others) = (side(one, 10), side(other, 20));
+        assert_eq!((meet(&ones, &others), meet(&others, &ones)), expected, "{one:?} and {other:?}");
     }
-    let (known, restored) = (known(&grown), restored());
-    let theirs = Probed { known: &known, origin: restored.origin() };
-    assert_eq!(
-        decide(
-            &old(),
-            View { urls: &grown.members[&1].peer_urls, ..view(&grown) },
-            Evidence::Machine { theirs, responding: &[theirs; 2], is_related: true, is_starting: true }
-        ),
-        Verdict::Admit,
-        "it has run etcd meanwhile; or its peers refuse it, and it can be repaired"
-    );
+    assert_eq!(meet(&side("", 10), &side("recovering", 20)), Wait);
+}
+
+#[test]
+fn members_of_one_cluster_are_no_rivals() {
+    let mut members = side("restored voters=3", 10);
+    assert_eq!(meet(&members[..1], &members[1..]), Verdict::Admit, "a restart");
+    members[0].origin = Origin::default();
+    assert_eq!(meet(&members[..1], &members[1..]), Verdict::Admit, "it has run etcd meanwhile");
+    let mut members = side("voters=2", 10);
+    members[1].known.members = vec![member(1, true)];
+    assert_eq!(meet(&members[..1], &members[1..]), Verdict::Admit, "the other has only the first entries");
+}
+
+#[test]
+fn a_failover_stops_a_cluster_only_if_a_majority_was_out() {
+    let mut cluster = cluster(3, true);
+    cluster.lineage.incarnation = 5;
+    let verdict = |predecessor, was_out: &[bool]| {
+        let was_out = &(1..).zip(was_out.iter().copied()).collect();
+        decide(&founder(), view(&cluster), Evidence::Failover { predecessor, was_out })
+    };
+    assert_eq!(verdict(5, &[true, true]), Verdict::Stop(Stop::Replaced));
+    assert_eq!(verdict(5, &[true]), Verdict::Wait, "the others may have served");
+    assert_eq!(verdict(5, &[true, false]), Verdict::Admit, "it was down during a drill");
+    assert_eq!(verdict(5, &[false]), Verdict::Admit, "a drill");
+    assert_eq!(verdict(6, &[true, true]), Verdict::Admit, "the standby of another cluster");
 }

@@ -89,6 +89,10 @@ pub async fn admit(
     if !leader.raft().is_leader() {
         return Err(AdmissionError::NotLeader);
     }
+    // It may have yet to correct its own address, or to give way to another cluster.
+    if !leader.phases().published.is_set() && !planted::is("admitted-while-starting") {
+        return Err(AdmissionError::Refused("the leader is starting".to_owned()));
+    }
     let last = &mut leader.admissions().0.lock().await.last;
     leader.linearize().await.map_err(|error| AdmissionError::Refused(error.to_string()))?;
     let cluster = leader.cluster();

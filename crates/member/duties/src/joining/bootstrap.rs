@@ -3,6 +3,7 @@
 //! [`decide`] goes by one round of probes:
 //!
 //! - A member of a cluster that has served clients answers: join that cluster.
+//! - A former member answers that follows the cluster since its move: follow it too.
 //! - Every address of `--join` answers, and no machine there has data: the first ones bootstrap the cluster.
 //! - Anything else: wait and probe again.
 //!
@@ -46,6 +47,8 @@ pub enum Probe {
     Applicant(Applicant),
     /// A member.
     Member(Known),
+    /// A replica that was a member until its cluster moved to the members at these peer URLs.
+    FormerMember(Vec<String>),
 }
 
 impl Probe {
@@ -56,7 +59,9 @@ impl Probe {
     pub(crate) fn member(&self) -> Option<&Known> {
         match self {
             Probe::Member(known) => Some(known),
-            Probe::Unreachable | Probe::Misaddressed(_) | Probe::Applicant(_) => None,
+            Probe::Unreachable | Probe::Misaddressed(_) | Probe::Applicant(_) | Probe::FormerMember(_) => {
+                None
+            }
         }
     }
 }
@@ -89,6 +94,8 @@ pub(crate) enum Decision {
     Bootstrap(Vec<String>),
     /// Join the cluster whose members answer.
     Join,
+    /// Follow the members at these peer URLs.
+    Follow(Vec<String>),
     /// Probe again, for this reason.
     Wait(String),
 }
@@ -105,6 +112,11 @@ pub(crate) fn decide(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Deci
     if !serving.is_empty() {
         return Decision::Join;
     }
+    for probe in probes {
+        if let Probe::FormerMember(members) = probe {
+            return Decision::Follow(members.clone());
+        }
+    }
     match founders(own, cluster_id, probes) {
         Ok(names) => Decision::Bootstrap(names),
         Err(reason) => Decision::Wait(reason),
@@ -120,7 +132,7 @@ fn founders(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<St
         match probe {
             // Planted: bootstrap-without-all.
             Probe::Unreachable if planted::is("bootstrap-without-all") => names.push(url.clone()),
-            Probe::Unreachable => missing.push(url.clone()),
+            Probe::Unreachable | Probe::FormerMember(_) => missing.push(url.clone()),
             Probe::Misaddressed(why) => missing.push(format!("{url} ({why})")),
             Probe::Applicant(other) if other.settings() != own.settings() => {
                 return Err(format!(
@@ -279,7 +291,7 @@ mod tests {
                     let cluster = served.map_or(0, |known| known.cluster_id);
                     self.machines[at].data = Some(Data { cluster, acknowledged: true, has_served: true });
                 }
-                Decision::Wait(_) => {}
+                Decision::Wait(_) | Decision::Follow(_) => {}
             }
             decision
         }
@@ -356,7 +368,7 @@ mod tests {
                         match world.probe_all(at, true) {
                             Decision::Bootstrap(_) => bootstrapped += 1,
                             Decision::Join => joined += 1,
-                            Decision::Wait(_) => {}
+                            Decision::Wait(_) | Decision::Follow(_) => {}
                         }
                     }
                 }

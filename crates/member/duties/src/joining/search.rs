@@ -11,19 +11,18 @@ use peer::client::{self, ClientError};
 use super::admission::{AdmissionError, JoinRequest};
 use super::bootstrap::{Applicant, Decision, Known, Probe, decide};
 use super::repair::{Grant, RepairError, RepairRequest};
+use crate::calls::members::PROBE_TIMEOUT;
 use crate::calls::{self, Signing, Transport, members};
 
 /// The interval at which the addresses are probed.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The time limit of a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Asks who is at an address.
 pub(crate) async fn probe(network: &impl Transport, url: &str) -> Probe {
     match network.send(url, client::get(members::MEMBERS), Signing::Unsigned, PROBE_TIMEOUT).await {
         Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
-            apply::from_json(response.body()).map_or(Probe::Unreachable, Probe::Applicant)
+            let former = members::moved_to(&response).map(Probe::FormerMember);
+            apply::from_json(response.body()).map(Probe::Applicant).or(former).unwrap_or(Probe::Unreachable)
         }
         Ok(response) => members::decode(&response).map_or(Probe::Unreachable, Probe::Member),
         Err(ClientError::Io(_)) => network.diagnose(url).await,
@@ -44,6 +43,8 @@ pub enum ClusterToJoin {
         /// All members.
         members: Vec<Member>,
     },
+    /// It has moved from these machines to the members at these peer URLs.
+    Moved(Vec<String>),
 }
 
 /// Probes the addresses of `--join`, for as long as it takes to find or bootstrap the cluster. `cluster_id` is that of the
@@ -67,6 +68,13 @@ pub async fn find_cluster(
                     Ok(members) => return ClusterToJoin::Joined { peer_urls, members },
                     Err(reason) => reason,
                 }
+            }
+            Decision::Follow(urls) => {
+                let members = join_all(urls.iter().map(|url| probe(network, url))).await;
+                if members.iter().any(|probe| probe.member().is_some()) {
+                    return ClusterToJoin::Moved(urls);
+                }
+                format!("the cluster has moved to {}, where no member answers", urls.join(", "))
             }
             Decision::Wait(reason) => reason,
         };

@@ -11,13 +11,9 @@ use crate::config::Config;
 /// The interval of progress messages in the log.
 const TELL: Duration = Duration::from_secs(3);
 
-/// Converts the data directory if it is etcd's and the flags allow it, and finishes an interrupted replacement.
+/// Converts the data directory, which is etcd's.
 pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
     let dirs = config.dir();
-    recover(&dirs)?;
-    if config.no_takeover || !dirs.is_etcd() {
-        return Ok(());
-    }
     tracing::info!("data-dir" = %config.data_dir.display(), "taking over the data directory of etcd");
     let begun = Instant::now();
     let mut told = begun;

@@ -5,12 +5,12 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use apply::{Cluster, Member as Other};
+use duties::identity;
 use peer::{Events, Greeting, Measured, Peers, Receipt, Refusal, Settings};
 use raft::{Body, Message, NodeId, Raft};
 use tokio::sync::mpsc;
 
 use crate::member::Member;
-use crate::membership::identity;
 use crate::metrics::ETCD_VERSION;
 use crate::run::ThreadFailure;
 use crate::snapshots::transfer;
@@ -82,7 +82,8 @@ impl Events for PeerEvents {
     }
 
     fn accepts(&self, id: u64, origin: Option<&str>) -> bool {
-        self.member().is_some_and(|member| identity::with(&member, |own, view| own.accepts(view, id, origin)))
+        self.member()
+            .is_some_and(|member| identity::with(&*member, |own, view| own.accepts(view, id, origin)))
     }
 
     fn directories(&self, to: u64) -> peer::Directories {
@@ -90,7 +91,7 @@ impl Events for PeerEvents {
     }
 
     fn admit(&self, greeting: Greeting<'_>, urls: Vec<String>) -> Result<(), Refusal> {
-        self.member().map_or(Ok(()), |member| identity::admit(&member, greeting, urls))
+        self.member().map_or(Ok(()), |member| identity::admit(&*member, greeting, urls))
     }
 
     fn is_removed(&self, id: u64) -> bool {

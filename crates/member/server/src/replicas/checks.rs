@@ -166,7 +166,9 @@ async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
         Ok(source) if source.predecessor == lineage.incarnation => {
             Some(two_sides(&format!("{url} belongs to a cluster that has been promoted from this one")))
         }
-        Ok(source) if source.cluster_id != member.cluster_id() || source.leader == 0 => None,
+        Ok(source) if source.leader == 0 => None,
+        // At any other URL, a restore has changed the cluster ID.
+        Ok(source) if source.cluster_id != member.cluster_id() && siblings.contains(url) => None,
         // It is fenced for good.
         Ok(source) if lineage.is_continuous && source.incarnation == lineage.predecessor => None,
         Ok(source) if source.incarnation != lineage.incarnation => Some(format!(

@@ -1,13 +1,4 @@
-//! Decides at a start whether a data directory is a member's or a replica's, and makes the changes between the two.
-//!
-//! | directory | without `--replica-of` | with `--replica-of` |
-//! |---|---|---|
-//! | empty | a new member | fetches a snapshot |
-//! | a replica's | a member with `--join`, else refused | follows |
-//! | a member's | a member | refused, since the source may lack its writes |
-//! | a promoted replica's | a member | a member if the flag is unchanged, else refused |
-//! | a member's that has handed over | a fenced member, until the successor serves | becomes a replica at once |
-//! | a former member's | follows | follows |
+//! The steps of a start that create the data directory of a replica, or change it to a member's or back.
 //!
 //! Every change can be interrupted, and the next start repeats it.
 
@@ -16,7 +7,7 @@ use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::cairnpb::{Promotion, Replica};
+use api::cairnpb::Replica;
 use api::etcdserverpb::Metadata;
 use apply::{Machine, Shared};
 use backend::{Backend, Storage, Target};
@@ -28,13 +19,13 @@ use futures_util::stream::FuturesUnordered;
 use prost::Message as _;
 use raft::{HardState, SnapshotMeta};
 use replica::wire::{Call, Position, Reason, Reports, Request, Response, Source};
-use replica::{Error, Learned, Link as _};
+use replica::{Error, Link as _};
 use wal::Wal;
 
 use super::record::{Record, Stage, UNREADABLE};
 use super::{follower, link, random_id};
 use crate::bootstrap::{self, StartError};
-use crate::config::{ClusterState, Config};
+use crate::config::Config;
 
 /// The time limit of a greeting, and the pause between two attempts to fetch the first snapshot.
 const GREETING: Duration = Duration::from_secs(5);
@@ -44,7 +35,9 @@ const LOG_EVERY: u64 = 100;
 
 /// The files that bind a directory to one member of one cluster. A replica has no use for them, and they would mislead it once it
 /// is a member again.
-const MEMBER_FILES: [StateFile; 8] = [
+const MEMBER_FILES: [StateFile; 10] = [
+    StateFile::Standbys,
+    StateFile::FormerSources,
     StateFile::HandedOver,
     StateFile::DirectoryIds,
     StateFile::BeganEmpty,
@@ -55,102 +48,29 @@ const MEMBER_FILES: [StateFile; 8] = [
     StateFile::Repair,
 ];
 
-/// The role of a data directory.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Role {
-    /// A member, with the promotion that has made it one.
-    Member(Option<Promotion>),
-    /// A replica, with what it has learned about other processes.
-    Replica(Learned),
-    /// A replica whose data continue in the cluster of `--join`. It must be admitted there, and then [`join_with_data`].
-    Joining,
-}
-
 fn io_error(path: &Path) -> impl Fn(io::Error) -> StartError {
     move |error| StartError::Io(path.to_owned(), error)
 }
 
-/// Brings the data directory into the role that it has with these settings. A new replica waits here for a source.
-///
-/// # Errors
-/// The directory does not fit the settings, all sources refuse, or the disk has failed.
-pub async fn prepare_role(config: &Config) -> Result<Role, StartError> {
-    let refusal = |what: &str| Err(StartError::NotOurs(config.data_dir.clone(), what.to_owned()));
-    let (dir, has_flag) = (config.dir(), !config.replica_of.is_empty());
-    bootstrap::takeover::recover(&dir)?;
-    loop {
-        let Some(found) = Record::read(config).map_err(unreadable)? else {
-            if !has_flag {
-                return Ok(Role::Member(None));
-            }
-            match has_files(dir.member()) || config.holds_member() {
-                true => retire(config)?,
-                false => fetch_data(config, None).await?,
-            }
-            continue;
-        };
-        let has_sources = has_flag || found.was_member;
-        match found.stage.clone() {
-            Stage::Fetched | Stage::Following { .. }
-                if !has_sources && config.join.is_empty() || config.force_new_cluster =>
-            {
-                return refusal(
-                    "this is the data directory of a replica. Start it with --replica-of and without --force-new-cluster; \
-                     `cairn replica promote` then turns it into a cluster, also while its sources are down. To make it a member \
-                     of its cluster, start it with --join",
-                );
-            }
-            Stage::Fetched | Stage::Following { .. } if found.differs_from.is_some() => {
-                fetch_data(config, Some(&found)).await?
-            }
-            Stage::Following { .. } if has_sources => return Ok(Role::Replica(found.learned)),
-            Stage::Following { .. } => return check_join(config, &found).await.map(|()| Role::Joining),
-            Stage::Fetched => {
-                let _lock = dir.lock()?;
-                MEMBER_FILES.into_iter().try_for_each(|file| dir.remove(file))?;
-                begin_log(config, (found.id, found.cluster_id), &open_store(config, &dir)?)?;
-                Record { stage: Stage::Following { claim: None }, ..found }.write(&dir)?;
-            }
-            Stage::Promoting { incarnation, age } => promote(config, found, incarnation, age)?,
-            Stage::Promoted { sources, .. } if !config.replica_of.iter().all(|url| sources.contains(url)) => {
-                retire(config)?
-            }
-            Stage::Promoted { is_planned, last_revision, first_revision, age, .. } => {
-                let peer_urls = config.peer_urls.clone();
-                return Ok(Role::Member(Some(Promotion {
-                    is_planned,
-                    last_revision,
-                    age,
-                    first_revision,
-                    peer_urls,
-                })));
-            }
-        }
+/// Gives a replica whose store is complete a new WAL.
+pub(crate) fn begin_following(config: &Config, record: Record) -> Result<(), StartError> {
+    let dir = config.dir();
+    let _lock = dir.lock()?;
+    MEMBER_FILES.into_iter().try_for_each(|file| dir.remove(file))?;
+    begin_log(config, (record.id, record.cluster_id), &open_store(config, &dir)?)?;
+    Ok(Record { stage: Stage::Following { claim: None }, ..record }.write(&dir)?)
+}
+
+/// Notes that the present `--replica-of` no longer counts.
+pub(crate) fn keep_former_sources(config: &Config) -> Result<(), datadir::Error> {
+    if config.replica_of.is_empty() {
+        return Ok(());
     }
+    config.dir().create()?;
+    config.dir().write(StateFile::FormerSources, &config.replica_of)
 }
 
-/// Whether the member in the data directory has been a replica, or is about to stop being one. None if it has never been one.
-fn has_left_its_source(config: &Config) -> Option<bool> {
-    let record = Record::read(config).ok()??;
-    Some(matches!(record.stage, Stage::Promoting { .. } | Stage::Promoted { .. }))
-}
-
-/// Whether the member in the data directory is a promoted replica.
-pub fn is_promoted(config: &Config) -> bool {
-    has_left_its_source(config) == Some(true)
-}
-
-/// Whether this start finishes a promotion, so that the cluster has never had another member.
-pub fn is_promoting(config: &Config) -> bool {
-    matches!(Record::read(config), Ok(Some(Record { stage: Stage::Promoting { .. }, .. })))
-}
-
-/// Whether the data directory is a replica's, or becomes one with these settings.
-pub fn is_replica(config: &Config) -> bool {
-    has_left_its_source(config).map_or(!config.replica_of.is_empty(), |has_left| !has_left)
-}
-
-fn unreadable(error: datadir::Error) -> StartError {
+pub(crate) fn unreadable(error: datadir::Error) -> StartError {
     match error {
         datadir::Error::Damaged(path) => StartError::Damaged(path, UNREADABLE.to_owned()),
         error => error.into(),
@@ -170,26 +90,24 @@ fn settle(config: &Config) -> Result<(u64, Position, apply::Lineage), StartError
     ))
 }
 
-/// Makes a replica of a member that has handed over, and refuses any other. Entries after the handover change no data, so it does
+/// Makes a replica of a member that has handed over. Entries after the handover change no data, so it does
 /// not matter whether they are committed.
-fn retire(config: &Config) -> Result<(), StartError> {
+pub(crate) fn retire(config: &Config) -> Result<(), StartError> {
     let dir = config.dir();
-    let Some(successor) = dir.read(StateFile::HandedOver).map_err(unreadable)? else {
-        return Err(StartError::NotOurs(config.data_dir.clone(), MEMBERS_DIRECTORY.to_owned()));
-    };
+    let differs_from = dir.read(StateFile::HandedOver).map_err(unreadable)?;
     let _lock = dir.lock()?;
     let former = |cluster_id| Record::of_former_member(cluster_id, config.replica_of.clone());
     let record = match dir.has_wal().then(|| settle(config)) {
         Some(Ok((cluster_id, ..))) => former(cluster_id),
         Some(Err(error)) if !error.is_damage() => return Err(error),
         // The successor has all the data. An earlier release that was interrupted here may have moved the WAL aside.
-        _ => Record { differs_from: Some(successor), ..former(0) },
+        _ => Record { differs_from, ..former(0) },
     };
     Ok(record.write(&dir)?)
 }
 
 /// Waits until a process at `--join` confirms that its log continues the data of this replica. Raft would not notice another history.
-async fn check_join(config: &Config, record: &Record) -> Result<(), StartError> {
+pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), StartError> {
     let (cluster_id, position, lineage) = config.dir().lock().map(|_lock| settle(config))??;
     let (link, incarnation, call) =
         (link::of(config), lineage.incarnation, Some(Call::Feed(Reports::default())));
@@ -230,25 +148,18 @@ async fn check_join(config: &Config, record: &Record) -> Result<(), StartError> 
     Ok(())
 }
 
-/// Makes a member of a replica in the role [`Role::Joining`], which the cluster in `initial_cluster` has admitted.
-///
-/// # Errors
-/// That cluster is not the replica's, or the disk has failed.
-pub fn join_with_data(config: &Config) -> Result<(), StartError> {
+/// Makes a member of a replica that the cluster in `initial_cluster` has admitted.
+pub(crate) fn join_with_data(config: &Config, record: &Record) -> Result<(), StartError> {
     let dir = config.dir();
     let _lock = dir.lock()?;
-    let other = || StartError::Cluster("--join: this replica has the data of another cluster".to_owned());
-    let record = Record::read(config)?.ok_or_else(other)?;
-    if config.cluster_state != ClusterState::Existing {
-        return Err(other());
-    }
     // After a crash, the next start makes a replica's WAL again.
     Record { stage: Stage::Fetched, ..record.clone() }.write(&dir)?;
     MEMBER_FILES.into_iter().try_for_each(|file| dir.remove(file))?;
     let first = bootstrap::prepare_join(config)?;
     if first.cluster_id != record.cluster_id {
-        return Err(other());
+        return Err(StartError::Cluster("--join: this replica has the data of another cluster".to_owned()));
     }
+    keep_former_sources(config)?;
     begin_log(config, (first.id, first.cluster_id), &open_store(config, &dir)?)?;
     [StateFile::ReplicaCurrentAt, StateFile::ReplicaRival, StateFile::Replica]
         .into_iter()
@@ -258,14 +169,6 @@ pub fn join_with_data(config: &Config) -> Result<(), StartError> {
         "the replica joins its cluster with the present data"
     );
     Ok(())
-}
-
-const MEMBERS_DIRECTORY: &str = "this is the data directory of a member, and it may have writes that the sources in --replica-of \
-    lack. Nothing was changed. To run the member, remove --replica-of. To run a replica, move the directory away, or name another \
-    --data-dir (and --wal-dir, if it is set)";
-
-fn has_files(dir: &Path) -> bool {
-    fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 fn open_store(config: &Config, dir: &DataDir) -> Result<Backend, StartError> {
@@ -297,19 +200,28 @@ fn begin_log(config: &Config, (id, cluster_id): (u64, u64), backend: &Backend) -
     wal.append_install(&meta, &state).and_then(|()| wal.sync()).map_err(StartError::Wal)
 }
 
-/// Fetches a snapshot for a new replica, or for the `known` one whose data differ from the cluster's.
-async fn fetch_data(config: &Config, known: Option<&Record>) -> Result<(), StartError> {
+/// Fetches a snapshot for a new replica, or for the `known` one whose data differ from the cluster's. `moved_to` has the
+/// members, if this machine was one before it was emptied.
+pub(crate) async fn fetch_data(
+    config: &Config,
+    known: Option<&Record>,
+    moved_to: &[String],
+) -> Result<(), StartError> {
     config.secret.demand();
-    let (id, mut last_problems) = (known.map_or_else(random_id, |known| known.id), Vec::new());
-    let learned =
-        known.iter().flat_map(|known| &known.learned.members).filter(|url| !config.replica_of.contains(url));
+    let record = match known {
+        Some(known) => known.clone(),
+        None if moved_to.is_empty() => Record::new(random_id(), 0),
+        None => Record::of_former_member(0, moved_to.to_vec()),
+    };
+    let mut last_problems = Vec::new();
+    let learned = record.learned.members.iter().filter(|url| !config.replica_of.contains(url));
     let urls: Vec<&str> = config.replica_of.iter().chain(learned).map(String::as_str).collect();
     let mut attempt = 0;
     loop {
         let mut problems = Vec::new();
-        for (url, greeting) in greet(config, &urls, known.and_then(|known| known.differs_from)).await? {
+        for (url, greeting) in greet(config, &urls, record.differs_from).await? {
             let error = match greeting {
-                Ok(source) => match create_from(config, id, (url, &source), known).await? {
+                Ok(source) => match create_from(config, &record, (url, &source)).await? {
                     Ok(()) => return Ok(()),
                     Err(error) => error,
                 },
@@ -391,24 +303,24 @@ impl Drop for NewDataDir<'_> {
 /// One attempt at one source. The outer error is this machine's, and the inner one the source's.
 async fn create_from(
     config: &Config,
-    id: u64,
+    record: &Record,
     (url, source): (&str, &Source),
-    known: Option<&Record>,
 ) -> Result<Result<(), Error>, StartError> {
     let dir = config.dir();
     let _new = (!dir.root().exists()).then(|| NewDataDir(dir.root()));
     let repair = || Replacement::Repair(backup::time_text(backup::unix_time()).replace(':', ""));
-    let _lock = known.map(|_| dir.lock()).transpose()?;
-    let staged = dir.stage(known.map_or(Replacement::Create, |_| repair()))?;
+    let has_data = record.differs_from.is_some();
+    let _lock = has_data.then(|| dir.lock()).transpose()?;
+    let staged = dir.stage(if has_data { repair() } else { Replacement::Create })?;
 
     let file = staged.dir().member().join("fetched");
     let report = Replica {
-        id,
+        id: record.id,
         name: config.name.clone(),
         client_urls: config.client_urls.clone(),
         ..Replica::default()
     };
-    let request = Request { replica: id, report: Some(report), ..Request::default() };
+    let request = Request { replica: record.id, report: Some(report), ..Request::default() };
     let meta: SnapshotMeta = match follower::fetch(&link::of(config), url, (request, 0), &file).await {
         Ok(meta) => meta,
         Err(error @ Error::Disk(_)) => return Err(StartError::Cluster(format!("{url} {error}"))),
@@ -425,11 +337,16 @@ async fn create_from(
         return Ok(Err(Error::Failed("it has changed during the transfer".to_owned())));
     }
     fs::remove_file(&file).map_err(io_error(&file))?;
-    let (learned, was_member) =
-        known.map(|known| (known.learned.clone(), known.was_member)).unwrap_or_default();
-    Record { learned, was_member, ..Record::new(id, source.cluster_id) }.write(staged.dir())?;
+    let fetched = Record {
+        cluster_id: source.cluster_id,
+        stage: Stage::Fetched,
+        differs_from: None,
+        first_incarnation: record.first_incarnation.or(Some(incarnation)),
+        ..record.clone()
+    };
+    fetched.write(staged.dir())?;
     let kept = staged.commit()?;
-    if known.is_some() {
+    if has_data {
         tracing::warn!(path = %kept.member.display(), "moved the former files aside; they can be deleted");
     }
     tracing::info!(source = url, "snapshot-index" = meta.index.0, "created a replica from a snapshot");
@@ -443,7 +360,10 @@ fn bump(age: i64) -> u64 {
 }
 
 /// Makes a member of the replica: first its store, in one transaction, then its WAL, and the record last.
-fn promote(config: &Config, record: Record, incarnation: u64, age: i64) -> Result<(), StartError> {
+pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError> {
+    let Stage::Promoting { incarnation, age, failover } = record.stage else {
+        unreachable!("a promotion in the stage {:?}", record.stage)
+    };
     let dir = config.dir();
     let _lock = dir.lock()?;
     let backend = open_store(config, &dir)?;
@@ -462,8 +382,12 @@ fn promote(config: &Config, record: Record, incarnation: u64, age: i64) -> Resul
         (shared.cluster.get().lineage.is_continuous, shared.store.current_revision());
     let last_revision =
         if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(bump(age)) };
-    let origin =
-        Origin { state: Some(format!("{incarnation:016x}")), revision: first_revision, ..Origin::default() };
+    let origin = Origin {
+        state: Some(format!("{incarnation:016x}")),
+        revision: first_revision,
+        failover,
+        ..Origin::default()
+    };
     origin.write(&dir)?;
     let stage = Stage::Promoted {
         sources: config.replica_of.clone(),

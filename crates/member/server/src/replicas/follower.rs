@@ -15,7 +15,6 @@ use backend::Target;
 use bytes::Bytes;
 use duties::Latch;
 use engine::{Answer, Leadership, LogJob, RequestId};
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use raft::{Entry, EntryKind, HardState, Index, Persist, PersistId, Proposal, Snapshot, SnapshotMeta, Term};
 use replica::wire::{Call, Leases, Position, Request};
@@ -25,17 +24,14 @@ use service::renewals::Renewed;
 use tokio::sync::watch;
 
 use super::record::{self, Rival, Stage};
-use super::{change_record, flush, hashes, promotion};
+use super::{change_record, flush, hashes, promotion, rejoin};
 use crate::config::Config;
 use crate::member::Member;
 use crate::snapshots::incoming_path;
 use crate::spawn;
 
 /// The interval at which a replica updates its files, and checks for damage.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// The time limit of a greeting of the machines of `--join`, and its interval while the members stay the same.
-const JOIN_GREETING: Duration = Duration::from_secs(2);
-const JOIN_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of a replica.
 pub(crate) struct Follower {
@@ -55,6 +51,8 @@ pub(crate) struct Follower {
     pub(super) quota: apply::Quota,
     /// The settings that apply then.
     pub(super) as_member: BTreeMap<String, String>,
+    /// Its machine was a member until the cluster moved.
+    pub(crate) was_member: bool,
     pub(super) stop: Latch,
 }
 
@@ -62,7 +60,7 @@ impl Follower {
     /// A replica whose last entry is `position`.
     pub(crate) fn new(
         config: &Config,
-        learned: Learned,
+        (learned, was_member): (Learned, bool),
         position: Position,
         (quota, as_member): (apply::Quota, BTreeMap<String, String>),
     ) -> Follower {
@@ -81,6 +79,7 @@ impl Follower {
             announcements: tokio::sync::Mutex::new(()),
             rival_noted_at: Mutex::default(),
             quota,
+            was_member,
             as_member,
             stop: Latch::default(),
         }
@@ -202,7 +201,8 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
             () = stop.wait() => Ok(()),
             () = follow => Ok(()),
             () = hashes::monitor(member, upstream) => Ok(()),
-            () = rejoin(member, upstream) => Ok(()),
+            () = rejoin::monitor(member) => Ok(()),
+            never = duties::calls::standbys::report(member) => match never {},
             damage = monitor(member, upstream) => {
                 Err(format!("the replica's data are damaged; start it with an empty data directory: {damage}"))
             }
@@ -232,45 +232,6 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
             let _ = spawn::blocking(move || of(&member).note_current(&member, at)).await;
         }
     }
-}
-
-/// Restarts a former member as one that joins, once its `--join` leads to itself and to a member again. Never returns.
-async fn rejoin(member: &Member, upstream: &Upstream) {
-    let config = member.config();
-    let mut greeted: Option<(Duration, Vec<String>)> = None;
-    while config.replica_of.is_empty() && !config.join.is_empty() {
-        duties::sleep_until_aligned_tick(member, INTERVAL).await;
-        let may_join = || upstream.is_current(member.now()) && member.cluster().lineage.fence.is_none();
-        let members = member.member_urls();
-        let is_due = greeted
-            .as_ref()
-            .is_none_or(|(at, known)| member.now() >= *at + JOIN_INTERVAL || *known != members);
-        if !is_due || !may_join() {
-            continue;
-        }
-        greeted = Some((member.now(), members));
-        if is_among_its_machines(member).await
-            && may_join()
-            && let Ok(_promoting) = of(member).promoting.try_lock()
-            && change_record(member, |record| record.was_member = false).await.is_ok()
-        {
-            member.replication.restart.set();
-            break;
-        }
-    }
-    std::future::pending().await
-}
-
-/// Whether this process and a member respond at the addresses of `--join`, which need not be spelled as their peer URLs are. A
-/// standby with the settings of its members names only them.
-async fn is_among_its_machines(member: &Member) -> bool {
-    let greet = |url| member.send(url, Request::default(), JOIN_GREETING);
-    let responses = join_all(member.config().join.iter().map(String::as_str).map(greet)).await;
-    let cluster = member.cluster();
-    let sources = responses.iter().flatten().map(|response| &response.source);
-    let mut ours = sources.filter(|source| source.incarnation == cluster.lineage.incarnation);
-    ours.clone().any(|source| source.id == member.id())
-        && ours.any(|source| cluster.members.contains_key(&source.id))
 }
 
 /// Fetches a snapshot into the file `path`, which is durable and verified afterwards, or removed.

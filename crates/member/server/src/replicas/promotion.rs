@@ -10,7 +10,8 @@ use api::cairnpb::promote_replica_request::Action;
 use api::cairnpb::promotion_check::Verdict;
 use api::cairnpb::{PromoteReplicaResponse, Promotion, PromotionCheck};
 use apply::{ChangeFence, Lineage};
-use duties::AutoCompaction;
+use backup::Failover;
+use duties::{AutoCompaction, IdentityHost as _};
 use futures_util::future::join_all;
 use replica::fence::{self, Claim, FenceError, FenceHost};
 use replica::wire::{Call, Reason, Refusal, Request};
@@ -129,6 +130,9 @@ async fn take_step(
     }
     change_record(member, |_| {}).await.map_err(unwritable)?;
     if action == Action::Unplanned {
+        let failover = Failover { predecessor: lineage.incarnation, at: member.unix_millis() };
+        // A copy of a running cluster does not replace it.
+        let is_copy = force && matches!(timeout(CATCH_UP, follower.upstream.read_index()).await, Ok(Some(_)));
         let (checks, _) =
             passed(checks::run(member, follower, if force { Plan::Forced } else { Plan::Unplanned }).await)?;
         let (incarnation, promoted) =
@@ -137,7 +141,9 @@ async fn take_step(
         if let Some(objection) = announce(member, follower, &notice).await.filter(|_| !force) {
             return Err(PromotionError::Refused(checks::two_sides(&objection)));
         }
-        decide(member, random_id(), checks::age(member, follower)).await.map_err(unwritable)?;
+        decide(member, random_id(), checks::age(member, follower), (!is_copy).then_some(failover))
+            .await
+            .map_err(unwritable)?;
         return Ok((true, checks));
     }
     fence::own_fence(member, claim)?;
@@ -153,7 +159,7 @@ async fn take_step(
         fence::raise(member, lineage.fence_number, members).await?;
     }
     if action == Action::Planned {
-        decide(member, fence::hand_over(member, claim).await?, 0).await.map_err(FenceError::Disk)?;
+        decide(member, fence::hand_over(member, claim).await?, 0, None).await.map_err(FenceError::Disk)?;
     }
     Ok((!was_fenced || action == Action::Planned, checks))
 }
@@ -176,8 +182,9 @@ fn claim(member: &Member) -> io::Result<Option<Claim>> {
 }
 
 /// Takes the last step of a promotion.
-async fn decide(member: &Member, incarnation: u64, age: i64) -> io::Result<()> {
-    change_record(member, move |record| record.stage = Stage::Promoting { incarnation, age }).await?;
+async fn decide(member: &Member, incarnation: u64, age: i64, failover: Option<Failover>) -> io::Result<()> {
+    change_record(member, move |record| record.stage = Stage::Promoting { incarnation, age, failover })
+        .await?;
     member.replication.restart.set();
     Ok(())
 }
@@ -185,7 +192,7 @@ async fn decide(member: &Member, incarnation: u64, age: i64) -> io::Result<()> {
 /// Takes the last step if the cluster has handed over to this replica.
 async fn finish(member: &Member, claim: Claim) -> io::Result<bool> {
     let Some(incarnation) = fence::granted(&member.cluster().lineage, claim) else { return Ok(false) };
-    decide(member, incarnation, 0).await.map(|()| true)
+    decide(member, incarnation, 0, None).await.map(|()| true)
 }
 
 /// Finishes a promotion that was interrupted after the handover, since no side serves until then.

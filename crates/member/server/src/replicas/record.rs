@@ -5,9 +5,12 @@
 //! | `replica` | the directory is a replica's, or was one: [`Record`] |
 //! | `replica-current-at` | when the replica was last known to be current |
 //! | `replica-rival` | another replica has announced its promotion: [`Rival`] |
+//! | `former-sources` | the `--replica-of` that is ignored, since the replica has joined its cluster |
 //! | `handed-over` | the cluster of this member has handed over to this incarnation, which therefore has all of its data |
 
+use backup::Failover;
 use datadir::{DataDir, Error, StateFile};
+use duties::start::Role;
 use replica::Learned;
 use serde::{Deserialize, Serialize};
 
@@ -18,23 +21,26 @@ pub(super) const UNREADABLE: &str = "the file is damaged, or a later release has
 
 /// The identity of a replica, and how far it has come.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(crate) struct Record {
     pub(super) id: u64,
     pub(super) cluster_id: u64,
-    pub(super) stage: Stage,
+    pub(crate) stage: Stage,
     #[serde(flatten)]
-    pub(super) learned: Learned,
+    pub(crate) learned: Learned,
     /// It was a member until its cluster handed over, so it needs no `--replica-of`.
     #[serde(default)]
-    pub(super) was_member: bool,
+    pub(crate) was_member: bool,
     /// Its data differ from those of this incarnation, and must be fetched again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) differs_from: Option<u64>,
+    /// The incarnation of its first snapshot. Release 0.2.0 notes none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) first_incarnation: Option<u64>,
 }
 
 /// The stages, in their order. A start continues `Fetched` and `Promoting` to the next one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     /// The store has the state, and the WAL must be replaced.
     Fetched,
     /// The replica follows. It has asked the fence with this number to hand over to this incarnation, if `claim` is set.
@@ -44,6 +50,8 @@ pub(super) enum Stage {
         #[serde(rename = "life")]
         incarnation: u64,
         age: i64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        failover: Option<Failover>,
     },
     /// It is a member. `sources` was its `--replica-of`.
     Promoted { sources: Vec<String>, is_planned: bool, last_revision: i64, first_revision: i64, age: i64 },
@@ -85,6 +93,7 @@ impl Record {
             learned: Learned::default(),
             was_member: false,
             differs_from: None,
+            first_incarnation: None,
         }
     }
 
@@ -97,8 +106,18 @@ impl Record {
         }
     }
 
+    pub(crate) fn role(&self) -> Role {
+        match self.stage {
+            Stage::Promoting { .. } => Role::Promoting,
+            Stage::Promoted { .. } => Role::Promoted,
+            _ if self.differs_from.is_some() => Role::Diverged,
+            Stage::Fetched => Role::Fetched,
+            Stage::Following { .. } => Role::Following,
+        }
+    }
+
     /// None if there is none.
-    pub(super) fn read(config: &Config) -> Result<Option<Record>, Error> {
+    pub(crate) fn read(config: &Config) -> Result<Option<Record>, Error> {
         config.dir().read(StateFile::Replica)
     }
 
@@ -147,7 +166,10 @@ mod tests {
         for (json, stage) in [
             (r#""Fetched""#, Stage::Fetched),
             (r#"{"Following":{"claim":[0,9]}}"#, Stage::Following { claim: Some((0, 9)) }),
-            (r#"{"Promoting":{"life":9,"age":-1}}"#, Stage::Promoting { incarnation: 9, age: -1 }),
+            (
+                r#"{"Promoting":{"life":9,"age":-1}}"#,
+                Stage::Promoting { incarnation: 9, age: -1, failover: None },
+            ),
             (
                 r#"{"Promoted":{"sources":["u"],"is_planned":true,"last_revision":5,"first_revision":5,"age":0}}"#,
                 promoted,

@@ -22,7 +22,7 @@ use super::pending::{Pending, Task, poll};
 use super::plan::Time;
 use crate::disk::Disk;
 
-/// The id of the only cluster.
+/// The id of the first cluster.
 pub(crate) const CLUSTER: u64 = 1;
 
 /// What such a process waits for.

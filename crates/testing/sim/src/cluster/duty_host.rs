@@ -15,14 +15,15 @@ use bytes::Bytes;
 use clock::Clock;
 use duties::backups::Confirmations;
 use duties::compaction::CompactionProgress;
+use duties::identity::SharedIdentity;
 use duties::joining::Admissions;
 use duties::leadership::{self, LeaderState};
 use duties::repair::record::{LastRepair, Obstacle, RepairRecord};
 use duties::repair::{RepairFiles, Repairs};
 use duties::snapshots::Snapshots;
 use duties::{
-    AutoCompaction, CompactionHost, CorruptionHost, DutySettings, LocalMember, Measurement, MembershipHost,
-    Phases, ProposalError, RepairHost, ScrubHost, Signing, Transport,
+    AutoCompaction, CompactionHost, CorruptionHost, DutySettings, IdentityHost, LocalMember, Measurement,
+    MembershipHost, Phases, ProposalError, RepairHost, ScrubHost, Signing, Transport,
 };
 use engine::{Engine, Error};
 use http::{HeaderValue, Request, Response, StatusCode};
@@ -44,6 +45,7 @@ const DISCONNECTED_AFTER: Time = 2 * SECOND;
 /// The state of one member's duties.
 pub(crate) struct DutyState {
     pub(crate) settings: DutySettings,
+    pub(crate) identity: SharedIdentity,
     pub(crate) phases: Phases,
     pub(crate) leadership: LeaderState,
     pub(crate) compaction: CompactionProgress,
@@ -57,9 +59,15 @@ pub(crate) struct DutyState {
 }
 
 impl DutyState {
-    pub(crate) fn new(settings: DutySettings, record: RecordFile, process: u64) -> DutyState {
+    pub(crate) fn new(
+        settings: DutySettings,
+        identity: SharedIdentity,
+        record: RecordFile,
+        process: u64,
+    ) -> DutyState {
         DutyState {
             settings,
+            identity,
             phases: Phases::default(),
             leadership: LeaderState::default(),
             compaction: CompactionProgress::default(),
@@ -98,6 +106,9 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         name: name.map_or_else(|| format!("m{machine}"), str::to_owned),
         peer_urls: vec![peer_url(machine)],
         client_urls: vec![format!("http://m{machine}:2379")],
+        join: (0..plan.members).filter(|_| joins).map(peer_url).collect(),
+        initial_cluster: BTreeMap::new(),
+        lone_start_delay: Duration::from_millis(250),
         secret: peer::Secret::default(),
         heartbeat: Duration::from_micros(plan.tick),
         election_timeout: Duration::from_micros(plan.election_timeout()),
@@ -295,7 +306,7 @@ impl CorruptionHost for Thread<'_> {
     }
 
     fn first_state(&self) -> Option<HeaderValue> {
-        None
+        self.shared_identity().lock().origin_name()?.parse().ok()
     }
 
     fn damage(&self) -> Option<String> {
@@ -323,6 +334,20 @@ impl RepairHost for Thread<'_> {
 
     fn has_etcd_peer(&self) -> bool {
         false
+    }
+}
+
+impl IdentityHost for Thread<'_> {
+    fn shared_identity(&self) -> &SharedIdentity {
+        &self.member.duties.identity
+    }
+
+    fn dials(&self, id: u64) -> bool {
+        !self.cluster().removed.contains(&id)
+    }
+
+    fn unix_millis(&self) -> u64 {
+        self.env(|env| env.unix_millis(self.member.process_id.0))
     }
 }
 

@@ -9,6 +9,7 @@ use super::duty_host::RecordFile;
 use super::event::{Event, ProcessId};
 use super::floors::FloorCounts;
 use super::network::Network;
+use super::peers::Headers;
 use super::plan::{FaultCounts, Plan, SECOND, Time};
 use crate::Random;
 use crate::queue::Queue;
@@ -52,6 +53,8 @@ pub(crate) struct Env {
     pub(crate) records: Vec<RecordFile>,
     /// The bodies with which processes without a running member respond on their peer ports, by machine.
     pub(crate) placeholders: BTreeMap<usize, Bytes>,
+    /// What each process presents to its peers.
+    pub(crate) headers: BTreeMap<ProcessId, Headers>,
     /// Members that the cluster has just added, with their machines. The event loop takes them.
     pub(crate) added: Vec<(u64, usize)>,
     /// A member whose hashes differ from all others.
@@ -88,6 +91,7 @@ impl Env {
             apply_delay: vec![0; machines],
             records: (0..machines).map(|_| RecordFile::default()).collect(),
             placeholders: BTreeMap::new(),
+            headers: BTreeMap::new(),
             added: Vec::new(),
             wrong_hashes: None,
             corrupt: None,
@@ -121,6 +125,11 @@ impl Env {
         if let Err(violation) = checked {
             self.violation.get_or_insert(violation);
         }
+    }
+
+    /// The wall clock of a machine for its outages, in milliseconds. Those of two machines differ by hours.
+    pub(crate) fn unix_millis(&self, machine: usize) -> u64 {
+        1_700_000_000_000 + self.now() / 1000 + machine as u64 * 3_600_000
     }
 
     /// The wall clock of a machine. Every start puts it ahead by two days, since a member is repaired once a day at most.

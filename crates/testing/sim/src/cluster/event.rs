@@ -56,7 +56,7 @@ pub(crate) enum MemberEvent {
     Scrub,
     /// The check before a snapshot has ended, and permits it or not.
     MakeSnapshot(NodeId, bool),
-    Messages(Vec<Message>),
+    Messages(Vec<(ProcessId, Message)>),
     /// A snapshot with its body, its sender, and the time at which the transfer began.
     SnapshotBody(Box<Message>, Vec<u8>, ProcessId, Time),
     /// The transfer that began at this time has ended, with success or without.
@@ -79,6 +79,8 @@ pub(crate) enum MemberEvent {
     ProcessResumed,
     /// The cluster has removed the member for its repair, and its process restarts.
     RestartForRepair,
+    /// The member exits for this reason, since it has found another cluster or history.
+    GiveWay(String),
     /// The member with this id was removed, and stops.
     Removed(u64),
 }
@@ -91,6 +93,7 @@ impl MemberEvent {
             MemberEvent::Start
             | MemberEvent::Tick
             | MemberEvent::Removed(_)
+            | MemberEvent::GiveWay(_)
             | MemberEvent::RestartForRepair => ThreadName::Clock,
             MemberEvent::WriteLog => ThreadName::Log,
             MemberEvent::Apply => ThreadName::Apply,

@@ -3,6 +3,7 @@
 use api::etcdserverpb::CompactionRequest;
 use duties::{leadership, membership};
 
+use super::applicants::CLUSTER;
 use super::event::{Event, MemberEvent, Repair};
 use super::member::Identity;
 use super::network::{Link, peer_url};
@@ -349,7 +350,8 @@ impl FaultInjector<'_> {
     /// Starts the machine of a member that the cluster has added. A hurried operator promotes it at once, if it is a learner.
     pub(crate) fn start_added_member(&mut self, id: u64, machine: usize) {
         if self.world.slots[machine].identity.is_none() {
-            self.world.slots[machine].identity = Some(Identity { id, founders: Vec::new(), name: None });
+            self.world.slots[machine].identity =
+                Some(Identity { id, cluster_id: CLUSTER, founders: Vec::new(), name: None });
             self.world.env.machines.insert(id, machine);
             self.world.env.queue.after(self.world.env.plan.tick, Event::Start(machine));
             self.promote_member();

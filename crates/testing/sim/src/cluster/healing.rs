@@ -76,7 +76,7 @@ pub(crate) fn replace_members(seed: u64) -> Checked {
     world.verifier().check_final_state()
 }
 
-fn wait_until_all_names_vote(world: &mut World) -> Checked {
+pub(crate) fn wait_until_all_names_vote(world: &mut World) -> Checked {
     let deadline = world.env.now() + HEALS_WITHIN;
     while !world.joins().all_names_vote() {
         ensure!(

@@ -346,10 +346,15 @@ impl Member {
         // A transport may deliver a message twice if raft ignores the second copy. Raft would append a proposal again, so
         // the streams never send one twice.
         if let Some(time) = second.filter(|_| !matches!(message.body, Body::Propose { .. })) {
-            env.queue.at(time, Event::Member(receiver, MemberEvent::Messages(vec![message.clone()])));
+            env.queue.at(
+                time,
+                Event::Member(receiver, MemberEvent::Messages(vec![(self.process_id, message.clone())])),
+            );
         }
         match first {
-            Some(time) => env.queue.at(time, Event::Member(receiver, MemberEvent::Messages(vec![message]))),
+            Some(time) => env
+                .queue
+                .at(time, Event::Member(receiver, MemberEvent::Messages(vec![(self.process_id, message)]))),
             // Sometimes the stream breaks, and the sender notices.
             None if env.random.one_in(20) => {
                 env.queue.after(MILLISECOND, Event::Member(self.process_id, MemberEvent::Unreachable(to)));

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use apply::Member;
 use bytes::Bytes;
 use duties::joining::{Applicant, ClusterToJoin};
+use duties::start::{Answer, Step};
 use http::Request;
 use raft::NodeId;
 
@@ -28,7 +29,7 @@ use super::duty_host;
 use super::env::Env;
 use super::event::{Event, JoinEvent, MemberEvent, PendingResponse, ProcessId};
 use super::executor::Task;
-use super::member::Identity;
+use super::member::{Identity, data_dir};
 use super::network::peer_url;
 use super::plan::SECOND;
 use super::world::World;
@@ -205,7 +206,14 @@ impl JoinDriver<'_> {
             peer_urls: vec![peer_url(at)],
             ..Member::default()
         };
+        let (answer, expected) = match found {
+            ClusterToJoin::Bootstrap(_) => (Answer::NoCluster, Step::Found),
+            _ => (Answer::Admitted, Step::Join),
+        };
+        let step = self.world.next_step(machine, Some(&answer));
+        ensure!(step == expected, "machine {machine} takes the step {step:?} after {answer:?}");
         let (id, founders) = match found {
+            ClusterToJoin::Moved(_) => unreachable!("no simulated member becomes a replica"),
             ClusterToJoin::Bootstrap(names) => {
                 (machine as u64 + 1, names.into_iter().enumerate().map(founder).collect())
             }
@@ -220,14 +228,34 @@ impl JoinDriver<'_> {
             return Ok(());
         }
         ensure!(
-            self.world.joining().started_empty.insert(id),
+            self.world.joining().started_empty.insert(id) || self.world.has_histories(),
             "member {id:x} starts without data for the second time{}",
             self.world.describe_members()
         );
         let name = self.world.joining().name(machine);
-        self.world.slots[machine].identity = Some(Identity { id, founders, name: Some(name) });
+        let Some(cluster_id) = self.adopt_history(machine, id) else {
+            // Its cluster has stopped meanwhile.
+            self.world.env.queue.after(SECOND, Event::Start(machine));
+            return Ok(());
+        };
+        self.world.slots[machine].identity = Some(Identity { id, cluster_id, founders, name: Some(name) });
         self.world.env.machines.insert(id, machine);
         self.world.start(machine)
+    }
+
+    /// Gives a new member the log and the origin of the cluster that lists it. Returns the cluster ID.
+    fn adopt_history(&mut self, machine: usize, id: u64) -> Option<u64> {
+        if !self.world.has_histories() {
+            return Some(CLUSTER);
+        }
+        let mut members = self.world.slots.iter().filter_map(|slot| Some((slot.history, slot.member()?)));
+        let (history, peer) =
+            members.find(|(_, peer)| peer.shared().cluster.get().members.contains_key(&id))?;
+        let cluster_id = peer.engine.cluster_id();
+        peer.duties.identity.lock().origin().write(&data_dir(&self.world.slots[machine].disk)).ok()?;
+        self.world.slots[machine].history = history;
+        self.world.enter_history(machine);
+        Some(cluster_id)
     }
 
     // ---- faults -----------------------------------------------------------------------------
@@ -301,6 +329,7 @@ impl JoinDriver<'_> {
 
     /// Gives a machine an empty disk. Returns the old one if it had a member's data, and these are not known to be damaged.
     pub(crate) fn remove_disk(&mut self, machine: usize) -> Option<RemovedDisk> {
+        self.world.enter_history(machine);
         let is_damaged = self.world.env.damaged.remove(&machine).is_some();
         let record = std::mem::take(&mut self.world.env.records[machine]);
         let slot = &mut self.world.slots[machine];
@@ -383,7 +412,8 @@ impl JoinDriver<'_> {
                     promoted.0
                 );
             }
-            if self.world.joining.is_none() {
+            // An operator may empty a majority.
+            if self.world.joining.is_none() || self.world.has_histories() {
                 continue;
             }
             let with_data = conf.voters.iter().filter(|id| self.has_data(**id)).count();
@@ -404,6 +434,9 @@ impl JoinDriver<'_> {
     /// True if every name is that of one voter that runs, and there are no other members.
     pub(crate) fn all_names_vote(&mut self) -> bool {
         let founders = self.world.joining().founders;
+        if let Some(leader) = self.world.leader() {
+            self.world.enter_history(leader);
+        }
         let Some(leader) = self.world.leader().and_then(|leader| self.world.slots[leader].member()) else {
             return false;
         };

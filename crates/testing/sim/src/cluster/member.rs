@@ -12,6 +12,7 @@ use apply::Shared;
 use backend::{Backend, Storage, Target};
 use duties::DutySettings;
 use duties::compaction::compactor::Compactor;
+use duties::identity::{DirectoryIds, SharedIdentity};
 use duties::leadership::Ticker;
 use duties::leadership::lost_entries::LossRecord;
 use duties::scrub::Scrubber;
@@ -118,6 +119,7 @@ impl Clock {
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) id: u64,
+    pub(crate) cluster_id: u64,
     /// The members that bootstrap the cluster; none for a member that joins one.
     pub(crate) founders: Vec<apply::Member>,
     /// The name of a machine that found its cluster by itself.
@@ -156,6 +158,8 @@ pub(crate) struct Member {
     pub(crate) batchers: RefCell<BTreeMap<u64, AppendBatcher>>,
     /// When the present transfer of a snapshot began, by receiver.
     pub(crate) transfers: RefCell<BTreeMap<u64, Time>>,
+    /// The processes whose streams it has admitted.
+    pub(crate) streams: RefCell<BTreeSet<ProcessId>>,
     // The rest is for the checks.
     pub(crate) log: RefCell<LogMirror>,
     /// Writes of raft that are not known to be durable.
@@ -249,7 +253,7 @@ impl DataDirectory for MemberFiles<'_> {
     fn prepare_first_start(&mut self) -> Result<FirstLog, Halt> {
         let (hard_state, entries) = startup::founding_entries(&self.identity.founders);
         let hard_state = (!entries.is_empty()).then_some(hard_state);
-        Ok(FirstLog { id: self.identity.id, cluster_id: 1, hard_state, entries })
+        Ok(FirstLog { id: self.identity.id, cluster_id: self.identity.cluster_id, hard_state, entries })
     }
 
     fn check_wal(&self, _metadata: &[u8]) -> Done {
@@ -298,6 +302,7 @@ impl Member {
             flags.keep_history = Duration::from_secs([0, 0, 0, 3, 10][random.below(5) as usize]);
         }
         let files = MemberFiles { disk: &disk, identity, segment_bytes: plan.segment_bytes, flush_rows };
+        let is_new = !files.has_wal()?;
         let (backend, stored) = files.recover(&flags, machine_options)?;
         let StoredMember { cluster_id, machine, shared, mut wal, log: recovered, log_start, .. } = stored;
         wal.keep(plan.log_kept);
@@ -321,7 +326,12 @@ impl Member {
         let stored = recovered.hard_state;
         let node =
             startup::restore_node(config, &machine, (log_start, recovered), &loss_record(&disk), &flags)?;
-        let duties = DutyState::new(flags, records[process_id.0].clone(), random.next_u64());
+        let process = random.next_u64();
+        let dir = data_dir(&disk);
+        let loaded =
+            DirectoryIds::open(&dir, process, is_new, false).and_then(|ids| SharedIdentity::load(dir, ids));
+        let loaded = loaded.map_err(|error| Halt::Stopped(error.to_string()))?;
+        let duties = DutyState::new(flags, loaded, records[process_id.0].clone(), process);
         let started = node.raft().hard_state();
         ensure!(
             started.term > stored.term || (started.term, started.vote) == (stored.term, stored.vote),
@@ -372,6 +382,7 @@ impl Member {
             started: Instant::now(),
             batchers: RefCell::default(),
             transfers: RefCell::default(),
+            streams: RefCell::default(),
             log: RefCell::new(log),
             unsynced: RefCell::default(),
             last_commit: Cell::new((0, None)),
@@ -391,6 +402,7 @@ impl Member {
             }),
         };
         env.add_to_trace(&[1, identity.id, index, last]);
+        env.headers.insert(process_id, member.headers());
         Ok(member)
     }
 

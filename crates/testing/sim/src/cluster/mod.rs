@@ -55,6 +55,7 @@
 //! | `executor` | the `async` tasks of a member's shards: timers, proposals, requests to peers |
 //! | `host` | the clock, network and disk of a member's pipeline |
 //! | `service_host`, `streams`, `lock_host` | consensus, peers and watch streams for the shipped request path |
+//! | `peers` | the admission of streams between members |
 //! | `request_handler`, `tasks` | the steps that each thread of a member calls |
 //! | `workload`, `lease_clients`, `watchers` | clients of the cluster |
 //! | `applicants` | machines without data that look for their cluster |
@@ -64,6 +65,7 @@
 //! | `healing`, `repairs`, `leader_changes`, `links`, `backups` | runs of their own: lost disks, damaged members, a lease under many leaders, cut links, a store of backups that fails |
 //! | `bad_disks` | runs of their own: slow disks on all members, a rolled-back disk, a cloned disk |
 //! | `late_members` | runs of their own: a member that needs a snapshot, leaders that resume after an election |
+//! | `histories`, `operator` | runs of their own: machines that are restored, emptied or run alone, and a promoted standby |
 //! | `locks` | a run of its own: clients of a lock and an election |
 //! | `tenants` | a run of its own, and part of some runs of `repairs` and `backups`: kept history, and tenants that compact and read it |
 //! | `seeds` | many seeds, and planted bugs |
@@ -91,6 +93,7 @@ mod executor;
 mod faults;
 mod floors;
 mod healing;
+mod histories;
 mod host;
 mod joining;
 mod late_members;
@@ -101,6 +104,8 @@ mod lock_host;
 mod locks;
 pub(crate) mod member;
 mod network;
+mod operator;
+mod peers;
 mod pending;
 mod permissions;
 mod plan;
@@ -128,7 +133,7 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 21] = [
+const SCENARIOS: [(&str, Scenario); 25] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("replicas", |seed| crate::replicas::run(seed, 20).map(drop).map_err(checks::Violation)),
     ("slow-link", |seed| crate::replicas::slow_link(seed).map(drop).map_err(checks::Violation)),
@@ -150,6 +155,10 @@ const SCENARIOS: [(&str, Scenario); 21] = [
     ("backups", backups::run),
     ("locks", locks::run),
     ("tenants", |seed| tenants::run(seed).map(drop)),
+    ("operator", operator::mistakes),
+    ("incomplete-restore", operator::incomplete_restore),
+    ("growth", operator::growth),
+    ("failover", operator::failover),
 ];
 
 /// The names of the scenarios.

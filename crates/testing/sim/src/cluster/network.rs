@@ -8,8 +8,14 @@ pub(crate) fn peer_url(machine: usize) -> String {
     format!("http://m{machine}:2380")
 }
 
-/// The machine with this peer URL.
+/// The peer URL of a member without flags.
+pub(crate) const DEFAULT_URL: &str = "http://localhost:2380";
+
+/// The machine with this peer URL. Nothing runs on that of the default one.
 pub(crate) fn machine_at(url: &str) -> usize {
+    if url == DEFAULT_URL {
+        return super::world::MACHINES - 1;
+    }
     let number = url.strip_prefix("http://m").and_then(|rest| rest.strip_suffix(":2380")?.parse().ok());
     number.expect("every URL is that of a machine")
 }

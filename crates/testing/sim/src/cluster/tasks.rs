@@ -1,13 +1,12 @@
 //! The tasks of a member's threads. Each calls the same step of the pipeline as the server's thread does.
 
-use std::future::{pending, ready};
 use std::io::Cursor;
 use std::time::Duration;
 
 use apply::Failure;
+use duties::DutyFailure;
 use duties::compaction::compactor::NextStep;
 use duties::snapshots::SnapshotError;
-use duties::{DutyFailure, Hooks};
 use engine::{FlushPolicy, Pause};
 use raft::{Body, Message, NodeId, Snapshot};
 
@@ -67,7 +66,8 @@ impl Member {
                 }
             }
             MemberEvent::SnapshotBody(message, body, from, began) => {
-                let arrived = self.receive_snapshot(thread, *message, &body)?;
+                let arrived =
+                    thread.admit_message(from, &message) && self.receive_snapshot(thread, *message, &body)?;
                 self.answer_snapshot(thread, from, began, arrived);
             }
             MemberEvent::SnapshotSent(to, began, arrived) => {
@@ -120,7 +120,10 @@ impl Member {
                 thread.after(|_| self.clock.get().real_time(SWEEP_INTERVAL), MemberEvent::Sweep(shard));
                 return Ok(());
             }
-            MemberEvent::ResumeThread(_) | MemberEvent::Removed(_) | MemberEvent::RestartForRepair => {}
+            MemberEvent::ResumeThread(_)
+            | MemberEvent::Removed(_)
+            | MemberEvent::GiveWay(_)
+            | MemberEvent::RestartForRepair => {}
         }
         engine::drive(thread);
         Ok(())
@@ -138,15 +141,14 @@ impl Member {
         thread.spawn(|thread| {
             let fail = move |failure| match failure {
                 DutyFailure::RemovedForRepair(_) => thread.after(|_| 1, MemberEvent::RestartForRepair),
+                DutyFailure::OtherCluster(reason) | DutyFailure::Untrusted(reason) => {
+                    thread.after(|_| 1, MemberEvent::GiveWay(reason));
+                }
                 failure => thread.env(|env| env.check(Err(Violation(format!("a member fails: {failure}"))))),
             };
             Box::pin(async move {
-                let hooks = Hooks { may_serve: ready(true), caught_up: ready(()), untrusted: pending() };
-                clock::race(
-                    duties::run(thread, hooks, fail),
-                    thread.member.duties.confirmations.serve(thread),
-                )
-                .await;
+                clock::race(duties::run(thread, fail), thread.member.duties.confirmations.serve(thread))
+                    .await;
                 Ok(())
             })
         });
@@ -220,7 +222,6 @@ impl Member {
 
     /// Receives a snapshot. Returns false if it is refused.
     fn receive_snapshot(&self, thread: &Thread<'_>, message: Message, body: &[u8]) -> Result<bool, Halt> {
-        let Some(message) = self.accept(thread, vec![message]).pop() else { return Ok(false) };
         let prepare = |snapshot: &Snapshot| -> Result<_, SnapshotError> {
             let index = snapshot.meta.index;
             self.disk.write_whole(&body_path(index), body)?;
@@ -256,32 +257,10 @@ impl Member {
 
     // ---- peers ----
 
-    /// The messages that the peer protocol passes on to Raft.
-    fn accept(&self, thread: &Thread<'_>, mut messages: Vec<Message>) -> Vec<Message> {
-        let cluster = self.shared().cluster.get();
-        messages.retain(|message| {
-            let from = message.from.0;
-            if !cluster.removed.contains(&from) || matches!(message.body, Body::TransferLeader) {
-                return true;
-            }
-            // A removed member learns so from the answer, and stops for good.
-            thread.env(|env| {
-                if let Some(&machine) = env.machines.get(&from) {
-                    let sender = env.process_on(machine);
-                    env.queue.after(MILLISECOND, Event::Member(sender, MemberEvent::Removed(from)));
-                }
-            });
-            false
-        });
-        // Others are for an earlier member on this machine.
-        messages.retain(|message| message.to.0 == self.id);
-        let now = thread.env(|env| env.now());
-        messages.iter().for_each(|message| self.duties.note_received(message.from.0, now));
-        messages
-    }
-
-    fn receive(&self, thread: &Thread<'_>, messages: Vec<Message>) {
-        let mut messages = self.accept(thread, messages);
+    fn receive(&self, thread: &Thread<'_>, messages: Vec<(ProcessId, Message)>) {
+        let admitted =
+            messages.into_iter().filter(|(sender, message)| thread.admit_message(*sender, message));
+        let mut messages: Vec<Message> = admitted.map(|(_, message)| message).collect();
         for message in messages.iter().filter(|message| matches!(message.body, Body::Propose { .. })) {
             self.with_batcher(thread, message.from, |batcher, _, _| batcher.note_proposal());
         }

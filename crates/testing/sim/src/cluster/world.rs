@@ -10,16 +10,19 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
+use datadir::StateFile;
+use duties::start::{Answer, Data, Directory, Flags, Step, next_step};
 use engine::Pause;
 
 pub use run::Report;
 
-use super::applicants::Joining;
+use super::applicants::{CLUSTER, Joining};
 use super::checks::{Checked, Checks, Violation, ensure};
 use super::env::Env;
 use super::event::{Event, JoinEvent, MemberEvent, ThreadName};
+use super::histories::Histories;
 use super::lease_clients::LeaseClient;
-use super::member::{Clock, Halt, Identity, Member, min_ttl};
+use super::member::{Clock, Halt, Identity, Member, data_dir, min_ttl};
 use super::network::peer_url;
 use super::plan::{Fault, MILLISECOND, Plan, SECOND, Time};
 use super::repairs::DAMAGE;
@@ -40,6 +43,8 @@ pub(crate) const LATE_RETURN: Time = 6 * SECOND;
 pub(crate) struct Slot {
     pub(crate) disk: Disk,
     pub(crate) identity: Option<Identity>,
+    /// The number of its log among the [`Histories`].
+    pub(crate) history: usize,
     pub(crate) process: Option<Process>,
     pub(crate) paused_until: Time,
     /// Thousandths that its clock runs fast.
@@ -95,6 +100,7 @@ pub(crate) struct World {
     /// Stands in the place of `env` while a thread has that.
     spare_env: Option<Box<Env>>,
     pub(crate) slots: Vec<Slot>,
+    pub(crate) histories: Histories,
     clients: Vec<Client>,
     lease_clients: Vec<LeaseClient>,
     watchers: Vec<Watcher>,
@@ -137,9 +143,11 @@ impl World {
             disk: Disk::without_record(),
             identity: founders.get(number).map(|founder| Identity {
                 id: founder.id,
+                cluster_id: CLUSTER,
                 founders: founders.clone(),
                 name: None,
             }),
+            history: 0,
             process: None,
             paused_until: 0,
             drift: 0,
@@ -178,6 +186,7 @@ impl World {
             last_hit: 0,
             unused_machine: plan.members,
             joining: None,
+            histories: Histories::default(),
             slots,
             env: Box::new(Env::new(plan, MACHINES, checks, random, seed)),
         }
@@ -199,6 +208,9 @@ impl World {
 
     /// Gives an event to the thread of a member that handles it.
     pub(crate) fn deliver(&mut self, machine: usize, event: MemberEvent) -> Checked {
+        if let MemberEvent::GiveWay(reason) = &event {
+            return self.give_way(machine, reason);
+        }
         if matches!(event, MemberEvent::Removed(_) | MemberEvent::RestartForRepair)
             && self.repairs().is_repairing(machine)
         {
@@ -230,8 +242,26 @@ impl World {
         self.run_thread(machine, name)
     }
 
+    /// Ends a member that has found another cluster. Without an operator, only the old disk of a replaced member can do that.
+    fn give_way(&mut self, machine: usize, reason: &str) -> Checked {
+        if self.has_histories() {
+            self.check_stop(machine, reason)?;
+            self.power_off(machine, false);
+            return Ok(());
+        }
+        let id = raft::NodeId(self.slots[machine].member().map_or(0, |member| member.id));
+        let conf = self.env.checks.conf_at(self.env.checks.last());
+        ensure!(
+            !conf.voters.contains(&id) && !conf.learners.contains(&id),
+            "member {:x} stops: {reason}",
+            id.0
+        );
+        self.deliver(machine, MemberEvent::Removed(id.0))
+    }
+
     /// Runs a thread until it is suspended. A member whose disk fails is restarted later.
     fn run_thread(&mut self, machine: usize, name: ThreadName) -> Checked {
+        self.enter_history(machine);
         let Some(process) = &mut self.slots[machine].process else { return Ok(()) };
         let process_id = process.member.process_id;
         let thread = process.thread(name);
@@ -328,18 +358,31 @@ impl World {
         let is_searching =
             self.joining.as_ref().is_some_and(|joining| joining.searches.contains_key(&machine));
         if slot.process.is_some() || slot.removed || is_searching {
-            Ok(())
-        } else if self.repairs().is_repairing(machine) {
-            self.repairs().start_rejoin(machine)
-        } else if self.slots[machine].identity.is_none() && !self.env.damaged.contains_key(&machine) {
-            self.joins().start_search(machine)
-        } else {
-            self.start(machine)
+            return Ok(());
         }
+        match self.next_step(machine, None) {
+            Step::Repair => self.repairs().start_rejoin(machine),
+            Step::Search => self.joins().start_search(machine),
+            Step::Resume => self.start(machine),
+            step => Err(Violation(format!("machine {machine} begins with the step {step:?}"))),
+        }
+    }
+
+    /// The next step of a machine's start.
+    pub(crate) fn next_step(&mut self, machine: usize, answer: Option<&Answer>) -> Step {
+        let has_data = self.slots[machine].identity.is_some() || self.env.damaged.contains_key(&machine);
+        let directory = Directory {
+            data: if has_data { Data::Complete } else { Data::None },
+            is_repairing: self.repairs().is_repairing(machine),
+            ..Directory::default()
+        };
+        next_step(&directory, Flags { has_join: self.joining.is_some(), ..Flags::default() }, answer)
     }
 
     /// Starts the member of a machine, unless it runs or must stay off.
     pub(crate) fn start(&mut self, machine: usize) -> Checked {
+        self.enter_history(machine);
+        let has_operator = self.has_histories();
         let slot = &mut self.slots[machine];
         if slot.process.is_some() || slot.removed || self.healed && self.kept_off.contains(&machine) {
             return Ok(());
@@ -350,6 +393,9 @@ impl World {
         let Some(identity) = slot.identity.clone() else { return Ok(()) };
         let disk = slot.disk.restart();
         slot.disk = disk.clone();
+        if has_operator && data_dir(&disk).has(StateFile::Outdated).unwrap_or(false) {
+            return Ok(());
+        }
         self.env.starts[machine] += 1;
         let process_id = self.env.process_on(machine);
         let clock = Clock::new(self.env.queue.now, slot.drift);

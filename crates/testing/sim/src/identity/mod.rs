@@ -1,7 +1,7 @@
 //! Simulates operators who restore, empty, copy and move the disks of a cluster, against `duties::identity` as it ships.
 //!
-//! Raft is a model here: a process that exchanges messages with a majority can lead. [`crate::cluster`] simulates what Raft does
-//! with a rolled-back disk. The checks use facts that members cannot see, such as which snapshot a disk came from.
+//! Raft is a model here: a process that exchanges messages with a majority can lead. [`crate::cluster`] simulates whole members,
+//! but none of etcd. The checks use facts that members cannot see, such as which snapshot a disk came from.
 //!
 //! | invariant | planted bugs that break it |
 //! |---|---|
@@ -9,11 +9,9 @@
 //! | a member exchanges nothing with a new disk of a member that it has worked with | `emptied-disk-admitted` |
 //! | a member hears no clone beside the original | `clone-heard` |
 //! | an image of the first member stops when a later member reaches it | `old-image-serves` |
-//! | a member stops only if a majority has another history | `one-peer-stops-a-member`, `addressee-ignored`, `one-machine-stops-a-member` |
+//! | a member stops only if a majority has another history | `one-peer-stops-a-member`, `addressee-ignored` |
 //! | a majority with one history elects a leader, and all of it takes part | `late-member-refused` |
-//! | the machines of `--join` serve as one cluster at most | `every-restore-serves`, `equal-restores-both-serve` |
 
-mod join;
 mod operator;
 mod world;
 
@@ -38,5 +36,5 @@ pub fn run(seed: u64) -> Result<u64, String> {
             steps.push(operator::act(&mut world, &mut random));
         }
     }
-    Ok(world.stops + join::run(&mut random)?)
+    Ok(world.stops)
 }

@@ -3,6 +3,7 @@
 use super::{LATE_RETURN, World};
 use crate::cluster::checks::{Checked, Violation};
 use crate::cluster::event::{Event, MemberEvent};
+use crate::cluster::network::peer_url;
 use crate::cluster::plan::{Fault, FaultCounts, MILLISECOND, SECOND, Time};
 use crate::cluster::requests::ClientAnswer;
 
@@ -180,25 +181,29 @@ impl World {
 
     /// Members that can reach each other stay connected. One that was removed learns so, even if it has nothing to send.
     fn keep_alive(&mut self) {
-        let World { slots, env, .. } = self;
-        let now = env.now();
-        let awake = || slots.iter().filter(|slot| slot.paused_until <= now).filter_map(super::Slot::member);
-        for receiver in awake() {
-            let (to, cluster) = (receiver.process_id.0, receiver.shared().cluster.get());
-            for sender in awake().filter(|sender| sender.id != receiver.id) {
-                let from = sender.process_id.0;
-                if env.network.link(from, to).cut {
-                    continue;
-                }
-                if !cluster.removed.contains(&sender.id) {
-                    receiver.duties.note_received(sender.id, now);
-                } else if !env.network.link(to, from).cut {
-                    env.queue
-                        .after(SECOND, Event::Member(sender.process_id, MemberEvent::Removed(sender.id)));
+        let now = self.env.now();
+        let awake: Vec<usize> =
+            self.up().into_iter().filter(|at| self.slots[*at].paused_until <= now).collect();
+        for &from in &awake {
+            let sender = self.slots[from].member().expect("it runs");
+            let process = sender.process_id;
+            self.env.headers.insert(process, sender.headers());
+            let own = sender.id;
+            let cluster = sender.shared().cluster.get();
+            for &to in awake.iter().filter(|to| **to != from) {
+                let url = peer_url(to);
+                let listed = cluster.members.values().find(|member| member.peer_urls.contains(&url));
+                // Within one cluster, it may also know the receiver from its admission.
+                let is_peer = self.slots[to].history == self.slots[from].history;
+                let peer = self.slots[to].member().filter(|_| is_peer).map(|receiver| receiver.id);
+                let addressee = peer.or(listed.map(|member| member.id)).filter(|id| *id != own);
+                if let Some(id) = addressee.filter(|_| !self.env.network.link(from, to).cut) {
+                    self.inspect(to, |thread| thread.admit_stream(process, id));
+                    self.wake_threads(to);
                 }
             }
         }
-        env.queue.after(700 * MILLISECOND, Event::KeepAlive);
+        self.env.queue.after(700 * MILLISECOND, Event::KeepAlive);
     }
 
     /// The sender of an event learns that the process has ended.

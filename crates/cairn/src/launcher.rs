@@ -1,0 +1,100 @@
+//! The ports, the discovery and the signals of a process that does not serve yet. [`server::prepare`] decides what it does.
+
+use std::convert::Infallible;
+use std::sync::mpsc::Sender;
+
+use server::{Answer, ClusterState, StartError, Step, Waiting};
+
+use crate::bootstrap::{self, Bootstrap, Found};
+use crate::config::{Config, url};
+use crate::listeners::Ports;
+use crate::note::{Level, Note};
+use crate::{logging, repair, systemd};
+
+/// A process between the opening of its ports and the start of its member.
+pub(crate) struct Launcher<'a> {
+    config: &'a Config,
+    /// None only during a repair, which closes those for clients.
+    ports: Option<Ports>,
+    /// Set from the first step on whose time grows with the data.
+    extension: Option<Sender<Infallible>>,
+}
+
+impl<'a> Launcher<'a> {
+    pub(crate) fn new(config: &'a Config, ports: Ports) -> Self {
+        Launcher { config, ports: Some(ports), extension: None }
+    }
+
+    pub(crate) fn take_ports(&mut self) -> Ports {
+        self.ports.take().expect("the ports are open between two steps")
+    }
+}
+
+impl server::Launcher for Launcher<'_> {
+    fn search(&mut self, member: &mut server::Config) -> Result<Answer, StartError> {
+        crate::offline::check_no_restore(&member.data_dir).map_err(StartError::Cluster)?;
+        let ports = self.take_ports();
+        let found =
+            bootstrap::find(self.config, &member.name, &ports.listeners.peer, member.peer_tls.clone());
+        self.ports = Some(ports);
+        Ok(match found.map_err(StartError::Cluster)? {
+            Found::Cluster(cluster) => enter(cluster, member),
+            Found::Moved(urls) => {
+                tracing::warn!(
+                    to = urls.join(","),
+                    "the cluster has moved; this machine becomes a replica of it"
+                );
+                Answer::Moved(urls)
+            }
+        })
+    }
+
+    fn repair(&mut self, member: &mut server::Config) -> Result<Answer, StartError> {
+        let granted = repair::rejoin(member, self.take_ports()).map_err(StartError::Cluster)?;
+        self.ports = Some(Ports::open(self.config).map_err(StartError::Cluster)?);
+        let Some(cluster) = granted else { return Ok(Answer::RepairBlocked) };
+        Ok(enter(bootstrap::of_cluster(self.config, cluster).map_err(StartError::Cluster)?, member))
+    }
+
+    fn wait(&mut self, step: Waiting<'_>) -> Result<(), StartError> {
+        bootstrap::wait(step).map_err(StartError::Cluster)?
+    }
+
+    fn begin(&mut self, step: Step) {
+        match step {
+            Step::Resume => {
+                bootstrap::warn_ignored_discovery(
+                    self.config,
+                    &self.config.member.wal_dir().to_string_lossy(),
+                );
+            }
+            Step::Search | Step::Found | Step::Join | Step::Follow | Step::Refuse(_) => {}
+            _ => _ = self.extension.get_or_insert_with(systemd::extend_start_timeout),
+        }
+    }
+}
+
+/// Gives a new member the settings of its first start.
+fn enter(cluster: Bootstrap, member: &mut server::Config) -> Answer {
+    let Bootstrap { members, state, initial_cluster, token, server_name } = cluster;
+    let message = match state {
+        ClusterState::New => "beginning a new cluster",
+        ClusterState::Existing => "joining an existing cluster",
+    };
+    logging::note(
+        &Note::new(Level::Info, message)
+            .text("name", &member.name)
+            .text("initial-cluster", &initial_cluster)
+            .text("token", &token),
+    );
+    member.cluster_state = state;
+    member.cluster_token = token;
+    member.initial_cluster = members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect();
+    if let Some(urls) = member.initial_cluster.get(&member.name) {
+        member.peer_urls.clone_from(urls);
+    }
+    if let Some(name) = server_name {
+        member.peer_tls = member.peer_tls.clone().expecting(name);
+    }
+    state.into()
+}

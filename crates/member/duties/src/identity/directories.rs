@@ -1,0 +1,88 @@
+//! Keeps the [`DirectoryIds`] of a member in the file `directory-ids`, and stops a member that a majority refuses.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use datadir::{DataDir, StateFile};
+
+use super::duty::{judge, origin, store, with};
+use super::{DirectoryIds, Evidence, IdentityHost, Stop, Verdict};
+
+/// How often a member checks whether a peer that it has met has begun to take part.
+const INTERVAL: Duration = Duration::from_millis(50);
+
+impl DirectoryIds {
+    /// Reads the file. If it is missing or damaged, creates it with an ID from `number`. `is_new` is true if no leader has written to
+    /// the member's log, or if the directory has had that number since its creation.
+    ///
+    /// `--force-new-cluster` gives the directory another ID. Members that it has left behind, known or not, then have not met this
+    /// directory, and cannot show it to be outdated.
+    pub fn open(dir: &DataDir, number: u64, is_new: bool, is_forced: bool) -> Result<Self, datadir::Error> {
+        let peers = match dir.read::<DirectoryIds>(StateFile::DirectoryIds) {
+            Ok(Some(ids)) if !is_forced => return Ok(ids),
+            Err(damage @ datadir::Error::Damaged(_)) => {
+                tracing::warn!(%damage, "replacing a damaged file; check the disk");
+                BTreeMap::new()
+            }
+            read => read?.unwrap_or_default().peers,
+        };
+        let own = if is_new { number | 1 } else { (number | 2) & !1 };
+        let ids = DirectoryIds { own, peers };
+        // A member must start on a full disk. It presents no ID then.
+        Ok(dir.write(StateFile::DirectoryIds, &ids).map(|()| ids).unwrap_or_default())
+    }
+}
+
+/// Remembers the directories of the peers. Ends with the reason once a majority of the voters refuses this member.
+pub(super) async fn monitor(host: &impl IdentityHost) -> String {
+    loop {
+        match judge(host, Evidence::Refusals) {
+            Verdict::Stop(Stop::OtherDirectory) => {
+                return format!(
+                    "a majority of the voters has another cluster history than this data directory: member {:x} was started \
+                     with an emptied directory, or this disk is from an earlier cluster with the same IDs. If this is the right \
+                     disk and the others were emptied, start this member with --force-new-cluster. Otherwise remove it with \
+                     `etcdctl member remove`, and add it again with an empty data directory",
+                    host.id()
+                );
+            }
+            // Unless it is repaired it waits for the operator's restore, refused by all.
+            Verdict::Stop(Stop::OtherOrigin) if host.settings().auto_repair => {
+                // The backup has the data of a member that was restored and has not written since.
+                let origin = origin(host);
+                if origin.state.is_none() || host.store().current_revision() > origin.revision {
+                    crate::repair::keep_only_copy(host);
+                }
+                if !host.repairs().may_be_only_copy() {
+                    let damage = "a majority of the members was restored from another state";
+                    host.repairs().note_damage(damage.to_owned());
+                }
+            }
+            _ => {}
+        }
+        let has_waiting = remember(host).await;
+        host.sleep(INTERVAL).await;
+        if !has_waiting {
+            host.shared_identity().news.notified().await;
+        }
+    }
+}
+
+/// Stores the IDs of the peers that take part in the cluster. Returns true if others may do so later.
+async fn remember(host: &impl IdentityHost) -> bool {
+    // The peers' thread takes the lock of the identity, so it is asked before.
+    let presented: Vec<u64> = host.shared_identity().lock().presented.keys().copied().collect();
+    let connection = |id| (id, host.dials(id).then(|| host.connected_for(id).is_some()));
+    let connections: BTreeMap<u64, Option<bool>> = presented.into_iter().map(connection).collect();
+    let (changed, has_waiting) = with(host, |identity, view| {
+        let has_changed = identity.remember(view, |id| connections.get(&id).copied().unwrap_or(Some(false)));
+        (has_changed.then(|| identity.directories().clone()), identity.has_new_peers())
+    });
+    // Without an ID of its own the file would keep the next start from making one.
+    if let Some(ids) = changed.filter(|ids| ids.own != 0)
+        && let Err(error) = store(host, StateFile::DirectoryIds, ids).await
+    {
+        tracing::warn!(%error, "cannot write member/directory-ids");
+    }
+    has_waiting
+}

@@ -1,0 +1,211 @@
+//! The identity of a running member, and the tasks that gather evidence about it.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use backup::Origin;
+use datadir::{DataDir, StateFile};
+use parking_lot::{Mutex, MutexGuard};
+use peer::{Greeting, Refusal};
+use serde::Serialize;
+use tokio::sync::Notify;
+
+use super::outdated::UnknownPeers;
+use super::standbys::SharedStandbys;
+use super::{DirectoryIds, Evidence, Identity, Verdict, View, decide};
+use super::{directories, machines, origins, outdated, standbys};
+use crate::calls::members::PROBE_TIMEOUT;
+use crate::{DutyFailure, Latch, RepairHost, repair};
+
+/// The interval at which a member looks for another cluster, as long as there may be one.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same while its start waits for the result.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// The time limit of the last probes before a member serves. A machine that is switched off has delayed it once already.
+const LAST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What the checks of identity need of a running member.
+pub trait IdentityHost: RepairHost {
+    /// What it knows about its identity.
+    fn shared_identity(&self) -> &SharedIdentity;
+
+    /// Whether it connects to this peer as to a member, which its log may not name yet.
+    fn dials(&self, id: u64) -> bool;
+
+    /// The wall clock, in milliseconds since 1970.
+    fn unix_millis(&self) -> u64;
+}
+
+/// The identity of a running member, which the thread of its peers and its tasks share.
+pub struct SharedIdentity {
+    identity: Mutex<Identity>,
+    pub(super) dir: DataDir,
+    /// A peer has sent a request.
+    pub(super) news: Notify,
+    pub(super) unknown_peers: UnknownPeers,
+    pub(super) standbys: SharedStandbys,
+    /// When the member began to serve.
+    pub(super) serves_since: OnceLock<Duration>,
+    /// Its state is recent enough to be compared with another cluster's.
+    pub(super) recovered: Latch,
+    /// Why another cluster keeps it from serving.
+    conflict: Mutex<Option<String>>,
+}
+
+impl SharedIdentity {
+    /// Reads the files of a member.
+    pub fn load(dir: DataDir, ids: DirectoryIds) -> Result<SharedIdentity, datadir::Error> {
+        let identity = Identity::new(Origin::read(&dir)?, dir.has(StateFile::BeganEmpty)?, ids);
+        Ok(SharedIdentity {
+            identity: Mutex::new(identity),
+            standbys: SharedStandbys::load(&dir),
+            dir,
+            news: Notify::new(),
+            unknown_peers: UnknownPeers::default(),
+            serves_since: OnceLock::new(),
+            recovered: Latch::default(),
+            conflict: Mutex::default(),
+        })
+    }
+
+    /// What the member has learned.
+    pub fn lock(&self) -> MutexGuard<'_, Identity> {
+        self.identity.lock()
+    }
+
+    /// The conflict with another cluster that is not decided yet, in words for the operator.
+    pub fn conflict(&self) -> Option<String> {
+        self.conflict.lock().clone()
+    }
+}
+
+/// Calls `work` with the identity and the present state of a member.
+pub fn with<T>(host: &impl IdentityHost, work: impl FnOnce(&mut Identity, View<'_>) -> T) -> T {
+    let view = View {
+        id: host.id(),
+        cluster_id: host.engine().cluster_id(),
+        urls: &host.settings().peer_urls,
+        cluster: &host.cluster(),
+        has_leader: host.raft().leader() != 0,
+        now: host.now(),
+    };
+    work(&mut host.shared_identity().lock(), view)
+}
+
+pub(super) fn judge(host: &impl IdentityHost, evidence: Evidence<'_>) -> Verdict {
+    with(host, |identity, view| decide(identity, view, evidence))
+}
+
+pub(super) fn origin(host: &impl IdentityHost) -> Origin {
+    host.shared_identity().lock().origin().clone()
+}
+
+/// Replaces a file of the member.
+pub(super) async fn store(
+    host: &impl IdentityHost,
+    file: StateFile,
+    value: impl Serialize + Send + 'static,
+) -> io::Result<()> {
+    let dir = host.shared_identity().dir.clone();
+    Ok(host.with_files(move |_, _| dir.write(file, &value)).await??)
+}
+
+/// Judges the request of the peer at `urls`, and wakes the tasks that follow it up.
+pub fn admit(host: &impl IdentityHost, greeting: Greeting<'_>, urls: Vec<String>) -> Result<(), Refusal> {
+    let (verdict, is_stranger, has_met) = with(host, |identity, view| {
+        let has_met = identity.directories().is_known_by(greeting.directories);
+        (identity.admit(view, greeting), !view.knows(greeting.from), has_met)
+    });
+    let shared = host.shared_identity();
+    // Also if it wants to reach another member, which may have succeeded this one at its URL.
+    if is_stranger && verdict != Err(Refusal::OtherOrigin) {
+        shared.unknown_peers.note(greeting.from, urls, has_met, host.now());
+    }
+    shared.news.notify_one();
+    verdict
+}
+
+/// What another cluster means for this member, with the explanation for the operator.
+pub(super) enum Conflict {
+    /// It must not begin to serve yet.
+    Undecided(String),
+    /// It must stop.
+    Lost(String),
+}
+
+/// Looks once for another cluster. Returns true if there is none.
+async fn is_only_cluster(host: &impl IdentityHost, limit: Duration) -> Result<bool, DutyFailure> {
+    let (machines, standbys) = tokio::join!(machines::check(host, limit), standbys::check(host, limit));
+    let mut undecided = None;
+    for conflict in [machines, standbys].into_iter().flatten() {
+        match conflict {
+            Conflict::Lost(reason) => return Err(DutyFailure::OtherCluster(reason)),
+            Conflict::Undecided(reason) => undecided = Some(reason),
+        }
+    }
+    let mut conflict = host.shared_identity().conflict.lock();
+    if let Some(reason) = undecided.as_ref().filter(|_| undecided != *conflict) {
+        tracing::warn!(reason, "waiting until only one cluster runs");
+    }
+    *conflict = undecided;
+    Ok(conflict.is_none())
+}
+
+async fn wait_until_only_cluster(host: &impl IdentityHost, limit: Duration) -> Result<(), DutyFailure> {
+    while !is_only_cluster(host, limit).await? {
+        host.sleep(RETRY).await;
+    }
+    Ok(())
+}
+
+/// Waits until the member may accept clients. Both sides of a conflict respond before they ask, so one sees the other.
+pub(crate) async fn check_start(host: &impl IdentityHost) -> Result<(), DutyFailure> {
+    if !planted::is("judged-before-recovery") {
+        machines::wait_until_recovered(host).await;
+    }
+    host.shared_identity().recovered.set();
+    let is_new = with(host, |own, view| own.is_newly_restored(view));
+    let limit = if is_new { 5 * PROBE_TIMEOUT } else { PROBE_TIMEOUT };
+    wait_until_only_cluster(host, limit).await?;
+    host.phases().identified.set();
+    Ok(())
+}
+
+/// The last check before a member serves that has caught up. Another cluster may have started during the election.
+pub(crate) async fn check_caught_up(host: &impl IdentityHost) -> Result<(), DutyFailure> {
+    outdated::wait_for_unknown_peers(host).await;
+    wait_until_only_cluster(host, LAST_PROBE_TIMEOUT).await?;
+    host.shared_identity().serves_since.get_or_init(|| host.now());
+    Ok(())
+}
+
+/// Probes, judges and records for as long as the member runs. Ends with the reason why it must stop.
+pub(crate) async fn run(host: &impl IdentityHost) -> DutyFailure {
+    let other_cluster = async {
+        host.phases().identified.wait().await;
+        if host.settings().join.is_empty() || planted::is("checked-only-at-start") {
+            host.shared_identity().standbys.wait_for_any().await;
+        }
+        loop {
+            crate::sleep_until_aligned_tick(host, INTERVAL).await;
+            if let Err(failure) = is_only_cluster(host, PROBE_TIMEOUT).await {
+                return failure;
+            }
+        }
+    };
+    let records = clock::race::<Infallible>(origins::monitor(host), standbys::monitor(host));
+    tokio::select! {
+        biased;
+        reason = directories::monitor(host) => {
+            repair::keep_only_copy(host);
+            DutyFailure::Untrusted(reason)
+        }
+        reason = outdated::monitor(host) => DutyFailure::Untrusted(reason),
+        failure = other_cluster => failure,
+        never = records => match never {},
+    }
+}

@@ -1,0 +1,145 @@
+//! Keeps the machines of one cluster from running as several.
+//!
+//! A machine that has run alone, or was restored without member flags, is a cluster of one, and has no peer that could refuse it.
+//! So members ask at the addresses of their flags, and [`super::decide`] judges the responses.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::duty::{Conflict, judge, origin};
+use super::{Evidence, IdentityHost, Standing, Verdict, outdated};
+use crate::Signing;
+use crate::calls::members::{Description, ask};
+use crate::joining::Known;
+
+/// The interval at which a member checks whether it has applied its log.
+const RETRY: Duration = Duration::from_millis(10);
+
+/// The addresses of `--join`. Without that flag, those of `--initial-cluster` if the member was restored without the others.
+fn addresses(host: &impl IdentityHost) -> Vec<String> {
+    let settings = host.settings();
+    let cluster = host.cluster();
+    let is_restored_alone = origin(host).state.is_some() && cluster.members.len() == 1;
+    if cluster.lineage.successor().is_some() {
+        // It has handed over, perhaps to one of these machines.
+        Vec::new()
+    } else if settings.join.is_empty() && settings.initial_cluster.len() > 1 && is_restored_alone {
+        settings.initial_cluster.values().flatten().cloned().collect()
+    } else {
+        settings.join.clone()
+    }
+}
+
+/// This member, as it responds to probes.
+pub(crate) fn describe(host: &impl IdentityHost) -> Description {
+    let shared = host.shared_identity();
+    let members = host.cluster().members.values().cloned().collect();
+    let standing = Standing {
+        id: host.id(),
+        revision: host.store().current_revision(),
+        is_recovered: shared.recovered.is_set(),
+        serves_for: shared.serves_since.get().map(|since| host.now().saturating_sub(*since)),
+        clock: host.unix_millis(),
+        outages: shared.standbys.outages(host),
+    };
+    Description {
+        known: Known { cluster_id: host.engine().cluster_id(), members },
+        origin: origin(host),
+        process: Some(crate::repair::condition(host).process),
+        machines: Some(addresses(host)),
+        standing: Some(standing),
+    }
+}
+
+/// Waits until the only voter has applied its log. After a kill, nothing else may show that it has served, or has grown.
+pub(super) async fn wait_until_recovered(host: &impl IdentityHost) {
+    while !addresses(host).is_empty() && host.cluster().voters().len() <= 1 {
+        if host.raft().leader() != 0 && host.linearize().await.is_ok() {
+            return;
+        }
+        host.sleep(RETRY).await;
+    }
+}
+
+/// Asks the other machines once, unless there are as many connected members.
+pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<Conflict> {
+    let addresses = addresses(host);
+    let cluster = host.cluster();
+    let runs = |id: &&u64| **id == host.id() || host.connected_for(**id).is_some();
+    let is_complete = cluster.members.keys().filter(runs).count() >= addresses.len();
+    if is_complete && host.raft().leader() != 0 && host.phases().identified.is_set() {
+        return None;
+    }
+    let responses = join_all(addresses.iter().map(|url| ask(host, url, Signing::Unsigned, limit))).await;
+    let own = &describe(host);
+    let is_named = addresses.iter().any(|url| host.settings().peer_urls.contains(url))
+        || responses.iter().flatten().any(|response| response.process == own.process);
+    let mut urls = Vec::new();
+    let mut responding: Vec<Description> = Vec::new();
+    for (url, response) in addresses.iter().zip(responses) {
+        let Some(response) = response else { continue };
+        // Several addresses may lead to one process.
+        let is_known = responding.iter().chain([own]).any(|other| other.process == response.process);
+        if response.process.is_none() || !is_known {
+            urls.push(url);
+            responding.push(response);
+        }
+    }
+    let has_join = !host.settings().join.is_empty();
+    let mut conflict = None;
+    for (url, theirs) in urls.into_iter().zip(&responding) {
+        let machine = super::Machine { url, theirs, own, responding: &responding, is_named, has_join };
+        let reason = || advice(host, url, own, theirs);
+        match judge(host, Evidence::Machine(machine)) {
+            Verdict::Admit | Verdict::Refuse(_) => {}
+            Verdict::Wait => {
+                let reason = format!("{url} runs another cluster, which stops once it reaches this one");
+                conflict = Some(Conflict::Undecided(reason));
+            }
+            // The operator may have yet to stop the old cluster.
+            Verdict::RefuseRestore if theirs.origin.state != own.origin.state && has_join => {
+                return Some(Conflict::Lost(reason()));
+            }
+            Verdict::RefuseRestore | Verdict::Stop(_) => {
+                return Some(Conflict::Lost(outdated::refuse_starts(host, &reason())));
+            }
+        }
+    }
+    conflict
+}
+
+/// What the operator has to do about a member that gives way.
+fn advice(host: &impl IdentityHost, url: &str, own: &Description, theirs: &Description) -> String {
+    let dir = host.shared_identity().dir.root().display();
+    let is_new = own.origin.state.is_some() && !own.known.has_served();
+    match (&own.origin.state, &theirs.origin.state) {
+        _ if host.settings().join.is_empty() => format!(
+            "this member was restored as a cluster of one, and so was {url}. Stop all members, move their data directories away, \
+             and restore each with its --name, --initial-cluster and --initial-advertise-peer-urls"
+        ),
+        (None, None) => format!(
+            "this machine and {url} have run as separate clusters, and --join names both. This one has revision {}{}. Move \
+             {dir} away, and it joins the other one",
+            host.store().current_revision(),
+            theirs
+                .standing
+                .as_ref()
+                .map(|other| format!(", the other {}", other.revision))
+                .unwrap_or_default(),
+        ),
+        (ours, other) if ours == other => format!(
+            "this member was restored, and so was {url}. With --join, only one machine is restored: keep the data \
+             directory of one, move those of the others away, and start all machines. The others then join that one"
+        ),
+        (_, Some(_)) if !is_new => format!(
+            "{url} runs a cluster that was restored from a backup, and this machine has its data from before. Move {dir} away, \
+             and it joins the restored cluster"
+        ),
+        _ => format!(
+            "this member was restored, but {url} still runs cluster {:x}. To use the restored data, stop all other machines of \
+             --join and move their data directories away. To keep that cluster, move this machine's data directory away",
+            theirs.known.cluster_id
+        ),
+    }
+}

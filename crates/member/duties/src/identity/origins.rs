@@ -1,0 +1,71 @@
+//! In a restored cluster, finds out which peers have its log, and keeps that on disk.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use backup::Origin;
+use datadir::StateFile;
+use futures_util::future::join_all;
+
+use super::duty::{judge, origin, store, with};
+use super::{Evidence, IdentityHost, Probed, Verdict};
+use crate::Signing;
+use crate::calls::hashes::{self, HashError};
+use crate::calls::members::{PROBE_TIMEOUT, ask};
+use crate::corruption::hash_at;
+
+/// How often a restored member asks its peers while it may be refusing one by mistake.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often it checks otherwise whether that has changed.
+const IDLE: Duration = Duration::from_secs(1);
+
+pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
+    // The peers' thread may have confirmed members since the file was read.
+    let stored = Origin::read(&host.shared_identity().dir).ok();
+    let Some(mut stored) = stored.filter(|origin| origin.state.is_some()) else {
+        return std::future::pending().await;
+    };
+    loop {
+        let cluster = host.cluster();
+        let others = cluster.members.values().filter(|other| other.id != host.id());
+        let unconfirmed = origin(host).unconfirmed;
+        let is_in_doubt =
+            host.raft().leader() == 0 || others.clone().any(|other| unconfirmed.contains(&other.id));
+        if is_in_doubt {
+            let urls = others.flat_map(|other| other.peer_urls.iter().map(|url| (other.id, url)));
+            join_all(urls.map(|(id, url)| examine(host, id, url))).await;
+        }
+        let origin = origin(host);
+        // After a failure the next round tries again.
+        if origin != stored && store(host, StateFile::Origin, origin.clone()).await.is_ok() {
+            stored = origin;
+        }
+        crate::sleep_until_aligned_tick(host, if is_in_doubt { INTERVAL } else { IDLE }).await;
+    }
+}
+
+/// Asks one peer, and records what its answer proves.
+async fn examine(host: &impl IdentityHost, id: u64, url: &str) {
+    let Some(response) = ask(host, url, Signing::Unsigned, PROBE_TIMEOUT).await else { return };
+    let theirs = Probed { known: &response.known, origin: &response.origin };
+    // A hash reads all data, so it is requested only if it is all that is missing.
+    let learn = |has_same_hash| with(host, |own, view| own.learn(view, id, theirs, has_same_hash));
+    if !learn(false)
+        && judge(host, Evidence::Probe { from: id, theirs, has_same_hash: true }) == Verdict::Admit
+        && has_restored_data(host, id, url).await
+    {
+        learn(true);
+    }
+}
+
+/// Whether a peer has this member's data at the restored revision, as far as compactions leave that comparable.
+async fn has_restored_data(host: &impl IdentityHost, id: u64, url: &str) -> bool {
+    let revision = origin(host).revision;
+    match hashes::request(host, url, id, None, revision).await {
+        Ok(theirs) => !hash_at(host, revision).await.is_ok_and(|(ours, _)| {
+            ours.compact_revision == theirs.compact_revision && ours.hash != theirs.hash
+        }),
+        Err(error) => matches!(error, HashError::Compacted),
+    }
+}

@@ -1,0 +1,181 @@
+//! The conditions of the table's rows about a second cluster on the same machines.
+//!
+//! Both sides compute the same [`Rank`] from the same responses, so exactly one gives way.
+
+use std::time::Duration;
+
+use raft::quorum::majority;
+use serde::{Deserialize, Serialize};
+
+use super::{Outage, View};
+use crate::calls::members::Description;
+
+/// A cluster that has served for less than this may only have booted before the other one.
+const SETTLED: Duration = Duration::from_secs(60);
+
+/// How far a process has come. Release 0.2.0 and etcd report none.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Standing {
+    /// Its member ID.
+    pub id: u64,
+    /// Its revision.
+    pub revision: i64,
+    /// False while it may know less than its log does.
+    pub is_recovered: bool,
+    /// For how long it has served clients.
+    pub serves_for: Option<Duration>,
+    /// Its wall clock, in milliseconds since 1970.
+    pub clock: u64,
+    /// When it had no leader, by that clock. Only members with standbys record these.
+    pub outages: Vec<Outage>,
+}
+
+/// Another process that has responded at the address of one of the cluster's machines.
+#[derive(Clone, Copy)]
+pub struct Machine<'a> {
+    /// That address.
+    pub url: &'a str,
+    /// Its response.
+    pub theirs: &'a Description,
+    /// This member's response.
+    pub own: &'a Description,
+    /// The responses of all other processes at these addresses.
+    pub responding: &'a [Description],
+    /// One of the addresses leads to this member.
+    pub is_named: bool,
+    /// They are those of `--join`.
+    pub has_join: bool,
+}
+
+/// The claim of a cluster to its machines. The fields are compared in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    has_data: bool,
+    /// Its voters, if a majority runs and has served for [`SETTLED`].
+    settled_voters: usize,
+    /// The restored revision, if clients have used it.
+    used_restore: Option<i64>,
+    serves: bool,
+    is_restored: bool,
+    voters: usize,
+    /// None while clients can change it.
+    revision: Option<i64>,
+    process: Option<u64>,
+}
+
+impl Rank {
+    /// The rank of the cluster of these processes.
+    fn of(side: &[&Description], has_quorum: bool) -> Rank {
+        let serves_for = side.iter().filter_map(|one| serves_for(one)).max();
+        let is_settled = has_quorum && serves_for >= Some(SETTLED);
+        let revisions = side.iter().map(|one| one.standing.as_ref().map_or(i64::MAX, |it| it.revision));
+        let revision = revisions.max();
+        let voters = side.iter().map(|one| voters(one)).max().unwrap_or(0);
+        let restored = || side.iter().filter(|one| one.origin.state.is_some());
+        let is_restored = restored().next().is_some();
+        Rank {
+            has_data: revision > Some(1) || is_restored,
+            settled_voters: if is_settled { voters } else { 0 },
+            used_restore: restored()
+                .filter(|one| one.known.has_served())
+                .map(|one| one.origin.revision)
+                .max(),
+            serves: serves_for.is_some(),
+            is_restored,
+            voters,
+            revision: revision.filter(|_| serves_for.is_none()),
+            process: side.iter().filter_map(|one| one.process).max(),
+        }
+    }
+}
+
+/// A process that does not say would not give way either.
+fn serves_for(process: &Description) -> Option<Duration> {
+    process.standing.as_ref().map_or(Some(Duration::MAX), |standing| standing.serves_for)
+}
+
+fn voters(process: &Description) -> usize {
+    process.known.members.iter().filter(|member| !member.is_learner).count()
+}
+
+impl Machine<'_> {
+    /// True if both were started for the same machines. A stranger may have got the address of one, and a promoted standby may
+    /// have the flags of the machines that it has left.
+    pub(super) fn is_related(&self, view: View<'_>, is_newly_restored: bool) -> bool {
+        let (Some(ours), Some(theirs)) = (&self.own.machines, &self.theirs.machines) else {
+            return is_newly_restored && self.has_join;
+        };
+        // Lists change when a cluster grows or shrinks.
+        let shares_machines =
+            ours == theirs || theirs.iter().any(|url| url != self.url && ours.contains(url));
+        let is_theirs = |url: &String| {
+            url == self.url || self.theirs.known.members.iter().any(|one| one.peer_urls.contains(url))
+        };
+        let mut our_urls = view.cluster.members.values().flat_map(|one| &one.peer_urls).chain(view.urls);
+        shares_machines && (self.is_named || our_urls.any(is_theirs))
+    }
+
+    pub(super) fn serves(&self) -> bool {
+        serves_for(self.theirs).is_some()
+    }
+
+    pub(super) fn is_recovering(&self) -> bool {
+        self.theirs.standing.as_ref().is_some_and(|standing| !standing.is_recovered)
+    }
+
+    /// True if it belongs to another cluster, of which a majority runs.
+    pub(super) fn is_rival(&self, view: View<'_>) -> bool {
+        let needed =
+            if planted::is("one-machine-stops-a-member") { 1 } else { majority(voters(self.theirs)) };
+        let is_other = voters(self.theirs) > 0 && self.is_other_cluster(view, self.theirs);
+        is_other && self.their_side(view).len() >= needed
+    }
+
+    pub(super) fn outranks(&self, view: View<'_>) -> bool {
+        let is_ours = |other: &&Description| voters(other) > 0 && !self.is_other_cluster(view, other);
+        let ours: Vec<_> = self.responding.iter().filter(is_ours).chain([self.own]).collect();
+        let has_quorum = view.has_leader || ours.len() >= majority(voters(self.own));
+        Rank::of(&self.their_side(view), true) > Rank::of(&ours, has_quorum)
+    }
+
+    fn their_side(&self, view: View<'_>) -> Vec<&Description> {
+        if voters(self.theirs) == 1 {
+            return vec![self.theirs];
+        }
+        let is_with_them = |other: &&Description| {
+            other.known.cluster_id == self.theirs.known.cluster_id
+                && other.origin.state == self.theirs.origin.state
+                && voters(other) > 1
+                && self.is_other_cluster(view, other)
+        };
+        self.responding.iter().filter(is_with_them).collect()
+    }
+
+    /// Machines that have run with default flags have the same cluster ID and the same member ID, and so have all restores without
+    /// member flags. They differ only by the address of that member. A directory that etcd has run has lost its origin.
+    fn is_other_cluster(&self, view: View<'_>, other: &Description) -> bool {
+        let lists = |id: u64, urls: &[String]| {
+            let mut members = other.known.members.iter();
+            members.any(|one| one.id == id && one.peer_urls.iter().any(|url| urls.contains(url)))
+        };
+        let lists_us = lists(view.id, view.urls);
+        let is_twin = other.standing.as_ref().is_some_and(|standing| standing.id == view.id);
+        let shares_a_member = lists_us && !is_twin
+            || view.cluster.members.values().any(|one| one.id != view.id && lists(one.id, &one.peer_urls))
+            // It has joined this cluster, and has not caught up.
+            || other.standing.as_ref().is_some_and(|it| view.knows(it.id) && !lists_id(other, it.id));
+        match (&self.own.origin.state, &other.origin.state) {
+            (None, None) if planted::is("lone-members-all-serve") => false,
+            (Some(ours), Some(theirs)) if ours == theirs && planted::is("equal-restores-both-serve") => false,
+            _ if other.known.cluster_id != view.cluster_id => true,
+            (Some(ours), Some(theirs)) if ours != theirs => true,
+            (Some(_), None) | (None, Some(_)) => !lists_us,
+            _ => !shares_a_member,
+        }
+    }
+}
+
+fn lists_id(process: &Description, id: u64) -> bool {
+    process.known.members.iter().any(|member| member.id == id)
+}

@@ -1,0 +1,277 @@
+//! Stops the members of a lost region that returns after its standby was promoted.
+//!
+//! A promoted standby cannot tell an emergency from a drill behind a firewall. The old members can: they know whether they had a
+//! leader at that moment. So each keeps in the file `standbys` where its replicas are, and when it had no leader. After such an
+//! outage it asks every replica that has not reported since. Only ages are compared between machines, so their clocks may differ.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use datadir::{DataDir, StateFile};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::duty::{Conflict, judge, store};
+use super::{Evidence, IdentityHost, Verdict, machines, outdated};
+use crate::calls::members::ask;
+use crate::{Latch, Signing};
+
+/// How often a member notes that it has a leader, and how often it writes that to its disk.
+const INTERVAL: Duration = Duration::from_secs(1);
+const STORE_MILLIS: u64 = 5_000;
+
+/// A standby that has been silent for a week beside a working cluster is gone.
+const FORGET_MILLIS: u64 = 7 * 24 * 3_600_000;
+
+const MAX_STANDBYS: usize = 256;
+const MAX_OUTAGES: usize = 16;
+
+/// A time in which a member was down or had no leader, in milliseconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outage {
+    /// When it was last known to have a leader.
+    pub from: u64,
+    /// When it had one again, or the present.
+    pub to: u64,
+}
+
+/// The contents of the file.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Standbys {
+    /// By peer URL: when the replica last reported that it follows this cluster.
+    reported: BTreeMap<String, u64>,
+    had_leader_at: u64,
+    outages: Vec<Outage>,
+    /// This process has had a leader.
+    #[serde(skip)]
+    has_resumed: bool,
+}
+
+impl Standbys {
+    /// Notes the state at `now`. An election of up to `tolerance` is no outage; a restart always is one.
+    fn advance(&mut self, now: u64, has_leader: bool, tolerance: u64) {
+        let from = self.had_leader_at;
+        if !self.reported.is_empty() && (!self.has_resumed || now.saturating_sub(from) > tolerance) {
+            self.outages.retain(|outage| outage.from != from);
+            self.outages.sort_by_key(|outage| std::cmp::Reverse(outage.to.saturating_sub(outage.from)));
+            self.outages.truncate(MAX_OUTAGES - 1);
+            self.outages.push(Outage { from, to: now });
+        }
+        if has_leader {
+            self.had_leader_at = now;
+            self.has_resumed = true;
+            self.outages.retain(|outage| now.saturating_sub(outage.to) < FORGET_MILLIS);
+            let outages = &self.outages;
+            self.reported.retain(|_, at| now.saturating_sub(*at) < FORGET_MILLIS || is_suspect(*at, outages));
+        }
+    }
+
+    fn note(&mut self, url: String, now: u64) {
+        self.reported.insert(url, now);
+        if self.reported.len() > MAX_STANDBYS {
+            let oldest = self.reported.values().copied().min();
+            self.reported.retain(|_, at| Some(*at) != oldest);
+        }
+    }
+
+    /// The standbys that may have been promoted during an outage.
+    fn suspects(&self) -> Vec<String> {
+        let suspects = self.reported.iter().filter(|(_, at)| is_suspect(**at, &self.outages));
+        suspects.map(|(url, _)| url.clone()).collect()
+    }
+}
+
+fn is_suspect(reported: u64, outages: &[Outage]) -> bool {
+    outages.iter().any(|outage| outage.to > reported && outage.from.saturating_sub(reported) < FORGET_MILLIS)
+}
+
+/// What a running member knows about its standbys.
+#[derive(Default)]
+pub(super) struct SharedStandbys {
+    state: Mutex<Standbys>,
+    any: Latch,
+    /// Held while the file is written.
+    writing: tokio::sync::Mutex<()>,
+}
+
+impl SharedStandbys {
+    pub(super) fn load(dir: &DataDir) -> SharedStandbys {
+        let shared = SharedStandbys::default();
+        match dir.read(StateFile::Standbys) {
+            Ok(Some(stored)) => {
+                *shared.state.lock() = stored;
+                shared.any.set();
+            }
+            Ok(None) => {}
+            Err(error) => tracing::warn!(%error, "ignoring a file; check the disk"),
+        }
+        shared
+    }
+
+    pub(super) async fn wait_for_any(&self) {
+        self.any.wait().await;
+    }
+
+    /// Calls `work` with the state at this moment.
+    fn with<T>(&self, host: &impl IdentityHost, work: impl FnOnce(&mut Standbys) -> T) -> T {
+        let tolerance = 2 * INTERVAL + 2 * host.settings().election_timeout;
+        let mut state = self.state.lock();
+        state.advance(host.unix_millis(), host.raft().leader() != 0, tolerance.as_millis() as u64);
+        work(&mut state)
+    }
+
+    pub(super) fn outages(&self, host: &impl IdentityHost) -> Vec<Outage> {
+        self.with(host, |state| state.outages.clone())
+    }
+
+    /// After a failure, the next outage counts as longer than it was.
+    async fn store(&self, host: &impl IdentityHost) -> bool {
+        let _writing = self.writing.lock().await;
+        store(host, StateFile::Standbys, self.with(host, |state| state.clone())).await.is_ok()
+    }
+}
+
+/// Notes that a replica at these peer URLs follows this cluster. Returns false if the member has no leader.
+pub async fn note_standby(host: &impl IdentityHost, urls: Vec<String>) -> bool {
+    if host.raft().leader() == 0 {
+        return false;
+    }
+    let standbys = &host.shared_identity().standbys;
+    let is_new = standbys.with(host, |state| {
+        let is_new = urls.iter().any(|url| !state.reported.contains_key(url));
+        urls.into_iter().for_each(|url| state.note(url, host.unix_millis()));
+        is_new
+    });
+    standbys.any.set();
+    if is_new {
+        standbys.store(host).await;
+    }
+    true
+}
+
+/// Keeps the file up to date, for as long as there are standbys.
+pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
+    let standbys = &host.shared_identity().standbys;
+    standbys.wait_for_any().await;
+    let sample = async {
+        loop {
+            standbys.with(host, |_| ());
+            crate::sleep_until_aligned_tick(host, INTERVAL).await;
+        }
+    };
+    // Apart from the samples, so that a slow disk is no outage.
+    let write = async {
+        let mut is_stored_empty = false;
+        loop {
+            host.leadership().wait_for_leader().await;
+            let is_empty = standbys.state.lock().reported.is_empty();
+            if !(is_empty && is_stored_empty) {
+                is_stored_empty = standbys.store(host).await && is_empty;
+            }
+            crate::sleep_until_aligned_tick(host, Duration::from_millis(STORE_MILLIS)).await;
+        }
+    };
+    clock::race(sample, write).await
+}
+
+/// Asks the standbys that may have been promoted, and if one was, the other members.
+pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<Conflict> {
+    let suspects = host.shared_identity().standbys.with(host, |state| state.suspects());
+    // The moment of a promotion, by this member's wall clock.
+    let promoted_at = async |url: &String| {
+        let response = ask(host, url, Signing::Signed, limit).await?;
+        let failover = response.origin.failover?;
+        let age = response.standing?.clock.saturating_sub(failover.at);
+        Some((failover.predecessor, host.unix_millis().saturating_sub(age)))
+    };
+    let promotions = join_all(suspects.iter().map(promoted_at)).await;
+    let mut conflict = None;
+    for (url, promotion) in suspects.iter().zip(promotions) {
+        let Some((predecessor, at)) = promotion else { continue };
+        let witness = |standing: Option<super::Standing>| {
+            standing.is_some_and(|it| it.was_out(host.unix_millis().saturating_sub(at)))
+        };
+        let mut was_out = BTreeMap::from([(host.id(), witness(machines::describe(host).standing))]);
+        if judge(host, Evidence::Failover { predecessor, was_out: &was_out }) == Verdict::Admit {
+            continue;
+        }
+        let cluster = host.cluster();
+        let others = cluster.members.values().filter(|other| other.id != host.id());
+        let urls = others.flat_map(|other| other.peer_urls.iter().map(|url| (other.id, url)));
+        let testify = async |(id, url): (u64, &String)| {
+            let response = ask(host, url, Signing::Signed, limit).await?;
+            // An emptied machine may have joined the promoted cluster.
+            let is_member = response.standing.as_ref().is_none_or(|standing| standing.id == id);
+            is_member.then(|| (id, witness(response.standing)))
+        };
+        was_out.extend(join_all(urls.map(testify)).await.into_iter().flatten());
+        let promoted = format!("the standby {url} was promoted while this member was down or had no leader");
+        let advice = format!(
+            "move {} away, which may have writes that the standby lacks, and start with --replica-of {url}",
+            host.shared_identity().dir.root().display()
+        );
+        match judge(host, Evidence::Failover { predecessor, was_out: &was_out }) {
+            Verdict::Admit => {}
+            Verdict::Stop(_) => {
+                let reason = format!("{promoted}, so it has replaced this cluster. To follow it, {advice}");
+                return Some(Conflict::Lost(outdated::refuse_starts(host, &reason)));
+            }
+            _ => {
+                let reason =
+                    format!("{promoted}. If that was a drill, start the other members. Otherwise {advice}");
+                conflict = Some(Conflict::Undecided(reason));
+            }
+        }
+    }
+    conflict
+}
+
+impl super::Standing {
+    /// Whether the member was down or had no leader so many milliseconds ago.
+    fn was_out(&self, ago: u64) -> bool {
+        let then = self.clock.saturating_sub(ago);
+        self.outages.iter().any(|outage| (outage.from..=outage.to).contains(&then))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_a_standby() -> Standbys {
+        let mut state = Standbys::default();
+        state.advance(100, true, 10);
+        state.note("a".to_owned(), 100);
+        state
+    }
+
+    #[test]
+    fn an_election_is_no_outage_and_a_restart_is_one() {
+        let mut state = with_a_standby();
+        state.advance(105, false, 10);
+        state.advance(110, true, 10);
+        assert!(state.suspects().is_empty());
+        state.has_resumed = false;
+        state.advance(111, false, 10);
+        state.advance(112, true, 10);
+        assert_eq!(state.outages, [Outage { from: 110, to: 112 }]);
+        assert_eq!(state.suspects(), ["a"]);
+        state.note("a".to_owned(), 113);
+        assert!(state.suspects().is_empty(), "it still follows");
+    }
+
+    #[test]
+    fn a_long_outage_outlasts_many_restarts_and_is_forgotten_a_week_after_its_end() {
+        let mut state = with_a_standby();
+        let end = 5 * FORGET_MILLIS;
+        for restart in 0..100 {
+            state.advance(end + 20 * restart, true, 10);
+        }
+        assert_eq!(state.outages.len(), MAX_OUTAGES);
+        assert_eq!(state.suspects(), ["a"]);
+        state.advance(end + FORGET_MILLIS, true, 10);
+        assert!(state.reported.is_empty());
+    }
+}

@@ -1,0 +1,185 @@
+//! The one table of the ways in which a process can start.
+//!
+//! The caller reads the data directory, takes the [`next_step`], and repeats that until a step runs the process or refuses it.
+//! Every step can be interrupted, and the next start repeats it. Once a member responds to its peers, [`crate::identity`] decides
+//! whether it may serve.
+
+#[cfg(test)]
+mod tests;
+
+/// What a start finds in the data directory.
+#[derive(Clone, Debug, Default)]
+pub struct Directory {
+    /// The database and the WAL.
+    pub data: Data,
+    /// What the directory was last used as.
+    pub role: Role,
+    /// It became a replica when its cluster moved, and needs no `--replica-of`.
+    pub was_member: bool,
+    /// Its cluster has handed over to a promoted replica, which therefore has all of its data.
+    pub has_handed_over: bool,
+    /// A repair has begun, and the flags let it continue.
+    pub is_repairing: bool,
+    /// The `--replica-of` with which it became a member. That flag is ignored while it names no other source.
+    pub former_sources: Vec<String>,
+}
+
+/// The state of the database and the WAL.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Data {
+    /// There are no files.
+    #[default]
+    None,
+    /// There are files, but no member has run with them.
+    Unused,
+    /// Both are Cairn's.
+    Complete,
+    /// A member has run here, and its WAL is missing.
+    LostWal,
+    /// There is a WAL, and no database.
+    LostDatabase,
+    /// The database is etcd's.
+    Etcd,
+}
+
+/// What a directory was last used as.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    /// A member, or nothing yet.
+    #[default]
+    Member,
+    /// A replica that has its database, and needs a new WAL.
+    Fetched,
+    /// A replica.
+    Following,
+    /// A replica whose data differ from the cluster's.
+    Diverged,
+    /// A replica whose promotion is decided.
+    Promoting,
+    /// A member that was promoted.
+    Promoted,
+}
+
+/// The flags that decide the kind of a start.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Flags<'a> {
+    /// `--replica-of`.
+    pub replica_of: &'a [String],
+    /// `--join` is given.
+    pub has_join: bool,
+    /// `--force-new-cluster`.
+    pub force_new_cluster: bool,
+    /// `--no-takeover`.
+    pub no_takeover: bool,
+}
+
+/// What the other machines have answered during this start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// There is no cluster yet, and this machine is one of its founders.
+    NoCluster,
+    /// The cluster has a place for this machine.
+    Admitted,
+    /// The cluster has moved from these machines to the members at these peer URLs.
+    Moved(Vec<String>),
+    /// The repair cannot be granted now. A quorum may need the damaged data.
+    RepairBlocked,
+}
+
+/// The next step of a start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Ask the leader for the repair, and set the data aside if it is granted.
+    Repair,
+    /// Ask the machines of the flags, or the discovery service, for a place.
+    Search,
+    /// The same, once a member has confirmed that it continues the data of this replica.
+    SearchWithData,
+    /// Convert the directory of etcd.
+    TakeOver,
+    /// Fetch a snapshot as a replica.
+    Fetch,
+    /// Give a replica its WAL.
+    BeginLog,
+    /// Make a replica the only member of a new cluster.
+    Promote,
+    /// Make a replica a member of its cluster.
+    JoinWithData,
+    /// Make a member a replica.
+    Retire,
+    /// Run as a first member of a new cluster.
+    Found,
+    /// Run as a new member of a cluster.
+    Join,
+    /// Run as the same member as before.
+    Resume,
+    /// Run as a replica.
+    Follow,
+    /// Exit, and change nothing.
+    Refuse(Mismatch),
+}
+
+/// Why a process cannot run with its directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mismatch {
+    /// The flags are a replica's, and the sources may lack writes of this member.
+    MembersDirectory,
+    /// The flags are a member's.
+    ReplicasDirectory,
+    /// The directory is etcd's, and must stay so.
+    EtcdsDirectory,
+    /// It has made promises that it cannot keep without its WAL.
+    LostWal,
+    /// The same without its database.
+    LostDatabase,
+}
+
+impl Directory {
+    /// Whether `--replica-of` counts.
+    fn is_told_to_follow(&self, flags: Flags<'_>) -> bool {
+        flags.replica_of.iter().any(|url| !self.former_sources.contains(url))
+    }
+
+    /// Whether this is a member with these flags, so that its cluster can repair it.
+    pub fn is_member(&self, flags: Flags<'_>) -> bool {
+        matches!(self.role, Role::Member | Role::Promoted) && !self.is_told_to_follow(flags)
+    }
+}
+
+/// Decides the next step. The first matching row wins.
+#[rustfmt::skip]
+pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer>) -> Step {
+    use Mismatch::{EtcdsDirectory, LostDatabase, LostWal, MembersDirectory, ReplicasDirectory};
+    use Role::{Diverged, Fetched, Following, Member, Promoted, Promoting};
+    use Step::Refuse;
+    let is_told_to_follow = directory.is_told_to_follow(flags);
+    let has_moved = matches!(answer, Some(Answer::Moved(_)));
+    let has_sources = directory.was_member || !flags.replica_of.is_empty();
+    let joins = flags.has_join && !directory.was_member && !is_told_to_follow && !has_moved;
+    let is_for_members = flags.force_new_cluster || !(has_sources || joins);
+    match (directory.role, directory.data, answer) {
+        (_, _, None) if directory.is_repairing                   => Step::Repair,
+        (Promoting, ..)                                          => Step::Promote,
+        (Fetched | Following | Diverged, ..) if is_for_members   => Refuse(ReplicasDirectory),
+        (Diverged, ..)                                           => Step::Fetch,
+        (Fetched, ..)                                            => Step::BeginLog,
+        (Member, Data::None, _) if is_told_to_follow             => Step::Fetch,
+        (Member | Promoted, ..)
+            if is_told_to_follow && directory.has_handed_over    => Step::Retire,
+        (Member | Promoted, ..) if is_told_to_follow             => Refuse(MembersDirectory),
+        (_, Data::Etcd, _) if flags.no_takeover                  => Refuse(EtcdsDirectory),
+        (_, Data::Etcd, _)                                       => Step::TakeOver,
+        (_, Data::LostDatabase, _)                               => Refuse(LostDatabase),
+        (_, Data::LostWal, _)
+        | (Following | Promoted, Data::None | Data::Unused, _)   => Refuse(LostWal),
+        (Following, ..) if !joins                                => Step::Follow,
+        (Following, _, Some(Answer::Admitted))                   => Step::JoinWithData,
+        (Following, _, Some(Answer::NoCluster))                  => Refuse(ReplicasDirectory),
+        (Following, ..)                                          => Step::SearchWithData,
+        (_, Data::Complete, _)                                   => Step::Resume,
+        (Member, _, None | Some(Answer::RepairBlocked))          => Step::Search,
+        (Member, _, Some(Answer::NoCluster))                     => Step::Found,
+        (Member, _, Some(Answer::Admitted))                      => Step::Join,
+        (Member, _, Some(Answer::Moved(_)))                      => Step::Fetch,
+    }
+}

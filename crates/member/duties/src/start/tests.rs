@@ -1,0 +1,125 @@
+//! Each row, and what holds for every combination of directory, flags and answer.
+
+use super::*;
+
+const ROLES: [Role; 6] =
+    [Role::Member, Role::Fetched, Role::Following, Role::Diverged, Role::Promoting, Role::Promoted];
+const DATA: [Data; 6] =
+    [Data::None, Data::Unused, Data::Complete, Data::LostWal, Data::LostDatabase, Data::Etcd];
+const OPTIONS: [&str; 8] =
+    ["was-member", "handed-over", "repairing", "former-source", "replica-of", "join", "force", "no-takeover"];
+
+/// All steps of a start with some of the [`OPTIONS`], if every question gets `reply`.
+fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> {
+    let has = |option| options.contains(&option);
+    let source = |option| Vec::from_iter(has(option).then(|| "source".to_owned()));
+    let flags = Flags {
+        replica_of: &source("replica-of"),
+        has_join: has("join"),
+        force_new_cluster: has("force"),
+        no_takeover: has("no-takeover"),
+    };
+    let mut directory = Directory {
+        data,
+        role,
+        was_member: has("was-member"),
+        has_handed_over: has("handed-over"),
+        is_repairing: has("repairing"),
+        former_sources: source("former-source"),
+    };
+    let mut answer = None;
+    let mut taken = Vec::new();
+    loop {
+        let step = next_step(&directory, flags, answer);
+        assert!(!taken.contains(&step), "{role:?}, {data:?}, {options:?}: {taken:?}, and again {step:?}");
+        taken.push(step);
+        let with_data = |role| Directory { role, data: Data::Complete, ..Directory::default() };
+        let member = |role| Directory { former_sources: flags.replica_of.to_vec(), ..with_data(role) };
+        let was_member =
+            directory.was_member || step == Step::Retire || matches!(answer, Some(Answer::Moved(_)));
+        match step {
+            Step::Repair if *reply == Answer::Admitted => {
+                directory = Directory { data: Data::None, ..member(Role::Member) };
+                answer = Some(reply);
+            }
+            Step::Repair => answer = Some(&Answer::RepairBlocked),
+            Step::Search | Step::SearchWithData => answer = Some(reply),
+            Step::TakeOver => directory.data = Data::Complete,
+            Step::Fetch | Step::Retire => directory = Directory { was_member, ..with_data(Role::Fetched) },
+            Step::BeginLog => directory = Directory { was_member, ..with_data(Role::Following) },
+            Step::Promote => directory = member(Role::Promoted),
+            Step::JoinWithData => directory = member(Role::Member),
+            Step::Found | Step::Join | Step::Resume | Step::Follow | Step::Refuse(_) => return taken,
+        }
+    }
+}
+
+#[test]
+fn each_kind_of_start_has_its_steps() {
+    use Answer::{Admitted, Moved, NoCluster};
+    use Data::{Complete, Etcd};
+    use Role::{Diverged, Following, Member, Promoted, Promoting};
+    for (role, data, options, reply, expected) in [
+        (Member, Data::None, "", NoCluster, "[Search, Found]"),
+        (Member, Data::Unused, "join", Admitted, "[Search, Join]"),
+        (Member, Data::None, "join", Moved(Vec::new()), "[Search, Fetch, BeginLog, Follow]"),
+        (Member, Data::None, "join replica-of", NoCluster, "[Fetch, BeginLog, Follow]"),
+        (Member, Complete, "join", NoCluster, "[Resume]"),
+        (Member, Complete, "repairing", Admitted, "[Repair, Join]"),
+        (Member, Complete, "repairing", NoCluster, "[Repair, Resume]"),
+        (Member, Etcd, "join", NoCluster, "[TakeOver, Resume]"),
+        (Member, Etcd, "no-takeover", NoCluster, "[Refuse(EtcdsDirectory)]"),
+        (Member, Data::LostWal, "join", Admitted, "[Refuse(LostWal)]"),
+        (Member, Data::LostDatabase, "", NoCluster, "[Refuse(LostDatabase)]"),
+        (Member, Complete, "replica-of join", NoCluster, "[Refuse(MembersDirectory)]"),
+        (Member, Complete, "replica-of former-source", NoCluster, "[Resume]"),
+        (Member, Complete, "replica-of handed-over", NoCluster, "[Retire, BeginLog, Follow]"),
+        (Following, Complete, "", NoCluster, "[Refuse(ReplicasDirectory)]"),
+        (Following, Complete, "replica-of force", NoCluster, "[Refuse(ReplicasDirectory)]"),
+        (Following, Complete, "replica-of join", Admitted, "[Follow]"),
+        (Following, Complete, "was-member join", Admitted, "[Follow]"),
+        (Following, Complete, "join", Admitted, "[SearchWithData, JoinWithData, Resume]"),
+        (Following, Complete, "join", NoCluster, "[SearchWithData, Refuse(ReplicasDirectory)]"),
+        (
+            Following,
+            Complete,
+            "join replica-of former-source",
+            Admitted,
+            "[SearchWithData, JoinWithData, Resume]",
+        ),
+        (Diverged, Complete, "replica-of", NoCluster, "[Fetch, BeginLog, Follow]"),
+        (Promoting, Complete, "replica-of", NoCluster, "[Promote, Resume]"),
+        (Promoted, Complete, "replica-of", NoCluster, "[Refuse(MembersDirectory)]"),
+        (Promoted, Complete, "replica-of former-source repairing", Admitted, "[Repair, Join]"),
+    ] {
+        let taken = steps(role, data, &options.split(' ').collect::<Vec<_>>(), &reply);
+        assert_eq!(format!("{taken:?}"), expected, "{role:?}, {data:?}, {options}");
+    }
+}
+
+#[test]
+fn every_start_ends_and_none_replaces_the_data_of_a_member() {
+    let directories = ROLES.into_iter().flat_map(|role| DATA.map(|data| (role, data)));
+    for (role, data) in directories {
+        for bits in 0..1 << OPTIONS.len() {
+            let chosen = OPTIONS.into_iter().enumerate().filter(|(bit, _)| bits >> bit & 1 == 1);
+            let options: Vec<&str> = chosen.map(|(_, option)| option).collect();
+            for reply in [Answer::NoCluster, Answer::Admitted, Answer::Moved(Vec::new())] {
+                let taken = steps(role, data, &options, &reply);
+                let is_new = role == Role::Member && matches!(data, Data::None | Data::Unused);
+                let is_allowed = |step: &Step| match step {
+                    Step::Found => is_new && reply == Answer::NoCluster,
+                    Step::Join => (is_new || options.contains(&"repairing")) && reply == Answer::Admitted,
+                    Step::Fetch => is_new || role == Role::Diverged,
+                    Step::Retire => options.contains(&"handed-over"),
+                    Step::TakeOver => !options.contains(&"no-takeover"),
+                    _ => true,
+                };
+                assert!(
+                    taken.iter().all(is_allowed),
+                    "{role:?}, {data:?}, {options:?}, {reply:?}: {taken:?}"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Makes a replica a member once the cluster has come to the machines of its `--join`.
+
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use replica::wire::Request;
+use replica::{Link as _, ReplicaHost as _};
+
+use super::follower::{self, INTERVAL};
+use super::record::Record;
+use super::{change_record, directory};
+use crate::member::Member;
+use crate::spawn;
+
+/// The time limit of a greeting of the machines of `--join`, and its interval while the members stay the same.
+const GREETING: Duration = Duration::from_secs(2);
+const GREETING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Restarts the replica as one that joins, once its `--join` leads to itself and to a member. Never returns.
+pub(super) async fn monitor(member: &Member) {
+    let follower = follower::of(member);
+    let mut greeted: Option<(Duration, Vec<String>)> = None;
+    while !member.config().join.is_empty() {
+        duties::sleep_until_aligned_tick(member, INTERVAL).await;
+        let may_join =
+            || follower.upstream.is_current(member.now()) && member.cluster().lineage.fence.is_none();
+        let members = member.member_urls();
+        let is_due = greeted
+            .as_ref()
+            .is_none_or(|(at, known)| member.now() >= *at + GREETING_INTERVAL || *known != members);
+        if !is_due || !may_join() {
+            continue;
+        }
+        greeted = Some((member.now(), members));
+        if !is_meant_as_replica(member)
+            && is_among_its_machines(member).await
+            && may_join()
+            && let Ok(_promoting) = follower.promoting.try_lock()
+            && record_join(member).await.is_ok()
+        {
+            member.replication.restart.set();
+            break;
+        }
+    }
+    std::future::pending().await
+}
+
+/// Whether the operator has started it with `--replica-of` beside the present members. Otherwise that flag is left from before a move,
+/// or from before this machine was a member and lost its disk.
+fn is_meant_as_replica(member: &Member) -> bool {
+    let config = member.config();
+    let Ok(Some(record)) = Record::read(config) else { return true };
+    let has_moved =
+        record.first_incarnation.is_some_and(|first| first != member.cluster().lineage.incarnation);
+    let has_place = member.member_urls().iter().any(|url| config.peer_urls.contains(url));
+    !(config.replica_of.is_empty() || record.was_member || has_moved || has_place)
+}
+
+/// Whether this process and a member respond at the addresses of `--join`, which need not be spelled as their peer URLs are. A
+/// standby with the settings of its members names only them.
+async fn is_among_its_machines(member: &Member) -> bool {
+    let greet = |url| member.send(url, Request::default(), GREETING);
+    let responses = join_all(member.config().join.iter().map(String::as_str).map(greet)).await;
+    let cluster = member.cluster();
+    let sources = responses.iter().flatten().map(|response| &response.source);
+    let mut ours = sources.filter(|source| source.incarnation == cluster.lineage.incarnation);
+    ours.clone().any(|source| source.id == member.id())
+        && ours.any(|source| cluster.members.contains_key(&source.id))
+}
+
+/// Removes both reasons for which the next start would follow.
+async fn record_join(member: &Member) -> io::Result<()> {
+    let this = member.this().ok_or(io::ErrorKind::Interrupted)?;
+    spawn::blocking(move || directory::keep_former_sources(this.config())).await??;
+    change_record(member, |record| record.was_member = false).await
+}

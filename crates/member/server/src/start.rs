@@ -1,0 +1,201 @@
+//! Takes the steps of a start that [`duties::start`] decides, until the process can run.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::time::Duration;
+
+use api::cairnpb::Promotion;
+use backend::{Backend, Options, Storage};
+use datadir::{DataDir, StateFile};
+use duties::start::{self, Answer, Data, Directory, Flags, Step};
+use replica::Learned;
+
+use crate::bootstrap::{StartError, mismatch, or_warn, takeover};
+use crate::calls::members;
+use crate::config::{ClusterState, Config};
+use crate::replicas::directory;
+use crate::replicas::record::{Record, Stage};
+
+/// What a process runs as.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Role {
+    /// A member, with the promotion that has made it one.
+    Member(Option<Promotion>),
+    /// A replica.
+    Replica {
+        /// What it has learned about other processes.
+        learned: Learned,
+        /// Its machine was a member until the cluster moved.
+        was_member: bool,
+    },
+}
+
+/// A step that may wait for other machines without a limit.
+pub type Waiting<'a> = Pin<Box<dyn Future<Output = Result<(), StartError>> + Send + 'a>>;
+
+/// What a start needs of its program: ports, discovery and signals. The defaults suit one that names all members itself.
+pub trait Launcher {
+    /// Finds the cluster of a machine without data, and enters its members in `config`.
+    fn search(&mut self, config: &mut Config) -> Result<Answer, StartError> {
+        Ok(config.cluster_state.into())
+    }
+
+    /// Requests the repair. If it is granted, enters the members in `config`.
+    fn repair(&mut self, _config: &mut Config) -> Result<Answer, StartError> {
+        Ok(Answer::RepairBlocked)
+    }
+
+    /// Runs a step until it ends, or until the program is told to.
+    fn wait(&mut self, step: Waiting<'_>) -> Result<(), StartError> {
+        members::wait(step).expect("the system can start a thread")
+    }
+
+    /// Announces a step.
+    fn begin(&mut self, _step: Step) {}
+}
+
+/// The launcher of a program that embeds a member.
+pub struct Embedded;
+
+impl Launcher for Embedded {}
+
+impl From<ClusterState> for Answer {
+    fn from(state: ClusterState) -> Answer {
+        match state {
+            ClusterState::New => Answer::NoCluster,
+            ClusterState::Existing => Answer::Admitted,
+        }
+    }
+}
+
+/// Brings the data directory into the role that it has with these settings.
+///
+/// # Errors
+/// The directory does not fit the settings, the other machines refuse, or the disk has failed.
+pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role, StartError> {
+    takeover::recover(&config.dir())?;
+    let mut answer = None;
+    loop {
+        let (found, record) = read(config)?;
+        let step = start::next_step(&found, flags(config), answer.as_ref());
+        let replica = || record.clone().expect("only a replica takes this step");
+        launcher.begin(step);
+        match step {
+            Step::Repair => {
+                answer = Some(launcher.repair(config)?);
+                if answer == Some(Answer::Admitted) {
+                    // The record of a promotion was set aside with the data.
+                    directory::keep_former_sources(config)?;
+                }
+            }
+            Step::Search => answer = Some(launcher.search(config)?),
+            Step::SearchWithData => {
+                launcher.wait(Box::pin(directory::check_join(config, &replica())))?;
+                answer = Some(launcher.search(config)?);
+            }
+            Step::TakeOver => takeover::take_over(config)?,
+            Step::Fetch => {
+                let moved_to = if let Some(Answer::Moved(urls)) = &answer { &urls[..] } else { &[] };
+                launcher.wait(Box::pin(directory::fetch_data(config, record.as_ref(), moved_to)))?;
+            }
+            Step::BeginLog => directory::begin_following(config, replica())?,
+            Step::Promote => {
+                directory::promote(config, replica())?;
+                // The cluster has never had another member, and clients wait.
+                config.lone_start_delay = Duration::ZERO;
+            }
+            Step::JoinWithData => directory::join_with_data(config, &replica())?,
+            Step::Retire => directory::retire(config)?,
+            Step::Found | Step::Join | Step::Resume => return Ok(as_member(config, record)),
+            Step::Follow => {
+                return Ok(Role::Replica { learned: replica().learned, was_member: found.was_member });
+            }
+            Step::Refuse(why) => return Err(mismatch::explain(config, why, found.is_member(flags(config)))),
+        }
+    }
+}
+
+/// True if another start can overcome this error by a repair, which is then recorded.
+pub fn repair_after(config: &Config, error: &StartError) -> bool {
+    let found = || read(config).ok().map(|(found, _)| found);
+    match error {
+        // The log says whether it was removed for its repair.
+        StartError::Removed(_) => found().is_some_and(|found| found.is_repairing),
+        _ => {
+            error.is_damage()
+                && found().is_some_and(|found| found.is_member(flags(config)))
+                && crate::repair::begin_repair(config, &error.to_string())
+        }
+    }
+}
+
+fn as_member(config: &mut Config, record: Option<Record>) -> Role {
+    let promotion = match record.map(|record| record.stage) {
+        Some(Stage::Promoted { is_planned, last_revision, first_revision, age, .. }) => {
+            let peer_urls = config.peer_urls.clone();
+            Some(Promotion { is_planned, last_revision, age, first_revision, peer_urls })
+        }
+        _ => None,
+    };
+    if !config.replica_of.is_empty() {
+        tracing::warn!(
+            "this replica has been promoted to a member, so --replica-of is ignored; remove the flag"
+        );
+        if promotion.is_some() {
+            // These may be the machines of the source's cluster.
+            config.join.clear();
+        }
+    }
+    Role::Member(promotion)
+}
+
+fn flags(config: &Config) -> Flags<'_> {
+    Flags {
+        replica_of: &config.replica_of,
+        has_join: !config.join.is_empty(),
+        force_new_cluster: config.force_new_cluster,
+        no_takeover: config.no_takeover,
+    }
+}
+
+/// Reads the data directory.
+fn read(config: &Config) -> Result<(Directory, Option<Record>), StartError> {
+    let dir = config.dir();
+    mismatch::check_is_ours(&dir)?;
+    let record = Record::read(config).map_err(directory::unreadable)?;
+    let former_sources = match record.as_ref().map(|record| &record.stage) {
+        Some(Stage::Promoted { sources, .. }) => sources.clone(),
+        _ => or_warn(dir.read(StateFile::FormerSources)).unwrap_or_default(),
+    };
+    let directory = Directory {
+        data: data(&dir, record.is_some())?,
+        role: record.as_ref().map(Record::role).unwrap_or_default(),
+        was_member: record.as_ref().is_some_and(|record| record.was_member),
+        has_handed_over: dir.has(StateFile::HandedOver)?,
+        is_repairing: duties::repair::rejoin::is_repairing(config, &config.duty_settings()),
+        former_sources,
+    };
+    Ok((directory, record))
+}
+
+fn data(dir: &DataDir, was_replica: bool) -> Result<Data, StartError> {
+    let database = dir.database();
+    let has_database = database.try_exists().map_err(|error| StartError::Io(database.clone(), error))?;
+    let has_applied = || {
+        let open = || Backend::open(Storage::File(database.clone()), Options::default());
+        // The start reports why a database cannot be opened.
+        catch_unwind(AssertUnwindSafe(|| open().is_ok_and(|store| store.consistent().index > 0)))
+            .unwrap_or(false)
+    };
+    Ok(if dir.is_etcd() {
+        Data::Etcd
+    } else if dir.has_wal() {
+        if has_database { Data::Complete } else { Data::LostDatabase }
+    } else if was_replica || dir.has(StateFile::DirectoryIds)? || has_database && has_applied() {
+        Data::LostWal
+    } else if std::fs::read_dir(dir.member()).is_ok_and(|mut entries| entries.next().is_some()) {
+        Data::Unused
+    } else {
+        Data::None
+    })
+}
