@@ -22,7 +22,7 @@ async fn machine(directory: &Path, name: &str, at: &Port, join: &str) -> Result<
 }
 
 /// The same with further flags, and with a secret unless it is empty.
-async fn machine_with(
+pub(crate) async fn machine_with(
     directory: &Path,
     name: &str,
     at: &Port,
@@ -52,7 +52,7 @@ async fn machine_with(
 }
 
 /// Waits until these names are all voters. Returns their ids.
-async fn voters(client: &mut Client, names: &[&str]) -> Result<Vec<u64>> {
+pub(crate) async fn voters(client: &mut Client, names: &[&str]) -> Result<Vec<u64>> {
     wait_for("every machine votes", async || {
         let list = client.member_list().await.ok()?;
         let members = list.members();
@@ -67,7 +67,7 @@ async fn voters(client: &mut Client, names: &[&str]) -> Result<Vec<u64>> {
 }
 
 /// Waits for an answer. A new member refuses reads until it has applied its own promotion.
-async fn has_the_data(server: &Server) -> Result<()> {
+pub(crate) async fn has_the_data(server: &Server) -> Result<()> {
     let mut client = server.client().await?;
     wait_for("the data", async || client.get("k", None).await.ok().filter(|found| found.count() == 1))
         .await?;
@@ -75,13 +75,19 @@ async fn has_the_data(server: &Server) -> Result<()> {
 }
 
 /// A machine that looks for a place in a cluster, and ends when this is dropped.
-struct Waiting {
+pub(crate) struct Waiting {
     child: Child,
     log: Receiver<String>,
 }
 
 impl Waiting {
-    fn start(directory: &Path, name: &str, at: &Port, join: &str, secret: &str) -> Result<Waiting> {
+    pub(crate) fn start(
+        directory: &Path,
+        name: &str,
+        at: &Port,
+        join: &str,
+        secret: &str,
+    ) -> Result<Waiting> {
         let (at, plan) = (at.url(), Plan::of(0));
         let mut child = Command::new(tests::binary())
             .arg(format!("--name={name}"))
@@ -101,7 +107,7 @@ impl Waiting {
     }
 
     /// Waits for a line of its log.
-    fn says(&self, words: &str) -> Result<()> {
+    pub(crate) fn says(&self, words: &str) -> Result<()> {
         let mut last = String::new();
         loop {
             let line = self.log.recv_timeout(TIMEOUT);
@@ -227,6 +233,7 @@ async fn machines_with_join_form_a_cluster_that_replaces_lost_members() -> Resul
     drop(a);
     std::fs::remove_dir_all(path.join("a"))?;
     let a = machine(path, "a", &ports[0], &join).await?;
+    a.client().await?.put("first", "", None).await.context("it accepts clients only once it votes")?;
     let healed = voters(&mut client, &["a", "b", "c"]).await?;
     ensure!(healed[0] != founders[0] && healed[1..] == founders[1..], "{founders:x?} became {healed:x?}");
     has_the_data(&a).await?;
@@ -316,7 +323,7 @@ async fn a_restored_machine_and_one_with_old_data_never_serve_together() -> Resu
 }
 
 /// Restores a snapshot of a cluster with the key `k` on each of these machines.
-async fn restore_on(directory: &Path, names: &[&str]) -> Result<()> {
+pub(crate) async fn restore_on(directory: &Path, names: &[&str]) -> Result<()> {
     let source = Server::start(&directory.join("source"), &[])?;
     let mut client = source.client().await?;
     client.put("k", "v", None).await?;
@@ -391,8 +398,9 @@ async fn a_restore_on_a_machine_of_join_that_is_no_member_stops_no_member() -> R
     let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
     drop(machine_with(path, "a", &ports[0], &ports[0].url(), &["--cluster-size=1"], "").await?);
     restore_on(path, &["drill", "elsewhere"]).await?;
-    let _drill = machine(path, "drill", &ports[1], &join).await?;
     let a = machine(path, "a", &ports[0], &join).await?;
+    Waiting::start(&path.join("drill"), "drill", &ports[1], &join, "")?
+        .says("this member was restored, but")?;
     a.client().await?.put("k", "v", None).await?;
     // Like a promoted standby, it has the flags of these machines, and is none of them.
     has_the_data(&machine(path, "elsewhere", &Port::reserve()?, &join).await?).await?;
@@ -415,4 +423,22 @@ async fn the_name_of_a_running_member_is_refused() -> Result<()> {
     ensure!(voters(&mut b.client().await?, &["a", "b"]).await? == members, "nothing has changed");
     b.client().await?.put("k", "v", None).await.context("the cluster serves")?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_machines_that_have_run_alone_the_one_with_data_grows() -> Result<()> {
+    let directory = TempDir::new()?;
+    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?]);
+    let join = ports.iter().map(Port::url).collect::<Vec<String>>().join(",");
+    Server::start_alone(&path.join("a"), &[])?.client().await?.put("k", "v", None).await?;
+    drop(Server::start_alone(&path.join("b"), &[])?);
+    let mut empty = Waiting::start(&path.join("b"), "b", &ports[1], &join, "")?;
+    empty.says("ready to serve client requests")?;
+    let a = machine(path, "a", &ports[0], &join).await?;
+    empty.says("have run as separate clusters")?;
+    ensure!(!empty.child.wait()?.success());
+    std::fs::remove_dir_all(path.join("b"))?;
+    let b = machine(path, "b", &ports[1], &join).await?;
+    voters(&mut a.client().await?, &["a", "b"]).await?;
+    has_the_data(&b).await
 }

@@ -26,6 +26,7 @@ mod partitions;
 mod processes;
 mod promotion;
 mod reads;
+mod regions;
 mod repair;
 mod replicas;
 mod runbooks;

@@ -10,7 +10,7 @@ import ssl
 
 from control_plane import ControlPlane, Processes
 from namespaces import ip
-from servers import Process, Servers
+from servers import Process, Servers, is_healthy
 
 MANUAL = (pathlib.Path(__file__).resolve().parents[2] / "docs/production.md").read_text()
 MIB = 1 << 20
@@ -68,10 +68,19 @@ class Deployment:
             "memory-limit": str(MEMORY_LIMIT),
         }
 
+    def run_alone(self, name: str) -> None:
+        """Runs a machine once without settings, as a package does."""
+        process = self.servers.run(name, [f"--data-dir={self.data / name}"], lambda: is_healthy("127.0.0.1:2379"))
+        process.wait_until_ready()
+        process.kill()
+
+    def launch(self, name: str, more: dict[str, str]) -> None:
+        flags = [f"--{flag}={value}" for flag, value in (self.settings(name) | more).items()]
+        self.processes[name] = self.servers.run(name, flags, functools.partial(self.is_ready, name))
+
     def start(self, names: list[str], more: dict[str, str]) -> None:
         for name in names:
-            flags = [f"--{flag}={value}" for flag, value in (self.settings(name) | more).items()]
-            self.processes[name] = self.servers.run(name, flags, functools.partial(self.is_ready, name))
+            self.launch(name, more)
         for name in names:
             self.processes[name].wait_until_ready()
 

@@ -3,7 +3,7 @@ backups with the drill, kept history, tenants, and the manual's memory, above wh
 runs on them, beside 100 Go clients with sessions, and pods with rollouts, calms and compactions.
 
   scripts/test/production          350 MB for about three minutes
-  scripts/test/production --long   1 GB for an hour; needs 35 GB in TMPDIR
+  scripts/test/production --long   1 GB for an hour, and then the runbooks; needs 35 GB in TMPDIR
 
 It prints each criterion with its figure, and keeps the logs if one fails. It needs root, for a network namespace.
 """
@@ -25,6 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from deployment import CONTAINER, MEMBERS, MEMORY_LIMIT, MIB, Deployment
 from monitor import JOBS, REVISION, Monitor
+from runbooks import Runbooks
 from servers import NOISE
 from suite import finish, isolate
 from traffic import Controller, GoClients
@@ -52,6 +53,8 @@ class Form:
     pause: int
     # It runs on the shared machines of CI, which can stall any process for seconds.
     shares_machine: bool
+    # The cluster grows from one member, and goes through runbooks.py at the end.
+    has_runbooks: bool = False
 
     @property
     def cycle(self) -> int:
@@ -120,6 +123,8 @@ class Run:
 
     def set_up(self, go: str, kubernetes: pathlib.Path) -> None:
         deployment, form, monitor = self.deployment, self.form, self.monitor
+        if form.has_runbooks:
+            deployment.run_alone("m1")
         deployment.start(MEMBERS, form.settings())
         deployment.start(["standby"], form.settings())
         deployment.add_tenants(form.quota)
@@ -182,6 +187,17 @@ class Run:
         with self.step("cairn status"):
             print(self.deployment.command("status"), flush=True)
         self.monitor.scrape()
+
+    def follow_runbooks(self) -> bool:
+        """Returns whether all have worked. Each needs the cluster that the last one has left."""
+        runbooks = Runbooks(self.deployment, self.form.settings(), self.clients)
+        for runbook in runbooks.all():
+            with self.step(runbook.__name__.replace("_", " ")):
+                runbook()
+            if self.monitor.failures["steps"]:
+                return False
+        print(f"ok: the runbooks end with three voters and a standby; the planned ones keep {runbooks.sessions} sessions")
+        return True
 
     def elections(self) -> int:
         return self.monitor.highest("etcd_server_leader_changes_seen_total") - self.first_leaders
@@ -268,6 +284,7 @@ def main() -> None:
         "--binary", type=pathlib.Path, metavar="PATH", help="[default: CAIRN_BIN, or the release build]"
     )
     parser.add_argument("--long", action="store_true", help="run the long form")
+    parser.add_argument("--runbooks", action="store_true", help="add the runbooks to the short form")
     parser.add_argument("--minutes", type=int, metavar="N", help="the time under load [default: 140 s, or an hour]")
     parser.add_argument("--keep", action="store_true", help="keep the logs after a success too")
     parser.add_argument("--go", required=True, help=argparse.SUPPRESS)
@@ -275,7 +292,7 @@ def main() -> None:
     options = parser.parse_args()
     if not options.binary.is_file():
         parser.error(f"there is no {options.binary}")
-    form = LONG if options.long else SHORT
+    form = dataclasses.replace(LONG if options.long else SHORT, has_runbooks=options.long or options.runbooks)
     if options.minutes is not None:
         form = dataclasses.replace(form, seconds=60 * options.minutes)
     isolate()
@@ -295,9 +312,11 @@ def main() -> None:
             run.monitor.fail("steps", "interrupted")
         finally:
             run.monitor.stop()
-        warnings = last_warnings(folder)
         run.monitor.log(f"all servers together: {run.deployment.servers.usage()}")
         has_passed = run.judge()
+        if form.has_runbooks and not run.monitor.failures["steps"]:
+            has_passed &= run.follow_runbooks()
+        warnings = last_warnings(folder)
     if has_passed and not options.keep:
         shutil.rmtree(folder)
     else:
