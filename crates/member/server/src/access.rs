@@ -2,3 +2,4 @@
 
 pub(crate) mod auth_log;
 pub(crate) mod passwords;
+mod verified;

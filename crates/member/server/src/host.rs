@@ -107,6 +107,7 @@ impl Host for Member {
         replicas::follow_lineage(self);
         self.replication.feed.skip_to(index.0);
         self.auth_log.installed(self.auth().is_enabled());
+        self.passwords.forget_changed(self.auth());
         tracing::info!(
             "local-member-id" = format!("{:x}", self.id()),
             "incoming-leader-snapshot-index" = index.0,
@@ -153,6 +154,7 @@ impl Host for Member {
         }
         if auth_log::concerns(applied.op) && applied.outcome.is_ok() {
             self.auth_log.changed(self.auth(), applied.op, &entry.data);
+            self.passwords.forget_changed(self.auth());
         }
         if let Some(before) = before.as_ref().filter(|_| !self.replication.is_replica()) {
             peer_events::follow(self, before, &self.cluster());

@@ -11,6 +11,7 @@ use engine::Error;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
+use super::verified::VerifiedPasswords;
 use crate::spawn;
 
 /// Passwords that may wait for a thread; beyond that, those of the connection with the most are refused.
@@ -41,6 +42,7 @@ pub(crate) struct Passwords {
     cost: u32,
     threads: usize,
     shared: Arc<Shared>,
+    verified: VerifiedPasswords,
 }
 
 #[derive(Default)]
@@ -106,7 +108,7 @@ impl Passwords {
         let cost = if COSTS.contains(&cost) { cost } else { DEFAULT_COST };
         // One core is left to the member's other threads.
         let threads = available_parallelism().map_or(1, |cores| cores.get() - 1).clamp(1, 8);
-        Self { cost, threads, shared: Arc::default() }
+        Self { cost, threads, shared: Arc::default(), verified: VerifiedPasswords::default() }
     }
 
     /// The hash of a password, with a fresh salt.
@@ -127,6 +129,9 @@ impl Passwords {
 
     /// True if a password has this hash. Without a hash it is false, after the same time: always that of the most
     /// expensive hash there is, which is `costliest` if that is more than the cost of new ones.
+    ///
+    /// A password that has matched before is not hashed again, but it waits for its turn. If it were accepted at once, a client
+    /// could guess for free, by canceling every login that has to wait.
     pub(crate) async fn verify(
         &self,
         client: Client,
@@ -135,10 +140,17 @@ impl Passwords {
         costliest: u32,
     ) -> Result<bool, Error> {
         let ceiling = self.cost.max(costliest);
+        let verified = hash.as_deref().map(|hash| self.verified.of(hash)).unwrap_or_default();
         self.run(client, move || {
-            compare(hash.as_deref(), ceiling, |hash| bcrypt::verify(&password, hash).unwrap_or(false))
+            let matches = |hash: &str| bcrypt::verify(&password, hash).unwrap_or(false);
+            verified.check(&password, || compare(hash.as_deref(), ceiling, matches))
         })
         .await
+    }
+
+    /// Forgets the verified passwords of users that were deleted or have a new one.
+    pub(crate) fn forget_changed(&self, auth: &auth::Auth) {
+        auth.read(|store| self.verified.retain(store.password_hashes()));
     }
 
     async fn run<T: Send + 'static>(
@@ -275,6 +287,19 @@ mod tests {
                 "{hash:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_verified_password_needs_no_hashing_but_needs_its_turn() {
+        let passwords = Passwords::new(4);
+        // bcrypt would reject it.
+        let hash = dummy_hash(4);
+        passwords.verified.of(&hash).check("secret", || true);
+        let log_in = || wait(passwords.verify(None, "secret".into(), Some(hash.clone()), 4));
+        while passwords.shared.state.lock().add(None, Box::new(|| false)).is_ok() {}
+        assert_eq!(log_in(), Err(Error::TooManyRequests));
+        passwords.shared.state.lock().clear();
+        assert_eq!(log_in(), Ok(true));
     }
 
     #[test]
