@@ -4,12 +4,13 @@
 //! is no time for a tool that leaves half a data directory, or that fails at the start of the member.
 //!
 //! **Idea.** All checks come first. A restore builds the member beside its destination, opens it as a start would,
-//! and renames it: see [`restore`]. Its source is a bbolt database:
+//! and renames it: see [`restore`]. Its source is one of these:
 //!
 //! | from | ends in a SHA-256 | |
 //! |---|---|---|
 //! | `etcdctl snapshot save` | yes | checked |
 //! | a stopped member's `member/snap/db` | no | accepted with `--skip-hash-check`; every page and row is still checked |
+//! | a stopped member's `member/cairn.redb` | no | accepted; every page has a checksum |
 //!
 //! Errors have etcd's messages where scripts may parse them.
 

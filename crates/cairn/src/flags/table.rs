@@ -140,7 +140,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(CLUSTERING, "auto-compaction-mode", Text, "periodic", Active,
         "Mode of --auto-compaction-retention: periodic or revision."),
     row(CLUSTERING, "v2-deprecation", Choices(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only",
-        Accepted("Cairn has no v2 store"), "Deprecation stage of etcd's v2 store."),
+        Active, "With write-only, an etcd data directory that has v2 keys is refused. With any other value it is converted without them."),
 
     row(SECURITY, "cert-file", Text, "", Active, "Path to the TLS server certificate for client connections."),
     row(SECURITY, "key-file", Text, "", Active, "Path to the private key for --cert-file."),

@@ -67,6 +67,15 @@ impl From<datadir::Error> for Error {
     }
 }
 
+impl From<migrate::Error> for Error {
+    fn from(error: migrate::Error) -> Self {
+        match error {
+            migrate::Error::InUse(path) => Error::InUse(path),
+            error => Error::Refused(error),
+        }
+    }
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,7 +1,6 @@
 //! `hashkv`: the hash of a history, as `HashKV` returns it.
 
 use std::fs::File;
-use std::io::{Read as _, Seek as _};
 use std::path::Path;
 
 use backend::{Backend, Storage};
@@ -21,16 +20,13 @@ use super::kind;
 /// The file cannot be read, or the revision is compacted or in the future.
 pub fn hash_kv(path: &Path, revision: i64, progress: Progress<'_>) -> Result<HashKv, Error> {
     path.metadata().map_err(Error::io("stat", path))?;
-    let mut file = File::open(path).map_err(Error::io("open", path))?;
-    let mut start = [0; 4];
-    let is_ours = file.read_exact(&mut start).is_ok() && start == *b"redb";
+    let file = File::open(path).map_err(Error::io("open", path))?;
     let options = backend::Options::default();
-    if is_ours {
+    if kind::is_cairn_database(&file) {
         drop(file);
         let backend = Backend::open(Storage::File(path.to_owned()), options).map_err(Error::Backend)?;
         return hash(backend, revision);
     }
-    file.rewind().map_err(Error::io("read", path))?;
     let scratch = tempfile::tempdir().map_err(Error::io("mkdir", &std::env::temp_dir()))?;
     hash(open_snapshot(path, file, &scratch, progress)?, revision)
 }

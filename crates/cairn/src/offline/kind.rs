@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use super::error::Error;
@@ -13,7 +14,7 @@ const START: u64 = 512;
 const BBOLT: (usize, [u8; 4]) = (16, 0xed0c_daed_u32.to_le_bytes());
 
 /// Magic numbers, the kind of file, and how to get a backup from it.
-const KINDS: [(&[u8], &str, &str); 19] = [
+const KINDS: [(&[u8], &str, &str); 18] = [
     (b"\x1f\x8b", "is compressed with gzip", "unpack it with `gunzip` first"),
     (b"BZh", "is compressed with bzip2", "unpack it with `bunzip2` first"),
     (b"\xfd7zXZ\0", "is compressed with xz", "unpack it with `unxz` first"),
@@ -32,8 +33,13 @@ const KINDS: [(&[u8], &str, &str); 19] = [
     (b"-----BEGIN AGE", "is encrypted with age", "decrypt it with `age -d` first"),
     (b"-----BEGIN PGP", "is encrypted with gpg", "decrypt it with `gpg -d` first"),
     (b"SQLite format 3\0", "is a SQLite database", "give the file that `etcdctl snapshot save` has written"),
-    (b"redb", "is the store of a Cairn member", "save a backup from the member with `etcdctl snapshot save`"),
 ];
+
+/// True for the database of a Cairn member.
+pub(crate) fn is_cairn_database(file: &File) -> bool {
+    let mut start = [0; 4];
+    file.read_exact_at(&mut start, 0).is_ok() && start == *b"redb"
+}
 
 /// Rejects a file that is certainly no bbolt database. Unknown files are accepted: reading them will tell.
 pub(crate) fn check(path: &Path, mut file: &File) -> Result<(), Error> {

@@ -71,6 +71,8 @@ pub struct Restored {
     pub cluster_id: u64,
     /// The current revision.
     pub revision: i64,
+    /// If the source was a `cairn.redb`, the revision that it reaches. Its member may have acknowledged later ones.
+    pub rescued_revision: Option<i64>,
 }
 
 /// Creates the member.
@@ -90,13 +92,11 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     let founders: Vec<apply::Member> = founders.into_values().collect();
     let log_place = free_dirs(options)?;
     let file = File::open(&options.snapshot).map_err(Error::io("open", &options.snapshot))?;
+    if kind::is_cairn_database(&file) {
+        return restore_database(options, progress);
+    }
     kind::check(&options.snapshot, &file)?;
-    migrate::check_complete(&options.snapshot, options.etcd_wal_dir.as_deref()).map_err(
-        |error| match error {
-            migrate::Error::InUse(path) => Error::InUse(path),
-            error => Error::Refused(error),
-        },
-    )?;
+    migrate::check_complete(&options.snapshot, options.etcd_wal_dir.as_deref())?;
     check_digest(&file, options, &mut progress)?;
     migrate::check_free_space(&options.data_dir, &options.snapshot, &mut progress).map_err(Error::Refused)?;
 
@@ -178,7 +178,16 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     if let Some(named) = named {
         named.keep();
     }
-    Ok(Restored { member_id, cluster_id, revision })
+    Ok(Restored { member_id, cluster_id, revision, rescued_revision: None })
+}
+
+/// Restores a `cairn.redb`. It needs no SHA-256, since its pages have checksums.
+fn restore_database(options: &Restore, progress: Progress<'_>) -> Result<Restored, Error> {
+    let scratch = Staging::scratch(&options.data_dir)?;
+    let rescued = migrate::rescue(&options.snapshot, options.etcd_wal_dir.as_deref(), scratch.path())?;
+    let options =
+        Restore { snapshot: rescued.snapshot, etcd_wal_dir: None, skip_hash_check: true, ..options.clone() };
+    Ok(Restored { rescued_revision: Some(rescued.revision), ..restore(&options, progress)? })
 }
 
 /// Where the log of the new member will be.

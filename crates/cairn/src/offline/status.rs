@@ -35,6 +35,10 @@ pub struct Status {
 pub fn status(path: &Path, mut progress: Progress<'_>) -> Result<Status, Error> {
     path.metadata().map_err(Error::io("stat", path))?;
     let file = File::open(path).map_err(Error::io("open", path))?;
+    if kind::is_cairn_database(&file) {
+        let scratch = tempfile::tempdir().map_err(Error::io("mkdir", &std::env::temp_dir()))?;
+        return status(&migrate::rescue(path, None, scratch.path())?.snapshot, progress);
+    }
     kind::check(path, &file)?;
     let file = ProgressReader::new(file, Phase::Reading, &mut progress).map_err(Error::io("read", path))?;
     let mut reader = Reader::open(file).map_err(Error::Database)?;

@@ -38,7 +38,9 @@ pub(super) fn make(options: &Restore) -> Result<String, Failure> {
             .text("cluster-id", &format!("{:x}", restored.cluster_id))
             .with("current-rev", restored.revision),
     );
-    Ok(String::new())
+    Ok(restored.rescued_revision.map_or_else(String::new, |revision| {
+        format!("The database reaches revision {revision}. Any later writes were only in the WAL, and are not restored.\n")
+    }))
 }
 
 /// Reads the arguments and checks whatever can be checked without opening a file.

@@ -109,10 +109,11 @@ impl fmt::Display for StartError {
             Self::Machine(error) => write!(f, "stored state: {error}"),
             Self::Raft(error) => write!(f, "raft: {error}"),
             Self::Cluster(words) => f.write_str(words),
+            // Start scripts wait for etcd's words.
             Self::Removed(id) => write!(
                 f,
-                "member {id:x} has been permanently removed from the cluster; data-dir used by this member must \
-                 be removed"
+                "member {id:x}: the member has been permanently removed from the cluster; data-dir used by this \
+                 member must be removed"
             ),
         }
     }
@@ -280,6 +281,10 @@ impl OpenError {
         match error {
             // `start` cannot tell while another process has the database open.
             StartupError::WalMissing(_) => StartError::Wal(WalError::Missing(config.wal_dir())),
+            StartupError::Wal(error) if error.is_damage() => {
+                let what = format!("{error}. {}", migrate::rescue_advice(&config.dir()));
+                StartError::Damaged(config.wal_dir(), what)
+            }
             StartupError::Wal(error) => StartError::Wal(error),
             StartupError::Metadata(_) => StartError::NotOurs(config.wal_dir(), error.to_string()),
             StartupError::Machine(failure) => StartError::Machine(failure),

@@ -60,6 +60,9 @@ pub struct Config {
     pub cluster_token: String,
     /// `--no-takeover`: leave a data directory of etcd alone, and refuse to start on it.
     pub no_takeover: bool,
+    /// `--v2-deprecation`: any stage but `write-only` lets a takeover drop the keys of the v2 API.
+    #[default(vec!["write-only".to_owned()])]
+    pub v2_deprecation: Vec<String>,
     /// `--force-new-cluster`: keep what is in the log, and drop all other members.
     pub force_new_cluster: bool,
     /// `--initial-election-tick-advance`: a member that starts and is connected to others waits for one heartbeat of a

@@ -47,17 +47,7 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
             return Err(Error::refused(&log, why));
         }
     };
-    let is_request = |entry: &&Entry| entry.kind == EntryKind::Normal && !entry.data.is_empty();
-    let lacks = match (&recovered.install, recovered.entries.iter().filter(is_request).count()) {
-        (Some(meta), _) => format!("the state of entry {}, which another member has sent", meta.index),
-        (None, 0) => return Ok(()),
-        (None, requests) => {
-            format!(
-                "{requests} requests that are in the log {} alone, and may have been acknowledged",
-                log.display()
-            )
-        }
-    };
+    let Some(lacks) = lacking(&recovered, &log) else { return Ok(()) };
     let start = member.as_deref().and_then(Path::parent).map(|data_dir| {
         let log = wal_dir.map(|dir| format!(" --wal-dir {}", dir.display())).unwrap_or_default();
         format!("start `cairn --data-dir {}{log}`, which takes over all of it, or ", data_dir.display())
@@ -67,13 +57,27 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
     Err(Error::refused(file, why))
 }
 
+/// Describes what the WAL in `dir` has beyond its database, if anything.
+pub(crate) fn lacking(recovered: &wal::Recovered, dir: &Path) -> Option<String> {
+    let is_request = |entry: &&Entry| entry.kind == EntryKind::Normal && !entry.data.is_empty();
+    match (&recovered.install, recovered.entries.iter().filter(is_request).count()) {
+        (Some(meta), _) => Some(format!("the state of entry {}, which another member has sent", meta.index)),
+        (None, 0) => None,
+        (None, requests) => Some(format!(
+            "{requests} requests that are in the log {} alone, and may have been acknowledged",
+            dir.display()
+        )),
+    }
+}
+
 /// The directory of the member to which a database belongs, even if `file` is a link to it.
-fn member_of(file: &Path) -> Option<PathBuf> {
+pub(crate) fn member_of(file: &Path) -> Option<PathBuf> {
     let is_members = |name: &PathBuf| {
-        let member = name.parent()?.parent()?;
+        let above = name.parent()?;
+        let member = if above.ends_with("snap") { above.parent()? } else { above };
         let dir = DataDir::new(member.parent()?, None).with_member(member.to_owned());
         let is_one = dir.has_wal() || member.file_name()? == "member";
-        (*name == dir.etcd_database() && is_one).then(|| member.to_owned())
+        ([dir.etcd_database(), dir.database()].contains(name) && is_one).then(|| member.to_owned())
     };
     names(file).iter().find_map(is_members)
 }

@@ -17,6 +17,7 @@ use wal::{Locked, LogReader, Wal};
 
 use crate::error::Error;
 use crate::log;
+use crate::v2_keys::KeySet;
 
 /// The size of the parts in which the log is read.
 const PART: usize = 4 << 20;
@@ -44,6 +45,8 @@ pub(crate) struct EtcdMember {
     pub(crate) entries: Vec<Entry>,
     /// Entries before that, for followers that are a little behind.
     pub(crate) recent: RecentEntries,
+    /// The keys of the v2 API after all entries.
+    pub(crate) v2_keys: KeySet,
     _held: (Locked, Wal),
 }
 
@@ -55,15 +58,7 @@ impl EtcdMember {
     pub(crate) fn read(dirs: &DataDir) -> Result<EtcdMember, Error> {
         let snapshots = dirs.snapshots();
         let mut database = dirs.etcd_database();
-        // NFS grants this lock only for a file that is open for writing.
-        let file = File::options().read(true).write(true).open(&database);
-        let file = file.map_err(Error::io("open", &database))?;
-        // bbolt uses the same lock.
-        let lock = match Locked::new(file) {
-            Ok(lock) => lock,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(Error::InUse(database)),
-            Err(error) => return Err(Error::Io("lock", database, error)),
-        };
+        let lock = lock(&database)?;
         let mut info = DatabaseInfo::read(&database)?;
         let (wal, recovered) = log::read(dirs.wal(), Index(info.index))?;
         // A snapshot from the leader, which etcd would install at its next start.
@@ -77,7 +72,8 @@ impl EtcdMember {
         }
         let index = Index(info.index);
         let reader = wal.reader();
-        let (members, recent) = members(&snapshots, &reader, index, &info)?;
+        let (members, mut v2_keys, recent) = replay(&snapshots, &reader, index, &info)?;
+        recovered.entries.iter().for_each(|entry| v2_keys.follow(entry));
         let logged = reader.read(index, index, 0)?.map(|(term, _)| term);
         let known = recent.as_ref().map(RecentEntries::last_term);
         let term = (info.term > 0).then_some(Term(info.term)).or(logged).or(known);
@@ -91,6 +87,7 @@ impl EtcdMember {
             version: info.version.or_else(|| members.version().map(str::to_owned)),
             recent: recent.unwrap_or_else(|| RecentEntries::after(index, term)),
             members,
+            v2_keys,
             metadata: recovered.metadata,
             // The commit index on disk may be older than the database.
             hard_state: HardState { commit: recovered.hard_state.commit.max(index), ..recovered.hard_state },
@@ -118,6 +115,16 @@ impl EtcdMember {
         }
         Ok(())
     }
+}
+
+/// Takes the lock that bbolt takes on a database.
+pub(crate) fn lock(database: &Path) -> Result<Locked, Error> {
+    // NFS grants it only for a file that is open for writing.
+    let file = File::options().read(true).write(true).open(database);
+    Locked::new(file.map_err(Error::io("open", database))?).map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => Error::InUse(database.to_owned()),
+        _ => Error::Io("lock", database.to_owned(), error),
+    })
 }
 
 /// True for the database of an etcd that has never applied an entry, for example because it could not start.
@@ -220,35 +227,35 @@ impl RecentEntries {
     }
 }
 
-/// The members after the entry `at`, and the end of the log up to there, if the log begins early enough.
-fn members(
+/// The members and the v2 keys after the entry `at`, and the end of the log up to there, if the log begins early enough.
+fn replay(
     snapshots: &Path,
     log: &LogReader,
     at: Index,
     info: &DatabaseInfo,
-) -> Result<(Membership, Option<RecentEntries>), Error> {
-    let (mut done, mut members, mut recent) = match newest_snapshot(snapshots, at) {
-        Some((meta, members)) => (meta.index, members, RecentEntries::after(meta.index, meta.term)),
-        None => (Index(0), Membership::default(), RecentEntries::after(Index(0), Term(0))),
-    };
+) -> Result<(Membership, KeySet, Option<RecentEntries>), Error> {
+    let (meta, mut members, mut v2_keys) = newest_snapshot(snapshots, at).unwrap_or_default();
+    let mut done = meta.index;
+    let mut recent = RecentEntries::after(meta.index, meta.term);
     while done < at {
         let Some((_, entries)) = log.read(done, at, PART)?.filter(|(_, entries)| !entries.is_empty()) else {
             // The log begins later. Only etcd 3.6 and later has no snapshot then, and its database has all members.
             let rows = info.members.iter().map(|(key, value)| (&key[..], &value[..]));
             let removed = info.removed.keys().map(|key| &key[..]);
-            return Ok((Membership::of_rows(rows, removed)?, None));
+            return Ok((Membership::of_rows(rows, removed)?, v2_keys, None));
         };
         for entry in entries {
             members.follow(&entry)?;
+            v2_keys.follow(&entry);
             done = entry.index;
             recent.push(entry);
         }
     }
-    Ok((members, Some(recent)))
+    Ok((members, v2_keys, Some(recent)))
 }
 
 /// The newest valid snapshot up to the entry `at`.
-fn newest_snapshot(dir: &Path, at: Index) -> Option<(SnapshotMeta, Membership)> {
+fn newest_snapshot(dir: &Path, at: Index) -> Option<(SnapshotMeta, Membership, KeySet)> {
     let mut names: Vec<(u64, PathBuf)> = fs::read_dir(dir)
         .ok()?
         .flatten()
@@ -262,7 +269,11 @@ fn newest_snapshot(dir: &Path, at: Index) -> Option<(SnapshotMeta, Membership)> 
     names.sort();
     names.iter().rev().find_map(|(_, path)| {
         let snapshot = read_snapshot(&fs::read(path).ok()?)?;
-        Some((snapshot.meta.clone(), Membership::of_snapshot(&snapshot)?))
+        Some((
+            snapshot.meta.clone(),
+            Membership::of_snapshot(&snapshot)?,
+            KeySet::of_snapshot(&snapshot.data),
+        ))
     })
 }
 

@@ -20,6 +20,7 @@ use crate::error::Error;
 use crate::etcd::{self, EtcdMember};
 use crate::log;
 use crate::progress::{Phase, Progress};
+use crate::rescue::advise;
 
 /// The files that keep a member from voting or from starting, which etcd would ignore, and why each prevents an export.
 const MARKS: [(StateFile, &str); 3] = [
@@ -132,7 +133,8 @@ fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
 fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Exported, Error> {
     let store = dirs.database();
     let backend = Backend::open(Storage::File(store), backend::Options::default())?;
-    let (held, recovered) = log::read(dirs.wal(), Index(backend.consistent().index))?;
+    let (held, recovered) =
+        log::read(dirs.wal(), Index(backend.consistent().index)).map_err(|error| advise(dirs, error))?;
     if recovered.install.is_some() {
         let why =
             "another member's state has arrived and is not taken in yet: start Cairn once more and stop it";
@@ -175,7 +177,8 @@ fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Export
     })
 }
 
-fn create(path: &Path) -> Result<File, Error> {
+/// Creates a file that only its owner can read.
+pub(crate) fn create(path: &Path) -> Result<File, Error> {
     OpenOptions::new()
         .read(true)
         .write(true)

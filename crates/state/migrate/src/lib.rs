@@ -30,19 +30,24 @@ mod error;
 mod etcd;
 mod export;
 mod log;
+mod lone_database;
 mod progress;
 #[cfg(test)]
 mod refusal_tests;
+mod rescue;
 #[cfg(test)]
 mod round_trip_tests;
 mod takeover;
 #[cfg(test)]
 mod test_member;
+mod v2_keys;
 
 pub use database_file::check_complete;
 pub use disk_space::check_free_space;
 pub use error::Error;
 pub use etcd::is_unused;
 pub use export::{Exported, export, export_in_place};
+pub use lone_database::{Founder, take_over_database};
 pub use progress::{Phase, Progress, ProgressReader};
-pub use takeover::{TakenOver, take_over};
+pub use rescue::{Rescued, rescue, rescue_advice};
+pub use takeover::{TakenOver, V2Keys, take_over};

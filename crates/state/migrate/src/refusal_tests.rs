@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use datadir::DataDir;
 
-use crate::test_member::create_member;
-use crate::{export, export_in_place, take_over};
+use crate::test_member::{create_member, v2_entry};
+use crate::{V2Keys, export, export_in_place, take_over};
 
 /// The contents of all files below a directory.
 fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -55,12 +55,12 @@ fn invalid_files_are_named_and_not_changed() {
         (
             "a byte of the log",
             |dirs| change(&only(dirs.wal(), ".wal"), |bytes| bytes[28] ^= 1),
-            &[".wal is damaged at byte", "Nothing was changed", "restore a snapshot"],
+            &[".wal is damaged at byte", "Nothing was changed", "cairn snapshot restore copy.db"],
         ),
         (
             "no log",
             |dirs| fs::remove_dir_all(dirs.wal()).unwrap(),
-            &["member/wal", "holds no write-ahead log", "--wal-dir"],
+            &["member/wal", "holds no write-ahead log", "--wal-dir", "--force-new-cluster"],
         ),
     ];
     for (what, damage, words) in cases {
@@ -71,7 +71,7 @@ fn invalid_files_are_named_and_not_changed() {
         dirs.remove_converted().unwrap();
         damage(&dirs);
         let before = tree(dir.path());
-        let said = take_over(&dirs, &mut |_, _, _| {}).unwrap_err().to_string();
+        let said = take_over(&dirs, V2Keys::Refuse, &mut |_, _, _| {}).unwrap_err().to_string();
         assert!(words.iter().all(|word| said.contains(word)), "{what}: {said}");
         assert!(before == tree(dir.path()), "{what}: files have been touched");
     }
@@ -93,4 +93,24 @@ fn a_member_that_has_lost_entries_or_is_outdated_is_not_exported() {
         fs::remove_file(mark).unwrap();
     }
     export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
+}
+
+#[test]
+fn v2_keys_are_dropped_only_on_request() {
+    for (requests, is_refused) in [(["PUT /1/a", "PUT /1/b"], true), (["PUT /1/a", "DELETE /1/a"], false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = DataDir::new(dir.path(), None);
+        create_member(&dirs);
+        export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
+        let (mut wal, _) = wal::Wal::open(dirs.disk(), dirs.wal(), raft::Index(1)).unwrap();
+        wal.append(None, &[v2_entry(5, requests[0]), v2_entry(6, requests[1])]).unwrap();
+        wal.sync().unwrap();
+        drop(wal);
+        let taken = take_over(&dirs, V2Keys::Refuse, &mut |_, _, _| {});
+        assert_eq!(dirs.is_etcd(), is_refused, "{taken:?}");
+        if let Err(error) = taken {
+            assert!(error.to_string().contains("such as \"/a\""), "{error}");
+            take_over(&dirs, V2Keys::Drop, &mut |_, _, _| {}).unwrap();
+        }
+    }
 }

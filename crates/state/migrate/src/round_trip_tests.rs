@@ -10,7 +10,7 @@ use raft::Index;
 use crate::digest::Digest;
 use crate::etcd::EtcdMember;
 use crate::test_member::create_member;
-use crate::{export, export_in_place, log, take_over};
+use crate::{V2Keys, export, export_in_place, log, take_over};
 
 /// The contents of a member, and the number of entries behind them in its log.
 fn held(dir: &DataDir) -> (Digest, usize) {
@@ -36,7 +36,7 @@ fn a_member_keeps_its_data_and_its_log_wherever_that_is() {
         assert_eq!(held(&DataDir::new(&path("copy"), None)), before);
         export_in_place(&dir, &mut |_, _, _| {}).unwrap();
         assert!(dir.is_etcd() && held(&dir) == before);
-        take_over(&dir, &mut |_, _, _| {}).unwrap();
+        take_over(&dir, V2Keys::Refuse, &mut |_, _, _| {}).unwrap();
         assert!(!dir.is_etcd() && held(&dir) == before);
         assert_eq!(fs::read_dir(dir.root()).unwrap().count(), 1);
     }
@@ -54,7 +54,7 @@ fn only_a_restored_directory_gets_an_origin_and_it_is_that_of_cairns_restore() {
                 .unwrap()
         };
         export_in_place(&dir, &mut |_, _, _| {}).unwrap();
-        take_over(&dir, &mut |_, _, _| {}).unwrap();
+        take_over(&dir, V2Keys::Refuse, &mut |_, _, _| {}).unwrap();
         assert_eq!(backup::Origin::read(&dir).unwrap().state, is_restored.then_some(digest));
     }
 }

@@ -16,9 +16,19 @@ use raft::{Entry, Index, SnapshotMeta, Term};
 use crate::digest::Digest;
 use crate::disk_space;
 use crate::error::Error;
-use crate::etcd::{DatabaseInfo, EtcdMember};
+use crate::etcd::{DatabaseInfo, EtcdMember, is_unused};
 use crate::log;
 use crate::progress::{Phase, Progress, ProgressReader};
+use crate::rescue::advise;
+
+/// What to do with a member that has keys of the v2 API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum V2Keys {
+    /// Leave the member to etcd.
+    Refuse,
+    /// Convert it without them.
+    Drop,
+}
 
 /// A member converted from etcd.
 #[derive(Clone, Debug)]
@@ -41,20 +51,21 @@ pub struct TakenOver {
 ///
 /// # Errors
 /// The member is unchanged.
-pub fn take_over(dirs: &DataDir, mut progress: Progress<'_>) -> Result<TakenOver, Error> {
-    let member = dirs.member();
+pub fn take_over(dirs: &DataDir, v2_keys: V2Keys, mut progress: Progress<'_>) -> Result<TakenOver, Error> {
     let _alone = dirs.lock()?;
     if !dirs.has_wal() {
-        let why = format!(
-            "it holds no write-ahead log, but {} is there. If etcd ran with --wal-dir, start with the same flag; \
-             if it never finished its first start, remove {}",
-            dirs.etcd_database().display(),
-            member.display()
-        );
-        return Err(Error::refused(dirs.wal(), why));
+        return Err(without_wal(dirs));
     }
     refuse_foreign_log(dirs)?;
-    let etcd = EtcdMember::read(dirs)?;
+    let etcd = EtcdMember::read(dirs).map_err(|error| advise(dirs, error))?;
+    if let (Some(key), V2Keys::Refuse) = (etcd.v2_keys.first(), v2_keys) {
+        let why = format!(
+            "etcd has stored keys of the v2 API here, such as {key:?}, and Cairn does not serve that API. Nothing has been \
+             changed. Start that etcd, and copy the keys that you need to the v3 API. Then start Cairn with \
+             --v2-deprecation=write-only-drop-data, which drops the v2 keys"
+        );
+        return Err(Error::refused(dirs.root(), why));
+    }
     let (member_id, cluster_id) = log::ids(dirs.wal(), &etcd.metadata)?;
 
     let found = Digest::read(&etcd.database, &mut progress)?;
@@ -98,6 +109,22 @@ pub fn take_over(dirs: &DataDir, mut progress: Progress<'_>) -> Result<TakenOver
     let (index, behind) = (etcd.at.0, etcd.entries.len());
     let kept = staged.commit()?.member;
     Ok(TakenOver { member_id, cluster_id, index, behind, hash, kept })
+}
+
+/// The error for a database without a WAL, which may be the only copy of the data.
+fn without_wal(dirs: &DataDir) -> Error {
+    let database = dirs.etcd_database();
+    let otherwise = match is_unused(&database) {
+        true => format!("if it never finished its first start, move {} away", dirs.member().display()),
+        false => "if the file is a snapshot or the log is lost, start once with --force-new-cluster, which begins a cluster \
+                  of this member alone, or use `cairn snapshot restore` on a copy"
+            .to_owned(),
+    };
+    let why = format!(
+        "it holds no write-ahead log, but {} is there. If etcd ran with --wal-dir, start with the same flag; {otherwise}",
+        database.display()
+    );
+    Error::refused(dirs.wal(), why)
 }
 
 /// True for a directory as `etcdutl snapshot restore` leaves it. Its log has only the founding entries, since the first leader has

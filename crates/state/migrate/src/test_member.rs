@@ -3,12 +3,12 @@
 
 use std::io::Cursor;
 
-use api::etcdserverpb::Metadata;
+use api::etcdserverpb::{Metadata, Request};
 use api::mvccpb::KeyValue;
 use backend::{Backend, Storage, row_key};
 use datadir::DataDir;
 use prost::Message as _;
-use raft::{Entry, EntryKind, HardState, Index};
+use raft::{Entry, EntryKind, HardState, Index, Term};
 
 use crate::log;
 
@@ -53,4 +53,23 @@ pub(crate) fn create_member_with(dirs: &DataDir, entries: u64) {
     let metadata = Metadata { node_id: Some(1), cluster_id: Some(2) }.encode_to_vec();
     let state = HardState { term: meta.term, vote: None, commit: meta.index };
     log::write(dirs.wal(), &metadata, &meta, &state, entries.iter()).unwrap();
+}
+
+/// An entry with a v2 request, given as its method, path and options.
+pub(crate) fn v2_entry(index: u64, request: &str) -> Entry {
+    let words: Vec<&str> = request.split(' ').collect();
+    let request = Request {
+        method: Some(words[0].to_owned()),
+        path: Some(words[1].to_owned()),
+        dir: Some(words.contains(&"dir")),
+        recursive: Some(words.contains(&"recursive")),
+        prev_index: words.contains(&"conditional").then_some(7),
+        ..Request::default()
+    };
+    Entry {
+        term: Term(1),
+        index: Index(index),
+        kind: EntryKind::Normal,
+        data: request.encode_to_vec().into(),
+    }
 }

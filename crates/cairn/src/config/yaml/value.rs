@@ -17,8 +17,8 @@ use crate::flags::{Flag, Kind, Value, number};
 /// What is wrong, and which form is expected.
 pub(super) fn read(flag: &Flag, node: &Node) -> Result<Option<Value>, String> {
     let value = match flag.kind {
-        // etcd ignores the value of this flag.
-        Kind::Choices(_) => None,
+        // etcd starts with any value of this key.
+        Kind::Choices(_) => word(node).and_then(|word| flag.kind.parse(word).ok()),
         Kind::Bool => Some(Value::Bool(switch(node).ok_or_else(|| wrong(flag, node))?)),
         Kind::Unsigned | Kind::Unsigned32 | Kind::Signed | Kind::Millis | Kind::Seconds => {
             let number = word(node).and_then(|word| counted(flag, word)).ok_or_else(|| wrong(flag, node))?;

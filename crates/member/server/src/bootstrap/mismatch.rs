@@ -43,8 +43,9 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
         )),
         Mismatch::LostWal => {
             let what = format!(
-                "it holds no write-ahead log, but a member has run in {}. {advice}",
-                config.data_dir.display()
+                "it holds no write-ahead log, but a member has run in {}. {advice}. {}",
+                config.data_dir.display(),
+                migrate::rescue_advice(&config.dir())
             );
             StartError::Damaged(wal_dir, what)
         }

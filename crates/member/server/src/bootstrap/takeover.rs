@@ -3,9 +3,11 @@
 use std::time::{Duration, Instant};
 
 use datadir::DataDir;
-use migrate::Phase;
+use duties::membership::ids::{cluster_id, member_id};
+use migrate::{Founder, Phase, V2Keys};
 
 use crate::bootstrap::StartError;
+use crate::bootstrap::log_id::bind_log;
 use crate::config::Config;
 
 /// The interval of progress messages in the log.
@@ -17,7 +19,7 @@ pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
     tracing::info!("data-dir" = %config.data_dir.display(), "taking over the data directory of etcd");
     let begun = Instant::now();
     let mut told = begun;
-    let taken = migrate::take_over(&dirs, &mut |phase, done, total| {
+    let mut progress = |phase, done: u64, total: u64| {
         if told.elapsed() < TELL {
             return;
         }
@@ -29,8 +31,17 @@ pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
         };
         let percent = done.saturating_mul(100).checked_div(total).unwrap_or(100);
         tracing::info!(bytes = done, "total-bytes" = total, percent, "{doing}");
-    })
-    .map_err(refused)?;
+    };
+    let taken = if config.force_new_cluster && !dirs.has_wal() {
+        tracing::warn!(
+            "etcd's database has no write-ahead log; beginning a new cluster from the database alone"
+        );
+        migrate::take_over_database(&dirs, &founder(config), &mut progress)
+    } else {
+        let drops = config.v2_deprecation.iter().any(|stage| stage != "write-only");
+        migrate::take_over(&dirs, if drops { V2Keys::Drop } else { V2Keys::Refuse }, &mut progress)
+    };
+    let taken = taken.map_err(refused)?;
     tracing::info!(
         "local-member-id" = format!("{:x}", taken.member_id),
         "cluster-id" = format!("{:x}", taken.cluster_id),
@@ -44,6 +55,15 @@ pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
         "took over the data directory of etcd"
     );
     Ok(())
+}
+
+/// This member as the only one of a new cluster.
+fn founder(config: &Config) -> Founder {
+    let mut peer_urls = config.peer_urls.clone();
+    peer_urls.sort();
+    let id = member_id(&peer_urls, &config.cluster_token);
+    let member = apply::Member { id, name: config.name.clone(), peer_urls, ..apply::Member::default() };
+    Founder { member, cluster_id: cluster_id(&[id]), bind_log }
 }
 
 /// Finishes an interrupted replacement of `member`. This is the first access of a start, so its errors have advice on permissions.

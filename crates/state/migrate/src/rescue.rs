@@ -1,0 +1,93 @@
+//! Turns Cairn's database into a snapshot file, for a member whose WAL is damaged or lost.
+//!
+//! The database is one consistent state, which lacks the writes since its last flush. Its pages have checksums, so the snapshot is
+//! complete or the rescue fails.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write as _};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+
+use backend::{Backend, Storage};
+use datadir::DataDir;
+use raft::Index;
+
+use crate::database_file::{lacking, member_of};
+use crate::error::Error;
+use crate::export::create;
+use crate::log;
+
+/// The state of a database.
+#[derive(Clone, Debug)]
+pub struct Rescued {
+    /// A bbolt file without a SHA-256.
+    pub snapshot: PathBuf,
+    /// The revision that it reaches.
+    pub revision: i64,
+}
+
+/// Writes the state of a `cairn.redb` into the empty directory `scratch`. The database is only read.
+///
+/// # Errors
+/// It is damaged, its member runs, or an intact WAL beside it or in `wal_dir` has later writes.
+pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result<Rescued, Error> {
+    let member = member_of(database).map(|member| DataDir::new(database, None).with_member(member));
+    let _alone = member.as_ref().map(DataDir::lock).transpose()?;
+    // redb writes to a file that it opens. This one may be the only copy, and on a failing disk.
+    let copy = scratch.join("cairn.redb");
+    let mut original = File::open(database).map_err(Error::io("open", database))?;
+    io::copy(&mut original, &mut create(&copy)?).map_err(Error::io("copy", database))?;
+
+    let snapshot = scratch.join("snapshot.db");
+    // redb panics at some damaged pages.
+    let written = catch_unwind(AssertUnwindSafe(|| write_snapshot(&copy, &snapshot)));
+    let written = written.map_err(|_| Error::refused(database, "it is damaged"))?;
+    let (index, revision) =
+        written.map_err(|error| Error::refused(database, format!("cannot convert a copy of it: {error}")))?;
+    fs::remove_file(&copy).map_err(Error::io("remove", &copy))?;
+
+    if let Some(wal) = wal_dir.or(member.as_ref().map(DataDir::wal))
+        && let Ok((_, recovered)) = log::read(wal, index)
+        && let Some(lacks) = lacking(&recovered, wal)
+    {
+        let why = format!(
+            "it lacks {lacks}. That log is intact: start the member, with --force-new-cluster if its peers are lost. To do \
+             without the log, restore a copy: `cp {} copy.db`",
+            database.display()
+        );
+        return Err(Error::refused(database, why));
+    }
+    Ok(Rescued { snapshot, revision })
+}
+
+/// Returns the index and the revision of the state.
+fn write_snapshot(database: &Path, snapshot: &Path) -> Result<(Index, i64), Error> {
+    let backend = Backend::open(Storage::File(database.to_owned()), backend::Options::default())?;
+    let state = apply::snapshot::take(&backend)?;
+    state.write_to(BufWriter::new(create(snapshot)?))?.flush().map_err(Error::io("write", snapshot))?;
+    Ok((state.meta().index, state.revision()?))
+}
+
+/// The last sentence of an error about the WAL of this member, which is Cairn's or etcd's.
+pub fn rescue_advice(dirs: &DataDir) -> String {
+    let command = match dirs.is_etcd() {
+        true => {
+            let database = dirs.etcd_database();
+            format!("cp {} copy.db && cairn snapshot restore copy.db --skip-hash-check", database.display())
+        }
+        false => format!("cairn snapshot restore {}", dirs.database().display()),
+    };
+    format!(
+        "If there is no newer copy of the data, `{command} --data-dir NEW` rescues what the database holds"
+    )
+}
+
+/// Adds that advice to an error about a damaged WAL.
+pub(crate) fn advise(dirs: &DataDir, error: impl Into<Error>) -> Error {
+    match error.into() {
+        Error::Wal(error) if error.is_damage() => {
+            Error::refused(dirs.wal(), format!("{error}. {}", rescue_advice(dirs)))
+        }
+        error => error,
+    }
+}
