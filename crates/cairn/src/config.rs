@@ -18,6 +18,8 @@ mod replica;
 pub(crate) mod secret;
 mod security;
 mod settled;
+mod strays;
+mod supervisors;
 #[cfg(test)]
 mod tests;
 pub(crate) mod url;

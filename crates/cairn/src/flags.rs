@@ -250,6 +250,12 @@ impl Given {
         self.values.insert(flag.name, value);
     }
 
+    /// Forgets that a flag was given.
+    pub(crate) fn remove(&mut self, name: &str) {
+        self.values.remove(name);
+        self.lines.remove(name);
+    }
+
     /// Notes the line of the configuration file where a flag was given.
     pub(crate) fn set_line(&mut self, flag: &'static Flag, line: u64) {
         self.lines.insert(flag.name, line);

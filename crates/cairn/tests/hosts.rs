@@ -16,7 +16,7 @@ const FIRST_PROCESS: [&str; 4] = ["unshare", "--pid", "--fork", "--kill-child"];
 const NOBODY: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 
 /// A process that is killed when this is dropped.
-struct Running(Child);
+pub(crate) struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -25,14 +25,14 @@ impl Drop for Running {
     }
 }
 
-fn command(directory: &Path, before: &[&str]) -> Command {
+pub(crate) fn command(directory: &Path, before: &[&str]) -> Command {
     let mut command = Command::new("env");
     command.args(before).arg(CAIRN).current_dir(directory).stderr(Stdio::piped());
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
     command
 }
 
-fn member(directory: &Path, before: &[&str]) -> Command {
+pub(crate) fn member(directory: &Path, before: &[&str]) -> Command {
     let mut command = command(directory, before);
     command.args(["--data-dir=data", "--listen-client-urls", ANY_PORT, "--advertise-client-urls", ANY_PORT]);
     command.args(["--listen-peer-urls", ANY_PORT]);
@@ -40,13 +40,25 @@ fn member(directory: &Path, before: &[&str]) -> Command {
 }
 
 /// Starts a member and waits until it serves.
-fn serving(command: &mut Command) -> Running {
+pub(crate) fn serving(command: &mut Command) -> Running {
     let mut running = Running(command.spawn().unwrap());
     let (mut log, mut lines) = (BufReader::new(running.0.stderr.as_mut().unwrap()), String::new());
     while !lines.contains("ready to serve client requests") {
         assert_ne!(log.read_line(&mut lines).unwrap(), 0, "{lines}");
     }
     running
+}
+
+/// Starts a member that has to exit instead of serving, and returns its log.
+pub(crate) fn refusal(command: &mut Command) -> String {
+    let mut running = Running(command.spawn().unwrap());
+    let mut log = BufReader::new(running.0.stderr.take().unwrap());
+    let mut lines = String::new();
+    while log.read_line(&mut lines).unwrap() > 0 {
+        assert!(!lines.contains("ready to serve client requests"), "{lines}");
+    }
+    assert_eq!(running.0.wait().unwrap().code(), Some(1), "{lines}");
+    lines
 }
 
 /// Sends SIGTERM to the child of `unshare`, and returns the exit code.
@@ -142,4 +154,25 @@ fn the_peer_port_redirects_paths_with_extra_slashes() {
         connection.read_to_string(&mut response).unwrap();
         assert!(response.to_ascii_lowercase().contains(&format!("\r\nlocation: {path}\r\n")), "{response}");
     }
+}
+
+#[test]
+fn a_template_without_its_secret_stops_only_a_first_start() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = |secret: &str| {
+        let variable = format!("ETCD_CLUSTER_SECRET=# Ansible managed\n{secret}");
+        member(directory.path(), &[&variable])
+    };
+    for _ in 0..2 {
+        assert!(refusal(&mut start("")).contains("the cluster secret is a comment"));
+    }
+    drop(serving(&mut start("0123456789abcdef")));
+    drop(serving(&mut start("")));
+}
+
+/// The start script of a common image follows the log until these words come, and then adds the member again.
+#[test]
+fn a_removed_member_is_refused_in_etcds_words() {
+    let error = server::StartError::Removed(7).to_string();
+    assert!(error.contains("the member has been permanently removed from the cluster"), "{error}");
 }

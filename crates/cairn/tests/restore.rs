@@ -21,6 +21,8 @@ use prost::Message as _;
 use raft::{Index, NodeId, SnapshotMeta, Term};
 use wal::{RealDisk, Wal};
 
+use crate::hosts::{command, member, refusal, serving};
+
 /// The database of a member of another cluster: two keys, a deleted one, a lease, an alarm and users.
 fn body() -> Vec<u8> {
     let record = |key: &str, create: i64, at: i64, version: i64, lease: i64| {
@@ -363,6 +365,80 @@ fn a_damaged_backup_is_refused_and_leaves_no_files() {
     assert!(run(&skipping("a")).is_err());
     assert!(matches!(run(&backup.to("a")), Err(Error::NoDigest)));
     assert!(backup.remaining_files().is_empty(), "{:?}", backup.remaining_files());
+}
+
+#[test]
+fn a_members_database_is_restored_unless_the_member_has_more() {
+    let backup = Backup::new();
+    run(&backup.to("a")).unwrap();
+    let dir = datadir::DataDir::new(&backup.path("a"), None);
+    let to = |name| Restore { snapshot: dir.database(), ..backup.to(name) };
+    let before = fs::read(dir.database()).unwrap();
+    assert_eq!(status(&dir.database(), &mut |_, _, _| {}).unwrap().revision, 5);
+
+    let running = dir.lock().unwrap();
+    assert!(refused(&backup, to("b"), &["a"]).contains("in use"));
+    drop(running);
+    let (mut log, _) = Wal::open(dir.disk(), dir.wal(), Index(2)).unwrap();
+    let data = b"a request"[..].into();
+    let entry = raft::Entry { term: Term(1), index: Index(3), kind: raft::EntryKind::Normal, data };
+    log.append(None, &[entry]).and_then(|()| log.sync()).unwrap();
+    drop(log);
+    assert!(refused(&backup, to("b"), &["a"]).contains("it lacks 1 requests"));
+
+    fs::remove_dir_all(dir.wal()).unwrap();
+    let restored = run(&Restore { bump: Some(100), ..to("b") }).unwrap();
+    assert_eq!((restored.rescued_revision, restored.revision), (Some(5), 105));
+    assert_eq!(keys(&open(&backup.path("b")).1, 0).unwrap(), [named("a", 2), named("b", 4)]);
+    assert!(fs::read(dir.database()).unwrap() == before, "the only copy is not changed");
+
+    let mut damaged = before.clone();
+    let values = before.windows(2).enumerate().filter(|(_, bytes)| bytes == b"v4");
+    values.for_each(|(at, _)| damaged[at] = b'w');
+    for bytes in [&damaged[..], &before[..4096], &before[..4]] {
+        fs::write(dir.database(), bytes).unwrap();
+        assert!(refused(&backup, to("c"), &["a", "b"]).contains("a/member/cairn.redb"));
+    }
+}
+
+#[test]
+fn the_error_about_a_wal_has_the_command_that_rescues_the_database() {
+    for is_lost in [false, true] {
+        let backup = Backup::new();
+        run(&backup.to("data")).unwrap();
+        for segment in fs::read_dir(backup.path("data/member/wal")).unwrap() {
+            let path = segment.unwrap().path();
+            let text = "no log at all, but long enough to have a frame";
+            if is_lost { fs::remove_file(path) } else { fs::write(path, text) }.unwrap();
+        }
+        let log = refusal(&mut member(backup.dir.path(), &[]));
+        let advice = log.split('`').find(|part| part.starts_with("cairn snapshot")).expect(&log);
+        let output = command(backup.dir.path(), &[]).args(advice.split(' ').skip(1)).output().unwrap();
+        assert!(output.stdout.starts_with(b"The database reaches revision 5."), "{output:?}");
+        assert_eq!(keys(&open(&backup.path("NEW")).1, 0).unwrap(), [named("a", 2), named("b", 4)]);
+    }
+}
+
+#[test]
+fn a_snapshot_in_the_place_of_etcds_database_starts_with_force_new_cluster() {
+    for wal_dir in ["--wal-dir=", "--wal-dir=log"] {
+        let backup = Backup::new();
+        let start = |is_forced: bool| {
+            let mut command = member(backup.dir.path(), &[]);
+            command.arg(wal_dir).arg(format!("--force-new-cluster={is_forced}"));
+            command
+        };
+        let database = backup.path("data/member/snap/db");
+        fs::create_dir_all(database.parent().unwrap()).unwrap();
+        fs::write(&database, [body(), vec![0; digest::LENGTH]].concat()).unwrap();
+        assert!(refusal(&mut start(true)).contains("Nothing has been changed"), "a wrong SHA-256");
+        fs::copy(backup.file(), &database).unwrap();
+        assert!(refusal(&mut start(false)).contains("start once with --force-new-cluster"));
+        drop(serving(&mut start(true)));
+        drop(serving(&mut start(false)));
+        assert_eq!(keys(&open(&backup.path("data")).1, 0).unwrap(), [named("a", 2), named("b", 4)]);
+        assert!(backup.path("data/member/etcd-before-cairn/snap/db").exists());
+    }
 }
 
 #[test]

@@ -7,7 +7,9 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
-use super::{Config, Source, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret, yaml};
+use super::{
+    Config, Source, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret, strays, supervisors, yaml,
+};
 use crate::flags::{self, Given, help, parse, retired::deprecation};
 use crate::note::{Level, Note};
 
@@ -135,7 +137,7 @@ fn from_sources(
             .unwrap_or_default();
     }
     let source = if file.is_empty() {
-        let env: Vec<(String, String)> = of_flags(env, notes);
+        let env = strays::without_variables(&of_flags(env, notes), &given, notes);
         parse::environment(&mut given, &env, notes).map_err(|error| match error {
             parse::EnvError::Shadowed(variable) => Refusal::Shadowed(variable),
             parse::EnvError::Invalid(message) => Refusal::Flags(message),
@@ -146,6 +148,7 @@ fn from_sources(
             .map_err(|error| Refusal::Flags(format!("open {file}: {}", go::system_words(&error))))?;
         passed_over(&given, env, notes);
         given = yaml::read(&file, &bytes, notes).map_err(Refusal::Flags)?;
+        strays::remove_keys(&mut given, notes);
         notes.push(
             Note::new(
                 Level::Info,
@@ -164,6 +167,7 @@ fn from_sources(
         })
     })?;
     config.member.secret = secret::read(&given, env, system, notes).map_err(Refusal::Flags)?;
+    secret::review(&config, system, notes).map_err(Refusal::Flags)?;
     notes.extend(secret::warnings(&config));
     if gates::is_on(&given.text("feature-gates"), "SetMemberLocalAddr") {
         let message = "the feature gate SetMemberLocalAddr has no effect; the system chooses the address that other \
@@ -172,6 +176,7 @@ fn from_sources(
     }
     notes.extend(given.names().filter_map(deprecation).map(|message| Note::new(Level::Warn, message)));
     notes.extend(without_effect(&given));
+    notes.extend(supervisors::warning(&config.member.data_dir));
     Ok((config, starting))
 }
 

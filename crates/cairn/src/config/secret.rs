@@ -55,6 +55,33 @@ fn parse(text: &str, source: &str) -> Result<Secret, String> {
     Secret::parse(text).map_err(|why| format!("{source} holds no secret: {why}"))
 }
 
+/// Reports a secret that may admit more than the operator intends.
+///
+/// # Errors
+/// It is public, and this is the first start. A member that has run keeps it, since its peers may know no other.
+pub(crate) fn review(config: &Config, system: &System, notes: &mut Vec<Note>) -> Result<(), String> {
+    const PUBLIC: &str = "the cluster secret is a comment or the example of the manual, which strangers know too; \
+                          `openssl rand -hex 32` prints a good one. In a running cluster, set `NEW,OLD` on all \
+                          members, and then `NEW`";
+    let secret = &config.member.secret;
+    if secret.is_public() {
+        if !(system.exists)(config.member.dir().member()) {
+            return Err(PUBLIC.to_owned());
+        }
+        notes.push(Note::new(Level::Warn, PUBLIC));
+    }
+    if secret.comments() > 0 {
+        let message = "skipped comments beside the cluster secret";
+        notes.push(Note::new(Level::Info, message).with("lines", secret.comments()));
+    }
+    if secret.count() > 1 {
+        let message =
+            "there are several cluster secrets, and each admits a peer; keep only one after a rotation";
+        notes.push(Note::new(Level::Warn, message).with("secrets", secret.count()));
+    }
+    Ok(())
+}
+
 /// Warnings of ports for peers that are open to strangers.
 pub(crate) fn warnings(config: &Config) -> Vec<Note> {
     let mut notes = Vec::new();

@@ -144,13 +144,13 @@ pub(crate) fn environment(
     }
     for (name, value) in env.iter().filter(|(_, value)| !value.is_empty()) {
         let Some(retired) = old(name).filter(|retired| !retired.is_missed(value)) else { continue };
-        notes.push(retired.note(name));
         // The current name takes precedence.
-        if !retired.is_given(given)
-            && let Err(message) = retired.set(given, value)
-        {
-            wrong = Some(invalid(name, value, &message));
+        let set = if retired.is_given(given) { Ok(()) } else { retired.set(given, value) };
+        if set.is_err() {
+            // It is reported as unrecognized, as by etcd.
+            continue;
         }
+        notes.push(retired.note(name));
         used.push(name.clone());
     }
     used.extend(IGNORED.map(variable));

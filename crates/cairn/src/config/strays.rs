@@ -1,0 +1,78 @@
+//! Variables and keys of the configuration file that only happen to have the name of one of Cairn's own flags.
+//!
+//! etcd ignores them, so start scripts use names such as `ETCD_CLUSTER_SIZE` for their own purposes. One that can have no effect is
+//! dropped with a warning. On the command line it is still an error, as it is in etcd.
+
+use crate::flags::{self, FLAGS, Given, Value};
+use crate::note::{Level, Note};
+
+/// The environment without such variables. Their values are not parsed.
+pub(super) fn without_variables(
+    env: &[(String, String)],
+    given: &Given,
+    notes: &mut Vec<Note>,
+) -> Vec<(String, String)> {
+    let of_variable = |flag: &str| {
+        let variable = flags::variable(flag);
+        let found = env.iter().find(|(name, value)| *name == variable && !value.is_empty());
+        found.map(|(_, value)| value.clone())
+    };
+    let setting = |flag: &str| text(given, flag).or_else(|| of_variable(flag));
+    let mut kept = env.to_vec();
+    for flag in FLAGS.iter().filter(|flag| of_variable(flag.name).is_some()) {
+        if let Some(reason) = reason(flag.name, &setting) {
+            let variable = flag.variable();
+            kept.retain(|(name, _)| *name != variable);
+            notes.push(warning(&variable, reason));
+        }
+    }
+    kept
+}
+
+/// Removes such keys from the settings of a file.
+pub(super) fn remove_keys(given: &mut Given, notes: &mut Vec<Note>) {
+    let all = given.clone();
+    for name in all.names() {
+        if let Some(reason) = reason(name, &|flag| text(&all, flag)) {
+            given.remove(name);
+            notes.push(warning(name, reason));
+        }
+    }
+}
+
+/// The warning about a variable or key.
+fn warning(name: &str, reason: &str) -> Note {
+    let note = Note::new(Level::Warn, "ignoring a setting that has no effect");
+    note.text("setting", name).text("reason", reason)
+}
+
+/// Why a flag can have no effect. `setting` returns the values of the flags that are set.
+fn reason(flag: &str, setting: &dyn Fn(&str) -> Option<String>) -> Option<&'static str> {
+    let is_set = |flag: &str| setting(flag).is_some();
+    // A complete list of founders is meant for Cairn, and to ignore it could found a second cluster.
+    let is_list = setting("join").is_some_and(|join| join.contains(','));
+    let is_complete = is_list || setting("cluster-size").is_some_and(|size| size == "1");
+    let has_members = ["initial-cluster", "discovery-srv", "discovery-endpoints"].into_iter().any(is_set);
+    let joins = is_set("join") && (is_complete || !has_members);
+    match flag {
+        "join" if is_set("join") && !joins => Some("--initial-cluster or discovery names the members"),
+        "cluster-size" if !joins => Some("--join is not used"),
+        "access-log-level" if !is_set("access-log") => Some("--access-log is not given"),
+        "backup-url" => None,
+        _ if flag.starts_with("backup-") && !is_set("backup-url") => {
+            Some("--backup-url is not given, so Cairn writes no backups")
+        }
+        _ => None,
+    }
+}
+
+/// The value of a flag for text, words or a number, unless that is its default.
+fn text(given: &Given, name: &str) -> Option<String> {
+    let flag = given.changed().find(|flag| flag.name == name)?;
+    match given.value(flag) {
+        Value::Text(text) if !text.is_empty() => Some(text),
+        Value::Number(number) => Some(number.to_string()),
+        Value::Words(words) => Some(words.join(",")),
+        _ => None,
+    }
+}
