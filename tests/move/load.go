@@ -47,6 +47,7 @@ func main() {
 	var config clientv3.Config
 	var tls transport.TLSInfo
 	prefix := flag.String("prefix", "", "of its keys")
+	sessions := flag.Int("sessions", 0, "further clients, each with a lease and a watch")
 	flag.DurationVar(&config.AutoSyncInterval, "sync", 0, "AutoSyncInterval")
 	flag.StringVar(&config.Username, "user", "", "")
 	flag.StringVar(&config.Password, "password", "", "")
@@ -66,6 +67,12 @@ func main() {
 	go keepAlive(must(client.KeepAlive(ctx, lease)))
 	last := make(chan struct{})
 	go watch(client.Watch(ctx, *prefix, clientv3.WithPrefix(), clientv3.WithRev(first)), *prefix+"last", last)
+
+	var connecting sync.WaitGroup
+	for range *sessions {
+		connecting.Go(func() { holdSession(config, *prefix+"unused") })
+	}
+	connecting.Wait()
 
 	running, stop := context.WithCancel(ctx)
 	var workers sync.WaitGroup
@@ -92,6 +99,14 @@ func main() {
 		result.Wrong = append(result.Wrong, fmt.Sprint(len(written), " writes have no event"))
 	}
 	fmt.Println(string(must(json.Marshal(result))))
+}
+
+// holdSession starts a client with two streams. It logs in for each of them whenever its connection breaks.
+func holdSession(config clientv3.Config, key string) {
+	config.AutoSyncInterval = 0
+	client, ctx := must(clientv3.New(config)), context.Background()
+	go keepAlive(must(client.KeepAlive(ctx, must(client.Grant(ctx, 15)).ID)))
+	go watch(client.Watch(ctx, key), key, make(chan struct{}))
 }
 
 func work(running context.Context, client *clientv3.Client, key string) {

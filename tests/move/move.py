@@ -25,6 +25,8 @@ from suite import finish, isolate
 CREDENTIALS = ["none", "passwords", "certificates"]
 # The seconds of load after each step. The Go client updates its endpoints in this time.
 QUIET = 1.5
+# The idle clients of the old members. With passwords, they log in again whenever their member restarts.
+SESSIONS = 100
 
 
 class Request(NamedTuple):
@@ -46,7 +48,7 @@ class Regions:
         self.binary = binary
         self.directory = at = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cairn-move-")))
         (at / "secret").write_text("the-secret-of-a-moving-cluster")
-        flags, tls = [f"--cluster-secret-file={at}/secret", "--bcrypt-cost=4"], []
+        flags, tls = [f"--cluster-secret-file={at}/secret"], []
         # The flags of the Go client, and those of commands.
         self.client: list[str] = []
         self.admin: list[str] = []
@@ -202,7 +204,9 @@ def run(credentials: str, options: argparse.Namespace) -> bool:
             lists = {"old": regions.endpoints[:3], "new": regions.endpoints[3:], "all": regions.endpoints}
             for name, endpoints in lists.items():
                 for sync in ("0", "1s"):
-                    command = [options.go, f"--prefix={name}/{sync}/", f"--sync={sync}", *regions.client, *endpoints]
+                    sessions = 0 if clients else SESSIONS
+                    command = [options.go, f"--prefix={name}/{sync}/", f"--sync={sync}", f"--sessions={sessions}"]
+                    command += [*regions.client, *endpoints]
                     clients[f"{credentials}, {name} endpoints, sync {sync}"] = GoClient(stack, command)
         before = regions.transfers()
         steps = regions.move_and_return()
