@@ -62,8 +62,11 @@ impl Ports {
         let at_clients = server(&client, protocols, &config.listen_client_urls, without)?;
         let at_http = server(&client, &CLIENT_PROTOCOLS, http, without)?;
         let at_metrics = metrics_server(config, &client)?;
+        let for_clients = bind(config, &config.listen_client_urls, at_clients.as_ref(), &limits.clients)?;
+        let for_clients: std::io::Result<_> =
+            for_clients.into_iter().map(|port| port.with_lobby(logging::waiting::reason)).collect();
         let listeners = Listeners {
-            client: bind(config, &config.listen_client_urls, at_clients.as_ref(), &limits.clients)?,
+            client: for_clients.map_err(|error| format!("cannot listen for clients: {error}"))?,
             http: bind(config, http, at_http.as_ref(), &limits.clients)?,
             metrics: bind(config, &config.listen_metrics_urls, at_metrics.as_ref(), &limits.clients)?,
             peer: bind(config, &config.listen_peer_urls, at_peers.as_ref(), &limits.peers)?,

@@ -18,6 +18,7 @@ mod people;
 mod queue;
 mod rotate;
 mod rules;
+pub(crate) mod waiting;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fs::OpenOptions;
@@ -274,20 +275,26 @@ struct ToLog<F> {
 impl<S: Subscriber, F: Fn(String) + 'static> Layer<S> for ToLog<F> {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         let level = level_of(metadata);
-        level >= self.level && (level >= Level::Warn || !line::is_foreign(metadata.target()))
+        // `waiting` needs the events of level info.
+        (level >= self.level || level >= Level::Info)
+            && (level >= Level::Warn || !line::is_foreign(metadata.target()))
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
         Some(match self.level {
             Level::Debug => LevelFilter::DEBUG,
-            Level::Info => LevelFilter::INFO,
-            Level::Warn => LevelFilter::WARN,
-            Level::Error | Level::Panic | Level::Fatal => LevelFilter::ERROR,
+            _ => LevelFilter::INFO,
         })
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
+        if !line::is_foreign(metadata.target()) {
+            waiting::observe(event);
+        }
+        if level_of(metadata) < self.level {
+            return;
+        }
         let (file, number) = (metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
         let mut line = Line::new(self.format, level_of(metadata), SystemTime::now(), file, number);
         event.record(&mut Fields(&mut line));

@@ -1,6 +1,8 @@
 //! A member's ports, and when they open.
 
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use ports::{Connections, Dealer, Http2, Port, Protocols, Queue, TrafficCounters, queues};
@@ -129,6 +131,7 @@ impl MemberPorts {
             biased;
             () = server::ports_closing(member) => return,
             () = member.ready() => {}
+            never = log_wait(member) => match never {},
         }
         let protocols = if http.is_empty() { Protocols::All } else { Protocols::Grpc };
         let client = client.into_iter().map(|listener| (listener, protocols));
@@ -148,5 +151,22 @@ impl MemberPorts {
     fn accept(&self, dealer: &Dealer<MemberAnswer>, port: Port<MemberAnswer>) {
         let (dealer, member) = (dealer.clone(), Arc::clone(&self.0.member));
         tokio::spawn(async move { dealer.accept(port, server::ports_closing(&member)).await });
+    }
+}
+
+/// Logs why clients are not accepted yet, whenever that changes. `cairn status` shows the last line.
+async fn log_wait(member: &Member) -> Infallible {
+    let mut logged = String::new();
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let obstacle = server::replica_obstacle(member).or_else(|| server::voting_obstacle(member));
+        let reason = obstacle.unwrap_or_else(|| match member.raft().leader() {
+            0 => "there is no leader; most of the voting members must run and reach each other".to_owned(),
+            _ => "it is catching up, or checking its data".to_owned(),
+        });
+        if reason != logged {
+            tracing::info!(reason, "waiting for its cluster");
+            logged = reason;
+        }
     }
 }

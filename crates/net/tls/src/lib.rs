@@ -73,7 +73,7 @@ pub use connection_limit::ConnectionLimit;
 pub use error::Error;
 pub use expiry::{CertificateFiles, Expiry};
 pub use gate::{Gate, Gated, Traffic};
-pub use listener::{Incoming, Listener, Listening};
+pub use listener::{INQUIRY, Incoming, Listener, Listening};
 pub use material::common_names;
 pub use self_signed::self_signed;
 pub use server::{Acceptor, Rejection, Server};

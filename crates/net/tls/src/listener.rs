@@ -1,5 +1,7 @@
 //! Listening sockets.
 
+mod lobby;
+
 use std::fs;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -8,8 +10,11 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 
+pub use self::lobby::INQUIRY;
+use self::lobby::Lobby;
 use crate::connection_limit::Permit;
 use crate::{Acceptor, ConnectionLimit, Gate, Socket};
 
@@ -26,11 +31,12 @@ pub struct Listener {
     acceptor: Acceptor,
     limit: Option<ConnectionLimit>,
     gate: Option<Gate>,
+    lobby: Option<Lobby>,
 }
 
 enum Bound {
     Tcp(TcpListener),
-    Unix(UnixListener, SocketFile),
+    Unix(UnixListener, Option<SocketFile>),
 }
 
 /// The file of a listening socket, which is removed with it.
@@ -52,7 +58,7 @@ impl From<TcpListener> for Listener {
 impl Listener {
     /// Listens on a bound socket.
     pub fn tcp(listener: TcpListener, acceptor: Acceptor) -> Listener {
-        Listener { bound: Bound::Tcp(listener), acceptor, limit: None, gate: None }
+        Listener { bound: Bound::Tcp(listener), acceptor, limit: None, gate: None, lobby: None }
     }
 
     /// Listens at a path. A file that a crashed process has left there is removed, and the new one when this is dropped. The
@@ -69,10 +75,11 @@ impl Listener {
         }
         let listener = UnixListener::bind(path)?;
         Ok(Listener {
-            bound: Bound::Unix(listener, SocketFile(path.to_owned())),
+            bound: Bound::Unix(listener, Some(SocketFile(path.to_owned()))),
             acceptor,
             limit: None,
             gate: None,
+            lobby: None,
         })
     }
 
@@ -86,6 +93,25 @@ impl Listener {
     #[must_use]
     pub fn gated(self, gate: Gate) -> Listener {
         Listener { gate: Some(gate), ..self }
+    }
+
+    /// Responds to an [`INQUIRY`] with `reason` until this listens. Other connections wait.
+    ///
+    /// # Errors
+    /// There are too many open files or threads.
+    pub fn with_lobby(self, reason: fn() -> String) -> io::Result<Listener> {
+        let bound = match &self.bound {
+            Bound::Tcp(listener) => Bound::Tcp(listener.try_clone()?),
+            Bound::Unix(listener, _) => Bound::Unix(listener.try_clone()?, None),
+        };
+        let second = Listener {
+            bound,
+            acceptor: self.acceptor.clone(),
+            limit: self.limit.clone(),
+            gate: None,
+            lobby: None,
+        };
+        Ok(Listener { lobby: Some(Lobby::open(second, reason)?), ..self })
     }
 
     /// A second handle of the socket, to answer there until this one listens. None for a Unix socket.
@@ -112,6 +138,7 @@ impl Listener {
     /// # Errors
     /// The runtime cannot register it.
     pub fn listen(self) -> io::Result<Listening> {
+        let early = Mutex::new(self.lobby.map(|mut lobby| lobby.close()).unwrap_or_default());
         let bound = match self.bound {
             Bound::Tcp(listener) => {
                 listener.set_nonblocking(true)?;
@@ -122,7 +149,7 @@ impl Listener {
                 On::Unix(tokio::net::UnixListener::from_std(listener)?, file)
             }
         };
-        Ok(Listening { bound, acceptor: self.acceptor, limit: self.limit, gate: self.gate })
+        Ok(Listening { bound, acceptor: self.acceptor, limit: self.limit, gate: self.gate, early })
     }
 }
 
@@ -132,11 +159,16 @@ pub struct Listening {
     acceptor: Acceptor,
     limit: Option<ConnectionLimit>,
     gate: Option<Gate>,
+    /// The connections that have waited in the lobby.
+    early: Mutex<Vec<Incoming>>,
 }
 
 enum On {
     Tcp(tokio::net::TcpListener),
-    Unix(tokio::net::UnixListener, #[expect(dead_code, reason = "it is there to be dropped")] SocketFile),
+    Unix(
+        tokio::net::UnixListener,
+        #[expect(dead_code, reason = "it is there to be dropped")] Option<SocketFile>,
+    ),
 }
 
 impl Listening {
@@ -169,6 +201,9 @@ impl Listening {
     /// # Errors
     /// As accept(2). The next call may succeed.
     pub async fn accept(&self) -> io::Result<Incoming> {
+        if let Some(early) = self.early.lock().pop() {
+            return Ok(Incoming { gate: self.gate.clone(), ..early });
+        }
         let permit = match &self.limit {
             Some(limit) => limit.admit().await,
             None => Permit::default(),

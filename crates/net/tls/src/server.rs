@@ -31,7 +31,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const TIMED_OUT: &str = "TLS handshake timed out";
 
 /// The first byte of a handshake.
-const HANDSHAKE_RECORD: u8 = 22;
+pub(crate) const HANDSHAKE_RECORD: u8 = 22;
 
 /// Does the handshake on accepted connections. Clones share their state.
 #[derive(Clone)]

@@ -60,21 +60,26 @@ impl Socket {
     /// The next byte, which stays unread; none at the end of the connection.
     pub(crate) async fn peek(&self) -> io::Result<Option<u8>> {
         let mut byte = [0];
-        let length = match self {
+        let length = self.peek_into(&mut byte).await?;
+        Ok((length > 0).then_some(byte[0]))
+    }
+
+    /// Copies the next bytes, which stay unread, and returns their number.
+    pub(crate) async fn peek_into(&self, bytes: &mut [u8]) -> io::Result<usize> {
+        match self {
             Socket::Tcp(stream, ..) => {
-                stream.async_io(Interest::READABLE, || look(stream.as_fd(), &mut byte)).await?
+                stream.async_io(Interest::READABLE, || look(stream.as_fd(), bytes)).await
             }
             Socket::Unix(stream, _) => {
-                stream.async_io(Interest::READABLE, || look(stream.as_fd(), &mut byte)).await?
+                stream.async_io(Interest::READABLE, || look(stream.as_fd(), bytes)).await
             }
-            Socket::Gated(gated) => return Box::pin(gated.socket.peek()).await,
-        };
-        Ok((length > 0).then_some(byte[0]))
+            Socket::Gated(gated) => Box::pin(gated.socket.peek_into(bytes)).await,
+        }
     }
 }
 
-fn look(socket: BorrowedFd<'_>, byte: &mut [u8; 1]) -> io::Result<usize> {
-    let (_, length) = rustix::net::recv(socket, byte.as_mut_slice(), RecvFlags::PEEK)?;
+fn look(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<usize> {
+    let (_, length) = rustix::net::recv(socket, bytes, RecvFlags::PEEK)?;
     Ok(length)
 }
 
