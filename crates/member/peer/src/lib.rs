@@ -319,6 +319,13 @@ impl Peers {
         self.0.hub.member(id).is_some_and(|link| link.shares_secret.load(Ordering::Relaxed))
     }
 
+    /// True if a member runs with another secret or with none, although it should have this one's.
+    pub fn lacks_secret(&self, id: u64) -> bool {
+        let Some(link) = self.0.hub.member(id) else { return false };
+        let is_excused = link.is_etcd.load(Ordering::Relaxed) || self.0.hub.settings.secret.takes_unsigned();
+        link.lacks_secret.load(Ordering::Relaxed) && !is_excused
+    }
+
     /// True if a peer is known to be an etcd member.
     pub fn any_is_etcd(&self) -> bool {
         self.0.hub.links().iter().any(|link| link.is_etcd.load(Ordering::Relaxed))

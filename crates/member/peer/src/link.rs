@@ -25,6 +25,8 @@ pub(crate) struct Link {
     pub(crate) shares_secret: AtomicBool,
     /// It has proved that in the way of an earlier release.
     pub(crate) greets_without_proof: AtomicBool,
+    /// True if it has responded to the last attempt to connect, but without that proof.
+    pub(crate) lacks_secret: AtomicBool,
     pub(crate) message: Channel,
     pub(crate) append: Channel,
     pub(crate) pipeline: Channel,
@@ -125,6 +127,7 @@ impl Link {
             id,
             is_member,
             is_etcd: AtomicBool::new(false),
+            lacks_secret: AtomicBool::new(false),
             shares_secret: AtomicBool::new(false),
             greets_without_proof: AtomicBool::new(false),
             message: Channel::new(Bound::of_stream(queue_bytes)),

@@ -131,6 +131,9 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
             }
             Err(failure) => {
                 link.failed_at(&address);
+                if !matches!(failure, Failure::Declined(_)) {
+                    link.lacks_secret.store(false, Ordering::Relaxed);
+                }
                 let text = failure.to_string();
                 if last_error != text {
                     tracing::warn!(
@@ -211,8 +214,9 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
 /// on, and it accepts no stream from a peer without the secret.
 async fn check_secret(hub: &Hub, link: &Link, requests: &mut Requests) -> Result<(), Failure> {
     let secret = &hub.settings.secret;
-    let is_required =
-        requests.fellow().await?.filter(|(id, _)| *id == link.id).map(|(_, is_required)| is_required);
+    let fellow = requests.fellow().await;
+    link.lacks_secret.store(secret.is_set() && matches!(fellow, Ok(None)), Ordering::Relaxed);
+    let is_required = fellow?.filter(|(id, _)| *id == link.id).map(|(_, is_required)| is_required);
     let shares_secret = is_required.is_some();
     link.greets_without_proof.store(is_required == Some(None), Ordering::Relaxed);
     if is_required == Some(Some(true)) {

@@ -51,6 +51,7 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
         }),
         history: server::kept_history(member),
         tenants: service::tenants::list(member),
+        process: member.peers().process(),
     };
     overview.advice = advice::about(member, &overview);
     overview
@@ -90,6 +91,11 @@ fn peers(member: &Member) -> Vec<Peer> {
     let cluster = member.cluster();
     let others = cluster.members.keys().filter(|id| **id != member.id() && !member.replication.is_replica());
     others
-        .map(|&id| Peer { id, is_connected: member.active_since(id).is_some(), matched_index: matched(id) })
+        .map(|&id| Peer {
+            id,
+            is_connected: member.active_since(id).is_some(),
+            matched_index: matched(id),
+            lacks_secret: member.peers().lacks_secret(id),
+        })
         .collect()
 }
