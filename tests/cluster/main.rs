@@ -32,6 +32,7 @@ mod replicas;
 mod runbooks;
 mod scheduled_backups;
 mod secret;
+mod survey;
 mod takeover;
 mod tenant_commands;
 mod tenants;

@@ -20,7 +20,7 @@ pub(crate) const BAD_ARGS: u8 = 128;
 pub(crate) const NO_READER: u8 = 141;
 
 /// The error message and the exit code of a command.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     /// The message; None if it is already printed.
     pub(crate) message: Option<String>,

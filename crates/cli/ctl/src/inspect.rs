@@ -4,6 +4,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `cluster` | connects to the named cluster, checks its identity, and knows whether answers are current |
+//! | `survey` | finds all members by their IDs, and whatever else the endpoints lead to |
 //! | `landmark` | recognizes the cluster's history on a new connection |
 //! | `twins` | tells apart clusters that have the same IDs |
 //! | `moment` | revisions and times in flags |
@@ -35,6 +36,7 @@ mod replicas;
 mod scope;
 pub(crate) mod sheet;
 mod shell;
+pub(crate) mod survey;
 mod tenant;
 mod top;
 mod trial;
@@ -43,6 +45,7 @@ mod undo;
 mod usage;
 mod versions;
 
+pub(crate) use self::cluster::Link;
 pub(crate) use self::tenant::is_switched_on;
 use go::flags::{Flag, Flags, Kind};
 
@@ -99,8 +102,9 @@ const SHOW_SECRETS: Flag = switch("show-secrets", "do not mask the data of Kuber
 const STATUS: &str = r#"Shows all members of the cluster: the leader, how far the others are behind, the
 sizes of the stores, the memory budgets, and problems, the worst first.
 
-One endpoint is enough, because every member knows the others. The exit code is
-1 if the cluster cannot serve reads and writes."#;
+One endpoint is enough, because every member knows the others. Name standbys and
+former members too, to have them checked. The exit code is 1 if the cluster
+cannot serve reads and writes, or if the endpoints lead to several clusters."#;
 
 const TOP: &str = r#"Shows who reads, writes, lists and watches most, summed over all members. The
 page is refreshed every second until you press q.

@@ -9,7 +9,7 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `members` | queries the members: server, version, data |
+//! | `members` | asks the members that the survey finds: server, version, data |
 //! | `checks` | checks whether the cluster can be moved |
 //! | `steps` | moves the members |
 //! | `finish` | `cairn migrate finish`: raises the cluster version |
@@ -21,7 +21,6 @@ mod steps;
 
 use std::collections::BTreeMap;
 
-use crate::client::settings::Secure;
 use crate::command::{Call, Command};
 use crate::failure::{BAD_FEATURE, ERROR, Failure};
 use crate::global_flags::{GLOBAL, flag, switch};
@@ -91,8 +90,7 @@ async fn cluster(mut call: Call) -> Result<(), Failure> {
     }
     let to = if call.flags.is_set("back") { Kind::Etcd } else { Kind::Cairn };
     let replaced = replaced(&call.flags.words("replace"))?;
-    let web = Secure::of(&call.flags).speaking(&["http/1.1"])?;
-    let members = Members::of(settings, web, call.timeout()).await?;
+    let members = Members::of(&call, settings).await?;
     let is_dry = call.flags.is_set("dry-run");
     let mut steps = Steps { members, to, replaced, wait: call.flags.duration("wait") };
     if !is_dry {

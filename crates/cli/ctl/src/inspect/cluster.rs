@@ -14,16 +14,15 @@ use std::time::Duration;
 
 use api::UnaryRequest;
 use api::cairnpb::{LogRequest, MemberReport, MembersRequest, OverviewRequest, OverviewResponse};
-use api::etcdserverpb::{
-    AuthenticateRequest, Member, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse,
-};
-use client::FailedAttempt;
+use api::etcdserverpb::{Member, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse};
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
 use super::landmark::Landmark;
+use super::survey::census::Row;
+use super::survey::{Survey, Surveyor};
 use super::{shell, spelled, twins};
 use crate::client::{Client, Error, Settings};
 use crate::command::Call;
@@ -32,9 +31,6 @@ use crate::output::Output;
 
 /// How long the other endpoints may take to report their cluster ID, once one of them can be used.
 const IDENTITY_GRACE: Duration = Duration::from_millis(250);
-
-/// How much longer than the fastest member the others may take before they count as silent.
-const MEMBER_GRACE: Duration = Duration::from_secs(1);
 
 /// Flags that limit what a command does. An empty value, as from an unset shell variable, must not remove the limit.
 const GUARDS: [&str; 10] = [
@@ -62,26 +58,30 @@ pub(super) enum Doubt {
 
 /// A connection to one member, whose identity is known.
 #[derive(Clone)]
-pub(super) struct Link {
-    pub(super) endpoint: String,
+pub(crate) struct Link {
+    pub(crate) endpoint: String,
     pub(super) client: Client,
     pub(super) timeout: Duration,
-    status: StatusResponse,
+    /// How long it took to connect and to log in.
+    pub(super) took: Duration,
+    pub(crate) is_cairn: bool,
+    pub(crate) status: StatusResponse,
     /// False if the member was asked to confirm with a quorum that it is up to date, and could not.
-    has_quorum: bool,
+    pub(crate) has_quorum: bool,
     /// Whether the member has found damage in its data. There may be no alarm for that.
     is_damaged: bool,
 }
 
 impl Link {
     /// A learner refuses logins. It is sent `token` instead, if a voting member has issued one.
-    async fn open(
+    pub(super) async fn open(
         settings: &Settings,
         endpoint: &str,
         timeout: Duration,
         token: Option<&str>,
     ) -> Result<Link, Failure> {
         let settings = Settings { single_connection: true, ..settings.at(endpoint) };
+        let began = Instant::now();
         let greet = async {
             let connected = match (Client::connect(&settings).await, token) {
                 (Err(error), Some(token)) if error.is(api::Error::NotSupportedForLearner) => {
@@ -91,11 +91,17 @@ impl Link {
                 (connected, _) => connected,
             };
             let client = connected.map_err(|error| login_failure(endpoint, &error))?;
-            match client.ask(StatusRequest {}, Some(Instant::now() + timeout)).await {
-                Ok(status) => {
-                    let endpoint = endpoint.to_owned();
-                    Ok(Link { endpoint, client, timeout, status, has_quorum: true, is_damaged: false })
-                }
+            match client.ask_whole(StatusRequest {}, Some(Instant::now() + timeout)).await {
+                Ok(response) => Ok(Link {
+                    endpoint: endpoint.to_owned(),
+                    client,
+                    timeout,
+                    took: began.elapsed(),
+                    is_cairn: response.metadata().contains_key("x-cairn-version"),
+                    status: response.into_inner(),
+                    has_quorum: true,
+                    is_damaged: false,
+                }),
                 Err(Error::Late) => Err(Failure::new(ERROR, silence(endpoint))),
                 Err(error) => Err(failure(error)),
             }
@@ -112,7 +118,7 @@ impl Link {
         }
     }
 
-    pub(super) fn header(&self) -> ResponseHeader {
+    pub(crate) fn header(&self) -> ResponseHeader {
         self.status.header.unwrap_or_default()
     }
 
@@ -139,12 +145,12 @@ impl Link {
     }
 
     /// Sends a request, with the whole `--command-timeout`.
-    pub(super) async fn ask<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+    pub(crate) async fn ask<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
         self.client.ask(request, Some(Instant::now() + self.timeout)).await
     }
 
     /// Waits until the member has applied everything that was committed before, and finds out what [`Link::doubt`] needs.
-    async fn catch_up(&mut self) -> Result<(), Failure> {
+    pub(super) async fn catch_up(&mut self) -> Result<(), Failure> {
         let confirming = async {
             match self.is_learner() {
                 // A learner refuses etcd's linearizable requests.
@@ -170,6 +176,22 @@ impl Link {
             .iter()
             .map(|error| u8::from(!error.as_ref().is_some_and(is_unknown_call)))
             .sum()
+    }
+
+    /// The member list. A replica lists itself, and then the members.
+    pub(super) async fn members(&self) -> Result<Vec<Member>, Error> {
+        if !self.is_learner() {
+            return Ok(self.ask(MemberListRequest { linearizable: false }).await?.members);
+        }
+        // A learner refuses etcd's request for it.
+        let member = |MemberReport { id, name, client_urls, is_learner, .. }| Member {
+            id,
+            name,
+            client_ur_ls: client_urls,
+            is_learner,
+            ..Member::default()
+        };
+        Ok(self.ask(MembersRequest {}).await?.members.into_iter().map(member).collect())
     }
 
     /// The member's overview. That of an etcd member has what its status has, and no `cairn_version`.
@@ -204,7 +226,7 @@ fn login_failure(endpoint: &str, error: &Error) -> Failure {
     Failure::new(BAD_CONNECTION, message)
 }
 
-fn learner_refusal(endpoint: &str, task: &str) -> String {
+pub(super) fn learner_refusal(endpoint: &str, task: &str) -> String {
     format!("{endpoint} is a learner, which cannot {task}: add a voting member to --endpoints")
 }
 
@@ -226,9 +248,7 @@ fn empty_log() -> LogRequest {
 
 /// A member of the cluster, with a connection to it or the reason why there is none.
 pub(super) struct Reached {
-    pub(super) id: u64,
     pub(super) name: String,
-    pub(super) endpoint: String,
     pub(super) link: Result<Link, String>,
 }
 
@@ -240,14 +260,11 @@ pub(super) struct Cluster {
     pub(super) output: Output,
     pub(super) settings: Settings,
     pub(super) timeout: Duration,
-    /// Whether the user chose the timeout, so that slow members get all of it.
-    has_explicit_timeout: bool,
+    surveyor: Surveyor,
     needs: Needs,
     link: RefCell<Link>,
     /// What every new connection must have.
     landmarks: RefCell<Vec<Landmark>>,
-    /// The IDs of the members behind the named endpoints, as far as they responded.
-    named: Vec<(String, u64)>,
     /// The flags that lead a printed command to this cluster.
     pub(super) flags: String,
 }
@@ -266,37 +283,55 @@ impl Cluster {
     }
 
     async fn connect_for(call: &mut Call, needs: Needs) -> Result<Cluster, Failure> {
+        let find = async |surveyor: &Surveyor, wanted| Ok((choose(surveyor, wanted, needs).await?, ()));
+        Ok(Cluster::connect_by(call, needs, find).await?.0)
+    }
+
+    /// Connects to the anchor of a survey. Endpoints of a second cluster are left to the caller.
+    pub(super) async fn survey(call: &mut Call) -> Result<(Cluster, Survey), Failure> {
+        let find = async |surveyor: &Surveyor, wanted| {
+            let survey = surveyor.survey().await?;
+            check_identities(&[(survey.anchor.endpoint.clone(), survey.anchor.header())], wanted)?;
+            Ok((survey.anchor.clone(), survey))
+        };
+        Cluster::connect_by(call, Needs::Quorum, find).await
+    }
+
+    async fn connect_by<T>(
+        call: &mut Call,
+        needs: Needs,
+        find: impl AsyncFnOnce(&Surveyor, Option<u64>) -> Result<(Link, T), Failure>,
+    ) -> Result<(Cluster, T), Failure> {
         let wanted = wanted_cluster(call)?;
         // Before the environment is merged into the flags.
         let given = shell::connection_flags(&call.flags);
         let (settings, output) = call.settings().await?;
-        // Failed attempts are not logged: their result is reported once.
-        let report = if call.flags.is_set("debug") { settings.report } else { |_: &FailedAttempt<'_>| {} };
         let user_agent = format!("cairn-{}/{}", call.name, env!("CARGO_PKG_VERSION"));
         // Without `--at`, `get` is etcdctl's, and sees what clients see.
         let reads_kept_history = call.name != "get" || call.flags.is_given("at");
-        let mut settings = Settings { report, user_agent, reads_kept_history, ..settings };
+        let mut settings = Settings { user_agent, reads_kept_history, ..settings };
         // The members decide how large a value can be.
         if call.flags.int("max-request-bytes") <= 0 {
             settings.max_request_bytes = i32::MAX as usize;
         }
-        let timeout = call.timeout();
-        let Chosen { link, named } = choose(&settings, timeout, wanted, needs).await?;
+        let surveyor = Surveyor::new(call, settings)?;
+        let Surveyor { settings, timeout, .. } = surveyor.clone();
+        let (link, found) = find(&surveyor, wanted).await?;
         let ResponseHeader { cluster_id: id, revision, .. } = link.header();
         let endpoints = shell::word(settings.endpoints.join(",").as_bytes());
-        Ok(Cluster {
+        let cluster = Cluster {
             id,
             revision,
             output,
             settings,
             timeout,
-            has_explicit_timeout: call.flags.is_given("command-timeout"),
+            surveyor,
             needs,
             link: RefCell::new(link),
             landmarks: RefCell::default(),
-            named,
             flags: format!("--cluster {id:x} --endpoints {endpoints}{given}"),
-        })
+        };
+        Ok((cluster, found))
     }
 
     /// The connection that is in use.
@@ -322,7 +357,7 @@ impl Cluster {
 
     /// Replaces the connection by one to a member with current data and the same history. False if no member is current.
     async fn reconnect(&self) -> Result<bool, Failure> {
-        let Chosen { link, .. } = choose(&self.settings, self.timeout, Some(self.id), self.needs).await?;
+        let link = choose(&self.surveyor, Some(self.id), self.needs).await?;
         if link.doubt().is_some() {
             return Ok(false);
         }
@@ -427,123 +462,19 @@ impl Cluster {
         Err(Failure::new(ERROR, format!("{consequence}: {} {why}", link.endpoint)))
     }
 
-    /// The member list of the member in use.
-    pub(super) async fn members(&self) -> Result<Vec<Member>, Error> {
-        if !self.link().is_learner() {
-            let mut members = self.ask(MemberListRequest { linearizable: false }).await?.members;
-            // A replica lists itself, and then the members. Commands stay with it.
-            let is_first = members.len() > 1 && members[0].id == self.link().header().member_id;
-            if is_first && self.link().overview().await.is_ok_and(|overview| overview.is_replica) {
-                members.truncate(1);
-            }
-            return Ok(members);
-        }
-        // A learner refuses etcd's request for it.
-        let member = |MemberReport { id, name, client_urls, is_learner, .. }| Member {
-            id,
-            name,
-            client_ur_ls: client_urls,
-            is_learner,
-            ..Member::default()
-        };
-        Ok(self.ask(MembersRequest {}).await?.members.into_iter().map(member).collect())
+    /// Surveys from the connection in use. The rows are all members, or the replica in use: commands stay with it.
+    pub(super) async fn rows(&self) -> Result<(Vec<Row>, Survey), Failure> {
+        // This replaces a broken connection.
+        self.ask(StatusRequest {}).await.map_err(failure)?;
+        let survey = self.surveyor.glance(Some(self.link())).await?;
+        let replica = survey.census.replicas.iter().find(|row| row.endpoint == survey.anchor.endpoint);
+        Ok((replica.map_or_else(|| survey.census.members.clone(), |row| vec![row.clone()]), survey))
     }
 
-    /// A named endpoint that accepts writes under a leader which is no member of this cluster.
-    pub(super) async fn other_side(&self) -> Option<String> {
-        let members = self.ask(MemberListRequest { linearizable: false }).await.ok()?.members;
-        let is_member = |id: u64| members.iter().any(|member| member.id == id);
-        for (endpoint, _) in self.named.iter().filter(|(_, id)| !is_member(*id)) {
-            let Ok(link) = Link::open(&self.settings, endpoint, self.timeout, None).await else { continue };
-            let Ok(other) = link.overview().await else { continue };
-            if other.leader != 0 && !is_member(other.leader) && other.fence.is_none() {
-                return Some(endpoint.clone());
-            }
-        }
-        None
-    }
-
-    /// A token for the user's password, which all members accept. It is empty while authentication is off.
-    async fn token(&self) -> Option<String> {
-        let Settings { user, password, .. } = &self.settings;
-        if user.is_empty() || password.is_empty() {
-            return None;
-        }
-        match self.link().ask(AuthenticateRequest { name: user.clone(), password: password.clone() }).await {
-            Ok(response) => Some(response.token),
-            Err(error) => error.is(api::Error::AuthNotEnabled).then(String::new),
-        }
-    }
-
-    /// Connects to every member, sorted by name: at a named endpoint if there is one, otherwise where it advertises. An advertised
-    /// address can lead elsewhere from this machine, so the IDs of the cluster and of the member must match, and it must not be a twin.
+    /// Connects to each of [`Cluster::rows`].
     pub(super) async fn reach_all(&self) -> Result<Vec<Reached>, Failure> {
-        let members = self.members().await.map_err(failure)?;
-        let own = self.link();
-        // A gRPC proxy lists itself, without an ID.
-        if members.iter().any(|member| member.id == 0) {
-            let advice = "this command needs the address of a member in --endpoints";
-            return Err(Failure::new(
-                ERROR,
-                format!("{} is a gRPC proxy, which hides the members: {advice}", own.endpoint),
-            ));
-        }
-        let addresses = |member: &Member| -> Vec<String> {
-            let named = self.named.iter().find(|(_, id)| *id == member.id);
-            named.map_or_else(|| member.client_ur_ls.clone(), |(endpoint, _)| vec![endpoint.clone()])
-        };
-        let mut endpoints = self.settings.endpoints.clone();
-        for address in members.iter().flat_map(addresses) {
-            if !endpoints.contains(&address) {
-                endpoints.push(address);
-            }
-        }
-        let token = if members.iter().any(|member| member.is_learner) { self.token().await } else { None };
-        let opening = endpoints
-            .iter()
-            .map(|endpoint| Link::open(&self.settings, endpoint, self.timeout, token.as_deref()));
-        let (mut opened, peers) = tokio::join!(self.gather(opening), twins::reports(&own));
-        join_all(opened.iter_mut().flatten().map(|result| self.refuse_twin(result, &peers))).await;
-        let reach = |member: &Member| {
-            let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
-            let is_it =
-                |link: &&Link| (link.header().cluster_id, link.header().member_id) == (self.id, member.id);
-            if let Some(link) = opened.iter().flatten().flatten().find(is_it) {
-                return Reached {
-                    id: member.id,
-                    name,
-                    endpoint: link.endpoint.clone(),
-                    link: Ok(link.clone()),
-                };
-            }
-            let endpoint = addresses(member).into_iter().next().unwrap_or_default();
-            let why = match endpoints.iter().position(|tried| *tried == endpoint).map(|at| &opened[at]) {
-                None => "it has not started yet".to_owned(),
-                Some(None) => silence(&endpoint),
-                Some(Some(Err(failure))) => failure.message.clone().unwrap_or_default(),
-                Some(Some(Ok(other))) => format!(
-                    "from here, its address {endpoint} leads to another {}: add one that reaches it to --endpoints",
-                    if other.header().cluster_id == self.id { "member" } else { "cluster" }
-                ),
-            };
-            Reached { id: member.id, name, endpoint, link: Err(why) }
-        };
-        let mut reached: Vec<Reached> = members.iter().map(reach).collect();
-        reached.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(reached)
-    }
-
-    /// Replaces a connection by a failure if it leads to another cluster with this cluster's ID.
-    async fn refuse_twin(&self, opened: &mut Result<Link, Failure>, peers: &[MemberReport]) {
-        let own = self.link();
-        if let Ok(link) = opened
-            && link.endpoint != own.endpoint
-            && link.header().cluster_id == self.id
-            && twins::are_twins(&own, link, peers).await
-        {
-            let why = "leads to another cluster with the same ID: add one that reaches it to --endpoints";
-            *opened = Err(Failure::new(ERROR, format!("from here, its address {} {why}", link.endpoint)));
-        }
+        let (rows, survey) = self.rows().await?;
+        Ok(rows.into_iter().map(|row| Reached { link: survey.link(&row), name: row.name }).collect())
     }
 
     /// Runs a request for each member at once. The result is none for a member that is much slower than the fastest.
@@ -551,8 +482,7 @@ impl Cluster {
         &self,
         requests: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
     ) -> Vec<Option<Result<T, E>>> {
-        let grace = |took| if self.has_explicit_timeout { 2 * self.timeout } else { MEMBER_GRACE + 3 * took };
-        gather(requests, Result::is_ok, grace).await
+        gather(requests, Result::is_ok, |took| self.surveyor.grace(took)).await
     }
 }
 
@@ -570,22 +500,18 @@ pub(super) fn wanted_cluster(call: &Call) -> Result<Option<u64>, Failure> {
     })
 }
 
-struct Chosen {
-    link: Link,
-    named: Vec<(String, u64)>,
-}
-
 /// Tries all endpoints, and returns the most capable one that is up to date and undamaged, or else the one with the newest data.
-async fn choose(
-    settings: &Settings,
-    timeout: Duration,
-    wanted: Option<u64>,
-    needs: Needs,
-) -> Result<Chosen, Failure> {
+async fn choose(surveyor: &Surveyor, wanted: Option<u64>, needs: Needs) -> Result<Link, Failure> {
+    let settings = &surveyor.settings;
     let needs_quorum = needs != Needs::Response;
     let identities = &RefCell::new(Vec::new());
     let attempts = settings.endpoints.iter().map(|endpoint| async move {
-        let mut link = Link::open(settings, endpoint, timeout, None).await?;
+        let mut link = match surveyor.open(endpoint, None).await {
+            Ok(link) => link,
+            Err(Failure { code, message }) => {
+                return Err(Failure { code, message: surveyor.inquire(endpoint).await.or(message) });
+            }
+        };
         identities.borrow_mut().push((endpoint.clone(), link.header()));
         if needs == Needs::Voter && link.is_learner() {
             return Err(Failure::new(ERROR, learner_refusal(endpoint, "write")));
@@ -603,7 +529,6 @@ async fn choose(
     let results = gather(attempts, is_good, |_| IDENTITY_GRACE).await;
     let identities = identities.take();
     check_identities(&identities, wanted)?;
-    let named = identities.into_iter().map(|(endpoint, header)| (endpoint, header.member_id)).collect();
     // Of equal ones the last is the maximum, so this prefers the endpoint that was named first.
     let best = results.iter().flatten().flatten().rev().max_by_key(|(link, abilities)| {
         let rank = if link.has_quorum { i64::from(!link.is_learner()) } else { link.header().revision };
@@ -613,16 +538,20 @@ async fn choose(
         if needs_quorum {
             check_twins(link, results.iter().flatten().flatten().map(|(other, _)| other)).await?;
         }
-        return Ok(Chosen { link: link.clone(), named });
+        return Ok(link.clone());
     }
-    let failures: Vec<Failure> = results.into_iter().flatten().filter_map(Result::err).collect();
+    Err(no_response(results.into_iter().flatten().filter_map(Result::err).collect()))
+}
+
+/// The failure of a command that can use none of its endpoints.
+pub(super) fn no_response(failures: Vec<Failure>) -> Failure {
     let code = failures.iter().map(|failure| failure.code).min().unwrap_or(BAD_CONNECTION);
     let mut messages: Vec<String> = failures.into_iter().filter_map(|failure| failure.message).collect();
     messages.dedup();
-    Err(Failure::new(
+    Failure::new(
         code,
         if messages.is_empty() { "there is no endpoint".to_owned() } else { messages.join("; ") },
-    ))
+    )
 }
 
 /// Refuses endpoints of different clusters, and of another cluster than `wanted`.
@@ -651,7 +580,7 @@ async fn check_twins(chosen: &Link, all: impl Iterator<Item = &Link>) -> Result<
 }
 
 /// Runs all futures at once. After the first good result, the others get `grace` of the time that it took.
-async fn gather<T>(
+pub(super) async fn gather<T>(
     futures: impl Iterator<Item = impl Future<Output = T>>,
     is_good: impl Fn(&T) -> bool,
     grace: impl Fn(Duration) -> Duration,
@@ -674,7 +603,7 @@ async fn gather<T>(
     }
 }
 
-fn silence(endpoint: &str) -> String {
+pub(super) fn silence(endpoint: &str) -> String {
     format!("{endpoint} does not respond")
 }
 

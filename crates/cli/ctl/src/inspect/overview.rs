@@ -3,46 +3,41 @@
 use std::collections::BTreeSet;
 
 use api::cairnpb::{Backup, KeptHistory, OverviewResponse, UsageRequest};
-use api::etcdserverpb::{AlarmRequest, AlarmType, MemberListRequest};
-use futures_util::future::{join, join_all};
+use api::etcdserverpb::{AlarmRequest, AlarmType};
 use go::json_string;
 use when::Time;
 
 use super::budget::Budgets;
-use super::cluster::{Cluster, Reached, failure, reason};
+use super::cluster::{Cluster, failure};
 use super::replicas::Tree;
 use super::sheet::{self, Sheet};
-use super::{tenant, twins};
+use super::survey::census::{Census, Finding, Row};
+use super::tenant;
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output::{self, Format, text};
 use crate::terminal;
 
-/// A member of the cluster.
-struct Asked {
-    name: String,
-    /// The address that it was asked at.
-    endpoint: String,
-    /// Its overview, or why there is none.
-    said: Result<OverviewResponse, String>,
-    /// Why it cannot be reached from here, if another member has fetched its overview.
-    detour: Option<String>,
-}
-
 pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
         return Err(Failure::args(format!("status accepts only flags, not {word:?}")));
     }
-    let cluster = Cluster::connect(&mut call).await?;
+    let (cluster, survey) = Cluster::survey(&mut call).await?;
     if matches!(cluster.output.format, Format::Fields | Format::Protobuf) {
         return Err(sheet::unsupported());
     }
     // A missing permission is an error of the command, not the silence of every member.
     let first = cluster.link().overview().await.map_err(failure)?;
-    let mut asked = ask_all(&cluster).await?;
+    let Census { members, replicas, names_member, findings } = &survey.census;
+    let (mut asked, beside) = match names_member {
+        true => (members.clone(), &replicas[..]),
+        // The members' client ports may be closed to the site of a replica.
+        false if members.iter().all(|row| row.absence.is_some()) => (replicas.clone(), &[][..]),
+        false => (replicas.clone(), &members[..]),
+    };
     let outage = outage(&cluster, &first, &asked).await;
     if cluster.output.format == Format::Json {
-        output::line(&json(&asked))?;
+        output::line(&json(&asked, findings))?;
     } else {
         let width = terminal::width().filter(|_| cluster.output.format == Format::Simple);
         width.inspect(|width| shorten_names(&mut asked, *width));
@@ -51,35 +46,37 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
             Some(width) => text(&fitted_table(&asked, width))?,
             None => table(&asked).show(&cluster.output, String::new)?,
         }
-        if let Some(replicas) = Tree::new(answers(&asked)).table() {
+        let all = [&asked[..], beside].concat();
+        if let Some(replicas) = Tree::new(answers(&all)).table() {
             text("\n")?;
             replicas.show(&cluster.output, String::new)?;
         }
-        if first.is_replica {
-            text(&members_behind(&cluster).await)?;
+        if !names_member {
+            text(&members_behind(members))?;
         }
         tenant::show_fullest(&cluster, &Vec::from_iter(answers(&asked)))?;
         let history = history(&asked) + &largest_history(&cluster, &asked).await;
-        let budget = |one: &Asked| Some((one.name.clone(), one.said.as_ref().ok()?.budget.clone()?));
+        let budget = |one: &Row| Some((one.name.clone(), one.said.as_ref().ok()?.budget.clone()?));
         let budgets = Budgets(asked.iter().filter_map(budget).collect());
         // A terminal has no room for a table of zeros.
         let (table, line) = match budgets.are_short() || terminal::width().is_none() {
             true => (budgets.members() + &budgets.clients(), String::new()),
             false => (String::new(), budgets.summary()),
         };
-        text(&(table + &backups(&asked) + &history + &line + &problems(&asked, outage.as_deref())))?;
+        text(&(table + &backups(&asked) + &history + &line + &problems(&all, findings, outage.as_deref())))?;
     }
+    survey.require_one_cluster()?;
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
 }
 
 /// A line with the members of the cluster that a replica follows. After a move they are not those that the operator knows.
-async fn members_behind(cluster: &Cluster) -> String {
-    let Ok(list) = cluster.ask(MemberListRequest { linearizable: false }).await else { return String::new() };
-    // The replica lists itself first. An earlier release lists only itself.
-    let named = list.members.iter().skip(1);
-    let named: Vec<String> = named
-        .map(|one| format!("{} at {}", sheet::name(&one.name), sheet::name(&one.client_ur_ls.join(","))))
-        .collect();
+fn members_behind(members: &[Row]) -> String {
+    let describe = |row: &Row| {
+        let note = if row.absence.is_some() { " (not reached)" } else { "" };
+        format!("{} at {}{note}", row.name, sheet::name(&row.listed.client_ur_ls.join(",")))
+    };
+    let named: Vec<String> = members.iter().map(describe).collect();
+    // A replica of an earlier release lists none.
     if named.is_empty() {
         String::new()
     } else {
@@ -89,38 +86,15 @@ async fn members_behind(cluster: &Cluster) -> String {
 
 /// The overviews of the members that respond.
 pub(super) async fn of_all_members(cluster: &Cluster) -> Vec<OverviewResponse> {
-    ask_all(cluster).await.unwrap_or_default().into_iter().filter_map(|asked| asked.said.ok()).collect()
-}
-
-/// Asks each member directly. Through a tunnel only one can be reached, and that one fetches the overviews of the others.
-async fn ask_all(cluster: &Cluster) -> Result<Vec<Asked>, Failure> {
-    let link = cluster.link();
-    let (reached, reports) = join(cluster.reach_all(), twins::reports(&link)).await;
-    let reports = &reports;
-    let asking = reached?.into_iter().map(|Reached { id, name, endpoint, link }| async move {
-        let direct = async { link?.overview().await.map_err(reason) };
-        let fetched =
-            reports.iter().find(|report| report.id == id).and_then(|report| report.overview.clone());
-        match (direct.await, fetched) {
-            (Err(why), Some(overview)) => Asked { name, endpoint, said: Ok(overview), detour: Some(why) },
-            (said, _) => Asked { name, endpoint, said, detour: None },
-        }
-    });
-    Ok(join_all(asking).await)
+    cluster.rows().await.into_iter().flat_map(|(rows, _)| rows).filter_map(|row| row.said.ok()).collect()
 }
 
 /// Why the cluster cannot serve reads and writes through the named endpoints; none if it can.
-async fn outage(cluster: &Cluster, first: &OverviewResponse, asked: &[Asked]) -> Option<String> {
+async fn outage(cluster: &Cluster, first: &OverviewResponse, asked: &[Row]) -> Option<String> {
     if let Some(fence) = &first.fence {
         return Some(format!(
             "it is fenced for the promotion of replica {}",
             sheet::name(&fence.replica_name)
-        ));
-    }
-    if let Some(other) = cluster.other_side().await.filter(|_| cluster.has_quorum()) {
-        let own = cluster.link().endpoint;
-        return Some(format!(
-            "{own} and {other} belong to two sides that both accept writes. Stop the one that clients must not use"
         ));
     }
     if !cluster.has_quorum() && first.is_replica {
@@ -144,7 +118,7 @@ async fn outage(cluster: &Cluster, first: &OverviewResponse, asked: &[Asked]) ->
     Some(format!("writes are refused because {why} (alarm {})", kind.as_str_name()))
 }
 
-fn answers(asked: &[Asked]) -> impl Iterator<Item = &OverviewResponse> {
+fn answers(asked: &[Row]) -> impl Iterator<Item = &OverviewResponse> {
     asked.iter().filter_map(|asked| asked.said.as_ref().ok())
 }
 
@@ -153,21 +127,21 @@ fn is_etcd(overview: &OverviewResponse) -> bool {
 }
 
 /// The name and the overview of the leader, if it has responded. A former leader that is cut off has an older term.
-fn leader(asked: &[Asked]) -> Option<(&str, &OverviewResponse)> {
+fn leader(asked: &[Row]) -> Option<(&str, &OverviewResponse)> {
     let named = asked.iter().filter_map(|asked| Some((asked.name.as_str(), asked.said.as_ref().ok()?)));
     let leading = named.filter(|(_, one)| one.header.is_some_and(|header| header.member_id == one.leader));
     leading.max_by_key(|(_, one)| one.header.map(|header| header.raft_term))
 }
 
-fn head(asked: &[Asked]) -> String {
+fn head(asked: &[Row]) -> String {
     // Only Cairn's members report the numbers of keys and leases.
     let newest = answers(asked).max_by_key(|one| (!is_etcd(one), one.applied_index));
     let Some(newest) = newest else { return String::new() };
     let header = newest.header.unwrap_or_default();
-    let all = if newest.is_replica {
-        "a replica".to_owned()
-    } else {
-        sheet::count(asked.len(), "member", "members")
+    let all = match asked.len() {
+        1 if newest.is_replica => "a replica".to_owned(),
+        count if newest.is_replica => format!("{count} replicas"),
+        count => sheet::count(count, "member", "members"),
     };
     let silent = asked.iter().filter(|asked| asked.said.is_err()).count();
     let silent = if silent > 0 { format!(" ({silent} silent)") } else { String::new() };
@@ -189,7 +163,7 @@ fn head(asked: &[Asked]) -> String {
     )
 }
 
-fn table(asked: &[Asked]) -> Sheet {
+fn table(asked: &[Row]) -> Sheet {
     let heads = [
         " member",
         " address",
@@ -212,11 +186,11 @@ fn table(asked: &[Asked]) -> Sheet {
 
 /// Shortens the members' names if the table would need more than two parts, unless they could no longer be told apart. Host
 /// names lose their domain first.
-fn shorten_names(asked: &mut [Asked], width: usize) {
+fn shorten_names(asked: &mut [Row], width: usize) {
     // The width that the other columns need in each part.
     const BESIDE: usize = 65;
     let most = width.max(80) - BESIDE;
-    let short = |Asked { name, .. }: &Asked| match name.split_once('.') {
+    let short = |Row { name, .. }: &Row| match name.split_once('.') {
         Some((host, _)) if terminal::columns(name) > most => sheet::shortened(host, most),
         _ => sheet::shortened(name, most),
     };
@@ -226,7 +200,7 @@ fn shorten_names(asked: &mut [Asked], width: usize) {
 }
 
 /// The table for a terminal. The addresses come last, where they can be shortened, and Cairn's version stands alone.
-fn fitted_table(asked: &[Asked], width: usize) -> String {
+fn fitted_table(asked: &[Row], width: usize) -> String {
     let mut sheet = table(asked);
     sheet.heads[1..].rotate_left(1);
     for row in &mut sheet.rows {
@@ -238,7 +212,7 @@ fn fitted_table(asked: &[Asked], width: usize) -> String {
     sheet.fitted(width)
 }
 
-fn row(asked: &Asked, newest: u64) -> Vec<String> {
+fn row(asked: &Row, newest: u64) -> Vec<String> {
     let Ok(one) = &asked.said else {
         let mut row = vec![asked.name.clone(), asked.endpoint.clone(), "silent".to_owned()];
         row.resize(12, String::new());
@@ -287,7 +261,7 @@ fn span(seconds: i64) -> String {
 }
 
 /// The state of the backups, which only a leader that runs Cairn knows.
-fn backups(asked: &[Asked]) -> String {
+fn backups(asked: &[Row]) -> String {
     let Some((name, leader)) = leader(asked) else { return "\n".to_owned() };
     match &leader.backup {
         None if is_etcd(leader) => {
@@ -320,14 +294,14 @@ fn restorable(backup: &Backup) -> String {
 }
 
 /// The report of the member that asks for the most history, since it knows why it gets less.
-fn kept(asked: &[Asked]) -> Option<(&OverviewResponse, &KeptHistory)> {
+fn kept(asked: &[Row]) -> Option<(&OverviewResponse, &KeptHistory)> {
     let reports = answers(asked).filter_map(|one| Some((one, one.history.as_ref()?)));
     reports
         .max_by_key(|(one, history)| (history.asked_seconds, one.compact_revision, history.oldest_time > 0))
 }
 
 /// How far the kept history reaches, and why not further. Empty if none is kept or asked for.
-fn history(asked: &[Asked]) -> String {
+fn history(asked: &[Row]) -> String {
     let Some((one, history)) = kept(asked) else { return String::new() };
     let reach = match (one.compact_revision, history.oldest_time) {
         (..=0, _) => "complete".to_owned(),
@@ -345,7 +319,7 @@ fn history(asked: &[Asked]) -> String {
 }
 
 /// Names the innermost tenant with more than half of all old versions, while history is short of space.
-async fn largest_history(cluster: &Cluster, asked: &[Asked]) -> String {
+async fn largest_history(cluster: &Cluster, asked: &[Row]) -> String {
     let is_cut = |(_, history): &(_, &KeptHistory)| {
         let is_recent = history.shortfall.contains("--keep-history was set");
         !history.shortfall.is_empty() && history.asked_seconds <= history.seconds && !is_recent
@@ -368,15 +342,16 @@ fn subject(sentence: &str) -> &str {
     about_tenant.map_or(sentence, |(subject, _)| subject)
 }
 
-/// What needs attention, the worst first: an outage, silent members, then the members' advice, which each has sorted.
-fn problems(asked: &[Asked], outage: Option<&str>) -> String {
-    let mut found: Vec<(usize, String, Vec<&str>)> = Vec::new();
+/// What needs attention, the worst first: an outage, findings, silent members, then the members' advice, which each has sorted.
+fn problems(asked: &[Row], findings: &[Finding], outage: Option<&str>) -> String {
+    let mut found: Vec<(usize, String, Vec<&str>)> =
+        findings.iter().map(|one| (0, one.text.clone(), vec![one.name.as_str()])).collect();
     for member in asked {
         let mut sentences: Vec<(usize, String)> = match &member.said {
             Ok(overview) => (1..).zip(overview.advice.iter().cloned()).collect(),
             Err(why) => vec![(0, why.clone())],
         };
-        let is_scheduled = member.said.as_ref().is_ok_and(|overview| overview.backup.is_some());
+        let is_scheduled = member.said.as_ref().is_ok_and(|own| own.backup.is_some() && !own.is_replica);
         if let Some((name, _)) = leader(asked).filter(|(_, leader)| is_scheduled && leader.backup.is_none()) {
             let advice = "Move the leadership, or run Cairn with that flag on every member.";
             sentences
@@ -386,11 +361,13 @@ fn problems(asked: &[Asked], outage: Option<&str>) -> String {
             member
                 .said
                 .iter()
-                .filter_map(|own| tenant::disagreement(own, answers(asked)))
+                .filter_map(|own| {
+                    tenant::disagreement(own, answers(asked).filter(|one| one.is_replica == own.is_replica))
+                })
                 .map(|why| (1, why)),
         );
-        let detour =
-            member.detour.iter().map(|why| format!("It runs, but cannot be reached directly: {why}"));
+        let detour = member.absence.iter().filter(|_| member.said.is_ok());
+        let detour = detour.map(|why| format!("It runs, but cannot be reached directly: {why}"));
         sentences.extend(detour.map(|sentence| (usize::MAX, sentence)));
         for (rank, sentence) in sentences {
             // Several members can report the same.
@@ -415,7 +392,22 @@ fn problems(asked: &[Asked], outage: Option<&str>) -> String {
     "To be looked at:\n".to_owned() + &outage.into_iter().chain(lines).collect::<String>()
 }
 
-fn json(asked: &[Asked]) -> String {
+/// An entry for each row, with its findings among the advice, and an error for each other finding.
+fn json(asked: &[Row], findings: &[Finding]) -> String {
+    let mut asked = asked.to_vec();
+    for Finding { name, endpoint, text, .. } in findings.iter().cloned() {
+        match asked
+            .iter_mut()
+            .find(|row| row.name == name && row.endpoint == endpoint)
+            .map(|row| &mut row.said)
+        {
+            Some(Ok(overview)) => overview.advice.push(text),
+            Some(Err(why)) => *why += &format!("; {text}"),
+            None => {
+                asked.push(Row { listed: Default::default(), name, endpoint, absence: None, said: Err(text) })
+            }
+        }
+    }
     let members = asked.iter().map(|asked| {
         let said = match &asked.said {
             Ok(overview) => format!("\"overview\":{}", output::message("cairnpb.OverviewResponse", overview)),
@@ -436,7 +428,7 @@ mod tests {
 
     #[test]
     fn backups_that_only_a_follower_would_write_are_a_problem() {
-        let member = |id: u64, version: &str, has_url: bool| Asked {
+        let member = |id: u64, version: &str, has_url: bool| Row {
             name: format!("m{id}"),
             endpoint: String::new(),
             said: Ok(OverviewResponse {
@@ -446,7 +438,8 @@ mod tests {
                 backup: has_url.then(Default::default),
                 ..OverviewResponse::default()
             }),
-            detour: None,
+            absence: None,
+            listed: Default::default(),
         };
         for (version, on_leader, on_follower, line) in [
             ("", false, true, "m1 runs etcd"),
@@ -458,7 +451,7 @@ mod tests {
             let asked = [member(1, version, on_leader), member(2, "1", on_follower)];
             assert!(backups(&asked).contains(line), "{line}");
             assert_eq!(
-                problems(&asked, None).contains("- m2: It has --backup-url"),
+                problems(&asked, &[], None).contains("- m2: It has --backup-url"),
                 on_follower && !on_leader
             );
         }
@@ -476,7 +469,7 @@ mod tests {
             drill_time: time,
             ..Backup::default()
         };
-        let member = |id: u64| Asked {
+        let member = |id: u64| Row {
             name: format!("ip-10-0-12-10{id}.eu-west-1.compute.internal"),
             endpoint: format!("https://cairn-{id}.cairn-headless.default.svc.cluster.local:2379"),
             said: Ok(OverviewResponse {
@@ -492,17 +485,21 @@ mod tests {
                 backup: Some(backup.clone()),
                 ..OverviewResponse::default()
             }),
-            detour: None,
+            absence: None,
+            listed: Default::default(),
         };
-        let mut twins = [1, 2].map(|id| Asked { name: format!("etcd.zone-{id}.example.com"), ..member(id) });
+        let mut twins = [1, 2].map(|id| Row { name: format!("etcd.zone-{id}.example.com"), ..member(id) });
         shorten_names(&mut twins, 80);
         assert_eq!(twins[1].name, "etcd.zone-2.example.com");
         let mut asked = [1, 2, 3, 4, 5].map(member);
         shorten_names(&mut asked, 80);
         assert_eq!(asked[4].name, "ip-10-0-12-105");
         let budget = Budgets(vec![Default::default()]).summary();
-        let page =
-            head(&asked) + &fitted_table(&asked, 80) + &backups(&asked) + &budget + &problems(&asked, None);
+        let page = head(&asked)
+            + &fitted_table(&asked, 80)
+            + &backups(&asked)
+            + &budget
+            + &problems(&asked, &[], None);
         // One line is left for the prompt.
         assert!(page.lines().count() < 24 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
         assert!(page.contains("revisions 11345678 to 12345678") && page.contains("drill 1h6m ago"), "{page}");
@@ -510,18 +507,19 @@ mod tests {
 
     #[test]
     fn a_full_tenant_is_one_problem_although_members_measure_it_differently() {
-        let member = |percent: u32| Asked {
+        let member = |percent: u32| Row {
             name: format!("m{percent}"),
             endpoint: String::new(),
             said: Ok(OverviewResponse {
                 advice: ["a", "b"].map(|name| format!("Tenant {name} has used {percent}%.")).to_vec(),
                 ..OverviewResponse::default()
             }),
-            detour: None,
+            absence: None,
+            listed: Default::default(),
         };
         let expected =
             "To be looked at:\n- m81, m82: Tenant a has used 81%.\n- m81, m82: Tenant b has used 81%.\n";
-        assert_eq!(problems(&[81, 82].map(member), None), expected);
+        assert_eq!(problems(&[81, 82].map(member), &[], None), expected);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{failure, wanted_cluster};
 use super::sheet;
+use super::survey::{Survey, Surveyor};
 use crate::client::{Client, Error, Settings};
 use crate::command::Call;
 use crate::failure::{BAD_CONNECTION, ERROR, Failure};
@@ -23,9 +24,14 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     let (action, force, wanted) = (action(&call)?, call.flags.is_set("force"), wanted_cluster(&call)?);
     let (settings, output) = call.settings().await?;
     let is_json = sheet::is_json(&output, "replica promote")?;
+    let mut surveyor = Surveyor::new(&call, settings.clone())?;
     let endpoint = match &settings.endpoints[..] {
         [endpoint] => endpoint.clone(),
-        [first, ..] if action == Action::Revert => first.clone(),
+        _ if action == Action::Revert => {
+            let survey = surveyor.survey().await?;
+            survey.require_one_cluster()?;
+            survey.anchor.endpoint
+        }
         _ => return Err(Failure::args("--endpoints must name exactly one replica".to_owned())),
     };
     // A login needs a quorum, so the replica checks the password itself.
@@ -51,7 +57,7 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     let patience = if call.flags.is_given("command-timeout") { call.timeout() } else { PATIENCE };
 
     if let Some(trouble) = client::explain(&settings, &endpoint).await {
-        return Err(Failure::new(BAD_CONNECTION, trouble));
+        return Err(Failure::new(BAD_CONNECTION, surveyor.inquire(&endpoint).await.unwrap_or(trouble)));
     }
     let client = Client::connect(&settings).await.map_err(failure)?;
     let before = client.ask(request(Action::Get), Some(Instant::now() + patience)).await.map_err(failure)?;
@@ -75,6 +81,18 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
             error => failure(error),
         })?;
     drop(client);
+    // Only a dry run: an emergency must not wait for members, or for a login.
+    if action == Action::Get && response.promotion.is_none() {
+        surveyor.is_patient = false;
+        let survey = surveyor.glance(None).await;
+        if survey.as_ref().is_ok_and(|survey| survey.census.names_member) && response.checks.is_empty() {
+            return Err(Failure::new(
+                ERROR,
+                "the promotion would be refused: this is a member, not a replica",
+            ));
+        }
+        response.checks.push(members(survey));
+    }
 
     let until = Instant::now() + patience;
     while matches!(action, Action::Planned | Action::Unplanned) && response.promotion.is_none() {
@@ -98,11 +116,24 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     } else {
         checks(&response.checks, action == Action::Get) + &describe(action, &response)
     })?;
-    match dry_run == Action::Planned && response.checks.iter().any(|check| check.verdict() == Verdict::Failed)
-    {
+    match action == Action::Get && response.checks.iter().any(|check| check.verdict() == Verdict::Failed) {
         true => Err(Failure::new(ERROR, "the promotion would be refused")),
         false => Ok(()),
     }
+}
+
+/// The replica's members as clients see them from here. It refuses nothing: the replica decides.
+fn members(survey: Result<Survey, Failure>) -> PromotionCheck {
+    let (verdict, text) = match survey {
+        Err(failure) => (Verdict::Warning, format!("not surveyed: {}", failure.message.unwrap_or_default())),
+        Ok(Survey { census, .. }) => {
+            let all = census.members.len();
+            let mut parts = vec![format!("{} of {all} respond from here", all - census.absences().count())];
+            parts.extend(census.absences().chain(census.findings.iter().map(ToString::to_string)));
+            (if parts.len() > 1 { Verdict::Warning } else { Verdict::Ok }, parts.join("; "))
+        }
+    };
+    PromotionCheck { name: "members".to_owned(), verdict: verdict.into(), text }
 }
 
 /// A line for each check, or only for those with a warning.

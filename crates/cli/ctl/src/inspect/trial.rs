@@ -13,9 +13,11 @@ use api::limits::CERTIFICATE_NOTICE;
 use futures_util::future::{join, join_all};
 use go::json_string;
 
-use super::cluster::{Cluster, Link, Reached, reason};
+use super::cluster::{Cluster, Link, learner_refusal, reason};
 use super::moment::now;
 use super::sheet;
+use super::survey::Survey;
+use super::survey::census::Kind;
 use crate::client::Client;
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
@@ -60,22 +62,27 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
         return Err(Failure::args(format!("check cluster accepts only flags, not {word:?}")));
     }
-    let cluster = Cluster::connect_to_voter(&mut call).await?;
+    let (cluster, survey) = Cluster::survey(&mut call).await?;
+    survey.require_one_cluster()?;
     let output = cluster.output;
     if !matches!(output.format, Format::Simple | Format::Json) {
         return Err(Failure::args("check cluster writes the formats simple and json"));
     }
-    let (members, answers) = reach(&cluster).await?;
-    if members.iter().any(|member| member.overview.is_replica) {
-        let why = "this is a replica, which does not list the members: name a member in --endpoints";
-        return Err(Failure::new(ERROR, why));
+    if !survey.census.names_member {
+        return Err(Failure::new(ERROR, "this is a replica: name a member in --endpoints"));
     }
+    let (members, answers) = reach(&cluster, &survey).await;
     let voters: Vec<&Member> = members.iter().filter(|member| !member.overview.is_learner).collect();
     // The lease is granted at a named endpoint. All other writes need it, so they fail in another cluster with the same IDs.
-    let why = || answers.wrong.first().map_or("name a voting member in --endpoints", |why| why);
+    let why = || match answers.wrong.first() {
+        _ if survey.anchor.is_learner() => learner_refusal(&survey.anchor.endpoint, "write"),
+        Some(why) => why.clone(),
+        None => "name a voting member in --endpoints".to_owned(),
+    };
     let first = voters.iter().find(|member| member.is_named).ok_or_else(|| Failure::new(ERROR, why()))?;
     let trial = Trial { call: &call, prefix: prefix()? };
     let mut findings = vec![answers];
+    findings.extend(surveyed(&survey));
     match trial.ask(&first.client, LeaseGrantRequest { ttl: LONG_LEASE, id: 0 }).await {
         Ok(lease) => {
             let (reads, leases) = join(trial.reads(&voters, lease.id), trial.lease(first)).await;
@@ -147,14 +154,25 @@ fn prefix() -> Result<String, Failure> {
     Ok(format!("cairn-check/{random:016x}/"))
 }
 
-/// Connects to every member.
-async fn reach(cluster: &Cluster) -> Result<(Vec<Member>, Finding), Failure> {
-    let greeted =
-        join_all(cluster.reach_all().await?.into_iter().map(|Reached { name, link, .. }| async move {
-            let greeting = async { greet(cluster, &name, link?).await };
-            greeting.await.map_err(|why| format!("{name}: {why}"))
-        }))
-        .await;
+/// The findings of the survey, if there are any. A spare endpoint without a server harms nothing.
+fn surveyed(survey: &Survey) -> Option<Finding> {
+    let all = &survey.census.findings;
+    let (spare, wrong): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.kind == Kind::Silent);
+    (!all.is_empty()).then(|| Finding {
+        check: "survey",
+        seen: Vec::from_iter(spare.iter().map(|one| one.text.as_str())).join("; "),
+        wrong: wrong.iter().map(ToString::to_string).collect(),
+        advice: "`cairn status` with the same endpoints has the details.",
+    })
+}
+
+/// Reads the clock of every member.
+async fn reach(cluster: &Cluster, survey: &Survey) -> (Vec<Member>, Finding) {
+    let greeted = join_all(survey.census.members.iter().map(|row| async move {
+        let greeting = async { greet(cluster, &row.name, survey.link(row)?).await };
+        greeting.await.map_err(|why| format!("{}: {why}", row.name))
+    }))
+    .await;
     let wrong: Vec<String> = greeted.iter().filter_map(|one| one.as_ref().err().cloned()).collect();
     let all = greeted.len();
     let members: Vec<Member> = greeted.into_iter().flatten().collect();
@@ -164,7 +182,7 @@ async fn reach(cluster: &Cluster) -> Result<(Vec<Member>, Finding), Failure> {
         wrong,
         advice: "Start it, or see whether its client address can be reached from here. `cairn status` shows all members.",
     };
-    Ok((members, finding))
+    (members, finding)
 }
 
 async fn greet(cluster: &Cluster, name: &str, link: Link) -> Result<Member, String> {

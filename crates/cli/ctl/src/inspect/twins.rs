@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use api::cairnpb::{MemberReport, MembersRequest, OverviewRequest, OverviewResponse};
+use api::etcdserverpb::{MemberListRequest, StatusRequest};
 use tokio::time::timeout;
 
 use super::cluster::{Doubt, Link};
@@ -28,17 +29,21 @@ pub(super) async fn are_twins(one: &Link, other: &Link, peers: &[MemberReport]) 
 }
 
 async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<bool> {
+    if !one.is_cairn || !other.is_cairn {
+        let (first, second) = tokio::join!(is_ahead(one, other), is_ahead(other, one));
+        return Some(first == Some(true) || second == Some(true));
+    }
     let before = one.ask(OverviewRequest {}).await.ok()?;
     let found = other.ask(OverviewRequest {}).await.ok()?;
     let is_same_member = id(&before) == id(&found);
     if is_same_member {
-        // One process has one start, and its applied index only grows.
+        // The applied index of one process only grows.
         let after = one.ask(OverviewRequest {}).await.ok()?;
         let is_between = (before.applied_index..=after.applied_index).contains(&found.applied_index);
-        if !has_same_start(&before, &found) || id(&after) == id(&found) && !is_between {
+        if !is_same_process(&before, &found) || id(&after) == id(&found) && !is_between {
             return Some(true);
         }
-    } else if report_of(peers, &found).is_some_and(|peer| !has_same_start(peer, &found)) {
+    } else if report_of(peers, &found).is_some_and(|peer| !is_same_process(peer, &found)) {
         return Some(true);
     }
     let is_damaged = |link: &Link| matches!(link.doubt(), Some(Doubt::Damaged | Doubt::Disputed));
@@ -50,16 +55,32 @@ async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<boo
         return Some(false);
     }
     // The histories differ. If the peer is the process that has this command's connection, it is a member with damaged data.
-    let is_peer = |peer: &OverviewResponse| has_same_start(peer, &found) && peer.connections > 0;
+    let is_peer = |peer: &OverviewResponse| is_same_process(peer, &found) && peer.connections > 0;
     Some(is_same_member || !report_of(&reports(one).await, &found).is_some_and(is_peer))
+}
+
+/// Whether `one` has applied an entry that the cluster of `other` has not committed. It needs only etcd's RPCs.
+async fn is_ahead(one: &Link, other: &Link) -> Option<bool> {
+    let applied = one.ask(StatusRequest {}).await.ok()?.raft_applied_index;
+    let confirmed = other.ask(MemberListRequest { linearizable: true }).await.ok()?;
+    let status = other.ask(StatusRequest {}).await.ok()?;
+    // A proxy can pass the two requests to different members.
+    let is_same = confirmed.header?.member_id == status.header?.member_id;
+    // etcd before 3.5 ignores `linearizable`.
+    let is_old = ["3.3.", "3.4."].iter().any(|old| status.version.starts_with(old));
+    (is_same && !is_old).then_some(applied > status.raft_index.max(status.raft_applied_index))
 }
 
 fn id(overview: &OverviewResponse) -> u64 {
     overview.header.unwrap_or_default().member_id
 }
 
-fn has_same_start(one: &OverviewResponse, other: &OverviewResponse) -> bool {
-    one.started.abs_diff(other.started) <= START_TOLERANCE
+/// Earlier releases report no process number, but only their start.
+pub(super) fn is_same_process(one: &OverviewResponse, other: &OverviewResponse) -> bool {
+    match (one.process, other.process) {
+        (0, _) | (_, 0) => one.started.abs_diff(other.started) <= START_TOLERANCE,
+        (one, other) => one == other,
+    }
 }
 
 fn report_of<'a>(peers: &'a [MemberReport], member: &OverviewResponse) -> Option<&'a OverviewResponse> {

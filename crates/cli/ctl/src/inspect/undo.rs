@@ -75,7 +75,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     cluster.require_current()?;
     cluster.remember_revision(cluster.revision).await;
     let names: BTreeSet<String> =
-        cluster.members().await.map_err(failure)?.into_iter().map(|one| one.name).collect();
+        cluster.link().members().await.map_err(failure)?.into_iter().map(|one| one.name).collect();
     eprintln!(
         "Cluster {:x} ({}) at {}",
         cluster.id,

@@ -44,6 +44,9 @@ pub(super) async fn all(
         line(&format!("{mark:<6}{about:<10}{message}"))
     };
     print("members", present(&all))?;
+    for finding in &members.census.findings {
+        print("survey", Note(finding.to_string()))?;
+    }
     print("versions", versions(&all))?;
     print("cluster", cluster_version(members, &all, to).await)?;
     print("health", health(members, &all).await)?;
@@ -69,10 +72,11 @@ fn join_names(names: impl IntoIterator<Item = String>) -> String {
 }
 
 fn present(all: &[Member]) -> Finding {
-    for member in all {
-        if let Err(message) = &member.info {
-            return Fail(format!("{} does not respond: {message}", member.name()));
-        }
+    let absence =
+        |one: &Member| Some(format!("{} does not respond: {}", one.name(), one.info.as_ref().err()?));
+    let absences: Vec<String> = all.iter().filter_map(absence).collect();
+    if !absences.is_empty() {
+        return Fail(absences.join("; "));
     }
     let leader = all.iter().find(|member| member.leads());
     match leader {
@@ -139,6 +143,9 @@ async fn cluster_version(members: &Members, all: &[Member], to: Kind) -> Finding
 
 async fn health(members: &Members, all: &[Member]) -> Finding {
     let asked = all.iter().map(|member| async move {
+        if member.info.is_err() {
+            return Some(format!("{} does not respond", member.name()));
+        }
         let question = RangeRequest { key: "health".into(), ..RangeRequest::default() };
         match members.ask_one(&member.listed, question).await {
             // A missing permission is an answer too. Learners do not answer linearizable reads.

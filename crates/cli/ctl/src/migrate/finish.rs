@@ -9,7 +9,6 @@ use api::etcdserverpb::downgrade_request::DowngradeAction;
 use tokio::time::Instant;
 
 use super::members::{Member, Members};
-use crate::client::settings::Secure;
 use crate::command::{Call, Command};
 use crate::connected::Connected;
 use crate::failure::{ERROR, Failure};
@@ -32,8 +31,7 @@ It first prints the members and the cluster version, and asks on a terminal."#;
 
 async fn finish(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
-    let web = Secure::of(&call.flags).speaking(&["http/1.1"])?;
-    let mut members = Members::of(connected.settings.clone(), web, call.timeout()).await?;
+    let mut members = Members::of(&call, connected.settings.clone()).await?;
     let all = members.query_all().await?;
     let mut version = None;
     for member in all.iter().filter(|member| member.info.is_ok()) {

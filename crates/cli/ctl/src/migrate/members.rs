@@ -1,22 +1,27 @@
-//! Queries the members of the cluster.
+//! Requests to the members that a survey has found, while their servers are replaced.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::UnaryRequest;
 use api::etcdserverpb::{
-    AlarmMember, AlarmRequest, AuthenticateRequest, HashKvRequest, Member as Listed, MemberListRequest,
-    StatusRequest, StatusResponse, alarm_request::AlarmAction,
+    AlarmMember, AlarmRequest, HashKvRequest, Member as Listed, StatusRequest, StatusResponse,
+    alarm_request::AlarmAction,
 };
 use futures_util::future::join_all;
 use tls::Client as Tls;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, Error, Settings, web};
+use crate::client::settings::Secure;
+use crate::client::{Error, Settings, web};
+use crate::command::Call;
 use crate::connected::connect;
-use crate::failure::{BAD_CONNECTION, Failure};
+use crate::failure::{BAD_CONNECTION, ERROR, Failure};
+use crate::inspect::Link;
+use crate::inspect::survey::Surveyor;
+use crate::inspect::survey::census::Census;
 
 /// How long hashes may differ because of running compactions.
 const COMPARED_WITHIN: Duration = Duration::from_secs(60);
@@ -45,9 +50,8 @@ pub(super) struct ServerInfo {
 }
 
 impl ServerInfo {
-    /// The id of the member that has answered.
-    pub(super) fn id(&self) -> u64 {
-        self.status.header.map_or(0, |header| header.member_id)
+    fn of(link: Link) -> ServerInfo {
+        ServerInfo { kind: if link.is_cairn { Kind::Cairn } else { Kind::Etcd }, status: link.status }
     }
 }
 
@@ -97,136 +101,139 @@ impl Member {
     }
 }
 
-/// Clients for all members.
+/// Connections to all members.
 pub(super) struct Members {
+    surveyor: Surveyor,
+    cluster_id: u64,
+    /// The endpoints are those of the voters that responded last.
     settings: Settings,
     /// TLS for HTTP requests.
     web: Tls,
-    timeout: Duration,
-    /// The endpoints from the command line.
-    endpoints: Vec<String>,
-    /// The same endpoints, by member id. They are preferred, since advertised URLs may not be reachable from here.
-    given: BTreeMap<u64, String>,
-    /// The clients, by endpoint.
-    clients: Mutex<BTreeMap<String, Client>>,
+    /// The result of the last survey.
+    pub(super) census: Census,
+    /// The last connection to each member, by its ID.
+    links: Mutex<BTreeMap<u64, Link>>,
 }
 
 impl Members {
     /// Connects to the endpoints of the settings.
     ///
     /// # Errors
-    /// None of them answers.
-    pub(super) async fn of(settings: Settings, web: Tls, timeout: Duration) -> Result<Members, Failure> {
-        let (endpoints, given) = (settings.endpoints.clone(), BTreeMap::new());
-        let mut members = Members { settings, web, timeout, endpoints, given, clients: Mutex::default() };
-        members.identify().await;
-        if members.given.is_empty()
-            && let Some(first) = members.endpoints.first()
-            && let Err(message) = members.query_endpoint(first).await
-        {
-            return Err(Failure::new(BAD_CONNECTION, format!("no endpoint responds; {first}: {message}")));
-        }
-        Ok(members)
+    /// None of them responds, or they lead to several clusters.
+    pub(super) async fn of(call: &Call, settings: Settings) -> Result<Members, Failure> {
+        let mut surveyor = Surveyor::new(call, settings.clone())?;
+        surveyor.is_patient = true;
+        let survey = surveyor.survey().await.map_err(|failure| {
+            Failure::new(
+                BAD_CONNECTION,
+                format!("no endpoint responds; {}", failure.message.unwrap_or_default()),
+            )
+        })?;
+        survey.require_one_cluster()?;
+        Ok(Members {
+            surveyor,
+            cluster_id: survey.anchor.header().cluster_id,
+            settings,
+            web: Secure::of(&call.flags).speaking(&["http/1.1"])?,
+            census: survey.census,
+            links: Mutex::default(),
+        })
     }
 
-    /// Finds out which members the given endpoints belong to.
-    async fn identify(&mut self) {
-        let asked = self.endpoints.iter().map(|endpoint| async {
-            let info = self.query_endpoint(endpoint).await.ok()?;
-            Some((info.id(), endpoint.clone()))
-        });
-        let found: Vec<(u64, String)> = join_all(asked).await.into_iter().flatten().collect();
-        self.given.extend(found);
+    fn links(&self) -> MutexGuard<'_, BTreeMap<u64, Link>> {
+        self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The deadline for a request that is sent now.
     fn until(&self) -> Option<Instant> {
-        Some(Instant::now() + self.timeout)
+        Some(Instant::now() + self.surveyor.timeout)
     }
 
-    /// Queries the member list and all members. Later requests go to any of them.
+    /// Surveys the cluster. Later requests go to the members that respond.
     ///
     /// # Errors
-    /// The member list is not available.
+    /// There is no quorum, or the endpoints lead to another cluster.
     pub(super) async fn query_all(&mut self) -> Result<Vec<Member>, Failure> {
-        let list = self.ask(MemberListRequest { linearizable: true }).await?;
-        if list.members.iter().any(|member| !self.given.contains_key(&member.id)) {
-            self.identify().await;
+        let survey = self.surveyor.survey().await?;
+        survey.require_one_cluster()?;
+        let anchor = &survey.anchor.endpoint;
+        if survey.anchor.header().cluster_id != self.cluster_id {
+            return Err(Failure::new(ERROR, format!("{anchor} now leads to another cluster")));
         }
-        let info = join_all(list.members.iter().map(|listed| self.query(listed))).await;
-        let members: Vec<Member> =
-            list.members.into_iter().zip(info).map(|(listed, info)| Member { listed, info }).collect();
-        let awake = members.iter().filter(|member| member.info.is_ok() && !member.listed.is_learner);
-        let endpoints: Vec<String> = awake.filter_map(|member| self.endpoint(&member.listed)).collect();
-        if !endpoints.is_empty() {
-            self.settings.endpoints = endpoints;
+        if !survey.anchor.has_quorum {
+            let absences: String = survey.census.absences().map(|line| format!("; {line}")).collect();
+            return Err(Failure::new(ERROR, format!("{anchor} cannot reach a quorum{absences}")));
         }
+        let mut members = Vec::new();
+        let mut voters = Vec::new();
+        for row in &survey.census.members {
+            let link = survey.link(row);
+            if let Ok(link) = &link {
+                self.links().insert(row.listed.id, link.clone());
+                voters.extend((!row.listed.is_learner).then(|| link.endpoint.clone()));
+            }
+            members.push(Member { listed: row.listed.clone(), info: link.map(ServerInfo::of) });
+        }
+        // The named members may all be replaced.
+        let known = &mut self.surveyor.settings.endpoints;
+        known.retain(|endpoint| !voters.contains(endpoint));
+        known.extend(voters.clone());
+        if !voters.is_empty() {
+            self.settings.endpoints = voters;
+        }
+        self.census = survey.census;
         Ok(members)
     }
 
-    /// The endpoint of a member; None if it was never started.
-    pub(super) fn endpoint(&self, member: &Listed) -> Option<String> {
-        self.given.get(&member.id).or(member.client_ur_ls.first()).cloned()
+    /// The address at which a member has responded last.
+    fn endpoint(&self, member: &Listed) -> Option<String> {
+        self.links().get(&member.id).map(|link| link.endpoint.clone())
     }
 
     /// Queries a member.
     ///
     /// # Errors
-    /// Why it does not answer.
+    /// It does not respond.
     pub(super) async fn query(&self, member: &Listed) -> Result<ServerInfo, String> {
-        let endpoint = self.endpoint(member).ok_or("it has never been started")?;
-        self.query_endpoint(&endpoint).await
+        self.link(member).await.map(ServerInfo::of)
     }
 
-    async fn query_endpoint(&self, endpoint: &str) -> Result<ServerInfo, String> {
-        let asked = async {
-            web::reach(&self.settings, endpoint).await?;
-            let asked = self.client(endpoint).await;
-            let asked = match asked {
-                Ok(client) => client.ask_whole(StatusRequest {}, self.until()).await,
-                Err(error) => Err(error),
-            };
-            asked.map_err(|error| error.to_string())
-        };
-        let (metadata, status, _) = asked
-            .await
-            .inspect_err(|_| {
-                // The next request connects and logs in again: a new server may not know the token.
-                self.clients.lock().unwrap_or_else(PoisonError::into_inner).remove(endpoint);
-            })?
-            .into_parts();
-        let kind = if metadata.contains_key("x-cairn-version") { Kind::Cairn } else { Kind::Etcd };
-        Ok(ServerInfo { kind, status })
-    }
-
-    async fn client(&self, endpoint: &str) -> Result<Client, Error> {
-        let known = self.clients.lock().unwrap_or_else(PoisonError::into_inner).get(endpoint).cloned();
-        if let Some(client) = known {
-            return Ok(client);
-        }
-        let client = match Client::connect(&self.settings.at(endpoint)).await {
-            Err(error) if error.is(api::Error::NotSupportedForLearner) => {
-                return self.connect_to_learner(endpoint).await;
+    /// A connection with a new status. A broken one is replaced by one that leads to the same IDs.
+    async fn link(&self, member: &Listed) -> Result<Link, String> {
+        let is_it =
+            |link: &Link| (link.header().cluster_id, link.header().member_id) == (self.cluster_id, member.id);
+        let known = self.links().get(&member.id).cloned();
+        let addresses = match known {
+            Some(mut link) => {
+                let status = link.ask(StatusRequest {}).await;
+                if status.map(|status| link.status = status).is_ok() && is_it(&link) {
+                    return Ok(link);
+                }
+                vec![link.endpoint]
             }
-            client => client?,
+            None => [&self.surveyor.settings.endpoints[..], &member.client_ur_ls].concat(),
         };
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        clients.insert(endpoint.to_owned(), client.clone());
-        Ok(client)
+        let opened = join_all(addresses.iter().map(|address| self.surveyor.open(address, None))).await;
+        let link = opened.into_iter().flatten().find(is_it);
+        let link = link.ok_or_else(|| format!("member {:x} does not respond", member.id))?;
+        self.links().insert(member.id, link.clone());
+        Ok(link)
     }
 
-    /// Connects to a learner. Logins must go to another member, but learners accept their tokens.
-    async fn connect_to_learner(&self, endpoint: &str) -> Result<Client, Error> {
-        let Settings { user, password, .. } = &self.settings;
-        let question = AuthenticateRequest { name: user.clone(), password: password.clone() };
-        let token = Client::connect(&self.settings).await?.ask(question, self.until()).await?.token;
-        Client::connect(&Settings { token, ..self.settings.at(endpoint) }).await
+    /// The ID of a process that serves at a member's address, and is not of this cluster.
+    pub(super) async fn stranger_at(&self, member: &Listed) -> Option<u64> {
+        let rows = &self.census.members;
+        let row = rows.iter().find(|row| row.listed.id == member.id)?;
+        let header = self.surveyor.open(&row.endpoint, None).await.ok()?.header();
+        let is_member =
+            header.cluster_id == self.cluster_id && rows.iter().any(|row| row.listed.id == header.member_id);
+        (!is_member).then_some(header.member_id)
     }
 
     /// Sends a request to any member.
     ///
     /// # Errors
-    /// Those of [`Client::ask`].
+    /// Those of [`client::Client::ask`].
     pub(super) async fn ask<Q: UnaryRequest>(&self, question: Q) -> Result<Q::Response, Failure> {
         Ok(connect(&self.settings).await?.ask(question, self.until()).await?)
     }
@@ -234,21 +241,13 @@ impl Members {
     /// Sends a request to one member.
     ///
     /// # Errors
-    /// Those of [`Client::ask`].
+    /// Those of [`client::Client::ask`].
     pub(super) async fn ask_one<Q: UnaryRequest>(
         &self,
         member: &Listed,
         question: Q,
     ) -> Result<Q::Response, Error> {
-        let endpoint = self
-            .endpoint(member)
-            .ok_or_else(|| Error::Settings("the member has no client URL".to_owned()))?;
-        let answer = self.client(&endpoint).await?.ask(question, self.until()).await;
-        if answer.is_err() {
-            // The next request logs in again: a new server may not know the token.
-            self.clients.lock().unwrap_or_else(PoisonError::into_inner).remove(&endpoint);
-        }
-        answer
+        self.link(member).await.map_err(Error::Settings)?.ask(question).await
     }
 
     /// Changes the membership. etcd refuses that until all members have been connected for some seconds.
@@ -280,7 +279,7 @@ impl Members {
     /// Fetches a page over HTTP; None if there is none.
     pub(super) async fn page(&self, member: &Listed, path: &str) -> Option<String> {
         let endpoint = self.endpoint(member)?;
-        web::get(&self.settings, &self.web, &endpoint, path, self.timeout).await.ok()
+        web::get(&self.settings, &self.web, &endpoint, path, self.surveyor.timeout).await.ok()
     }
 
     /// The cluster version that a member knows, such as `3.5`.

@@ -145,17 +145,16 @@ impl Steps {
         let until = Instant::now() + self.wait;
         loop {
             let own = self.members.query(&member.listed).await;
-            if let Ok(info) = &own {
-                if info.id() != member.listed.id {
-                    let other = info.id();
-                    return Err(stopped(format!(
-                        "the address of {name} is served by member {other:x}: was it started on a different data \
-                         directory?"
-                    )));
-                }
-                if info.kind == self.to {
-                    return Ok(());
-                }
+            if own.as_ref().is_ok_and(|info| info.kind == self.to) {
+                return Ok(());
+            }
+            if own.is_err()
+                && let Some(other) = self.members.stranger_at(&member.listed).await
+            {
+                return Err(stopped(format!(
+                    "the address of {name} is served by member {other:x}: was it started on a different data \
+                     directory?"
+                )));
             }
             let info = join_all(others.iter().map(|other| self.members.query(&other.listed))).await;
             let mut moved = others.iter().zip(&info).filter(|(other, info)| {

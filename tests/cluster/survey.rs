@@ -1,0 +1,167 @@
+//! What the commands that survey a cluster find in real processes. The model is in `ctl`.
+
+use anyhow::{Result, ensure};
+use tests::{Cluster, Plan, Server, System, wait_for};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use crate::commands::{put, run, twin_of};
+use crate::tls::certificates;
+
+fn plan(system: System, size: usize) -> Plan {
+    Plan { systems: vec![system; size], ..Plan::of(0) }
+}
+
+/// Repeats a command until it has this exit code and these words. Returns its output.
+async fn says(command: &str, endpoints: &[String], code: i32, words: &str) -> Result<String> {
+    let line = format!("cairn {command} --endpoints {} 2>&1", endpoints.join(","));
+    let is_right = async || run(&line).ok().filter(|ran| ran.code == code && ran.out.contains(words));
+    match wait_for(words, is_right).await {
+        Ok(ran) => Ok(ran.out),
+        Err(error) => Err(error.context(format!("{line}: {:?}", run(&line)))),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_member_is_named_through_a_replica_and_a_shared_address() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(plan(System::Cairn, 3)).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    let shared = format!("--advertise-client-urls={}", cluster.endpoints(&[0, 2]).join(","));
+    cluster.flags_mut().push(shared);
+    cluster.terminate(2).await?;
+    cluster.restart(2).await?;
+    says("migrate cluster", &cluster.endpoints(&[0]), 0, "nothing to migrate").await?;
+    cluster.kill(2)?;
+    let dead = format!("{} refuses connections", cluster.endpoint(2).trim_start_matches("http://"));
+    for named in [&[0][..], &[standby], &[standby, 2, 1], &[1, 2, standby]] {
+        let page = says("status", &cluster.endpoints(named), 0, &format!("- m2: {dead}")).await?;
+        ensure!(page.matches(&dead).count() == 1, "{page}");
+    }
+    says("migrate cluster", &cluster.endpoints(&[0]), 1, &format!("m2 does not respond: {dead}")).await?;
+    says("replica promote --dry-run", &cluster.endpoints(&[standby]), 1, &dead).await?;
+    says("replica promote --dry-run", &cluster.endpoints(&[0]), 1, "this is a member").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fence_is_reverted_through_any_endpoint_that_responds() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(plan(System::Cairn, 1).flags(&["--bcrypt-cost=4"])).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    let mut client = cluster.client(&[0]).await?;
+    client.user_add("root", "word", None).await?;
+    client.user_grant_role("root", "root").await?;
+    client.auth_enable().await?;
+    let promote = "replica promote --user root:word";
+    says(&format!("{promote} --planned --fence-only"), &cluster.endpoints(&[standby]), 0, "is fenced")
+        .await?;
+    cluster.kill(standby)?;
+    says(&format!("{promote} --revert"), &cluster.endpoints(&[standby, 0]), 0, "is lifted").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stranded_standby_is_named() -> Result<()> {
+    let mut cluster =
+        Cluster::start_with_secret(plan(System::Cairn, 1).flags(&["--replica-max-lag=1s"])).await?;
+    let standby = cluster.add_replica(&[0]).await?;
+    cluster.terminate(0).await?;
+    std::fs::write(cluster.directory().join("secret"), "the-secret-of-next-year")?;
+    cluster.start_member(0)?;
+    for (command, named) in [("status", [standby, 0]), ("status -w json", [0, standby])] {
+        says(command, &cluster.endpoints(&named), 0, "This replica does not follow").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn differing_secrets_are_named_until_they_agree() -> Result<()> {
+    let mut cluster = Cluster::prepare(plan(System::Cairn, 3).quick_elections())?;
+    let directory = cluster.directory().to_owned();
+    let give =
+        |index, secret: &str| std::fs::write(directory.join(format!("m{index}.secret")), secret.repeat(16));
+    cluster.flags_mut().push(format!("--cluster-secret-file={}/{{name}}.secret", directory.display()));
+    for (index, secret) in ["a", "a", "b"].into_iter().enumerate() {
+        give(index, secret)?;
+        cluster.start_member(index)?;
+    }
+    let at = cluster.endpoints(&[0]);
+    let lacks = "m2: It lacks the cluster secret of m0, m1, so";
+    says("status", &at, 0, &format!("{lacks} the secret protects nothing")).await?;
+    says("check cluster", &at, 1, &format!("WRONG  survey: {lacks}")).await?;
+
+    give(2, "a")?;
+    cluster.terminate(2).await?;
+    cluster.restart(2).await?;
+    let is_closed = |index| cluster.log(index).contains("all members share a secret");
+    wait_for("the secret is required", async || cluster.indexes().all(is_closed).then_some(())).await?;
+    let page = says("status", &at, 0, "3 members, ").await?;
+    ensure!(!page.contains("secret"), "{page}");
+
+    give(2, "c")?;
+    cluster.terminate(2).await?;
+    cluster.start_member(2)?;
+    says("status", &at, 0, &format!("{lacks} it is refused")).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_says_why_it_waits_and_keeps_its_early_clients() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    certificates(directory.path());
+    let plan = plan(System::Cairn, 1).security(directory.path().to_owned());
+    let mut cluster = Cluster::start_with_secret(plan).await?;
+    cluster.terminate(0).await?;
+    let standby = cluster.expect_replica(&[0])?;
+    cluster.flags_mut().push("--log-level=error".to_owned());
+    cluster.start_member(standby)?;
+    let address = cluster.endpoint(standby).replace("http://", "");
+    let mut early = wait_for("the port is bound", async || TcpStream::connect(&address).await.ok()).await?;
+    early.write_all(b"GET /version HTTP/1.0\r\n\r\n").await?;
+
+    let files = directory.path().display();
+    let status = format!("status --command-timeout 200ms --dial-timeout 200ms --cacert {files}/ca.crt");
+    let as_root = format!("{status} --cert {files}/root.crt --key {files}/root.key");
+    let reason = "does not serve yet. It is waiting for a source of --replica-of that has data: http";
+    says(&status, &[cluster.endpoint(standby)], 1, reason).await?;
+    says(&as_root, &[cluster.secure_endpoint(standby)], 2, reason).await?;
+    let anonymous = run(&format!("cairn {status} --endpoints {}", cluster.secure_endpoint(standby)))?;
+    ensure!(anonymous.code != 0 && !anonymous.err.contains(reason), "{anonymous:?}");
+    ensure!(!cluster.log(standby).contains("waiting"), "--log-level is ignored");
+
+    cluster.start_member(0)?;
+    let mut response = String::new();
+    tokio::time::timeout(tests::TIMEOUT, early.read_to_string(&mut response)).await??;
+    ensure!(response.contains("etcdserver"), "{response}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn twins_without_any_write_are_two_clusters() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let one = Server::start(directories[0].path(), &[])?;
+    let twin = twin_of(&one, directories[1].path())?;
+    for command in ["status", "check cluster", "migrate cluster", "du"] {
+        says(command, &[one.endpoint(), twin.endpoint()], 1, "different clusters with the same ID").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn twins_of_etcd_are_two_clusters() -> Result<()> {
+    let mut one = Cluster::prepare(plan(System::Etcd, 1))?;
+    let mut twin = Cluster::prepare(plan(System::Etcd, 1))?;
+    let flags = [
+        "--initial-cluster-token=same".to_owned(),
+        format!("--initial-cluster=m0={}", one.advertised_peer(0)),
+        format!("--initial-advertise-peer-urls={}", one.advertised_peer(0)),
+        format!("--advertise-client-urls={}", one.endpoint(0)),
+    ];
+    for cluster in [&mut one, &mut twin] {
+        cluster.flags_mut().extend(flags.clone());
+        cluster.restart(0).await?;
+    }
+    put(&mut twin.client(&[0]).await?, "key", "v").await?;
+    for command in ["status", "migrate cluster"] {
+        says(command, &[one.endpoint(0), twin.endpoint(0)], 1, "different clusters with the same ID").await?;
+        says(command, &[one.endpoint(0), one.endpoint(0).replace("http://", "")], 0, "m0").await?;
+    }
+    Ok(())
+}
