@@ -5,7 +5,7 @@
 //! the processor to other tests.
 //!
 //! In the end the history of all keys is read back and compared with the answers: every acknowledged write took effect
-//! once, at its revision, and all answers are linearizable ([`sim::linearizability`]).
+//! once, at its revision, and all answers are linearizable ([`linearizability`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use etcd_client::{
     Client, Compare, CompareOp, DeleteOptions, EventType, GetOptions, PutOptions, Txn, TxnOp, TxnOpResponse,
     WatchOptions, WatchResponse,
 };
-use sim::linearizability::{self as lin, Body, Figures, History, Request, RequestId, Response};
+use linearizability::{self as lin, Body, Figures, History, Request, RequestId, Response};
 use tests::support::Rng;
 use tests::{Cluster, connect, connect_as, wait_for, wait_for_same_data};
 use tokio::task::JoinHandle;

@@ -19,8 +19,8 @@ pub use plan::{Plan, Security, System};
 use tempfile::TempDir;
 use testkit::{Port, Process, Signal};
 
+use crate::Links;
 use crate::ask::{agreed_leader, connect, status, wait_for_same_data};
-use crate::links::Links;
 use crate::wait::wait_for;
 
 /// One member, running or not.

@@ -13,7 +13,6 @@ mod ask;
 pub mod authority;
 mod cluster;
 pub mod commands;
-mod links;
 mod proxy;
 #[cfg(test)]
 mod reference;
@@ -33,9 +32,8 @@ use testkit::{Launch, Member, Process};
 
 pub use ask::{agreed_leader, connect, connect_as, status, wait_for_same_data};
 pub use cluster::{Cluster, Plan, Security, System};
-pub use links::{Link, Links};
 pub use proxy::Proxy;
-pub use testkit::{Port, Signal, TIMEOUT, etcd_binaries, etcd_directory};
+pub use testkit::{Link, Links, Port, Signal, TIMEOUT, etcd_binaries, etcd_directory};
 pub use wait::{wait_for, wait_for_within};
 
 /// The binary under test: `CAIRN_BIN`, or the one that cargo has built beside the running test. If there is none, it

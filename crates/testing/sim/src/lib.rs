@@ -34,7 +34,6 @@
 //! | `workload` | seeded commands |
 //! | `model` | what commands do, as simply as possible |
 //! | `checker` | starts members on images, and compares them with the model |
-//! | `linearizability` | checks the histories of clients |
 //! | `main` | `cargo sim life 7301` runs seed 7301 |
 //!
 //! # Left out
@@ -49,7 +48,6 @@ pub mod file;
 pub mod hunt;
 pub mod identity;
 pub mod image;
-pub mod linearizability;
 pub mod member;
 pub mod model;
 mod queue;

@@ -14,18 +14,12 @@
 mod corpus;
 mod etcd;
 pub mod golden;
-mod member;
-mod ports;
-mod process;
-mod random;
 pub mod seeds;
 mod wait;
 
 pub use corpus::corpus;
 pub use etcd::{Etcd, etcd_binaries, etcd_directory, output};
-pub use member::{Member, agreed_leader, member_flags};
-pub use ports::Port;
-pub use process::{Launch, Process, signal};
-pub use random::Random;
-pub use rustix::process::Signal;
-pub use wait::{TIMEOUT, wait_until};
+pub use rig::{
+    Launch, Link, Links, Member, Port, Process, Random, Signal, TIMEOUT, agreed_leader, member_flags, signal,
+};
+pub use wait::wait_until;

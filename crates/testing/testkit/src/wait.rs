@@ -2,8 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// The longest wait, far more than needed on a busy machine.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::TIMEOUT;
 
 /// Waits for a condition that has no event.
 ///

@@ -29,7 +29,7 @@
 //! | state machine safety | each entry has one outcome, one set of changes, one revision, everywhere |
 //! | correct outcomes | a plain model applies the log too, and has the same hash and revisions |
 //! | acknowledged is durable | an answer needs a quorum of synced disks; a start finds all synced entries |
-//! | linearizable | [`crate::linearizability`] |
+//! | linearizable | [`linearizability`] |
 //! | watches | every response against all of history: ordered, unique, atomic, complete, progress, `prev_kv` |
 //! | leases | none expires early, or much too late, however often leaders change; log and members agree on them |
 //! | authentication | a login or a request with a token succeeds or is denied as the log says |

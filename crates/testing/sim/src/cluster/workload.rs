@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::requests::{ClientAnswer, ClientRequest};
 use crate::Random;
-use crate::linearizability as lin;
+use linearizability as lin;
 
 const KEYS: u64 = 7;
 const FIRST: &[u8] = b"k";

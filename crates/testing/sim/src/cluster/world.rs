@@ -31,7 +31,7 @@ use super::tasks;
 use super::watchers::Watcher;
 use crate::Random;
 use crate::disk::{Disk, DiskFailure};
-use crate::linearizability::{History, RequestId};
+use linearizability::{History, RequestId};
 
 /// The number of machines, including those of members that are added later.
 pub(crate) const MACHINES: usize = 12;

@@ -7,7 +7,7 @@ use crate::cluster::checks::{self, Checked, Violation, ensure};
 use crate::cluster::event::Event;
 use crate::cluster::member::Member;
 use crate::cluster::plan::{MILLISECOND, SECOND};
-use crate::linearizability::Figures;
+use linearizability::Figures;
 
 /// The largest number of steps that the search for an order may take.
 const MAX_STEPS: usize = 2_000_000;

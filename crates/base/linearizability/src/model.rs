@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
+use super::search::{Model, Span};
 use super::{Body, Compare, End, History, KeyValue, Order, Request, RequestId, Target};
 
 /// The revision of a write. If its client got no answer, only a lower bound is known.
@@ -109,13 +110,35 @@ pub(super) struct Part {
     taken: Rc<BTreeSet<i64>>,
 }
 
-impl Part {
-    pub(super) fn start(&self) -> State {
+impl Model for Part {
+    type State = State;
+    type Data = Vec<Option<Cell>>;
+
+    fn spans(&self) -> Vec<Span> {
+        let span = |&Call { id, begun, ended, revision, equivalent, .. }: &Call| Span {
+            id: id.0,
+            begun,
+            ended,
+            revision,
+            equivalent,
+        };
+        self.calls.iter().map(span).collect()
+    }
+
+    fn start(&self) -> State {
         State { cells: vec![None; self.keys], floor: 0 }
     }
 
-    /// The possible states after `call`. There are none if its answer is impossible in this state.
-    pub(super) fn step(&self, state: &State, call: &Call) -> Vec<State> {
+    fn split(state: &State) -> (Self::Data, i64) {
+        (state.cells.clone(), state.floor)
+    }
+
+    fn allows_as_much(&self, floor: i64, other: i64) -> bool {
+        floor <= other && !self.skips_change(floor, other + 1)
+    }
+
+    fn step(&self, state: &State, call: usize) -> Vec<State> {
+        let call = &self.calls[call];
         let mut outcomes = Vec::new();
         let written_at = match (call.revision, &call.answer) {
             (Some(revision), _) if revision < state.floor => return outcomes,
@@ -158,7 +181,9 @@ impl Part {
         });
         outcomes
     }
+}
 
+impl Part {
     /// The next possible revision of a write that was neither answered nor seen: the first that is not taken. There is none
     /// if a known change of this part comes before it.
     fn gap(&self, floor: i64) -> Option<i64> {
@@ -180,12 +205,6 @@ impl Part {
         let pairs = before.cells.iter().zip(&after.cells).enumerate();
         let changed = pairs.filter(|(_, (before, after))| before != after).map(|(key, _)| key as u32);
         self.changes.get(&revision).is_some_and(|known| changed.eq(known.iter().copied()))
-    }
-
-    /// True if there is no known change between two revisions, so that every call that is possible at `other` is possible at
-    /// `floor`.
-    pub(super) fn allows_as_much(&self, floor: i64, other: i64) -> bool {
-        floor <= other && !self.skips_change(floor, other + 1)
     }
 
     /// True if there is a known change between two revisions.

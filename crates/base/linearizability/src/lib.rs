@@ -18,7 +18,7 @@
 //!
 //! # How to use it
 //! ```
-//! use sim::linearizability::{Body, History, Request, Response};
+//! use linearizability::{Body, History, Request, Response};
 //! let mut history = History::default();
 //! let put = history.begin(10, Request::Put { key: b"k".into(), value: b"v1".into(), lease: 0 });
 //! let get = history.begin(12, Request::Range { key: b"k".into(), end: None });
@@ -29,13 +29,17 @@
 //! All times are of one clock, in any unit. A request that is not finished has an unknown outcome; [`History::fail`] is for
 //! requests that certainly had no effect. A change by the cluster itself, such as the deletion of a key whose lease has
 //! expired, is recorded as a request with an unknown outcome. Serializable reads do not belong in a history.
+//!
+//! [`search`] also accepts other models than etcd's keys. This crate has no dependencies, so it shares no code with the store.
 
 mod display;
 mod model;
-mod search;
+pub mod search;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
+
+use search::SearchError;
 
 /// A request of a client. A range is `key..end`; without `end` it is that one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -282,6 +286,20 @@ impl History {
     /// There is no such order, or the search reached its limit.
     pub fn check(&self, max_steps: usize) -> Result<Figures, Violation> {
         self.check_revisions()?;
+        let describe = |all: Vec<usize>| all.into_iter().map(|id| self.describe(RequestId(id))).collect();
+        self.find_order(max_steps).map_err(|error| match error {
+            SearchError::OutOfSteps(steps) => Violation::Undecided { steps },
+            SearchError::NoOrder { done, next } => {
+                Violation::NoOrder { done: describe(done), stuck: describe(next) }
+            }
+        })
+    }
+
+    /// The search of [`History::check`], without comparing the revisions of requests that share no key.
+    ///
+    /// # Errors
+    /// As [`History::check`]. Requests are numbered from 0, in the order of [`History::begin`].
+    pub fn find_order(&self, max_steps: usize) -> Result<Figures, SearchError> {
         let mut figures = Figures {
             answered: self.operations.iter().filter(|one| matches!(one.end, End::Answered { .. })).count(),
             unknown: self.operations.iter().filter(|one| one.end == End::Unknown).count(),
@@ -289,13 +307,7 @@ impl History {
         };
         for part in model::parts(self) {
             figures.parts += 1;
-            figures.steps += search::search(&part, max_steps).map_err(|stuck| match stuck {
-                search::SearchError::OutOfSteps(steps) => Violation::Undecided { steps },
-                search::SearchError::NoOrder { done, next } => Violation::NoOrder {
-                    done: done.into_iter().map(|id| self.describe(id)).collect(),
-                    stuck: next.into_iter().map(|id| self.describe(id)).collect(),
-                },
-            })?;
+            figures.steps += search::search(&part, max_steps)?;
         }
         Ok(figures)
     }

@@ -7,16 +7,17 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
-use testkit::Port;
+use crate::Port;
 
 /// The state of one direction of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +42,7 @@ struct State {
     links: BTreeMap<Way, Link>,
     /// Indexes by member id.
     indexes: BTreeMap<u64, usize>,
+    obstructions: Arc<AtomicU64>,
 }
 
 impl State {
@@ -60,28 +62,27 @@ impl State {
 #[derive(Debug)]
 pub struct Links {
     state: watch::Sender<State>,
-    /// Taken when this is dropped.
-    runtime: Option<tokio::runtime::Runtime>,
+    runtime: tokio::runtime::Handle,
+    /// The thread of the fronts exits when this is dropped.
+    _alive: oneshot::Sender<()>,
 }
 
 impl Links {
     /// Links without fronts.
-    pub(crate) fn new() -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("links")
-            .enable_all()
-            .build()?;
-        Ok(Self { state: watch::Sender::default(), runtime: Some(runtime) })
+    pub fn new() -> Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let (alive, dropped) = oneshot::channel();
+        std::thread::Builder::new().name("links".to_owned()).spawn(move || runtime.block_on(dropped))?;
+        Ok(Self { state: watch::Sender::default(), runtime: handle, _alive: alive })
     }
 
     /// Starts the front of a member that listens on `target`.
-    pub(crate) fn add_front(&self, index: usize, front: &Port, target: &Port) -> Result<()> {
+    pub fn add_front(&self, index: usize, front: &Port, target: &Port) -> Result<()> {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, front.number()))?;
         listener.set_nonblocking(true)?;
         let (state, target) = (self.state.subscribe(), target.number());
-        let runtime = self.runtime.as_ref().context("the links are there until they are dropped")?;
-        runtime.spawn(async move {
+        self.runtime.spawn(async move {
             let Ok(listener) = TcpListener::from_std(listener) else { return };
             while let Ok((caller, _)) = listener.accept().await {
                 tokio::spawn(pass(caller, target, index, state.clone()));
@@ -91,7 +92,7 @@ impl Links {
     }
 
     /// Sets the id of a member. Until then its links are open.
-    pub(crate) fn identify(&self, id: u64, index: usize) {
+    pub fn identify(&self, id: u64, index: usize) {
         self.state.send_modify(|state| {
             state.indexes.insert(id, index);
         });
@@ -124,14 +125,10 @@ impl Links {
     pub fn heal(&self) {
         self.state.send_modify(|state| state.links.clear());
     }
-}
 
-impl Drop for Links {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            // This may run on a test's own runtime, where blocking is not allowed.
-            runtime.shutdown_background();
-        }
+    /// A counter that grows whenever a link stalls, delays or refuses traffic.
+    pub fn obstructions(&self) -> u64 {
+        self.state.borrow().obstructions.load(Ordering::Relaxed)
     }
 }
 
@@ -156,8 +153,10 @@ async fn refusal(owner: usize, name: &OnceLock<u64>, mut state: watch::Receiver<
     let refused = |state: &State| {
         [true, false].map(|inward| state.between(owner, name.get().copied(), inward)).contains(&Link::Refused)
     };
-    // The links were dropped.
-    let _ = state.wait_for(refused).await;
+    // An error means that the links were dropped.
+    if let Ok(state) = state.wait_for(refused).await {
+        state.obstructions.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
 /// One direction of one connection.
@@ -208,6 +207,9 @@ impl Pump {
         loop {
             let link =
                 self.state.borrow_and_update().between(self.owner, self.name.get().copied(), self.inward);
+            if link != Link::Open {
+                self.state.borrow().obstructions.fetch_add(1, Ordering::Relaxed);
+            }
             match link {
                 Link::Open => return true,
                 Link::Refused => return false,
@@ -290,6 +292,7 @@ mod tests {
         let mut named = call(NAMED).await;
         named.links.set_both(2, 1, Link::Stalled);
         echoes(&mut named).await;
+        assert_eq!(named.links.obstructions(), 0);
         let mut unnamed = call(b"GET /version HTTP/1.1\r\n\r\n").await;
         unnamed.links.set_both(2, 1, Link::Stalled);
         assert!(is_silent(&mut unnamed).await, "it may be member 2");
@@ -310,5 +313,6 @@ mod tests {
         call.stream.write_all(b"x").await.unwrap();
         read(&mut call.stream, 1).await.unwrap();
         assert!(begun.elapsed() >= Duration::from_millis(50));
+        assert_eq!(call.links.obstructions(), 1);
     }
 }

@@ -1,7 +1,8 @@
 #![allow(clippy::unwrap_used)]
 
+use rig::Random;
+
 use super::*;
-use crate::Random;
 
 fn put(key: &str, value: &str) -> Request {
     Request::Put { key: key.into(), value: value.into(), lease: 0 }
