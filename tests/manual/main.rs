@@ -30,6 +30,7 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("cargo sim ", "builds, and takes its time"),
     ("scripts/test/simulate ", "the same"),
     ("scripts/test/histories ", "the same"),
+    ("cairn check linearizability", "takes a minute; scripts/test/linearizability has the like"),
     ("sudo systemctl enable ", "needs three machines; scripts/test/packages runs the service on them"),
     ("scripts/package image", "needs Kubernetes; scripts/test/kubernetes runs the pods without it"),
     ("helm upgrade ", "the same"),
@@ -86,6 +87,7 @@ const SESSIONS: &[&[&str]] = &[
         "docs/kubernetes.md",
         "docs/migrate-from-etcd.md",
         "docs/upgrade.md",
+        "docs/linearizability.md",
         "docs/recipes.md",
         "docs/reference/configuration.md",
         "docs/contributing/README.md",
@@ -94,7 +96,7 @@ const SESSIONS: &[&[&str]] = &[
 ];
 
 /// The pages of the main tasks.
-const TASKS: [&str; 11] = [
+const TASKS: [&str; 12] = [
     "getting-started.md",
     "production.md",
     "migrate-from-etcd.md",
@@ -106,6 +108,7 @@ const TASKS: [&str; 11] = [
     "replicas.md",
     "find-a-heavy-client.md",
     "upgrade.md",
+    "linearizability.md",
 ];
 
 fn read(page: impl AsRef<Path>) -> String {

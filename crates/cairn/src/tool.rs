@@ -62,9 +62,15 @@ pub(crate) fn client_command_first(args: &[OsString]) -> Option<Vec<OsString>> {
     let program = std::path::Path::new(args.first()?).file_name()?;
     let first = command_position(args).filter(|_| program != "etcdctl" && program != "etcdutl")?;
     let is_client = |second: &usize| {
-        [("backup", "now"), ("check", "cluster"), ("migrate", "cluster"), ("migrate", "finish")]
-            .iter()
-            .any(|(family, name)| args[first] == *family && args[*second] == *name)
+        [
+            ("backup", "now"),
+            ("check", "cluster"),
+            ("check", "linearizability"),
+            ("migrate", "cluster"),
+            ("migrate", "finish"),
+        ]
+        .iter()
+        .any(|(family, name)| args[first] == *family && args[*second] == *name)
     };
     let words = match next_word(args, first + 1).filter(is_client) {
         Some(second) => vec![0, first, second],

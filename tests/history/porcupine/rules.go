@@ -146,6 +146,8 @@ func follow(process int, from int64, told []any, learn func(any) change, say fun
 		switch pair := part.([]any); pair[0] {
 		case edn.Keyword("progress"):
 			progress = max(progress, pair[1].(int64))
+		case edn.Keyword("split"):
+			say("watcher %d received revision %d in two responses", process, pair[1])
 		case edn.Keyword("compacted"):
 			if pair[1].(int64) <= from+1 {
 				say("watcher %d was refused revision %d, but only those before %d are compacted", process, from+1, pair[1])

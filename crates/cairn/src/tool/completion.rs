@@ -101,7 +101,7 @@ mod tests {
     /// Commands that read, that only create what does not exist, or that work on a throwaway cluster. `defrag` and `tenant` keep all data, and
     /// `migrate export` all old files.
     const LOSE_NOTHING: &str = "backup get, backup list, backup now, backup retire, backup save, backup verify, check cluster, \
-        completion, defrag, dev, diff, du, find, gateway, get, grpc-proxy, hashkv, history, log, man, migrate export, restore, \
+        check linearizability, completion, defrag, dev, diff, du, find, gateway, get, grpc-proxy, hashkv, history, log, man, migrate export, restore, \
         snapshot restore, snapshot status, status, tenant, top, version";
 
     /// `ctl` is left out, since it behaves as etcdctl does.

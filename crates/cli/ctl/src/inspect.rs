@@ -22,12 +22,14 @@
 //! | `undo` | `undo`: puts keys back |
 //! | `tenant` | `tenant`: prefixes with a quota |
 //! | `trial` | `check cluster`: tests a running cluster |
+//! | `linearizability` | `check linearizability`: a Jepsen-style test |
 
 pub(crate) mod backup_now;
 mod budget;
 mod cluster;
 mod differences;
 mod landmark;
+pub(crate) mod linearizability;
 mod log;
 mod moment;
 mod overview;
@@ -213,14 +215,17 @@ its whole store once. The exit code is 1 if a check fails."#;
 static COMMANDS: &[Command] = &[
     Command {
         usage: "check",
-        short: "Tests a running cluster",
-        below: &[Command {
-            usage: "cluster",
-            short: "Tests reads, data, leases, disks, clocks and certificates",
-            long: CHECK_CLUSTER,
-            run: Some(|call| Box::pin(trial::cluster(call))),
-            ..Command::NONE
-        }],
+        short: "Tests a cluster",
+        below: &[
+            Command {
+                usage: "cluster",
+                short: "Tests reads, data, leases, disks, clocks and certificates",
+                long: CHECK_CLUSTER,
+                run: Some(|call| Box::pin(trial::cluster(call))),
+                ..Command::NONE
+            },
+            linearizability::COMMAND,
+        ],
         ..Command::NONE
     },
     Command {

@@ -150,7 +150,10 @@ fn run(line: &[String]) -> Result<(), Failure> {
 
 /// Runs the last command in a path with the rest of the command line.
 fn perform(path: &[&'static Command], rest: &[String], line: &[String]) -> Result<(), Failure> {
-    let wrong = |message: String| Failure::new(ERROR, format!("{message}\n{}", usage(path)));
+    // There, the exit code 1 means a violation.
+    let gives_verdict = path.last().is_some_and(|last| last.usage == inspect::linearizability::COMMAND.usage);
+    let code = if gives_verdict { faulttest::NO_VERDICT } else { ERROR };
+    let wrong = |message: String| Failure::new(code, format!("{message}\n{}", usage(path)));
     // etcdctl's output in a pipe must stay as it is.
     let is_etcdctl = path.first().is_some_and(|root| root.name() == "etcdctl");
     let mut flags = Flags::new(known(path));

@@ -1,0 +1,127 @@
+//! What happened in a run besides the operations of clients. The lines are those of Jepsen's nemesis.
+//!
+//! | `:f` | `:value` |
+//! |---|---|
+//! | `:setup` | a map of the settings |
+//! | `:fault` | `{:name :target :begun :error}`, written when the fault ends |
+//! | `:exit` | `{:node :status :log}` of a server that exited by itself |
+//! | `:doubt`, `:note` | a sentence; a doubt rules out a passing verdict |
+//! | `:stop` | nil: the clients stop |
+//! | `:end` | the number of lines of each workload, as a map |
+
+use crate::edn::Value;
+use crate::{Workload, history};
+
+/// The file of the journal.
+pub const JOURNAL: &str = "run.edn";
+
+/// The settings and events of a run.
+#[derive(Debug, Default)]
+pub struct Journal {
+    /// The servers, for people.
+    pub subject: String,
+    /// The command that repeats the run.
+    pub command: String,
+    /// The number of servers that the run started; 0 with `--endpoints`.
+    pub servers: u64,
+    /// The chosen workloads.
+    pub workloads: Vec<Workload>,
+    /// The chosen faults.
+    pub faults: Vec<String>,
+    /// The mistakes that the clients made on purpose.
+    pub planted: Vec<String>,
+    /// All attempts to inject a fault.
+    pub injections: Vec<Injection>,
+    /// Servers that exited by themselves.
+    pub exits: Vec<Exit>,
+    /// Remarks that do not affect the verdict.
+    pub notes: Vec<String>,
+    /// When the clients stopped.
+    pub stopped: u64,
+    pub(crate) doubts: Vec<String>,
+    /// The number of lines of each of [`Workload::ALL`], if the recorder finished.
+    pub(crate) lines: Option<[u64; Workload::ALL.len()]>,
+}
+
+/// One fault.
+#[derive(Debug)]
+pub struct Injection {
+    /// Its kind.
+    pub name: String,
+    /// What it was applied to.
+    pub target: String,
+    /// When it began.
+    pub begun: u64,
+    /// When it was healed.
+    pub ended: u64,
+    /// Why it did not take effect.
+    pub error: Option<String>,
+}
+
+/// A server that exited by itself.
+#[derive(Debug)]
+pub struct Exit {
+    /// Its name.
+    pub node: String,
+    /// When the exit was noticed.
+    pub time: u64,
+    /// Its exit status.
+    pub status: String,
+    /// The end of its log.
+    pub log: String,
+}
+
+impl Journal {
+    pub(crate) fn parse(text: &str) -> Self {
+        let mut journal = Self::default();
+        if let Some(at) = history::lines(text).position(|line| journal.add(line).is_none()) {
+            journal.doubts.push(format!("{JOURNAL}: line {} is invalid", at + 1));
+        }
+        journal
+    }
+
+    fn add(&mut self, line: &str) -> Option<()> {
+        let names = |list: Value<'_>| list.list()?.iter().map(Value::text).collect::<Option<Vec<_>>>();
+        let mut map = Value::parse(line)?;
+        let time = map.take("time").unsigned()?;
+        let mut value = map.take("value");
+        match map.take("f").keyword()? {
+            "setup" => {
+                self.subject = value.take("subject").text()?;
+                self.command = value.take("command").text()?;
+                self.servers = value.take("servers").unsigned()?;
+                self.faults = names(value.take("faults"))?;
+                self.planted = names(value.take("planted"))?;
+                for name in names(value.take("workloads"))? {
+                    self.workloads.push(Workload::ALL.into_iter().find(|known| known.name() == name)?);
+                }
+            }
+            "fault" => self.injections.push(Injection {
+                name: value.take("name").text()?,
+                target: value.take("target").text()?,
+                begun: value.take("begun").unsigned().filter(|begun| *begun <= time)?,
+                ended: time,
+                error: value.take("error").text(),
+            }),
+            "exit" => self.exits.push(Exit {
+                node: value.take("node").text()?,
+                time,
+                status: value.take("status").text()?,
+                log: value.take("log").text()?,
+            }),
+            "doubt" => self.doubts.push(value.text()?),
+            "note" => self.notes.push(value.text()?),
+            "stop" => self.stopped = time,
+            "end" => {
+                self.lines = Some(Workload::ALL.map(|one| value.take(one.name()).unsigned().unwrap_or(0)))
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// The faults that took effect.
+    pub fn effective(&self) -> impl Iterator<Item = &Injection> {
+        self.injections.iter().filter(|injection| injection.error.is_none())
+    }
+}

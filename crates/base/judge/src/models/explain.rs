@@ -1,0 +1,65 @@
+//! Short proofs of the usual reasons why a search fails. Each holds whatever the other operations did.
+
+use std::collections::HashSet;
+
+use super::{Call, NIL, Step, TOKEN, VALUE};
+use crate::Witness;
+use crate::edn::optional;
+
+/// The rule, the reason and the witnesses.
+type Proof = (&'static str, String, Vec<Witness>);
+
+/// `read` found a value of a register that had been replaced before it began.
+pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
+    let (_, found) = read.observed().next()?;
+    let read = read.operation;
+    let sources = calls.iter().filter(|call| call.steps.contains(&Step::Set(VALUE, found)));
+    let sources = sources.map(|call| call.operation).filter(|source| source.may_affect(read));
+    let source = sources.max_by_key(|source| (!source.is_ok(), source.ended));
+    if source.is_none() && found != NIL {
+        let reason = format!("Client {} found the value {found}, which no client had written.", read.process);
+        return Some(("phantom", reason, vec![read.witness()]));
+    }
+    let (newer, value) = calls.iter().find_map(|call| {
+        let (_, value) = call.written().chain(call.observed()).next()?;
+        let is_between =
+            call.operation.precedes(read) && source.is_none_or(|one| one.precedes(call.operation));
+        (is_between && value != found).then_some((call.operation, value))
+    })?;
+    let [found, value] = [found, value].map(|value| optional((value != NIL).then_some(value)));
+    let reason = format!(
+        "Client {} found the value {found}, although {value} had replaced it before the request began.",
+        read.process
+    );
+    Some(("stale-read", reason, [read, newer].into_iter().chain(source).map(|one| one.witness()).collect()))
+}
+
+/// `read` found a list without an element that it had before.
+pub(super) fn stale_list(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
+    read.lists.iter().find_map(|(place, list)| {
+        let list: HashSet<_> = list.iter().collect();
+        calls.iter().filter(|call| call.operation.precedes(read.operation)).find_map(|call| {
+            let newest = call.lists.iter().filter_map(|(at, list)| Some((*at, *list.last()?)));
+            let (_, value) = call.written().chain(newest).find(|(at, value)| at == place && !list.contains(value))?;
+            let reason = format!(
+                "Client {} read a list without {value}, which had been appended before the transaction began.",
+                read.operation.process
+            );
+            Some(("stale-list", reason, vec![read.operation.witness(), call.operation.witness()]))
+        })
+    })
+}
+
+/// `write` succeeded under a token that was no longer valid.
+pub(super) fn stale_token(write: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
+    let (_, token) = write.observed().find(|(place, _)| *place == TOKEN)?;
+    calls.iter().filter(|call| call.operation.precedes(write.operation)).find_map(|call| {
+        let event = match *call.steps.first()? {
+            Step::Release(released) if released == token => "it had been released".to_owned(),
+            Step::Acquire(Some(next)) if next > token => format!("the next holder had received token {next}"),
+            _ => return None,
+        };
+        let reason = format!("Client {} wrote under token {token} after {event}.", write.operation.process);
+        Some(("stale-token", reason, vec![write.operation.witness(), call.operation.witness()]))
+    })
+}

@@ -1,0 +1,76 @@
+//! Translates writes and current reads for the model of etcd's keys, which also knows comparisons and versions.
+
+use linearizability::{Body, Compare, History, KeyValue, Order, Request, Response, Target};
+
+use super::{Access, Change, Sequence};
+use crate::findings::{Findings, MAX_STEPS};
+use crate::history::Outcome;
+
+pub(super) fn check(accesses: &[Access<'_>], sequence: &Sequence<'_>, findings: &mut Findings) {
+    let mut history = History::default();
+    let mut operations = Vec::new();
+    for access in accesses {
+        let operation = access.operation;
+        let is_historical = access.read_at.is_some() && access.read_at != operation.revision;
+        if operation.outcome == Outcome::Failed || is_historical {
+            continue;
+        }
+        let id = history.begin(operation.begun, request(access));
+        operations.push(operation);
+        if let Some(revision) = access.read_at.or(access.changes.first().map(|change| change.revision)) {
+            history.finish(id, operation.ended, Response { revision, body: body(access) });
+        }
+    }
+    for (&(key, value), report) in &sequence.puts {
+        history.record_seen(&bytes(key), &bytes(value), report.change.revision);
+    }
+    if let Err(error) = history.find_order(MAX_STEPS) {
+        findings.add_search(error, &operations);
+    }
+}
+
+fn bytes(number: i64) -> Vec<u8> {
+    number.to_be_bytes().into()
+}
+
+fn request(access: &Access<'_>) -> Request {
+    let Some(&(key, _)) = access.writes.first() else {
+        return Request::Range { key: bytes(0), end: Some(bytes(i64::MAX)) };
+    };
+    let compare =
+        |revision| Compare { key: bytes(key), target: Target::ModRevision(revision), order: Order::Equal };
+    let writes = access.writes.iter().map(|&(key, value)| match value {
+        Some(value) => Request::Put { key: bytes(key), value: bytes(value), lease: 0 },
+        None => Request::Delete { key: bytes(key), end: None },
+    });
+    Request::Txn {
+        compare: access.expected.map(compare).into_iter().collect(),
+        success: writes.collect(),
+        failure: vec![Request::Range { key: bytes(key), end: None }],
+    }
+}
+
+fn body(access: &Access<'_>) -> Body {
+    if access.has_written() {
+        let bodies = access.writes.iter().map(|(_, value)| match value {
+            Some(_) => Body::Put { previous: None },
+            None => Body::Delete { deleted: 1, previous: None },
+        });
+        return Body::Txn { succeeded: true, bodies: bodies.collect() };
+    }
+    let found = Body::Range(access.changes.iter().map(key_value).collect());
+    if access.writes.is_empty() { found } else { Body::Txn { succeeded: false, bodies: vec![found] } }
+}
+
+fn key_value(change: &Change) -> KeyValue {
+    let (create_revision, version) = change.lineage.unwrap_or_default();
+    let value = change.value.map(bytes).unwrap_or_default();
+    KeyValue {
+        key: bytes(change.key),
+        value,
+        create_revision,
+        mod_revision: change.revision,
+        version,
+        lease: 0,
+    }
+}

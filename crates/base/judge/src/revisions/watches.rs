@@ -1,0 +1,169 @@
+//! etcd's guarantees for watches. A watch may be arbitrarily late, so it is judged only as far as it got.
+//!
+//! A watch returns changes, each with the previous version as a sixth item if the server sent it, and these notices:
+//! `[:progress revision]`, `[:compacted revision]`, and `[:split revision]` if a response continued the last one's revision.
+
+use std::collections::HashSet;
+
+use super::{Change, Report, Sequence};
+use crate::Witness;
+use crate::edn::Value;
+use crate::findings::Findings;
+use crate::history::Operation;
+
+#[derive(Clone, Copy)]
+enum Item {
+    /// With the previous version.
+    Event(Change, Option<Change>),
+    Progress(i64),
+    Compacted(i64),
+    Split(i64),
+}
+
+pub(super) struct Watch<'a> {
+    operation: &'a Operation<'a>,
+    /// The first revision that it asked for.
+    start: i64,
+    items: Vec<Item>,
+}
+
+impl<'a> Watch<'a> {
+    pub(super) fn parse(operation: &'a Operation<'a>) -> Option<Self> {
+        let item = |item: &Value<'_>| match item.list()? {
+            [Value::Keyword("progress"), revision] => revision.int().map(Item::Progress),
+            [Value::Keyword("compacted"), revision] => revision.int().map(Item::Compacted),
+            [Value::Keyword("split"), revision] => revision.int().map(Item::Split),
+            parts => Some(Item::Event(Change::parse(item)?, parts.get(5).and_then(Change::parse))),
+        };
+        let items = operation.output.list()?.iter().map(item).collect::<Option<_>>()?;
+        Some(Self { operation, start: operation.input.int()?.checked_add(1)?, items })
+    }
+
+    pub(super) fn events(&self) -> usize {
+        self.items.iter().filter(|item| matches!(item, Item::Event(..))).count()
+    }
+
+    pub(super) fn reports(&self) -> impl Iterator<Item = Report<'a>> {
+        let changes = self.items.iter().flat_map(|item| match *item {
+            Item::Event(change, previous) => [Some(change), previous],
+            _ => [None, None],
+        });
+        changes.flatten().map(|change| Report { change, by: self.operation })
+    }
+
+    pub(super) fn check(&self, sequence: &Sequence<'_>, findings: &mut Findings) {
+        let start = self.start;
+        let mut broken = HashSet::new();
+        let mut seen = HashSet::new();
+        // The highest revisions of an event and of a progress notification.
+        let mut reached = start - 1;
+        let mut promised = start - 1;
+        // The known changes that are not due yet.
+        let mut ahead = sequence.changes.range((start, i64::MIN)..).map(|(_, report)| report).peekable();
+        for (at, item) in self.items.iter().enumerate() {
+            let mut report = |rule, what: String, other: Option<&Report<'_>>| {
+                if broken.insert(rule) {
+                    let witnesses = [self.witness(at)].into_iter().chain(other.map(Report::witness));
+                    findings.add(rule, format!("A watch from revision {start} {what}."), witnesses.collect());
+                }
+            };
+            match *item {
+                Item::Event(change, previous) => {
+                    let Change { revision, key, .. } = change;
+                    let source = sequence.changes.get(&(revision, key));
+                    if !seen.insert((revision, key)) {
+                        report("watch-repeated", format!("received {change} twice"), source);
+                    } else if revision < start {
+                        report("watch-before-start", format!("received {change}"), source);
+                    } else if revision < reached {
+                        report("watch-order", format!("received {change} after revision {reached}"), source);
+                    }
+                    reached = reached.max(revision);
+                    let is_due = |next: &&Report<'_>| {
+                        next.change.revision < revision
+                            || next.change.revision == revision && self.ends_revision(at, revision)
+                    };
+                    let due = std::iter::from_fn(|| ahead.next_if(is_due));
+                    let missed: Vec<_> =
+                        due.filter(|one| !seen.contains(&(one.change.revision, one.change.key))).collect();
+                    if let Some(last) = missed.last() {
+                        let rule =
+                            if last.change.revision == start { "watch-first-lost" } else { "watch-gap" };
+                        let more = match missed.len() {
+                            1 => String::new(),
+                            count => format!("{} changes, the last being ", count),
+                        };
+                        report(
+                            rule,
+                            format!("reached revision {revision} but skipped {more}{}", last.change),
+                            Some(*last),
+                        );
+                    }
+                    if previous.is_some() {
+                        sequence.check_version(
+                            self.operation,
+                            key,
+                            revision.saturating_sub(1),
+                            previous,
+                            findings,
+                        );
+                    }
+                }
+                Item::Progress(revision) => {
+                    let notified = format!("was notified of progress up to revision {revision}");
+                    let position = reached.max(promised);
+                    if revision < start - 1 {
+                        let what =
+                            format!("{notified}, so a client that resumes there receives earlier events");
+                        report("progress-before-start", what, None);
+                    } else if revision < position {
+                        report("progress-decreased", format!("{notified} after revision {position}"), None);
+                    }
+                    promised = promised.max(revision);
+                    while let Some(due) = ahead.next_if(|next| next.change.revision <= revision) {
+                        report(
+                            "progress-early",
+                            format!("{notified} without having received {}", due.change),
+                            Some(due),
+                        );
+                    }
+                }
+                Item::Compacted(revision) if revision <= start => {
+                    report(
+                        "watch-refused",
+                        format!("was canceled, although history is kept from revision {revision}"),
+                        None,
+                    );
+                }
+                Item::Compacted(_) => {}
+                Item::Split(revision) => {
+                    report("watch-split", format!("received revision {revision} in two responses"), None)
+                }
+            }
+        }
+    }
+
+    /// True unless the next item belongs to the same revision.
+    fn ends_revision(&self, at: usize, revision: i64) -> bool {
+        match self.items.get(at + 1) {
+            Some(Item::Event(next, _)) => next.revision != revision,
+            Some(Item::Split(_)) => false,
+            _ => true,
+        }
+    }
+
+    /// Shows the items around one.
+    fn witness(&self, at: usize) -> Witness {
+        let first = at.saturating_sub(2);
+        let shown = self.items.iter().take(at + 2).skip(first).map(|item| match item {
+            Item::Event(change, _) => format!("event {}", change.revision),
+            Item::Progress(revision) => format!("progress {revision}"),
+            Item::Compacted(revision) => format!("compacted {revision}"),
+            Item::Split(_) => "next response".to_owned(),
+        });
+        let shown = shown.collect::<Vec<_>>().join(", ");
+        let before = if first > 0 { "… " } else { "" };
+        let after = if at + 2 < self.items.len() { " …" } else { "" };
+        self.operation.labelled(format!("watch from {} → {before}{shown}{after}", self.start))
+    }
+}

@@ -1,0 +1,232 @@
+#![allow(clippy::unwrap_used)]
+
+use linearizability::search::SearchError;
+
+use crate::edn::{Value, string};
+use crate::findings::Findings;
+use crate::{JOURNAL, MEMBERS, SECOND, Tally, Traffic, Verdict, Workload, history, judge, members, verdict};
+
+/// A history from operations such as `read nil > 1 @7`, which returned 1 with the revision 7. `?` is an unknown outcome,
+/// and `!` a failure. Each begins half a second after the last. One that starts with `~` lasts until the end.
+fn edn(script: &str) -> String {
+    let mut lines = Vec::new();
+    for (process, operation) in (0..).zip(script.split("; ")) {
+        let (request, response) = operation.trim_start_matches('~').split_once(" > ").unwrap();
+        let (function, input) = request.split_once(' ').unwrap();
+        let (kind, output) = match response {
+            "?" => ("info", input.to_owned()),
+            "!" => ("fail", input.to_owned()),
+            "ok" => ("ok", input.to_owned()),
+            output => ("ok", output.replace('@', ":revision ")),
+        };
+        let begun = process * SECOND / 2;
+        let ended = begun + if operation.starts_with('~') { 100 * SECOND } else { 1 };
+        lines.push((begun, format!(":type :invoke, :process {process}, :f :{function}, :value {input}")));
+        lines.push((ended, format!(":type :{kind}, :process {process}, :f :{function}, :value {output}")));
+    }
+    lines.sort();
+    lines
+        .iter()
+        .enumerate()
+        .map(|(at, (time, rest))| format!("{{:index {at}, :time {time}, {rest}}}\n"))
+        .collect()
+}
+
+fn rules(findings: &Findings) -> String {
+    findings.all.iter().map(|finding| finding.rule).collect::<Vec<_>>().join(" ")
+}
+
+/// Each line of `cases` continues `start`, and ends with the rules that it breaks.
+fn expect(workload: Workload, start: &str, cases: &str) {
+    for case in cases.lines() {
+        let (script, expected) = case.split_once('|').unwrap();
+        let text = edn(&format!("{start}; {}", script.trim()));
+        let mut findings = Findings::default();
+        verdict::check(workload, &history::parse(&text).unwrap(), &mut Tally::default(), &mut findings)
+            .unwrap();
+        assert_eq!(rules(&findings), expected.trim(), "{case}: {:#?}", findings.all);
+    }
+}
+
+#[test]
+fn a_register_has_its_last_value() {
+    let cases = "read nil > 1; cas [1 2] > ok; write nil > ok; read nil > nil |
+        ~write 2 > ok; read nil > 1; read nil > 2 |
+        write 2 > ?; write 3 > ok; read nil > 3; read nil > 2 |
+        write 2 > ?; cas [2 3] > ?; read nil > 3 |
+        write nil > ?; write nil > ?; read nil > nil; write 2 > ok; read nil > nil |
+        write nil > ?; read nil > nil; write 2 > ok; read nil > nil | not-linearizable
+        write 2 > ok; read nil > 1 | stale-read
+        read nil > nil | stale-read
+        ~write 2 > ok; read nil > 2; read nil > 1 | stale-read
+        write 2 > !; read nil > 2 | phantom
+        ~cas [1 2] > ok; ~cas [1 3] > ok | not-linearizable";
+    expect(Workload::Registers, "write 1 > ok", cases);
+}
+
+#[test]
+fn transactions_are_strictly_serializable() {
+    let cases = "txn [[:r 0 [1]] [:append 0 2] [:r 0 [1 2]] [:r 1 nil]] > ok |
+        txn [[:r 0 nil] [:append 0 2]] > ?; txn [[:r 0 [1]]] > ok; txn [[:r 0 [1 2]]] > ok |
+        txn [[:r 0 nil]] > ok | stale-list
+        txn [[:append 0 2] [:append 1 3]] > ?; txn [[:r 0 [1 2]] [:r 1 nil]] > ok | not-linearizable
+        ~txn [[:r 1 nil] [:append 2 2]] > ok; ~txn [[:r 2 nil] [:append 1 3]] > ok | not-linearizable";
+    expect(Workload::Appends, "txn [[:append 0 1]] > ok", cases);
+}
+
+#[test]
+fn only_the_holder_writes() {
+    let cases = "write [10 3] > ok; campaign 4 > 12; write [10 5] > !; read nil > 3; leader nil > 4 |
+        campaign 3 > ?; leader nil > 3; observe nil > [[10 1] [10 2] [12 3]] |
+        resign 10 > ?; write [10 3] > ok |
+        resign 10 > ok; write [10 3] > ok | stale-token
+        campaign 3 > 12; proclaim [10 4] > ok | stale-token
+        campaign 3 > 9 | not-linearizable
+        leader nil > 1 | not-linearizable
+        observe nil > [[10 2] [10 1]] | observer-order
+        observe nil > [[11 2]] | phantom";
+    expect(Workload::Elections, "campaign 1 > 10; proclaim [10 2] > ok", cases);
+}
+
+#[test]
+fn a_set_loses_nothing() {
+    let cases = "read nil > [1]; final-read nil > [1 2] |
+        ~read nil > [1]; add 3 > ok; final-read nil > [1 3] |
+        read nil > []; final-read nil > [1] | stale-set
+        read nil > [1 2]; final-read nil > [1] | lost-write
+        read nil > [1 3]; add 3 > ok | phantom";
+    expect(Workload::Set, "add 1 > ok; add 2 > ?", cases);
+}
+
+#[test]
+fn a_key_lasts_as_long_as_its_lease() {
+    let cases = "read nil > [7]; read nil > [] |
+        ~read nil > [] |
+        renew 7 > !; read nil > [] |
+        grant 8 > 9; revoke 8 > ?; read nil > [] |
+        grant 8 > ?; read nil > []; read nil > [8] |
+        read nil > [] | lease-early
+        renew 7 > 1; read nil > [] | lease-early
+        read nil > [7]; read nil > []; renew 7 > 1 | lease-early
+        read nil > [7]; read nil > []; read nil > [7] | lease-returned
+        revoke 7 > ok; read nil > [7] | lease-returned";
+    expect(Workload::Leases, "grant 7 > 1", cases);
+}
+
+const WRITES: &str = "write [[0 1]] > [[4 0 1]] @4; write [[0 2] [1 2]] > [[6 0 2] [6 1 2]] @6; \
+    write [[0 nil]] > [[8 0 nil]] @8";
+
+#[test]
+fn a_watch_receives_every_change_once_and_in_order() {
+    let cases = "watch 3 > [[4 0 1] [:progress 5] [6 1 2] [6 0 2 4 2 [4 0 1]] [8 0 nil] [:progress 9]] |
+        watch 4 > []; watch 3 > [[:compacted 5]]; watch 9 > [[:progress 9]] |
+        watch 4 > [[:compacted 5]] | watch-refused
+        watch 3 > [[6 0 2] [6 1 2]] | watch-first-lost
+        watch 3 > [[4 0 1] [8 0 nil]] | watch-gap
+        watch 3 > [[4 0 1] [6 0 2]] | watch-gap
+        watch 4 > [[6 0 2] [:split 6] [6 1 2]] | watch-split
+        watch 3 > [[4 0 1] [4 0 1]] | watch-repeated
+        watch 2 > [[6 0 2] [6 1 2] [4 0 1]] | watch-gap watch-order
+        watch 9 > [[8 0 nil]] | watch-before-start
+        watch 3 > [[:progress 4] [4 0 1]] | progress-early
+        watch 20 > [[:progress 8]] | progress-before-start
+        watch 6 > [[8 0 nil] [:progress 7]] | progress-decreased
+        watch 6 > [[8 0 nil 0 0 [4 0 1]]] | wrong-version
+        watch 8 > [[9 1 nil]] | phantom";
+    expect(Workload::Watches, WRITES, cases);
+}
+
+#[test]
+fn all_responses_describe_one_sequence_of_changes() {
+    let cases = "read nil > [7 [[6 0 2 4 2] [6 1 2 6 1]]] @8; read nil > [50 [[6 1 2 6 1]]] @50 |
+        update [1 0 3] > [:conflict [[6 1 2 6 1]]] @8; update [1 6 4] > [:written [[20 1 4]]] @20 |
+        update [1 6 nil] > ?; read nil > [9 []] @9 |
+        update [1 6 3] > ?; read nil > [9 [[9 1 3 6 2]]] @9 |
+        update [1 6 3] > !; read nil > [9 [[9 1 3 6 2]]] @9 | aborted-read
+        update [1 5 3] > [:written [[9 1 3]]] @9 | not-linearizable
+        update [1 6 3] > [:conflict [[6 1 2 6 1]]] @8 | not-linearizable
+        read nil > [8 [[6 1 2 6 2]]] @8 | not-linearizable
+        read nil > [8 [[7 1 2 7 1]]] @8 | diverged
+        read nil > [8 []] @8 | wrong-version
+        read nil > [7 [[4 0 1] [6 1 2]]] @8 | wrong-version
+        read nil > [5 [[6 0 2]]] @8 | wrong-version
+        read nil > [8 [[6 1 2] [6 1 2]]] @9 | list-order
+        read nil > [5 [[4 0 1 4 1]]] @5 | revision-decreased
+        write [[2 3]] > [[8 2 3]] @8 | revision-decreased";
+    expect(Workload::Kubernetes, WRITES, cases);
+}
+
+#[test]
+fn hashes_are_compared_only_between_the_same_revisions() {
+    for (other, agreeing, expected) in [
+        ("[9 2 77]", 2, ""),
+        ("[9 3 78]", 1, ""),
+        ("[9]", 1, ""),
+        ("!", 1, ""),
+        ("[9 2 78]", 1, "members-differ"),
+        ("[8]", 1, "members-differ"),
+    ] {
+        let text = edn(&format!("compare 9 > [9 2 77]; compare 9 > {other}"));
+        let mut findings = Findings::default();
+        assert_eq!(members::check(&history::parse(&text).unwrap(), &mut findings), Some(agreeing));
+        assert_eq!(rules(&findings), expected, "{other}");
+    }
+}
+
+#[test]
+fn a_run_that_shows_too_little_never_passes() {
+    let journal = r#"{:time 0 :f :setup :value {:subject "" :command "" :servers 1 :workloads ["registers"] :faults ["kill"] :planted []}}
+        {:time 2 :f :fault :value {:name "kill" :target "m1" :begun 1}}
+        {:time 30000000000 :f :stop}
+        {:time 0 :f :end :value {:registers 120}}"#;
+    let pairs: Vec<_> = (0..30).map(|value| format!("write {value} > ok; read nil > {value}")).collect();
+    let files = [
+        (JOURNAL, journal),
+        (MEMBERS, &edn("compare 9 > [9 2 7]")),
+        ("registers/0.edn", &edn(&pairs.join("; "))),
+    ];
+    for (old, new, doubt) in [
+        ("", "", ""),
+        (":ok, :process 1,", ":fail, :process 1,", "too little succeeded"),
+        (":begun 1", ":begun 1 :error \"no leader\"", "no chosen fault"),
+        (":time 2 ", ":time 40000000000 ", "no chosen fault"),
+        ("0 :f :stop", "00 :f :stop", "only 30 of 300 seconds"),
+        (":servers 1", ":servers 2", "only 1 of 2 members"),
+        (":planted []", ":planted [\"serializable\"]", "must cause a violation"),
+        (":registers 120", ":registers 122", "122 lines were recorded"),
+        (":f :end", ":f :stop", "incomplete"),
+        (":index 7,", ":index 8,", "line 8 is invalid"),
+        (":f :stop", r#":f :exit :value {:node "m1" :status "" :log ""}"#, "exited by itself"),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir(directory.path().join("registers")).unwrap();
+        for (name, text) in files {
+            std::fs::write(directory.path().join(name), text.replace(old, new)).unwrap();
+        }
+        let judgment = judge(directory.path(), None).unwrap();
+        let expected = if doubt.is_empty() { Verdict::Valid } else { Verdict::Unknown };
+        assert_eq!(judgment.verdict, expected, "{new}: {:?}", judgment.doubts);
+        assert!(judgment.doubts.concat().contains(doubt), "{new}: {:?}", judgment.doubts);
+    }
+    let mut findings = Findings::default();
+    findings.add_search(SearchError::OutOfSteps(1), &[]);
+    assert_eq!((findings.count(), findings.doubts.len()), (0, 1));
+}
+
+#[test]
+fn an_outage_lasts_until_the_next_acknowledged_write() {
+    let text = edn("write 1 > ok; write 2 > ok; write 3 > ?; read nil > 2; write 4 > ok");
+    let mut traffic = Traffic::default();
+    history::parse(&text).unwrap().iter().for_each(|operation| traffic.add(operation));
+    assert_eq!(traffic.longest_outage(0, SECOND, 9 * SECOND), 3 * SECOND / 2);
+    assert_eq!(traffic.longest_outage(0, 3 * SECOND, 9 * SECOND), 7 * SECOND);
+}
+
+#[test]
+fn strings_survive_and_damaged_lines_are_rejected() {
+    let text = "a \"b\" \\n \\\n é\\";
+    assert_eq!(Value::parse(&string(text)).unwrap().text().unwrap(), text);
+    for line in ["", "[1", "[1}", "1 2", "é", "\"\\", &"[".repeat(100_000)] {
+        assert_eq!(Value::parse(line), None);
+    }
+}

@@ -1,0 +1,234 @@
+//! Judges all files of a run, and decides whether they suffice for a verdict.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use crate::findings::Findings;
+use crate::history::{self, Operation, Outcome};
+use crate::{Finding, JOURNAL, Journal, MEMBERS, SECOND, Traffic, Workload};
+use crate::{leases, members, models, observers, revisions, set};
+
+/// The result of a run. Its number is the exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// There is no violation, and no doubt.
+    Valid = 0,
+    /// There is a violation.
+    Violation = 1,
+    /// No violation was found, but the run shows too little.
+    Unknown = 2,
+}
+
+impl Verdict {
+    fn of(has_violations: bool, has_doubts: bool) -> Self {
+        match (has_violations, has_doubts) {
+            (true, _) => Self::Violation,
+            (false, true) => Self::Unknown,
+            (false, false) => Self::Valid,
+        }
+    }
+}
+
+/// All that is known about a run.
+#[derive(Debug)]
+pub struct Judgment {
+    /// The result.
+    pub verdict: Verdict,
+    /// The earliest violation of each rule, in the order of time.
+    pub findings: Vec<Finding>,
+    /// Why the run cannot pass, even without a violation.
+    pub doubts: Vec<String>,
+    /// The result of each workload.
+    pub workloads: Vec<(Workload, Verdict, Tally)>,
+    /// How many members had the same revision and hash at the end.
+    pub agreeing: usize,
+    /// The settings and the faults.
+    pub journal: Journal,
+    /// The operations over time.
+    pub traffic: Traffic,
+}
+
+/// The operations of a workload.
+#[derive(Debug, Default)]
+pub struct Tally {
+    /// Successful reads.
+    pub reads: u64,
+    /// Successful writes.
+    pub writes: u64,
+    /// Operations without an effect.
+    pub failed: u64,
+    /// Operations with an unknown outcome.
+    pub unknown: u64,
+    /// Events that watches received.
+    pub events: u64,
+    lines: u64,
+    /// Sets without a final read.
+    unread: u64,
+    errors: BTreeMap<String, u64>,
+}
+
+impl Tally {
+    fn add(&mut self, operation: &Operation<'_>) {
+        match operation.outcome {
+            Outcome::Ok if operation.is_write() => self.writes += 1,
+            Outcome::Ok => self.reads += 1,
+            Outcome::Failed => self.failed += 1,
+            Outcome::Unknown => self.unknown += 1,
+        }
+        if let Some(error) = &operation.error {
+            *self.errors.entry(error.clone()).or_default() += 1;
+        }
+    }
+
+    fn shortage(&self, workload: Workload) -> Option<String> {
+        let needed = workload.minimum();
+        let events = workload.has_watches().then_some((self.events, "watch events"));
+        let mut counts = [(self.writes, "writes"), (self.reads, "reads")].into_iter().chain(events);
+        let (count, what) = counts.find(|(count, _)| *count < needed)?;
+        let error = self.errors.iter().max_by_key(|(_, count)| **count);
+        let error = error.map(|(error, _)| format!("; the most frequent error is \"{error}\""));
+        Some(format!("too little succeeded ({what}: {count}, needed: {needed}){}", error.unwrap_or_default()))
+    }
+}
+
+/// Judges the run in a directory: the chosen workloads, or else all that it ran.
+///
+/// # Errors
+/// The directory has no run.
+pub fn judge(directory: &Path, chosen: Option<&[Workload]>) -> Result<Judgment, String> {
+    directory.read_dir().map_err(|error| format!("cannot read {}: {error}", directory.display()))?;
+    let mut journal = Journal::parse(&std::fs::read_to_string(directory.join(JOURNAL)).unwrap_or_default());
+    if journal.workloads.is_empty() {
+        journal.lines = None;
+        journal.workloads.extend(Workload::ALL.iter().filter(|one| directory.join(one.name()).is_dir()));
+    }
+    if journal.workloads.is_empty() {
+        return Err(format!("{} has no recorded run", directory.display()));
+    }
+    let mut findings = Findings { doubts: journal.doubts.clone(), ..Findings::default() };
+    let mut traffic = Traffic::default();
+    let mut workloads = Vec::new();
+    for &workload in chosen.unwrap_or(&journal.workloads) {
+        let violations = findings.count();
+        let doubts = findings.doubts.len();
+        let tally = judge_workload(directory, workload, &mut traffic, &mut findings);
+        findings.file = workload.name().to_owned();
+        if let Some(lines) =
+            journal.lines.map(|all| all[workload as usize]).filter(|lines| *lines != tally.lines)
+        {
+            findings.doubt(&format!("{lines} lines were recorded, but {} were judged", tally.lines));
+        } else if let Some(shortage) = tally.shortage(workload) {
+            findings.doubt(&shortage);
+        } else if tally.unread > 0 {
+            findings.doubt("the final read is missing");
+        }
+        let verdict = Verdict::of(findings.count() > violations, findings.doubts.len() > doubts);
+        workloads.push((workload, verdict, tally));
+    }
+    let agreeing = match directory.join(MEMBERS).exists() {
+        true => judge_file(directory, MEMBERS, &mut findings, members::check).unwrap_or(0),
+        false => 0,
+    };
+    if journal.stopped == 0 {
+        journal.stopped = traffic.last_write();
+    }
+    let Findings { all: mut findings, mut doubts, .. } = findings;
+    findings.sort_by_key(|finding| finding.time);
+    if findings.is_empty() {
+        doubts.extend(doubts_of_run(&journal, &traffic, agreeing));
+    }
+    let verdict = Verdict::of(!findings.is_empty(), !doubts.is_empty());
+    Ok(Judgment { verdict, findings, doubts, workloads, agreeing, journal, traffic })
+}
+
+fn doubts_of_run(journal: &Journal, traffic: &Traffic, agreeing: usize) -> Vec<String> {
+    let mut doubts = Vec::new();
+    if journal.lines.is_none() {
+        doubts.push(format!("the recording is incomplete: {JOURNAL} lacks its beginning or its end"));
+    }
+    if !journal.exits.is_empty() {
+        doubts.push("a server exited by itself".to_owned());
+    }
+    if !journal.faults.is_empty() && !journal.effective().any(|fault| fault.ended < traffic.last_write()) {
+        doubts.push("no chosen fault took effect and was followed by a successful write".to_owned());
+    }
+    let available = traffic.available_seconds();
+    let length = journal.stopped / SECOND;
+    if available * 4 < length {
+        doubts.push(format!("writes succeeded in only {available} of {length} seconds"));
+    }
+    if (agreeing as u64) < journal.servers {
+        doubts
+            .push(format!("the hashes of only {agreeing} of {} members could be compared", journal.servers));
+    }
+    if !journal.planted.is_empty() {
+        doubts.push(format!("--{} must cause a violation, and none was found", journal.planted.join(" --")));
+    }
+    doubts
+}
+
+fn judge_workload(
+    directory: &Path,
+    workload: Workload,
+    traffic: &mut Traffic,
+    findings: &mut Findings,
+) -> Tally {
+    // Files that cannot be listed are noticed by the number of lines.
+    let entries = directory.join(workload.name()).read_dir().into_iter().flatten().flatten();
+    let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    names.retain(|name| name.ends_with(".edn"));
+    names.sort_by_key(|name| (name.len(), name.clone()));
+    let mut tally = Tally::default();
+    for name in names {
+        judge_file(directory, &format!("{}/{name}", workload.name()), findings, |operations, findings| {
+            for operation in operations {
+                tally.add(operation);
+                traffic.add(operation);
+            }
+            tally.lines += operations.iter().map(|one| one.line as u64).max().unwrap_or(0);
+            check(workload, operations, &mut tally, findings)
+        });
+    }
+    tally
+}
+
+fn judge_file<T>(
+    directory: &Path,
+    name: &str,
+    findings: &mut Findings,
+    check: impl FnOnce(&[Operation<'_>], &mut Findings) -> Option<T>,
+) -> Option<T> {
+    findings.file = name.to_owned();
+    let text = std::fs::read_to_string(directory.join(name)).map_err(|error| error.to_string());
+    let result = text.and_then(|text| {
+        let operations = history::parse(&text).map_err(|line| format!("line {line} is invalid"))?;
+        check(&operations, findings).ok_or_else(|| "an operation has an invalid value".to_owned())
+    });
+    result.inspect_err(|reason| findings.doubt(reason)).ok()
+}
+
+/// Judges one round. Returns `None` if an operation is malformed.
+pub(crate) fn check(
+    workload: Workload,
+    operations: &[Operation<'_>],
+    tally: &mut Tally,
+    findings: &mut Findings,
+) -> Option<()> {
+    match workload {
+        Workload::Registers | Workload::Appends | Workload::Locks => {
+            models::check(workload, operations, findings)
+        }
+        Workload::Elections => {
+            models::check(workload, operations, findings).and(observers::check(operations, findings))
+        }
+        Workload::Watches | Workload::Kubernetes => {
+            revisions::check(operations, findings).map(|events| tally.events += events as u64)
+        }
+        Workload::Set => {
+            tally.unread +=
+                u64::from(!operations.iter().any(|one| one.function == "final-read" && one.is_ok()));
+            set::check(operations, findings)
+        }
+        Workload::Leases => leases::check(operations, findings),
+    }
+}

@@ -1,0 +1,57 @@
+//! The kinds of histories.
+
+/// A kind of client, with its directory of histories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Workload {
+    Registers,
+    Appends,
+    Locks,
+    Elections,
+    Watches,
+    Set,
+    Leases,
+    Kubernetes,
+}
+
+impl Workload {
+    /// All workloads.
+    pub const ALL: [Self; 8] = [
+        Self::Registers,
+        Self::Appends,
+        Self::Locks,
+        Self::Elections,
+        Self::Watches,
+        Self::Set,
+        Self::Leases,
+        Self::Kubernetes,
+    ];
+
+    /// Its name in `--workloads`, and that of its directory.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Registers => "registers",
+            Self::Appends => "appends",
+            Self::Locks => "locks",
+            Self::Elections => "elections",
+            Self::Watches => "watches",
+            Self::Set => "set",
+            Self::Leases => "leases",
+            Self::Kubernetes => "kubernetes",
+        }
+    }
+
+    /// How many writes, and how many reads, must succeed for a verdict.
+    pub(crate) fn minimum(self) -> u64 {
+        match self {
+            // These clients mostly wait for each other, or for a lease.
+            Self::Locks | Self::Elections | Self::Leases => 5,
+            _ => 30,
+        }
+    }
+
+    /// Whether its histories have watches and revisions.
+    pub fn has_watches(self) -> bool {
+        matches!(self, Self::Watches | Self::Kubernetes)
+    }
+}

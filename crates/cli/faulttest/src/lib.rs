@@ -1,0 +1,62 @@
+//! `cairn check linearizability`: clients work on a cluster while it suffers faults, and `judge` checks their histories.
+//!
+//! [`record`] writes a directory, and [`conclude`] reads nothing else. All clients run on one thread and read one clock,
+//! before they send a request and after they have its response. A busy machine therefore only makes operations look
+//! longer, which can hide a violation but cannot cause one.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `options` | the command line |
+//! | `session` | the phases of a run |
+//! | `run`, `recorder` | what the clients share, and the files that they write |
+//! | `worker`, `workloads/`, `requests` | the clients |
+//! | `cluster`, `child` | the servers of the run |
+//! | `schedule`, `nemesis` | which faults come when, and how each is injected |
+//! | `comparison` | the members' revisions and hashes at the end |
+//! | `summary`, `report/` | the result on the terminal, and `report.html` |
+
+mod child;
+mod cluster;
+mod comparison;
+mod nemesis;
+mod options;
+mod recorder;
+mod report;
+mod requests;
+mod run;
+mod schedule;
+mod session;
+mod summary;
+mod worker;
+mod workloads;
+
+use std::io::{self, Write as _};
+
+pub use child::become_server;
+pub use options::{DESCRIPTION, EXAMPLES, FLAGS, Options};
+pub use session::record;
+
+/// The exit code of a run without a verdict, and of every error.
+pub const NO_VERDICT: u8 = judge::Verdict::Unknown as u8;
+
+/// Judges a recorded run, writes its report, prints the result, and returns the exit code.
+///
+/// # Errors
+/// The directory has no run.
+pub fn conclude(options: &Options) -> anyhow::Result<u8> {
+    let judgment =
+        judge::judge(&options.directory, options.workloads.as_deref()).map_err(anyhow::Error::msg)?;
+    let path = options.directory.join("report.html");
+    let mut text = summary::text(&judgment);
+    match std::fs::write(&path, report::html(&judgment)) {
+        Ok(()) => text += &format!("Report: {}\n", path.display()),
+        Err(error) => progress(&format!("Cannot write {}: {error}", path.display())),
+    }
+    // A closed pipe must not change the exit code.
+    let _ = io::stdout().write_all(text.as_bytes());
+    Ok(judgment.verdict as u8)
+}
+
+fn progress(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
+}

@@ -1,0 +1,259 @@
+//! The command line.
+
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use go::flags::{Flag, Flags, Kind, flag, switch, text};
+use judge::Workload;
+
+use crate::schedule::Fault;
+
+/// The text of `--help`.
+pub const DESCRIPTION: &str = "\
+Starts a cluster of real processes, injects faults while clients work on it, and checks every response.
+With --endpoints, it uses your cluster instead: it injects no faults, and removes its keys at the end.
+The exit code is 0 for no violation, 1 for a violation, and 2 for no verdict or an error.
+
+Workloads: registers, appends, locks, elections, watches, set, leases, kubernetes
+Faults: kill, kill-leader, kill-all, kill-defrag, kill-compact, pause, pause-leader, pause-all, partition,
+partition-leader, bridge, one-way, slow, snapshot, compact, defrag, transfer, replace";
+
+/// The examples of `--help`.
+pub const EXAMPLES: &str = "  cairn check linearizability
+  cairn check linearizability --server /usr/bin/etcd --faults kill,partition -- --pre-vote=false";
+
+/// The flags of the command, besides those of etcdctl.
+pub static FLAGS: [Flag; 15] = [
+    flag("seconds", Kind::Uint, "60", "how long the clients work"),
+    flag("members", Kind::Uint, "3", "number of members, from 1 to 9"),
+    text("server", "test this binary of etcd or Cairn; repeat it for a mixed cluster"),
+    flag("workloads", Kind::Words, "", "workloads to run or judge (default: all)"),
+    flag("faults", Kind::Words, "", "faults to inject, or none (default: all)"),
+    flag("seed", Kind::Uint, "0", "repeat the schedule of faults of an earlier run"),
+    flag("rate", Kind::Uint, "0", "most operations per second (default: 1000, or 200 with --endpoints)"),
+    flag("prefix", Kind::Text, "history/", "the run's keys are in a new folder below this prefix"),
+    text("out", "new directory for histories, logs and the report (default: linearizability-<id>)"),
+    text("history", "judge the run in this directory again"),
+    switch("serializable", "read without asking the leader, which must end in a violation"),
+    // `scripts/test/histories` describes these three.
+    switch("unguarded", "").hidden(),
+    switch("from-now", "").hidden(),
+    switch("replicas", "").hidden(),
+    flag(crate::child::FLAG, Kind::Uint, "0", "").hidden(),
+];
+
+/// The flags that describe servers of the run's own.
+const OWN_CLUSTER: [&str; 4] = ["members", "server", "faults", "replicas"];
+
+/// The mistakes that clients can make on purpose: reads ask no leader, holders of a lock write without comparing their
+/// token, and watchers do not say what they have seen.
+const PLANTED: [&str; 3] = ["serializable", "unguarded", "from-now"];
+
+/// What to record or judge.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// True with `--history`.
+    pub is_recorded: bool,
+    /// True with `--endpoints`. The variable alone does not mean that the user wants this load on that cluster.
+    pub is_external: bool,
+    /// The ID that the endpoints must have.
+    pub(crate) cluster_id: Option<u64>,
+    pub(crate) directory: PathBuf,
+    pub(crate) workloads: Option<Vec<Workload>>,
+    pub(crate) length: Duration,
+    pub(crate) members: usize,
+    /// Whether the clients use six replicas instead of the members.
+    pub(crate) has_replicas: bool,
+    pub(crate) servers: Vec<PathBuf>,
+    pub(crate) server_flags: Vec<String>,
+    pub(crate) faults: Vec<Fault>,
+    pub(crate) seed: u64,
+    pub(crate) rate: u32,
+    pub(crate) prefix: String,
+    pub(crate) planted: Vec<&'static str>,
+    /// The command that repeats the run, without credentials.
+    pub(crate) command: String,
+}
+
+impl Options {
+    /// Checks a parsed command line.
+    ///
+    /// # Errors
+    /// A value is invalid, or a flag would have no effect.
+    pub fn read(flags: &Flags, server_flags: &[String]) -> Result<Self> {
+        check_combination(flags, server_flags)?;
+        let is_external = flags.is_given("endpoints");
+        let number = |name: &str, range: RangeInclusive<u64>| {
+            let value = Some(flags.uint(name)).filter(|value| range.contains(value));
+            value.with_context(|| format!("--{name} must be from {} to {}", range.start(), range.end()))
+        };
+        let members = number("members", 1..=9)? as usize;
+        let servers: Vec<PathBuf> = flags.each("server").into_iter().map(PathBuf::from).collect();
+        ensure!(servers.len() <= members, "there are more --server flags than --members");
+        let id = getrandom::u32().map_err(|error| anyhow!("no random numbers: {error}"))?;
+        let seed = if flags.is_given("seed") { flags.uint("seed") } else { u64::from(id % 1_000_000) };
+        let directory = [flags.text("history"), flags.text("out")].concat();
+        let id_flag = ["cluster", "cluster-id"].into_iter().find(|name| flags.is_given(name));
+        let cluster_id = id_flag.map(|name| u64::from_str_radix(flags.text(name), 16));
+        Ok(Self {
+            is_recorded: flags.is_given("history"),
+            is_external,
+            cluster_id: cluster_id.transpose().context("--cluster needs a hexadecimal ID")?,
+            directory: if directory.is_empty() { format!("linearizability-{id:08x}") } else { directory }
+                .into(),
+            workloads: choose(flags, "workloads", &Workload::ALL.map(|one| (one, one.name())))?,
+            length: Duration::from_secs(number("seconds", 1..=86_400)?),
+            members,
+            has_replicas: flags.is_set("replicas"),
+            servers,
+            server_flags: server_flags.to_vec(),
+            faults: faults(flags, members)?,
+            seed,
+            rate: match (flags.is_given("rate"), is_external) {
+                (true, _) => number("rate", 50..=10_000)? as u32,
+                (false, true) => 200,
+                (false, false) => 1_000,
+            },
+            prefix: format!("{}{id:08x}/", flags.text("prefix")),
+            planted: PLANTED.into_iter().filter(|name| flags.is_set(name)).collect(),
+            command: command(flags, seed, server_flags),
+        })
+    }
+
+    pub(crate) fn workloads(&self) -> &[Workload] {
+        self.workloads.as_deref().unwrap_or(&Workload::ALL)
+    }
+
+    pub(crate) fn plants(&self, mistake: &str) -> bool {
+        self.planted.contains(&mistake)
+    }
+}
+
+fn check_combination(flags: &Flags, server_flags: &[String]) -> Result<()> {
+    for name in flags.known().iter().map(|flag| flag.name).filter(|name| flags.is_given(name)) {
+        let is_own = FLAGS.iter().any(|own| own.name == name);
+        ensure!(!is_own || !flags.text(name).is_empty(), "--{name} is empty");
+        ensure!(name != "write-out", "this command has no --write-out; scripts can use its exit code");
+        if flags.is_given("history") {
+            ensure!(["history", "workloads"].contains(&name), "--{name} has no effect with --history");
+        } else if flags.is_given("endpoints") {
+            let chooses_no_faults = name == "faults" && flags.text(name) == "none";
+            ensure!(
+                !OWN_CLUSTER.contains(&name) || chooses_no_faults,
+                "--{name} has no effect with --endpoints, where you run the servers and inject the faults"
+            );
+        } else {
+            ensure!(is_own, "--{name} needs --endpoints");
+        }
+    }
+    match server_flags.first() {
+        Some(word) if !word.starts_with('-') => {
+            bail!("unexpected argument {word:?}; flags of the servers follow --")
+        }
+        Some(_) if flags.is_given("history") || flags.is_given("endpoints") => {
+            bail!("flags after -- have no effect, since this run starts no servers")
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The items that a flag names, in the order of `all`.
+fn choose<T: Copy>(flags: &Flags, flag: &str, all: &[(T, &str)]) -> Result<Option<Vec<T>>> {
+    if !flags.is_given(flag) || flags.text(flag) == "all" {
+        return Ok(None);
+    }
+    let words = flags.words(flag);
+    let names: Vec<&str> = all.iter().map(|(_, name)| *name).collect();
+    if let Some(unknown) = words.iter().find(|word| !names.contains(&word.as_str())) {
+        bail!("--{flag} has no {unknown:?}; choose from {}", names.join(", "));
+    }
+    let chosen = all.iter().filter(|(_, name)| words.iter().any(|word| word == name));
+    Ok(Some(chosen.map(|(item, _)| *item).collect()))
+}
+
+fn faults(flags: &Flags, members: usize) -> Result<Vec<Fault>> {
+    if flags.is_given("endpoints") || flags.text("faults") == "none" {
+        return Ok(Vec::new());
+    }
+    let mut faults = match choose(flags, "faults", &Fault::ALL)? {
+        Some(chosen) => match chosen.iter().find(|fault| fault.min_members() > members) {
+            Some(fault) => bail!("the fault {} needs {} members", fault.name(), fault.min_members()),
+            None => chosen,
+        },
+        None if flags.is_set("replicas") => vec![Fault::Kill, Fault::Pause, Fault::Partition, Fault::Compact],
+        None => Fault::ALL.map(|(fault, _)| fault).into(),
+    };
+    faults.retain(|fault| fault.min_members() <= members);
+    Ok(faults)
+}
+
+fn command(flags: &Flags, seed: u64, server_flags: &[String]) -> String {
+    let quoted = |word: &str| match word.chars().all(|c| c.is_ascii_alphanumeric() || "-_=,./:".contains(c)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', "'\\''")),
+    };
+    let mut words = vec!["cairn check linearizability".to_owned()];
+    words.push(if flags.is_given("endpoints") {
+        "--endpoints …".to_owned()
+    } else {
+        format!("--seed {seed}")
+    });
+    for Flag { name, kind, .. } in FLAGS.iter().filter(|flag| !["seed", "out"].contains(&flag.name)) {
+        match kind {
+            Kind::Bool => words.extend(flags.is_set(name).then(|| format!("--{name}"))),
+            _ => words.extend(flags.each(name).iter().map(|value| format!("--{name} {}", quoted(value)))),
+        }
+    }
+    words.extend(server_flags.first().map(|_| "--".to_owned()));
+    words.extend(server_flags.iter().map(|word| quoted(word)));
+    words.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn read(line: &str) -> Result<Options> {
+        static ETCDCTL: [Flag; 2] = [text("endpoints", ""), text("user", "")];
+        let mut flags = Flags::new(FLAGS.iter().chain(&ETCDCTL).collect());
+        let rest = flags.parse(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>()).unwrap();
+        Options::read(&flags, &rest)
+    }
+
+    #[test]
+    fn a_flag_without_an_effect_is_refused() {
+        for (wrong, right) in [
+            ("--user a:b", "--user a:b --endpoints x"),
+            ("--endpoints x --faults kill", "--endpoints x --faults none"),
+            ("--endpoints x -- --pre-vote", "-- --pre-vote"),
+            ("--history d --seconds 5", "--history d --workloads set"),
+            ("--members 1 --faults bridge", "--members 1"),
+            ("--members 1 --server a --server b", "--server a --server b"),
+            ("--workloads sets", "--workloads all"),
+            ("--workloads=", "--seed 0"),
+            ("--seconds 0", "--seconds 1"),
+            ("d", "--out d"),
+        ] {
+            assert!(read(wrong).is_err(), "{wrong}");
+            read(right).unwrap();
+        }
+    }
+
+    #[test]
+    fn the_printed_command_repeats_the_run_and_has_no_password() {
+        let first = read("--out d --faults pause,kill --serializable -- --pre-vote").unwrap();
+        let second = read(first.command.strip_prefix("cairn check linearizability").unwrap()).unwrap();
+        assert_eq!((first.seed, first.faults, first.command), (second.seed, second.faults, second.command));
+        assert!(!read("--endpoints x --user ann:secret").unwrap().command.contains("secret"));
+    }
+
+    #[test]
+    fn the_help_lists_all_workloads_and_faults() {
+        let help = DESCRIPTION.replace('\n', " ");
+        assert!(help.contains(&Workload::ALL.map(Workload::name).join(", ")));
+        assert!(help.contains(&Fault::ALL.map(|(_, name)| name).join(", ")));
+    }
+}

@@ -1,0 +1,165 @@
+//! Latency and throughput over time, as one SVG with the faults as bands.
+
+use judge::{Interval, Judgment, seconds};
+
+use super::escape;
+use crate::schedule::Fault;
+
+/// The edges of the plots. The names of faults are above the first.
+const LEFT: f64 = 52.0;
+const RIGHT: f64 = 1_020.0;
+const LATENCY_TOP: f64 = 70.0;
+const THROUGHPUT_TOP: f64 = 250.0;
+const HEIGHT: f64 = 145.0;
+const BOTTOM: f64 = THROUGHPUT_TOP + HEIGHT;
+/// Longer runs have wider intervals.
+const MAX_POINTS: u64 = 300;
+/// With more faults, their names appear only under the pointer.
+const MAX_LABELS: usize = 45;
+
+/// The class that gives a fault its color.
+pub(super) fn family(name: &str) -> &'static str {
+    match name.split('-').next() {
+        Some("kill") => "kill",
+        Some("pause") => "pause",
+        Some("compact" | "defrag" | "transfer" | "replace") => "upkeep",
+        _ => "network",
+    }
+}
+
+struct Point {
+    x: f64,
+    /// Sorted.
+    latencies: Vec<f32>,
+    /// Per second.
+    responses: f64,
+    errors: f64,
+}
+
+pub(super) fn draw(judgment: &Judgment) -> String {
+    let length = judgment.journal.stopped.max(judge::SECOND);
+    let x = |time: u64| LEFT + (RIGHT - LEFT) * time.min(length) as f64 / length as f64;
+    let points = points(judgment, length, x);
+    let mut svg = bands(judgment, x);
+
+    let decades = ["0.1 ms", "1 ms", "10 ms", "100 ms", "1 s", "10 s"];
+    svg += &grid(LATENCY_TOP, &decades.map(str::to_owned));
+    for (class, percent) in [("tail", 99), ("main", 50)] {
+        svg += &line(class, LATENCY_TOP, &points, |point| {
+            let latency = point.latencies.get(point.latencies.len() * percent / 100)?;
+            Some((f64::from(*latency).log10() + 4.0) / 5.0)
+        });
+    }
+    svg += &legend(LATENCY_TOP + 14.0, "Latency", "median", "99th percentile");
+
+    let step =
+        round_up(points.iter().map(|point| point.responses.max(point.errors)).fold(4.0, f64::max) / 4.0);
+    svg += &grid(THROUGHPUT_TOP, &[0.0, 1.0, 2.0, 3.0, 4.0].map(|times| (times * step).to_string()));
+    svg += &line("tail", THROUGHPUT_TOP, &points, |point| Some(point.errors / step / 4.0));
+    svg += &line("main", THROUGHPUT_TOP, &points, |point| Some(point.responses / step / 4.0));
+    svg += &legend(THROUGHPUT_TOP - 6.0, "Operations per second", "answered", "errors and timeouts");
+
+    for second in (0..=length / judge::SECOND).step_by(round_up((seconds(length) / 13.0).max(1.0)) as usize) {
+        svg += &format!(
+            "<text x={:.1} y={} text-anchor=middle>{second} s</text>",
+            x(second * judge::SECOND),
+            BOTTOM + 22.0
+        );
+    }
+    for finding in &judgment.findings {
+        let rule = finding.rule;
+        svg += &format!(
+            "<a href=#{rule}><circle cx={:.1} cy={} r=5 /><title>{rule}</title></a>",
+            x(finding.time),
+            LATENCY_TOP + HEIGHT + 8.0
+        );
+    }
+    format!(
+        "\n<div class=wide><svg viewBox='0 0 1060 425' role=img aria-label='Latency and throughput over time'>{svg}</svg></div>\
+         <p class=dim><i class=kill></i>SIGKILL <i class=pause></i>pause <i class=network></i>network \
+         <i class=upkeep></i>maintenance. Ticks are compactions, and red dots are violations. The clients limit their rate."
+    )
+}
+
+fn points(judgment: &Judgment, length: u64, x: impl Fn(u64) -> f64) -> Vec<Point> {
+    let intervals = length / Interval::LENGTH;
+    let merged = intervals.div_ceil(MAX_POINTS);
+    let width = merged * Interval::LENGTH;
+    let point = |number| {
+        let parts = judgment.traffic.intervals.range(number * merged..(number + 1) * merged);
+        let mut latencies: Vec<f32> = parts.clone().flat_map(|(_, part)| part.latencies.clone()).collect();
+        latencies.sort_unstable_by(f32::total_cmp);
+        Point {
+            x: x(number * width + width / 2),
+            responses: latencies.len() as f64 / seconds(width),
+            errors: parts.map(|(_, part)| part.errors).sum::<u64>() as f64 / seconds(width),
+            latencies,
+        }
+    };
+    (0..intervals / merged).map(point).collect()
+}
+
+fn bands(judgment: &Judgment, x: impl Fn(u64) -> f64) -> String {
+    let (compactions, faults): (Vec<_>, Vec<_>) =
+        judgment.journal.injections.iter().partition(|fault| fault.name == Fault::Compact.name());
+    let compactions = compactions.iter().filter(|one| one.error.is_none());
+    let ticks: String = compactions.map(|one| format!("M{:.1} {BOTTOM}v7", x(one.ended))).collect();
+    let mut svg = format!("<path class=tick d='{ticks}'/>");
+    let mut label = 0.0_f64;
+    for fault in &faults {
+        // A fault that has missed its aim may still have disturbed the clients.
+        let name = escape(&fault.name) + if fault.error.is_some() { " (tried)" } else { "" };
+        let left = x(fault.begun);
+        let width = (x(fault.ended) - left).max(if faults.len() > MAX_LABELS { 0.3 } else { 3.0 });
+        svg += &format!(
+            "<rect class={} x={left:.1} y={LATENCY_TOP} width={width:.1} height={}><title>{name} {}, {:.1} to {:.1} s</title></rect>",
+            family(&fault.name),
+            BOTTOM - LATENCY_TOP,
+            escape(&fault.target),
+            seconds(fault.begun),
+            seconds(fault.ended),
+        );
+        if faults.len() <= MAX_LABELS {
+            label = (left + width / 2.0).max(label + 17.0);
+            svg += &format!(
+                "<text transform='translate({label:.1} {}) rotate(-40)'>{name}</text>",
+                LATENCY_TOP - 4.0
+            );
+        }
+    }
+    svg
+}
+
+/// Horizontal lines with their labels, from the bottom up.
+fn grid(top: f64, labels: &[String]) -> String {
+    let lines = labels.iter().enumerate().map(|(at, label)| {
+        let y = top + HEIGHT * (1.0 - at as f64 / (labels.len() - 1) as f64);
+        format!("<path class=grid d='M{LEFT} {y:.1}H{RIGHT}'/><text x={} y={y:.1} dy=4 text-anchor=end>{label}</text>", LEFT - 6.0)
+    });
+    lines.collect()
+}
+
+/// `value` is from 0 to 1. The line has a gap where there is none.
+fn line(class: &str, top: f64, points: &[Point], value: impl Fn(&Point) -> Option<f64>) -> String {
+    let mut path = String::new();
+    let mut command = 'M';
+    for point in points {
+        let y = value(point).map(|value| top + HEIGHT * (1.0 - value.clamp(0.0, 1.0)));
+        path.extend(y.map(|y| format!("{command}{:.1} {y:.1}h0", point.x)));
+        command = if y.is_some() { 'L' } else { 'M' };
+    }
+    format!("<path class={class} d='{path}'/>")
+}
+
+fn legend(y: f64, title: &str, main: &str, tail: &str) -> String {
+    format!(
+        "<text class=legend x={LEFT} dx=4 y={y}>{title}<tspan class=main dx=12>— {main}</tspan>\
+         <tspan class=tail dx=12>— {tail}</tspan></text>"
+    )
+}
+
+/// The next of 1, 2, 3, 5, 10, 20 and so on.
+fn round_up(value: f64) -> f64 {
+    let decade = 10_f64.powi(value.log10().floor() as i32);
+    decade * [1.0, 2.0, 3.0, 5.0].into_iter().find(|factor| factor * decade >= value).unwrap_or(10.0)
+}

@@ -1,0 +1,75 @@
+//! Builds requests, and reads responses.
+
+use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::response_op::Response;
+use api::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+};
+use api::mvccpb::KeyValue;
+use bytes::Bytes;
+
+pub(crate) fn bytes(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+/// The end of the range of a prefix that ends with a slash.
+pub(crate) fn end_of(folder: &str) -> Bytes {
+    format!("{}0", folder.strip_suffix('/').expect("a folder ends with a slash")).into()
+}
+
+pub(crate) fn get(key: &str) -> RangeRequest {
+    RangeRequest { key: bytes(key), ..RangeRequest::default() }
+}
+
+pub(crate) fn list(folder: &str) -> RangeRequest {
+    RangeRequest { range_end: end_of(folder), ..get(folder) }
+}
+
+pub(crate) fn put(key: &str, value: &str) -> PutRequest {
+    PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() }
+}
+
+pub(crate) fn delete(key: &str) -> DeleteRangeRequest {
+    DeleteRangeRequest { key: bytes(key), ..DeleteRangeRequest::default() }
+}
+
+pub(crate) fn equals(key: &[u8], value: TargetUnion) -> Compare {
+    let target = match value {
+        TargetUnion::Version(_) => CompareTarget::Version,
+        TargetUnion::CreateRevision(_) => CompareTarget::Create,
+        TargetUnion::ModRevision(_) => CompareTarget::Mod,
+        TargetUnion::Value(_) => CompareTarget::Value,
+        TargetUnion::Lease(_) => CompareTarget::Lease,
+    };
+    Compare {
+        key: Bytes::copy_from_slice(key),
+        target: target.into(),
+        target_union: Some(value),
+        ..Compare::default()
+    }
+}
+
+pub(crate) fn txn(compare: Vec<Compare>, success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
+    let wrap = |all: Vec<Request>| all.into_iter().map(|one| RequestOp { request: Some(one) }).collect();
+    TxnRequest { compare, success: wrap(success), failure: wrap(failure) }
+}
+
+/// The keys that a transaction has read.
+pub(crate) fn found(response: TxnResponse) -> Vec<KeyValue> {
+    let ranges = response.responses.into_iter().map(|one| match one.response {
+        Some(Response::ResponseRange(range)) => range.kvs,
+        _ => Vec::new(),
+    });
+    ranges.flatten().collect()
+}
+
+pub(crate) fn revision(header: Option<ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}
+
+/// The number in a value. Anything else becomes -1, which no client writes, so that the judge reports it.
+pub(crate) fn number(text: &[u8]) -> i64 {
+    let digits = text.split(|byte| *byte == b' ').next().unwrap_or_default();
+    str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or(-1)
+}

@@ -1,0 +1,193 @@
+//! The phases of a run: start or reach the cluster, work under faults, read everything again, and clean up.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use api::etcdserverpb::DeleteRangeRequest;
+use client::Settings;
+use futures_util::future::{LocalBoxFuture, join_all};
+use judge::edn::{string, vector};
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::Cluster;
+use crate::nemesis::Nemesis;
+use crate::requests::{delete, end_of, get, list};
+use crate::run::{LIMIT, Run};
+use crate::worker::{PROCESSES, Worker};
+use crate::{Options, comparison, progress, workloads};
+
+/// Records a run on the cluster of `external`, or else on its own. It ends early when `interrupt` completes.
+///
+/// # Errors
+/// The cluster does not start or answer, or the files cannot be written.
+pub fn record<'a>(
+    options: &'a Options,
+    external: Option<Settings>,
+    interrupt: LocalBoxFuture<'a, ()>,
+) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(async move { LocalSet::new().run_until(session(options, external, interrupt)).await })
+}
+
+async fn session(
+    options: &Options,
+    external: Option<Settings>,
+    mut interrupt: LocalBoxFuture<'_, ()>,
+) -> Result<()> {
+    let is_used = options.directory.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    ensure!(
+        !is_used,
+        "{} is not empty; choose another --out, or judge it with --history",
+        options.directory.display()
+    );
+    let (run, cluster) = tokio::select! {
+        started = start(options, external) => started?,
+        () = &mut interrupt => bail!("interrupted"),
+    };
+    let cluster = cluster.as_ref();
+    announce(&run, cluster)?;
+    let mut clients = workloads::spawn(&run);
+    let result = tokio::select! {
+        () = work(&run, cluster, &mut clients) => Ok(()),
+        result = keep_writing(&run, cluster) => result,
+        () = interrupt => Err(anyhow!("the run was interrupted")),
+    };
+    run.stop();
+    if let Err(error) = result {
+        run.recorder.doubt(&format!("{error:#}"));
+    }
+    wait_for(&run, &mut clients).await;
+    match cluster {
+        Some(cluster) => cluster.record_exits(&run),
+        None => remove_keys(&run).await,
+    }
+    run.recorder.finish()
+}
+
+async fn start(options: &Options, external: Option<Settings>) -> Result<(Rc<Run>, Option<Cluster>)> {
+    if let Some(settings) = external {
+        // A URL can have a password.
+        let name = |endpoint: &String| endpoint.rsplit('@').next().unwrap_or_default().to_owned();
+        let names = settings.endpoints.iter().map(name).collect();
+        let run = Run::new(options, settings, names);
+        reach(&run).await?;
+        return Ok((run, None));
+    }
+    let cluster = Cluster::prepare(options)?;
+    let (names, endpoints) =
+        (0..cluster.size()).map(|index| (cluster.name(index), cluster.endpoint(index))).unzip();
+    let run = Run::new(options, Settings { endpoints, ..Settings::default() }, names);
+    cluster.boot(&run).await?;
+    Ok((run, Some(cluster)))
+}
+
+/// Checks that the user's endpoints belong to one cluster, in which the prefix is writable and unused. Some may be down.
+async fn reach(run: &Run) -> Result<()> {
+    let prefix = &run.options.prefix;
+    let ask = async |index| run.connect(index).await?.ask(get(prefix)).await;
+    let mut cluster = None;
+    for (index, result) in join_all((0..run.names.len()).map(ask)).await.into_iter().enumerate() {
+        let name = &run.names[index];
+        match result.map(|response| response.header.unwrap_or_default()) {
+            Ok(header) => {
+                let (id, first) = *cluster.get_or_insert((header.cluster_id, name));
+                ensure!(id == header.cluster_id, "{first} and {name} belong to different clusters");
+                let is_wanted = run.options.cluster_id.is_none_or(|wanted| wanted == id);
+                ensure!(is_wanted, "{name} belongs to cluster {id:x}, not to that of --cluster");
+                run.hints.revision.set(header.revision);
+            }
+            Err(error) if error.is(api::Error::PermissionDenied) => {
+                bail!("cannot read {prefix}: {error}; choose another --prefix")
+            }
+            Err(error) => {
+                let reason = client::explain(&run.settings, &run.settings.endpoints[index]).await;
+                progress(&reason.unwrap_or_else(|| format!("{name}: {error}")));
+            }
+        }
+    }
+    cluster.context("no endpoint is usable")?;
+    let unusable = |error| anyhow!("cannot write below {prefix}: {error}");
+    ensure!(run.ask_any(list(prefix)).await.map_err(unusable)?.count == 0, "{prefix} has keys already");
+    run.ask_any(delete(prefix)).await.map(drop).map_err(unusable)
+}
+
+fn announce(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
+    let Options { length, seed, prefix, command, faults, planted, .. } = &run.options;
+    let subject = cluster.map_or_else(|| run.names.join(", "), Cluster::describe);
+    let detail = match cluster {
+        Some(_) => format!("with --seed {seed}."),
+        None => format!("with keys below {prefix}. Inject your faults now."),
+    };
+    let setup = format!(
+        "{{:subject {}, :command {}, :servers {}, :workloads {}, :faults {}, :planted {}}}",
+        string(&subject),
+        string(command),
+        cluster.map_or(0, Cluster::size),
+        vector(run.options.workloads().iter().map(|workload| string(workload.name()))),
+        vector(faults.iter().map(|fault| string(fault.name()))),
+        vector(planted.iter().map(|name| string(name))),
+    );
+    run.recorder.start();
+    run.recorder.journal("setup", &setup);
+    run.recorder.flush()?;
+    progress(&format!("Testing {subject} for {} s, {detail}", length.as_secs()));
+    Ok(())
+}
+
+async fn work(run: &Rc<Run>, cluster: Option<&Cluster>, clients: &mut JoinSet<()>) {
+    let faults = async {
+        if let Some(cluster) = cluster
+            && let Err(error) = Nemesis::run(run, cluster).await
+        {
+            run.recorder.doubt(&format!("{error:#}"));
+            run.stop();
+        }
+    };
+    let load = async {
+        run.rest(run.options.length).await;
+        run.stop();
+        wait_for(run, clients).await;
+    };
+    tokio::join!(faults, load);
+    progress("Comparing the members, and judging.");
+    let mut worker = Worker::new(run, PROCESSES - 1, None);
+    workloads::set::read_all(&mut worker).await;
+    comparison::compare(&mut worker).await;
+}
+
+/// Writes the histories and prints the progress. Returns only with an error.
+async fn keep_writing(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
+    let mut printed = 0;
+    loop {
+        sleep(Duration::from_secs(1)).await;
+        cluster.inspect(|cluster| cluster.record_exits(run));
+        run.recorder.flush()?;
+        if printed < run.round(10) && !run.is_stopped() {
+            printed = run.round(10);
+            let now = run.recorder.now().as_secs_f64();
+            progress(&format!("{now:5.1} s  {} operations have succeeded", run.recorder.successes.get()));
+        }
+    }
+}
+
+/// Lets the clients complete their operations. What takes too long is left open, as if its client had died.
+async fn wait_for(run: &Run, clients: &mut JoinSet<()>) {
+    let all = async {
+        while let Some(result) = clients.join_next().await {
+            if let Err(error) = result {
+                run.recorder.doubt(&format!("a client failed: {error}"));
+            }
+        }
+    };
+    let _ = timeout(LIMIT, all).await;
+    clients.shutdown().await;
+}
+
+async fn remove_keys(run: &Run) {
+    let prefix = &run.options.prefix;
+    if let Err(error) = run.ask_any(DeleteRangeRequest { range_end: end_of(prefix), ..delete(prefix) }).await
+    {
+        run.recorder.doubt(&format!("the keys below {prefix} could not be removed: {error}"));
+    }
+}

@@ -1,0 +1,88 @@
+//! The result in words, for the terminal and the report.
+
+use judge::{Judgment, Verdict, seconds};
+
+use crate::schedule::Fault;
+
+/// The terminal shows no more violations, doubts or exits.
+const SHOWN: usize = 5;
+
+pub(crate) fn text(judgment: &Judgment) -> String {
+    let Judgment { journal, findings, doubts, .. } = judgment;
+    let mut lines = vec![String::new()];
+    for (workload, verdict, tally) in &judgment.workloads {
+        let succeeded = tally.reads + tally.writes;
+        lines.push(format!(
+            "{:<11} {:<10} {succeeded:>7} succeeded, {} failed, {} unknown",
+            workload.name(),
+            word(*verdict),
+            tally.failed,
+            tally.unknown
+        ));
+    }
+    lines.push(String::new());
+    lines.extend(facts(judgment));
+    for exit in journal.exits.iter().take(SHOWN) {
+        lines.push(format!(
+            "{} exited by itself at {:.1} s ({}). Its log ends:",
+            exit.node,
+            seconds(exit.time),
+            exit.status
+        ));
+        lines.extend(exit.log.lines().map(|line| format!("    {line}")));
+    }
+    lines.push(headline(judgment));
+    for finding in findings.iter().take(SHOWN) {
+        lines.push(format!("  {} at {:.1} s: {}", finding.rule, seconds(finding.time), finding.reason));
+    }
+    let later: Vec<_> = findings.iter().skip(SHOWN).map(|finding| finding.rule).collect();
+    lines.extend(later.first().map(|_| format!("  and later: {}", later.join(", "))));
+    let also = if findings.is_empty() { "" } else { "also, " };
+    lines.extend(doubts.iter().take(SHOWN).map(|doubt| format!("  {also}{doubt}")));
+    lines
+        .extend((doubts.len() > SHOWN).then(|| format!("  and {} more in the report", doubts.len() - SHOWN)));
+    lines.join("\n") + "\n"
+}
+
+pub(crate) fn word(verdict: Verdict) -> &'static str {
+    match verdict {
+        Verdict::Valid => "ok",
+        Verdict::Violation => "VIOLATION",
+        Verdict::Unknown => "undecided",
+    }
+}
+
+pub(crate) fn headline(judgment: &Judgment) -> String {
+    let succeeded = judgment.workloads.iter().map(|(_, _, tally)| tally.reads + tally.writes).sum();
+    match judgment.verdict {
+        Verdict::Valid => format!("No violation in {}", counted(succeeded, "operation")),
+        Verdict::Violation => {
+            format!("Found {} of violation", counted(judgment.findings.len() as u64, "kind"))
+        }
+        Verdict::Unknown => "No verdict".to_owned(),
+    }
+}
+
+/// What was injected and compared, in sentences.
+pub(crate) fn facts(judgment: &Judgment) -> Vec<String> {
+    let Judgment { journal, traffic, agreeing, .. } = judgment;
+    let compactions = journal.effective().filter(|fault| fault.name == Fault::Compact.name()).count() as u64;
+    let faults = journal.effective().count() as u64 - compactions;
+    let injected = match journal.faults.is_empty() {
+        true => "The command injected no faults.".to_owned(),
+        false => {
+            format!("{} and {} took effect.", counted(faults, "fault"), counted(compactions, "compaction"))
+        }
+    };
+    let outage = seconds(traffic.longest_outage(0, journal.stopped, journal.stopped));
+    let mut facts = vec![format!("{injected} The longest time without a write was {outage:.1} s.")];
+    if *agreeing > 1 {
+        facts.push(format!("At the end, {agreeing} members had the same revision and hash."));
+    }
+    facts.extend_from_slice(&journal.notes);
+    facts
+}
+
+pub(crate) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}

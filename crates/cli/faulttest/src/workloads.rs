@@ -1,0 +1,103 @@
+//! The clients of each workload. The crate `judge` describes the operations that they record.
+
+mod appends;
+mod keys;
+mod leases;
+mod registers;
+pub(crate) mod set;
+mod tenures;
+mod watchers;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use judge::Workload;
+use tokio::task::JoinSet;
+
+use crate::run::Run;
+use crate::worker::{BURST, PROCESSES, Pace, Worker};
+
+type Role = fn(Worker, Workload) -> LocalBoxFuture<'static, ()>;
+
+/// Each role has one client for each member. Some only read, since a writer is soon blocked on a member that is cut off.
+fn roles(workload: Workload) -> &'static [Role] {
+    match workload {
+        Workload::Registers => &[
+            |worker, _| Box::pin(registers::run(worker, true)),
+            |worker, _| Box::pin(registers::run(worker, false)),
+        ],
+        Workload::Appends => &[
+            |worker, _| Box::pin(appends::run(worker, true)),
+            |worker, _| Box::pin(appends::run(worker, false)),
+        ],
+        Workload::Locks => &[|worker, kind| Box::pin(tenures::compete(worker, kind))],
+        Workload::Elections => &[
+            |worker, kind| Box::pin(tenures::compete(worker, kind)),
+            |worker, _| Box::pin(tenures::observe(worker)),
+        ],
+        Workload::Watches => &[
+            |worker, _| Box::pin(keys::write(worker)),
+            |worker, kind| Box::pin(watchers::resume(worker, kind)),
+        ],
+        Workload::Set => &[|worker, _| Box::pin(set::run(worker))],
+        Workload::Leases => {
+            &[|worker, _| Box::pin(leases::hold(worker)), |worker, _| Box::pin(leases::read(worker))]
+        }
+        Workload::Kubernetes => &[
+            |worker, _| Box::pin(keys::update(worker)),
+            |worker, kind| Box::pin(watchers::resume(worker, kind)),
+            |worker, _| Box::pin(watchers::explore(worker)),
+            |worker, _| Box::pin(watchers::outlast_faults(worker, false)),
+            |worker, _| Box::pin(watchers::outlast_faults(worker, true)),
+        ],
+    }
+}
+
+/// Starts all clients. They return soon after the run has stopped.
+pub(crate) fn spawn(run: &Rc<Run>) -> JoinSet<()> {
+    let workloads = run.options.workloads();
+    // The time of the search grows exponentially with the number of concurrent operations.
+    let copies = run.served().len().clamp(3, 5);
+    let count = copies * workloads.iter().map(|workload| roles(*workload).len()).sum::<usize>();
+    let window = Duration::from_secs(count as u64) * BURST / run.options.rate;
+    let mut clients = JoinSet::new();
+    for (place, &workload) in (0..).zip(workloads) {
+        let pace = Pace { window, offset: window * place / workloads.len() as u32 };
+        for role in roles(workload).iter().flat_map(|role| std::iter::repeat_n(role, copies)) {
+            clients.spawn_local(role(Worker::new(run, clients.len() as u64, Some(pace)), workload));
+        }
+    }
+    clients
+}
+
+/// Puts the current revision into the histories that judge revisions, also while the clients are held.
+pub(crate) async fn record_revision(run: &Rc<Run>) {
+    let mut worker = Worker::new(run, PROCESSES - 1, None);
+    for &workload in run.options.workloads().iter().filter(|workload| workload.has_watches()) {
+        keys::read(&mut worker, &keys::current(run, workload)).await;
+    }
+}
+
+/// The keys and the file of a workload for a few seconds.
+#[derive(Clone, PartialEq, Eq)]
+struct Round {
+    folder: String,
+    file: String,
+}
+
+impl Round {
+    fn new(run: &Run, workload: Workload, number: u64) -> Self {
+        let name = format!("{}/{number}", workload.name());
+        Self { folder: run.key(&format!("{name}/")), file: format!("{name}.edn") }
+    }
+
+    fn key(&self, name: impl std::fmt::Display) -> String {
+        format!("{}{name}", self.folder)
+    }
+
+    /// The number in the name of a key.
+    fn number_of(&self, key: &[u8]) -> i64 {
+        crate::requests::number(key.strip_prefix(self.folder.as_bytes()).unwrap_or_default())
+    }
+}

@@ -1,0 +1,218 @@
+//! The clients that watch the keys of `keys`. Each watch has a stream of its own, and is one operation.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::Method;
+use api::etcdserverpb::watch_request::RequestUnion::{CancelRequest, CreateRequest, ProgressRequest};
+use api::etcdserverpb::{
+    WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
+use api::mvccpb::event::EventType;
+use client::{Answers, Error};
+use futures_util::stream;
+use judge::Workload;
+use judge::edn::vector;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+
+use super::Round;
+use super::keys::{current, fields, read};
+use crate::requests::{bytes, end_of, revision};
+use crate::run::{Connection, LIMIT, Run};
+use crate::worker::Undone::Failed;
+use crate::worker::{Worker, done};
+
+/// The interval of progress requests.
+const POLL: Duration = Duration::from_millis(100);
+/// The number of additional watches that fill the buffers of a stream which is not read.
+const BALLAST: usize = 40;
+/// How long such a stream is not read.
+const STALL: Duration = Duration::from_millis(1_500);
+/// The watch ID of a response to a progress request.
+const WHOLE_STREAM: i64 = -1;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Style {
+    Plain,
+    AsksProgress,
+    /// The client stops reading for a while.
+    Slow,
+    /// The watch is created on a stream that the client has stopped reading.
+    SlowFromStart,
+}
+
+struct Plan<'a> {
+    round: &'a Round,
+    /// The revision before the first that it asks for.
+    after: i64,
+    style: Style,
+    length: Duration,
+    is_over: &'a dyn Fn() -> bool,
+}
+
+/// Lists, and then continues each watch where the last one ended, on any member. It lists again after a compaction.
+pub(super) async fn resume(mut worker: Worker, workload: Workload) {
+    let mut last = None;
+    while !worker.run.is_stopped() {
+        let round = current(&worker.run, workload);
+        let served = worker.run.served();
+        worker.pinned = Some(served.start + worker.random.below(served.len()));
+        last = match last.filter(|_| !worker.random.one_in(4)) {
+            None => read(&mut worker, &round).await,
+            Some(after) => {
+                let style = worker.random.pick(&[Style::Plain, Style::AsksProgress]);
+                let length = worker.between(100, 1_500);
+                watch(&mut worker, Plan { round: &round, after, style, length, is_over: &|| false }).await
+            }
+        };
+    }
+}
+
+/// Watches from around the compacted and the current revision, sometimes slowly.
+pub(super) async fn explore(mut worker: Worker) {
+    while !worker.run.is_stopped() {
+        let round = current(&worker.run, Workload::Kubernetes);
+        let compacted = worker.run.hints.compacted.get();
+        let newest = worker.run.hints.revision.get();
+        let distance = worker.random.below(200);
+        let (start, style) = worker.random.weighted(&[
+            (8, (compacted, Style::Plain)),
+            (2, (compacted - 1, Style::Plain)),
+            (3, (newest - distance, Style::AsksProgress)),
+            (3, (newest + distance, Style::Plain)),
+            (1, (newest, Style::Slow)),
+            (1, (newest, Style::SlowFromStart)),
+        ]);
+        // A watch from far back makes the server read everyone's history.
+        let after = start.max(newest - 2_000).max(1) - 1;
+        let length = worker.between(200, 700);
+        watch(&mut worker, Plan { round: &round, after, style, length, is_over: &|| false }).await;
+    }
+}
+
+/// Keeps a watch open from before a fault until the cluster has recovered, from the current or a distant future revision.
+pub(super) async fn outlast_faults(mut worker: Worker, is_future: bool) {
+    let run = Rc::clone(&worker.run);
+    // With no more members than clients, each member always has both kinds.
+    worker.pinned = (run.served().len() <= 5).then(|| worker.endpoint());
+    while !run.is_stopped() {
+        let round = current(&run, Workload::Kubernetes);
+        let turn = run.hints.turn.get();
+        let after = run.hints.revision.get() + if is_future { 1_000_000 } else { 0 };
+        let is_over = || match is_future {
+            true => current(&run, Workload::Kubernetes) != round,
+            false => run.hints.turn.get() != turn,
+        };
+        let length = Duration::from_secs(40);
+        watch(&mut worker, Plan { round: &round, after, style: Style::Plain, length, is_over: &is_over })
+            .await;
+    }
+}
+
+/// Records a watch. Returns the revision up to which it has seen everything; none if the next one is compacted.
+async fn watch(worker: &mut Worker, plan: Plan<'_>) -> Option<i64> {
+    let run = Rc::clone(&worker.run);
+    let mut received = Received { items: Vec::new(), position: Some(plan.after), last_event: 0 };
+    let work = async |to: Connection| {
+        follow(&run, &to, &plan, &mut received).await.map_err(Failed)?;
+        done(vector(&received.items))
+    };
+    worker.operate(&plan.round.file, "watch", &plan.after.to_string(), work).await;
+    if run.options.is_external {
+        // With authentication, each stream costs the server a login.
+        run.rest(Duration::from_secs(1)).await;
+    }
+    received.position
+}
+
+async fn follow(run: &Run, to: &Connection, plan: &Plan<'_>, received: &mut Received) -> Result<(), Error> {
+    let (requests, mut queue) = mpsc::unbounded_channel();
+    let send = |request| _ = requests.send(WatchRequest { request_union: Some(request) });
+    let create = |start_revision| {
+        send(CreateRequest(WatchCreateRequest {
+            key: bytes(&plan.round.folder),
+            range_end: end_of(&plan.round.folder),
+            start_revision,
+            prev_kv: plan.style != Style::AsksProgress,
+            progress_notify: true,
+            ..WatchCreateRequest::default()
+        }));
+    };
+    let start = if run.options.plants("from-now") { 0 } else { plan.after + 1 };
+    let mut ballast = if matches!(plan.style, Style::Slow | Style::SlowFromStart) { BALLAST } else { 0 };
+    (0..ballast).for_each(|_| create(0));
+    if plan.style != Style::SlowFromStart {
+        create(start);
+    }
+    let opening =
+        to.client.open(Method::Watch, stream::poll_fn(move |context| queue.poll_recv(context)), false);
+    let mut responses: Answers<WatchResponse> = timeout(LIMIT, opening).await.unwrap_or(Err(Error::Late))?;
+    let mut length = plan.length;
+    if ballast > 0 {
+        run.rest(STALL).await;
+        if plan.style == Style::SlowFromStart {
+            create(start);
+        }
+        run.rest(STALL / 5).await;
+        length += STALL / 2;
+    }
+
+    let until = Instant::now() + length;
+    let mut next_request = Instant::now();
+    let mut id = None;
+    while Instant::now() < until && !run.is_stopped() && !(plan.is_over)() {
+        if plan.style == Style::AsksProgress && id.is_some() && Instant::now() >= next_request {
+            send(ProgressRequest(WatchProgressRequest {}));
+            next_request = Instant::now() + POLL;
+        }
+        let Ok(next) = timeout(POLL, responses.message()).await else { continue };
+        let Ok(Some(response)) = next else { break };
+        // Watches are created in the order of their requests.
+        if response.created && ballast > 0 {
+            ballast -= 1;
+            send(CancelRequest(WatchCancelRequest { watch_id: response.watch_id }));
+            continue;
+        }
+        id = id.or(response.created.then_some(response.watch_id));
+        if id.is_some_and(|id| [id, WHOLE_STREAM].contains(&response.watch_id)) {
+            received.add(plan.round, &response);
+            run.hints.compacted.update(|known| known.max(response.compact_revision));
+            if response.canceled {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+struct Received {
+    items: Vec<String>,
+    position: Option<i64>,
+    last_event: i64,
+}
+
+impl Received {
+    fn add(&mut self, round: &Round, response: &WatchResponse) {
+        for (at, event) in response.events.iter().enumerate() {
+            let Some(kv) = &event.kv else { continue };
+            if at == 0 && kv.mod_revision == self.last_event {
+                self.items.push(format!("[:split {}]", kv.mod_revision));
+            }
+            let change = fields(round, kv, event.r#type() == EventType::Put);
+            self.items.push(match &event.prev_kv {
+                Some(previous) => format!("[{change} [{}]]", fields(round, previous, true)),
+                None => format!("[{change}]"),
+            });
+            self.last_event = kv.mod_revision;
+            self.position = self.position.max(Some(kv.mod_revision));
+        }
+        if response.compact_revision > 0 {
+            self.items.push(format!("[:compacted {}]", response.compact_revision));
+            self.position = None;
+        } else if response.events.is_empty() && !response.created && !response.canceled {
+            self.items.push(format!("[:progress {}]", revision(response.header)));
+            self.position = self.position.max(Some(revision(response.header)));
+        }
+    }
+}
