@@ -53,7 +53,11 @@ test('the report explains a violation, offline and on any screen', async (t) => 
     assert.ok(text.includes(part), `${part} is not in ${text}`);
   }
   assert.equal(await page.locator('img').count(), 0);
-  assert.deepEqual(await page.locator('#stale-read code').allInnerTexts(), ['write 7 → ok', 'write 8 → ok', 'read → 7']);
+  assert.deepEqual(await page.locator('#stale-read code').allInnerTexts(), [
+    'write 7 → ok',
+    'write 8 → ok',
+    'read → 7',
+  ]);
   for (const shape of ['rect.pause', 'path.main >> nth=0', 'path.main >> nth=1', '.culprit']) {
     assert.ok(((await page.locator(shape).boundingBox())?.width ?? 0) > 50, shape);
   }

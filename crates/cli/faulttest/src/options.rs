@@ -13,6 +13,7 @@ use crate::schedule::Fault;
 /// The text of `--help`.
 pub const DESCRIPTION: &str = "\
 Starts a cluster of real processes, injects faults while clients work on it, and checks every response.
+Flags after -- go to the servers.
 With --endpoints, it uses your cluster instead: it injects no faults, and removes its keys at the end.
 The exit code is 0 for no violation, 1 for a violation, and 2 for no verdict or an error.
 

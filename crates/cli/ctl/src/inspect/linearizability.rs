@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::signals::Signals;
 
 pub(crate) const COMMAND: Command = Command {
-    usage: "linearizability [flags] [-- <server flags>]",
+    usage: "linearizability",
     short: "Runs a Jepsen-style test, and writes a report",
     long: faulttest::DESCRIPTION,
     example: faulttest::EXAMPLES,
