@@ -8,7 +8,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use go::flags::Flags;
-use rig::Launch;
+use rig::{Launch, Process, Signal};
+use rustix::process::{Pid, kill_process_group};
 
 /// Its value is the process ID of the command.
 pub(crate) const FLAG: &str = "server-of";
@@ -28,11 +29,19 @@ pub fn become_server(flags: &Flags, line: &[String]) -> Result<()> {
         return Ok(());
     };
     #[cfg(target_os = "linux")]
-    rustix::process::set_parent_process_death_signal(Some(rig::Signal::KILL))?;
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     ensure!(u64::from(std::os::unix::process::parent_id()) == flags.uint(FLAG), "the run is over");
     // In a group of its own, it does not receive the terminal's Ctrl-C, which would look like a crash.
     let error = command(program.as_ref()).args(arguments).process_group(0).exec();
     Err(error).with_context(|| format!("cannot run {program}"))
+}
+
+/// Sends a signal to a server and its children, since `--server` may name a script that does not `exec`.
+pub(crate) fn signal(process: &Process, signal: Signal) -> Result<()> {
+    let group = Pid::from_raw(process.id().cast_signed()).context("a process has an ID")?;
+    // A server that has only just been started has no group yet.
+    let _ = kill_process_group(group, signal);
+    process.signal(signal)
 }
 
 /// A server without the variables that configure the user's real one, such as its data directory or its backups.

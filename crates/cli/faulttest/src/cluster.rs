@@ -196,7 +196,7 @@ impl Cluster {
         for (index, node) in self.nodes.iter().enumerate() {
             let Server { path, flags, .. } = self.server(index);
             match &mut *node.process.borrow_mut() {
-                Some(process) => process.signal(Signal::CONT)?,
+                Some(process) => child::signal(process, Signal::CONT)?,
                 stopped => *stopped = Some(child::wrap(node.settings.borrow().launch(path, flags))?.spawn()?),
             }
         }
@@ -211,7 +211,7 @@ impl Cluster {
         indexes.iter().try_for_each(|&index| {
             let process = self.nodes[index].process.borrow();
             let running = process.as_ref().filter(|process| process.ended().is_none());
-            running.context("the server was not running")?.signal(signal)
+            child::signal(running.context("the server was not running")?, signal)
         })
     }
 
@@ -263,6 +263,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        (0..self.size()).for_each(|index| drop(self.signal(&[index], Signal::KILL)));
         self.nodes.clear();
         let _ = std::fs::remove_dir_all(&self.data);
     }

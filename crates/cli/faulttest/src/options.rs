@@ -48,6 +48,9 @@ pub static FLAGS: [Flag; 15] = [
 /// The flags that describe servers of the run's own.
 const OWN_CLUSTER: [&str; 4] = ["members", "server", "faults", "replicas"];
 
+/// Server flags that would turn the faults against real data.
+const PLACES: [&str; 4] = ["data-dir", "wal-dir", "config-file", "initial-cluster"];
+
 /// The mistakes that clients can make on purpose: reads ask no leader, holders of a lock write without comparing their
 /// token, and watchers do not say what they have seen.
 const PLANTED: [&str; 3] = ["serializable", "unguarded", "from-now"];
@@ -149,6 +152,13 @@ fn check_combination(flags: &Flags, server_flags: &[String]) -> Result<()> {
             ensure!(is_own, "--{name} needs --endpoints");
         }
     }
+    for word in server_flags.iter().filter(|word| word.starts_with('-')) {
+        let name = word.trim_start_matches('-').split('=').next().unwrap_or_default();
+        ensure!(
+            !PLACES.contains(&name),
+            "the servers cannot have --{name}: the run chooses their files and peers"
+        );
+    }
     match server_flags.first() {
         Some(word) if !word.starts_with('-') => {
             bail!("unexpected argument {word:?}; flags of the servers follow --")
@@ -237,6 +247,7 @@ mod tests {
             ("--workloads=", "--seed 0"),
             ("--seconds 0", "--seconds 1"),
             ("d", "--out d"),
+            ("-- --data-dir=/var/lib/etcd", "-- --initial-cluster-token=data-dir"),
         ] {
             assert!(read(wrong).is_err(), "{wrong}");
             read(right).unwrap();
