@@ -149,11 +149,14 @@ impl<'a> Nemesis<'a> {
             Fault::KillCompact => {
                 // Without later writes, the member must recover its revision although no key has it.
                 run.hints.is_held.set(true);
-                self.ask(target, put(&run.key("last"), "")).await?;
+                let written = revision(self.ask(target, put(&run.key("last"), "")).await?.header);
+                self.compact(target, written, true).await?;
                 sleep(POLL).await;
                 let last = revision(self.ask(target, delete(&run.key("last"))).await?.header);
                 workloads::record_revision(run).await;
-                self.compact(target, last).await?;
+                // The response comes before the work, which is short since little is left.
+                self.compact(target, last, false).await?;
+                sleep(Duration::from_millis(random.below(100))).await;
                 return cluster.kill(run, targets);
             }
             Fault::Pause | Fault::PauseLeader | Fault::PauseAll => {
@@ -286,13 +289,18 @@ impl<'a> Nemesis<'a> {
             let at = if at_deletion { run.hints.deleted.get() } else { revision(status.header) - distance };
             if self.may_compact.get() && at > run.hints.compacted.get() {
                 let begun = run.recorder.now();
-                self.record(Fault::Compact, &format!("revision {at}"), begun, self.compact(index, at).await);
+                self.record(
+                    Fault::Compact,
+                    &format!("revision {at}"),
+                    begun,
+                    self.compact(index, at, true).await,
+                );
             }
         }
     }
 
-    async fn compact(&self, index: usize, revision: i64) -> Result<()> {
-        self.ask(index, CompactionRequest { revision, physical: true }).await?;
+    async fn compact(&self, index: usize, revision: i64, physical: bool) -> Result<()> {
+        self.ask(index, CompactionRequest { revision, physical }).await?;
         self.run.hints.compacted.update(|known| known.max(revision));
         Ok(())
     }

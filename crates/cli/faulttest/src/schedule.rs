@@ -11,7 +11,7 @@ pub(crate) enum Fault {
     KillAll,
     /// Kills a member while it defragments.
     KillDefrag,
-    /// Kills a member just after it has compacted all history.
+    /// Kills a member while it compacts all history, or just after.
     KillCompact,
     Pause,
     PauseLeader,
