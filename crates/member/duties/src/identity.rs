@@ -173,7 +173,7 @@ impl Identity {
                 }
                 Err(refusal)
             }
-            Verdict::Admit | Verdict::Wait | Verdict::Stop(_) | Verdict::RefuseRestore => {
+            Verdict::Admit | Verdict::Wait | Verdict::Exit | Verdict::Stop(_) | Verdict::RefuseRestore => {
                 self.objections.remove(&from);
                 self.confirm(from, origin);
                 // A member that joins meets its peers before it knows them as members.

@@ -59,7 +59,7 @@ pub fn take_over_database(
         let (_machine, shared) = Machine::open(backend, Options::default())?;
         let state = Some(backup::state_digest(&shared).map_err(Failure::Store)?);
         let revision = shared.store.current_revision();
-        Origin { parent: None, state, revision, unconfirmed: Default::default() }.write(new)?;
+        Origin { state, revision, ..Origin::default() }.write(new)?;
         (meta, shared.store.hash_kv(0).map_err(Failure::Store)?)
     };
     let member_id = founder.member.id;

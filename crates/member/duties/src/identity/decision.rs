@@ -70,6 +70,8 @@ pub enum Verdict {
     Refuse(Refusal),
     /// This member must not begin to serve until there is other evidence.
     Wait,
+    /// The same for one that accepts clients already. Its next start waits.
+    Exit,
     /// This member must not serve with its data.
     Stop(Stop),
     /// This directory was restored alone, and would begin a second cluster on the same machines.
@@ -120,6 +122,7 @@ pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> Verdict
         Machine(other) if !other.is_rival(view)                       => Admit,
         Machine(other) if other.is_recovering()                       => Wait,
         Machine(other) if other.outranks(view)                        => Verdict::Stop(Stop::OtherCluster),
+        Machine(other) if other.overlooks_this_member(view)           => Verdict::Exit,
         Machine(_)                                                    => Wait,
         Failover { predecessor, .. } if !own.may_be(predecessor)      => Admit,
         Failover { .. } if planted::is("drill-stops-the-cluster")     => Verdict::Stop(Stop::Replaced),

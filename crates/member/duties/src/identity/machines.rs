@@ -65,10 +65,11 @@ pub(super) async fn wait_until_recovered(host: &impl IdentityHost) {
 /// Asks the other machines once, unless there are as many connected members.
 pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<Conflict> {
     let addresses = addresses(host);
+    let is_open = host.phases().identified.is_set();
     let cluster = host.cluster();
     let runs = |id: &&u64| **id == host.id() || host.connected_for(**id).is_some();
     let is_complete = cluster.members.keys().filter(runs).count() >= addresses.len();
-    if is_complete && host.raft().leader() != 0 && host.phases().identified.is_set() {
+    if is_complete && host.raft().leader() != 0 && is_open {
         return None;
     }
     let responses = join_all(addresses.iter().map(|url| ask(host, url, Signing::Unsigned, limit))).await;
@@ -89,13 +90,21 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
     let has_join = !host.settings().join.is_empty();
     let mut conflict = None;
     for (url, theirs) in urls.into_iter().zip(&responding) {
-        let machine = super::Machine { url, theirs, own, responding: &responding, is_named, has_join };
+        let machine =
+            super::Machine { url, theirs, own, responding: &responding, is_named, has_join, is_open };
         let reason = || advice(host, url, own, theirs);
         match judge(host, Evidence::Machine(machine)) {
             Verdict::Admit | Verdict::Refuse(_) => {}
             Verdict::Wait => {
-                let reason = format!("{url} runs another cluster, which stops once it reaches this one");
+                let reason =
+                    format!("{url} runs another cluster, which stops once it reaches a majority of this one");
                 conflict = Some(Conflict::Undecided(reason));
+            }
+            Verdict::Exit => {
+                let reason = format!(
+                    "{url} serves another cluster, and this one has no quorum. Start all of its members"
+                );
+                return Some(Conflict::Lost(reason));
             }
             // The operator may have yet to stop the old cluster.
             Verdict::RefuseRestore if theirs.origin.state != own.origin.state && has_join => {

@@ -46,6 +46,8 @@ pub struct Machine<'a> {
     pub is_named: bool,
     /// They are those of `--join`.
     pub has_join: bool,
+    /// This member may have opened its ports for clients.
+    pub is_open: bool,
 }
 
 /// The claim of a cluster to its machines. The fields are compared in this order.
@@ -133,10 +135,21 @@ impl Machine<'_> {
     }
 
     pub(super) fn outranks(&self, view: View<'_>) -> bool {
+        let (ours, has_quorum) = self.our_side(view);
+        Rank::of(&self.their_side(view), true) > Rank::of(&ours, has_quorum)
+    }
+
+    /// True if it serves because this cluster has no quorum. With the next vote, this member would accept writes beside it.
+    pub(super) fn overlooks_this_member(&self, view: View<'_>) -> bool {
+        self.is_open && self.serves() && !self.our_side(view).1
+    }
+
+    /// The running processes of this cluster, and whether they are a quorum.
+    fn our_side(&self, view: View<'_>) -> (Vec<&Description>, bool) {
         let is_ours = |other: &&Description| voters(other) > 0 && !self.is_other_cluster(view, other);
         let ours: Vec<_> = self.responding.iter().filter(is_ours).chain([self.own]).collect();
         let has_quorum = view.has_leader || ours.len() >= majority(voters(self.own));
-        Rank::of(&self.their_side(view), true) > Rank::of(&ours, has_quorum)
+        (ours, has_quorum)
     }
 
     fn their_side(&self, view: View<'_>) -> Vec<&Description> {

@@ -175,7 +175,9 @@ fn meet(ours: &[Description], theirs: &[Description]) -> Verdict {
     let view =
         View { cluster_id: own.known.cluster_id, urls: &cluster.members[&1].peer_urls, ..view(&cluster) };
     let responding = &[&ours[1..], theirs].concat();
-    let machine = Machine { url: "", theirs: &theirs[0], own, responding, is_named: true, has_join: true };
+    let is_open = own.standing.as_ref().is_some_and(|standing| standing.serves_for.is_some());
+    let machine =
+        Machine { url: "", theirs: &theirs[0], own, responding, is_named: true, has_join: true, is_open };
     decide(
         &Identity::new(own.origin.clone(), false, DirectoryIds::default()),
         view,
@@ -202,6 +204,7 @@ fn of_two_clusters_on_the_same_machines_one_gives_way() {
         ("restored", "voters=3 running=2 serves=100", (stop, Wait)),
         ("restored", "voters=3 running=1 serves=100", (Admit, stop)),
         ("restored voters=3 running=1", "voters=3 running=1", (Admit, Admit)),
+        ("voters=3 running=1 serves=1", "revision=1 serves=1", (Verdict::Exit, Admit)),
         ("restored new", "stranger serves=100", (Admit, Admit)),
     ] {
         let (ones, others) = (side(one, 10), side(other, 20));

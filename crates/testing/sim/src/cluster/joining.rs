@@ -248,11 +248,17 @@ impl JoinDriver<'_> {
         if !self.world.has_histories() {
             return Some(CLUSTER);
         }
+        self.world.slots[machine].disk = self.world.slots[machine].disk.restart();
         let mut members = self.world.slots.iter().filter_map(|slot| Some((slot.history, slot.member()?)));
         let (history, peer) =
             members.find(|(_, peer)| peer.shared().cluster.get().members.contains_key(&id))?;
         let cluster_id = peer.engine.cluster_id();
-        peer.duties.identity.lock().origin().write(&data_dir(&self.world.slots[machine].disk)).ok()?;
+        peer.duties
+            .identity
+            .lock()
+            .origin()
+            .write(&data_dir(&self.world.slots[machine].disk))
+            .expect("a new disk works");
         self.world.slots[machine].history = history;
         self.world.enter_history(machine);
         Some(cluster_id)
