@@ -74,12 +74,14 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
     }
     let responses = join_all(addresses.iter().map(|url| ask(host, url, Signing::Unsigned, limit))).await;
     let own = &describe(host);
-    let is_named = addresses.iter().any(|url| host.settings().peer_urls.contains(url))
-        || responses.iter().flatten().any(|response| response.process == own.process);
+    let mut own_addresses = host.settings().peer_urls.clone();
     let mut urls = Vec::new();
     let mut responding: Vec<Description> = Vec::new();
     for (url, response) in addresses.iter().zip(responses) {
         let Some(response) = response else { continue };
+        if response.process == own.process {
+            own_addresses.push(url.clone());
+        }
         // Several addresses may lead to one process.
         let is_known = responding.iter().chain([own]).any(|other| other.process == response.process);
         if response.process.is_none() || !is_known {
@@ -90,8 +92,15 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
     let has_join = !host.settings().join.is_empty();
     let mut conflict = None;
     for (url, theirs) in urls.into_iter().zip(&responding) {
-        let machine =
-            super::Machine { url, theirs, own, responding: &responding, is_named, has_join, is_open };
+        let machine = super::Machine {
+            url,
+            theirs,
+            own,
+            responding: &responding,
+            own_addresses: &own_addresses,
+            has_join,
+            is_open,
+        };
         let reason = || advice(host, url, own, theirs);
         match judge(host, Evidence::Machine(machine)) {
             Verdict::Admit | Verdict::Refuse(_) => {}

@@ -42,9 +42,9 @@ pub struct Machine<'a> {
     pub own: &'a Description,
     /// The responses of all other processes at these addresses.
     pub responding: &'a [Description],
-    /// One of the addresses leads to this member.
-    pub is_named: bool,
-    /// They are those of `--join`.
+    /// Those of the addresses that lead to this member.
+    pub own_addresses: &'a [String],
+    /// The addresses are those of `--join`.
     pub has_join: bool,
     /// This member may have opened its ports for clients.
     pub is_open: bool,
@@ -58,6 +58,8 @@ struct Rank {
     settled_voters: usize,
     /// The restored revision, if clients have used it.
     used_restore: Option<i64>,
+    /// The logarithm of its revision, so that the writes between two probes hardly change it.
+    history: Option<u32>,
     serves: bool,
     is_restored: bool,
     voters: usize,
@@ -67,8 +69,9 @@ struct Rank {
 }
 
 impl Rank {
-    /// The rank of the cluster of these processes.
-    fn of(side: &[&Description], has_quorum: bool) -> Rank {
+    /// The rank of the cluster of these processes. Unless one of the two was restored, the longer history counts for more than an
+    /// earlier start: a member that grows must restart, and a machine that was only tried out may come first.
+    fn of(side: &[&Description], has_quorum: bool, is_after_restore: bool) -> Rank {
         let serves_for = side.iter().filter_map(|one| serves_for(one)).max();
         let is_settled = has_quorum && serves_for >= Some(SETTLED);
         let revisions = side.iter().map(|one| one.standing.as_ref().map_or(i64::MAX, |it| it.revision));
@@ -78,11 +81,12 @@ impl Rank {
         let is_restored = restored().next().is_some();
         Rank {
             has_data: revision > Some(1) || is_restored,
-            settled_voters: if is_settled { voters } else { 0 },
+            settled_voters: if is_settled && (voters > 1 || is_after_restore) { voters } else { 0 },
             used_restore: restored()
                 .filter(|one| one.known.has_served())
                 .map(|one| one.origin.revision)
                 .max(),
+            history: revision.and_then(i64::checked_ilog2).filter(|_| !is_after_restore),
             serves: serves_for.is_some(),
             is_restored,
             voters,
@@ -115,7 +119,8 @@ impl Machine<'_> {
             url == self.url || self.theirs.known.members.iter().any(|one| one.peer_urls.contains(url))
         };
         let mut our_urls = view.cluster.members.values().flat_map(|one| &one.peer_urls).chain(view.urls);
-        shares_machines && (self.is_named || our_urls.any(is_theirs))
+        let names_us = self.own_addresses.iter().any(|url| theirs.contains(url));
+        shares_machines && (names_us || our_urls.any(is_theirs))
     }
 
     pub(super) fn serves(&self) -> bool {
@@ -136,7 +141,9 @@ impl Machine<'_> {
 
     pub(super) fn outranks(&self, view: View<'_>) -> bool {
         let (ours, has_quorum) = self.our_side(view);
-        Rank::of(&self.their_side(view), true) > Rank::of(&ours, has_quorum)
+        let is_after_restore = self.own.origin.state.is_some() || self.theirs.origin.state.is_some();
+        Rank::of(&self.their_side(view), true, is_after_restore)
+            > Rank::of(&ours, has_quorum, is_after_restore)
     }
 
     /// True if it serves because this cluster has no quorum. With the next vote, this member would accept writes beside it.
@@ -173,11 +180,13 @@ impl Machine<'_> {
             members.any(|one| one.id == id && one.peer_urls.iter().any(|url| urls.contains(url)))
         };
         let lists_us = lists(view.id, view.urls);
-        let is_twin = other.standing.as_ref().is_some_and(|standing| standing.id == view.id);
-        let shares_a_member = lists_us && !is_twin
-            || view.cluster.members.values().any(|one| one.id != view.id && lists(one.id, &one.peer_urls))
-            // It has joined this cluster, and has not caught up.
-            || other.standing.as_ref().is_some_and(|it| view.knows(it.id) && !lists_id(other, it.id));
+        let id = other.standing.as_ref().map(|standing| standing.id);
+        // It has yet to learn that this cluster has added or removed it.
+        let is_behind =
+            id.is_some_and(|id| view.cluster.removed.contains(&id) || view.knows(id) && !lists_id(other, id));
+        let mut peers = view.cluster.members.values().filter(|one| one.id != view.id);
+        let shares_a_member =
+            is_behind || lists_us && id != Some(view.id) || peers.any(|one| lists(one.id, &one.peer_urls));
         match (&self.own.origin.state, &other.origin.state) {
             (None, None) if planted::is("lone-members-all-serve") => false,
             (Some(ours), Some(theirs)) if ours == theirs && planted::is("equal-restores-both-serve") => false,

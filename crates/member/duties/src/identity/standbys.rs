@@ -20,7 +20,7 @@ use crate::{Latch, Signing};
 
 /// How often a member notes that it has a leader, and how often it writes that to its disk.
 const INTERVAL: Duration = Duration::from_secs(1);
-const STORE_MILLIS: u64 = 5_000;
+const STORE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A standby that has been silent for a week beside a working cluster is gone.
 const FORGET_MILLIS: u64 = 7 * 24 * 3_600_000;
@@ -170,7 +170,7 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
             if !(is_empty && is_stored_empty) {
                 is_stored_empty = standbys.store(host).await && is_empty;
             }
-            crate::sleep_until_aligned_tick(host, Duration::from_millis(STORE_MILLIS)).await;
+            crate::sleep_until_aligned_tick(host, STORE_INTERVAL).await;
         }
     };
     clock::race(sample, write).await
@@ -207,7 +207,8 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
             is_member.then(|| (id, witness(response.standing)))
         };
         was_out.extend(join_all(urls.map(testify)).await.into_iter().flatten());
-        let promoted = format!("the standby {url} was promoted while this member was down or had no leader");
+        let promoted =
+            format!("the standby cluster at {url} was promoted while this member was down or had no leader");
         let advice = format!(
             "move {} away, which may have writes that the standby lacks, and start with --replica-of {url}",
             host.shared_identity().dir.root().display()

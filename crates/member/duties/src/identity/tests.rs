@@ -155,7 +155,9 @@ fn side(words: &str, first: u64) -> Vec<Description> {
         known: Known { cluster_id: 7 + u64::from(state.is_some()), members: members.clone() },
         origin: Origin { state: state.clone(), ..Origin::default() },
         process: Some(at),
-        machines: Some(vec![if words.contains("stranger") { "x" } else { "all" }.to_owned()]),
+        machines: Some(
+            ["shared", if words.contains("stranger") { "x" } else { "all" }].map(str::to_owned).into(),
+        ),
         standing: Some(Standing {
             id: id(at),
             revision: number("revision=").unwrap_or(9).cast_signed(),
@@ -176,8 +178,15 @@ fn meet(ours: &[Description], theirs: &[Description]) -> Verdict {
         View { cluster_id: own.known.cluster_id, urls: &cluster.members[&1].peer_urls, ..view(&cluster) };
     let responding = &[&ours[1..], theirs].concat();
     let is_open = own.standing.as_ref().is_some_and(|standing| standing.serves_for.is_some());
-    let machine =
-        Machine { url: "", theirs: &theirs[0], own, responding, is_named: true, has_join: true, is_open };
+    let machine = Machine {
+        url: "",
+        theirs: &theirs[0],
+        own,
+        responding,
+        own_addresses: &["all".to_owned()],
+        has_join: true,
+        is_open,
+    };
     decide(
         &Identity::new(own.origin.clone(), false, DirectoryIds::default()),
         view,
@@ -192,7 +201,9 @@ fn of_two_clusters_on_the_same_machines_one_gives_way() {
     for (one, other, expected) in [
         ("", "", (stop, Wait)),
         ("revision=20", "", (Wait, stop)),
-        ("revision=20", "serves=1", (stop, Wait)),
+        ("revision=10", "serves=1", (stop, Wait)),
+        ("revision=60", "serves=100", (Wait, stop)),
+        ("revision=60", "voters=3 serves=100", (stop, Wait)),
         ("", "revision=1 serves=100", (Wait, stop)),
         ("voters=3 serves=100", "restored serves=100", (Wait, stop)),
         ("restored new", "restored new", (stop, Wait)),
@@ -205,11 +216,11 @@ fn of_two_clusters_on_the_same_machines_one_gives_way() {
         ("restored", "voters=3 running=1 serves=100", (Admit, stop)),
         ("restored voters=3 running=1", "voters=3 running=1", (Admit, Admit)),
         ("voters=3 running=1 serves=1", "revision=1 serves=1", (Verdict::Exit, Admit)),
-        ("restored new", "stranger serves=100", (Admit, Admit)),
     ] {
         let (ones, others) = (side(one, 10), side(other, 20));
         assert_eq!((meet(&ones, &others), meet(&others, &ones)), expected, "{one:?} and {other:?}");
     }
+    assert_eq!(meet(&side("", 10), &side("stranger serves=100", 20)), Admit, "it does not name this machine");
     assert_eq!(meet(&side("", 10), &side("recovering", 20)), Wait);
 }
 

@@ -337,13 +337,8 @@ async fn create_from(
         return Ok(Err(Error::Failed("it has changed during the transfer".to_owned())));
     }
     fs::remove_file(&file).map_err(io_error(&file))?;
-    let fetched = Record {
-        cluster_id: source.cluster_id,
-        stage: Stage::Fetched,
-        differs_from: None,
-        first_incarnation: record.first_incarnation.or(Some(incarnation)),
-        ..record.clone()
-    };
+    let fetched =
+        Record { cluster_id: source.cluster_id, stage: Stage::Fetched, differs_from: None, ..record.clone() };
     fetched.write(staged.dir())?;
     let kept = staged.commit()?;
     if has_data {

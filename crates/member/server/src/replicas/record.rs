@@ -33,7 +33,7 @@ pub(crate) struct Record {
     /// Its data differ from those of this incarnation, and must be fetched again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) differs_from: Option<u64>,
-    /// The incarnation of its first snapshot. Release 0.2.0 notes none.
+    /// The incarnation that it followed when it first had `--join`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) first_incarnation: Option<u64>,
 }

@@ -20,6 +20,13 @@ const GREETING_INTERVAL: Duration = Duration::from_secs(10);
 /// Restarts the replica as one that joins, once its `--join` leads to itself and to a member. Never returns.
 pub(super) async fn monitor(member: &Member) {
     let follower = follower::of(member);
+    let is_unknown = Record::read(member.config())
+        .is_ok_and(|record| record.is_some_and(|it| it.first_incarnation.is_none()));
+    if is_unknown && !member.config().join.is_empty() {
+        let incarnation = member.cluster().lineage.incarnation;
+        // After a failure it stays a replica until its flags change.
+        let _ = change_record(member, move |record| record.first_incarnation = Some(incarnation)).await;
+    }
     let mut greeted: Option<(Duration, Vec<String>)> = None;
     while !member.config().join.is_empty() {
         duties::sleep_until_aligned_tick(member, INTERVAL).await;
