@@ -187,6 +187,7 @@ fn a_run_that_shows_too_little_never_passes() {
     ];
     for (old, new, doubt) in [
         ("", "", ""),
+        (files[1].1, "", "were not compared"),
         (":ok, :process 1,", ":fail, :process 1,", "too little succeeded"),
         (":begun 1", ":begun 1 :error \"no leader\"", "no chosen fault"),
         (":time 2 ", ":time 40000000000 ", "no chosen fault"),

@@ -86,8 +86,11 @@ impl Tally {
         let mut counts = [(self.writes, "writes"), (self.reads, "reads")].into_iter().chain(events);
         let (count, what) = counts.find(|(count, _)| *count < needed)?;
         let error = self.errors.iter().max_by_key(|(_, count)| **count);
-        let error = error.map(|(error, _)| format!("; the most frequent error is \"{error}\""));
-        Some(format!("too little succeeded ({what}: {count}, needed: {needed}){}", error.unwrap_or_default()))
+        let advice = match error.filter(|(_, times)| **times > self.writes) {
+            Some((error, times)) => format!("the error \"{error}\" occurred {times} times"),
+            None => "try more --seconds or fewer --workloads".to_owned(),
+        };
+        Some(format!("too little succeeded ({what}: {count}, needed: {needed}); {advice}"))
     }
 }
 
@@ -125,17 +128,21 @@ pub fn judge(directory: &Path, chosen: Option<&[Workload]>) -> Result<Judgment, 
         let verdict = Verdict::of(findings.count() > violations, findings.doubts.len() > doubts);
         workloads.push((workload, verdict, tally));
     }
-    let agreeing = match directory.join(MEMBERS).exists() {
-        true => judge_file(directory, MEMBERS, &mut findings, members::check).unwrap_or(0),
-        false => 0,
-    };
+    let mut agreeing = 0;
+    if directory.join(MEMBERS).metadata().is_ok_and(|file| file.len() > 0) {
+        agreeing = judge_file(directory, MEMBERS, &mut findings, members::check).unwrap_or(0);
+    } else {
+        findings.doubts.push(format!("the members were not compared: {MEMBERS} is missing or empty"));
+    }
     if journal.stopped == 0 {
         journal.stopped = traffic.last_write();
     }
     let Findings { all: mut findings, mut doubts, .. } = findings;
     findings.sort_by_key(|finding| finding.time);
     if findings.is_empty() {
-        doubts.extend(doubts_of_run(&journal, &traffic, agreeing));
+        // Causes come before their consequences for each workload.
+        let at = journal.doubts.len();
+        doubts.splice(at..at, doubts_of_run(&journal, &traffic, agreeing));
     }
     let verdict = Verdict::of(!findings.is_empty(), !doubts.is_empty());
     Ok(Judgment { verdict, findings, doubts, workloads, agreeing, journal, traffic })
@@ -176,7 +183,7 @@ fn judge_workload(
     // Files that cannot be listed are noticed by the number of lines.
     let entries = directory.join(workload.name()).read_dir().into_iter().flatten().flatten();
     let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    names.retain(|name| name.ends_with(".edn"));
+    names.retain(|name| name.ends_with(".edn") && !name.starts_with('.'));
     names.sort_by_key(|name| (name.len(), name.clone()));
     let mut tally = Tally::default();
     for name in names {

@@ -83,6 +83,9 @@ impl Cluster {
         let paths = if options.servers.is_empty() { &own[..] } else { &options.servers };
         let mut servers: Vec<Server> =
             paths.iter().map(|path| Server::examine(path)).collect::<Result<_>>()?;
+        if servers.len() > 1 && servers.iter().all(|server| server.version == servers[0].version) {
+            servers.iter_mut().for_each(|server| server.version += &format!(" ({})", server.path.display()));
+        }
         let [data, logs] = ["data", "logs"].map(|name| options.directory.join(name));
         for directory in [&data, &logs] {
             std::fs::create_dir_all(directory)

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::etcdserverpb::HashKvRequest;
+use futures_util::future::join_all;
 use judge::MEMBERS;
 use judge::edn::vector;
 
@@ -16,21 +17,32 @@ use crate::worker::{Worker, done};
 const ATTEMPTS: usize = 3;
 
 pub(crate) async fn compare(worker: &mut Worker) {
-    let mut obstacle = String::new();
+    let run = Rc::clone(&worker.run);
+    let mut obstacles = Vec::new();
     for _ in 0..ATTEMPTS {
-        match attempt(worker).await {
-            Ok(()) => return,
-            Err(reason) => obstacle = reason,
+        // Waiting for a dead member between the others would leave time for a compaction.
+        let probe = async |index| run.connect(index).await?.revision(&run.options.prefix, false).await;
+        let answers = join_all((0..run.names.len()).map(probe)).await;
+        let (alive, dead): (Vec<_>, Vec<_>) = (0..answers.len()).partition(|&index| answers[index].is_ok());
+        let silent =
+            |index: &usize| format!("{} did not answer at the end, and was not compared.", run.names[*index]);
+        obstacles = dead.iter().map(silent).collect();
+        if let Err(reason) = attempt(worker, &alive).await {
+            obstacles.push(format!("The hashes could not be compared: {reason}."));
+        }
+        // The user may have stopped a member for good.
+        if obstacles.is_empty() || run.options.is_external && obstacles.len() == dead.len() {
+            break;
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    worker.run.recorder.note(&format!("Not all hashes were compared: {obstacle}."));
+    obstacles.iter().for_each(|sentence| run.recorder.note(sentence));
 }
 
-async fn attempt(worker: &mut Worker) -> Result<(), String> {
+async fn attempt(worker: &mut Worker, alive: &[usize]) -> Result<(), String> {
     let run = Rc::clone(&worker.run);
-    let mut marker = Err(String::new());
-    for index in 0..run.names.len() {
+    let mut marker = Err("no member answers".to_owned());
+    for &index in alive {
         // A new key each time, since a put that has failed may still be applied.
         let key = run.key(&format!("end/{}", run.new_value()));
         let result = async { run.connect(index).await?.ask(put(&key, "")).await }.await;
@@ -42,7 +54,8 @@ async fn attempt(worker: &mut Worker) -> Result<(), String> {
     let (key, written) = marker?;
     let mut result = Ok(());
     let mut compacted = None;
-    for (index, name) in run.names.iter().enumerate() {
+    for &index in alive {
+        let name = &run.names[index];
         let work = async |to: Connection| {
             let found = to.ask(get(&key)).await.map_err(Failed)?;
             let mut state = vec![found.kvs.first().map_or(0, |kv| kv.mod_revision)];
@@ -53,6 +66,9 @@ async fn attempt(worker: &mut Worker) -> Result<(), String> {
                     if *compacted.get_or_insert(state[1]) != state[1] {
                         result = Err("the members have compacted different revisions".to_owned());
                     }
+                }
+                Err(error) if error.is(api::Error::PermissionDenied) => {
+                    result = Err("that needs the role root".to_owned())
                 }
                 Err(error) => result = Err(format!("{name}: {error}")),
             }

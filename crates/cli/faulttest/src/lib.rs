@@ -46,7 +46,9 @@ pub const NO_VERDICT: u8 = judge::Verdict::Unknown as u8;
 pub fn conclude(options: &Options) -> anyhow::Result<u8> {
     let judgment =
         judge::judge(&options.directory, options.workloads.as_deref()).map_err(anyhow::Error::msg)?;
-    let path = options.directory.join("report.html");
+    // The judgment of some workloads must not replace that of the whole run.
+    let is_partial = options.workloads.as_ref().is_some_and(|chosen| *chosen != judgment.journal.workloads);
+    let path = options.directory.join(if is_partial { "report-partial.html" } else { "report.html" });
     let mut text = summary::text(&judgment);
     match std::fs::write(&path, report::html(&judgment)) {
         Ok(()) => text += &format!("Report: {}\n", path.display()),

@@ -33,7 +33,12 @@ pub static FLAGS: [Flag; 15] = [
     flag("workloads", Kind::Words, "", "workloads to run or judge (default: all)"),
     flag("faults", Kind::Words, "", "faults to inject, or none (default: all)"),
     flag("seed", Kind::Uint, "0", "repeat the schedule of faults of an earlier run"),
-    flag("rate", Kind::Uint, "0", "most operations per second (default: 1000, or 200 with --endpoints)"),
+    flag(
+        "rate",
+        Kind::Uint,
+        "0",
+        "most operations per second, from 50 (default: 1000, or 200 with --endpoints)",
+    ),
     flag("prefix", Kind::Text, "history/", "the run's keys are in a new folder below this prefix"),
     text("out", "new directory for histories, logs and the report (default: linearizability-<id>)"),
     text("history", "judge the run in this directory again"),
@@ -120,7 +125,7 @@ impl Options {
                 (false, true) => 200,
                 (false, false) => 1_000,
             },
-            prefix: format!("{}{id:08x}/", flags.text("prefix")),
+            prefix: format!("{}/{id:08x}/", flags.text("prefix").trim_end_matches('/')),
             planted: PLANTED.into_iter().filter(|name| flags.is_set(name)).collect(),
             command: command(flags, seed, server_flags),
         })
@@ -138,7 +143,8 @@ impl Options {
 fn check_combination(flags: &Flags, server_flags: &[String]) -> Result<()> {
     for name in flags.known().iter().map(|flag| flag.name).filter(|name| flags.is_given(name)) {
         let is_own = FLAGS.iter().any(|own| own.name == name);
-        ensure!(!is_own || !flags.text(name).is_empty(), "--{name} is empty");
+        let needs_value = is_own || name == "endpoints";
+        ensure!(!needs_value || !flags.text(name).is_empty(), "--{name} is empty");
         ensure!(name != "write-out", "this command has no --write-out; scripts can use its exit code");
         if flags.is_given("history") {
             ensure!(["history", "workloads"].contains(&name), "--{name} has no effect with --history");
@@ -228,7 +234,7 @@ mod tests {
     use super::*;
 
     fn read(line: &str) -> Result<Options> {
-        static ETCDCTL: [Flag; 2] = [text("endpoints", ""), text("user", "")];
+        static ETCDCTL: [Flag; 3] = [text("password", ""), text("endpoints", ""), text("user", "")];
         let mut flags = Flags::new(FLAGS.iter().chain(&ETCDCTL).collect());
         let rest = flags.parse(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>()).unwrap();
         Options::read(&flags, &rest)
@@ -247,6 +253,7 @@ mod tests {
             ("--workloads=", "--seed 0"),
             ("--seconds 0", "--seconds 1"),
             ("d", "--out d"),
+            ("--endpoints=", "--endpoints x --password="),
             ("-- --data-dir=/var/lib/etcd", "-- --initial-cluster-token=data-dir"),
         ] {
             assert!(read(wrong).is_err(), "{wrong}");
@@ -260,6 +267,13 @@ mod tests {
         let second = read(first.command.strip_prefix("cairn check linearizability").unwrap()).unwrap();
         assert_eq!((first.seed, first.faults, first.command), (second.seed, second.faults, second.command));
         assert!(!read("--endpoints x --user ann:secret").unwrap().command.contains("secret"));
+    }
+
+    #[test]
+    fn the_prefix_is_a_folder() {
+        for line in ["--prefix /a", "--prefix /a/"] {
+            assert_eq!(read(line).unwrap().prefix.rsplitn(3, '/').last(), Some("/a"));
+        }
     }
 
     #[test]

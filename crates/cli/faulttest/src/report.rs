@@ -29,13 +29,14 @@ pub(crate) fn html(judgment: &Judgment) -> String {
         seconds(journal.stopped),
         escape(&facts(judgment).join(" ")),
         escape(&journal.command),
-        bullets(doubts),
+        if findings.is_empty() { bullets(doubts) } else { String::new() },
     );
     page += &charts::draw(judgment);
     if !findings.is_empty() {
         page += "<h2>Violations</h2><p class=dim>The earliest of each kind. Each bar lasts from a request to its response, \
                  and the red one contradicts the others. Once members have diverged, later violations may be mere consequences.";
         page.extend(findings.iter().map(violation));
+        page.extend(doubts.first().map(|_| format!("<h2>Left undecided</h2>{}", bullets(doubts))));
     }
     for exit in &journal.exits {
         let [node, status, log] = [&exit.node, &exit.status, &exit.log].map(|text| escape(text));
@@ -148,7 +149,7 @@ fn omissions(judgment: &Judgment) -> String {
         left_out.first().map(|_| format!("Not chosen, or not reached in time: {}.", left_out.join(", "))),
     );
     format!(
-        "\n<h2>Not injected</h2>{}<p class=dim>A run can find violations. It cannot prove that there are none.",
+        "\n<h2>Not injected by this command</h2>{}<p class=dim>A run can find violations. It cannot prove that there are none.",
         bullets(&items)
     )
 }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::UnaryRequest;
-use api::etcdserverpb::RangeRequest;
+use api::etcdserverpb::{AuthenticateRequest, RangeRequest};
 use client::{Client, Error, Settings};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -20,6 +20,8 @@ use crate::requests::{get, revision};
 pub(crate) const LIMIT: Duration = Duration::from_secs(2);
 /// The limit of requests that may read a whole store.
 pub(crate) const LONG_LIMIT: Duration = Duration::from_secs(15);
+const NEEDS_LOGIN: [api::Error; 3] =
+    [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
 const POLL: Duration = Duration::from_millis(25);
 
 pub(crate) struct Run {
@@ -117,7 +119,7 @@ impl Run {
             while !self.options.is_external && TcpStream::connect(endpoint).await.is_err() {
                 sleep(POLL).await;
             }
-            let client = Client::connect(&self.settings.at(endpoint)).await?;
+            let client = log_in(self.settings.at(endpoint)).await?;
             let connection = Connection { client, is_broken: Rc::default() };
             connection.revision(&self.options.prefix, true).await?;
             Ok(slot.insert(connection).clone())
@@ -129,14 +131,30 @@ impl Run {
     /// Sends a request that may be repeated to one endpoint after the other, until one succeeds.
     pub(crate) async fn ask_any<Q: UnaryRequest + Clone>(&self, request: Q) -> Result<Q::Response, Error> {
         let deadline = Instant::now() + LONG_LIMIT;
+        let is_passing =
+            |error: &Error| error.is_unavailable() || NEEDS_LOGIN.iter().any(|known| error.is(*known));
         let mut index = 0;
         loop {
             match async { self.connect(index % self.names.len()).await?.ask(request.clone()).await }.await {
-                Err(error) if error.is_unavailable() && Instant::now() < deadline => sleep(4 * POLL).await,
+                Err(error) if is_passing(&error) && Instant::now() < deadline => sleep(4 * POLL).await,
                 result => return result,
             }
             index += 1;
         }
+    }
+}
+
+/// A client with a token. One with a password would log in for each stream, and cost the server a bcrypt each time.
+async fn log_in(mut settings: Settings) -> Result<Client, Error> {
+    let name = std::mem::take(&mut settings.user);
+    let password = std::mem::take(&mut settings.password);
+    let client = Client::connect(&settings).await?;
+    if name.is_empty() || password.is_empty() {
+        return Ok(client);
+    }
+    match client.ask(AuthenticateRequest { name, password }, None).await {
+        Err(error) if error.is(api::Error::AuthNotEnabled) => Ok(client),
+        response => Client::connect(&Settings { token: response?.token, ..settings }).await,
     }
 }
 
@@ -160,6 +178,7 @@ impl Connection {
         let result = self.client.ask(request, Some(Instant::now() + limit)).await;
         match &result {
             Ok(_) | Err(Error::Late) => {}
+            Err(error) if NEEDS_LOGIN.iter().any(|known| error.is(*known)) => self.is_broken.set(true),
             Err(error @ Error::Refused(status))
                 if !error.is_unavailable() || client::is_known(status.message()) => {}
             Err(_) => self.is_broken.set(true),

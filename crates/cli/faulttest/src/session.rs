@@ -35,7 +35,11 @@ async fn session(
     external: Option<Settings>,
     mut interrupt: LocalBoxFuture<'_, ()>,
 ) -> Result<()> {
-    let is_used = options.directory.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    // A failed start leaves only logs.
+    let is_used = options
+        .directory
+        .read_dir()
+        .is_ok_and(|mut entries| entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != "logs")));
     ensure!(
         !is_used,
         "{} is not empty; choose another --out, or judge it with --history",
@@ -74,6 +78,9 @@ async fn start(options: &Options, external: Option<Settings>) -> Result<(Rc<Run>
         reach(&run).await?;
         return Ok((run, None));
     }
+    if std::env::var_os("ETCDCTL_ENDPOINTS").is_some() {
+        progress("ETCDCTL_ENDPOINTS is ignored. To test that cluster, unset it and use --endpoints.");
+    }
     let cluster = Cluster::prepare(options)?;
     let (names, endpoints) =
         (0..cluster.size()).map(|index| (cluster.name(index), cluster.endpoint(index))).unzip();
@@ -106,7 +113,7 @@ async fn reach(run: &Run) -> Result<()> {
             }
         }
     }
-    cluster.context("no endpoint is usable")?;
+    cluster.context("no endpoint is usable; if connecting or logging in is slow, raise --dial-timeout")?;
     let unusable = |error| anyhow!("cannot write below {prefix}: {error}");
     ensure!(run.ask_any(list(prefix)).await.map_err(unusable)?.count == 0, "{prefix} has keys already");
     run.ask_any(delete(prefix)).await.map(drop).map_err(unusable)
@@ -116,7 +123,7 @@ fn announce(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
     let Options { length, seed, prefix, command, faults, planted, .. } = &run.options;
     let subject = cluster.map_or_else(|| run.names.join(", "), Cluster::describe);
     let detail = match cluster {
-        Some(_) => format!("with --seed {seed}."),
+        Some(_) => format!("as new local processes, with --seed {seed}."),
         None => format!("with keys below {prefix}. Inject your faults now."),
     };
     let setup = format!(

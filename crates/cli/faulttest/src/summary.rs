@@ -37,8 +37,10 @@ pub(crate) fn text(judgment: &Judgment) -> String {
     }
     let later: Vec<_> = findings.iter().skip(SHOWN).map(|finding| finding.rule).collect();
     lines.extend(later.first().map(|_| format!("  and later: {}", later.join(", "))));
-    let also = if findings.is_empty() { "" } else { "also, " };
-    lines.extend(doubts.iter().take(SHOWN).map(|doubt| format!("  {also}{doubt}")));
+    if !findings.is_empty() && !doubts.is_empty() {
+        lines.push("Left undecided".to_owned());
+    }
+    lines.extend(doubts.iter().take(SHOWN).map(|doubt| format!("  {doubt}")));
     lines
         .extend((doubts.len() > SHOWN).then(|| format!("  and {} more in the report", doubts.len() - SHOWN)));
     lines.join("\n") + "\n"
@@ -78,6 +80,10 @@ pub(crate) fn facts(judgment: &Judgment) -> Vec<String> {
     let mut facts = vec![format!("{injected} The longest time without a write was {outage:.1} s.")];
     if *agreeing > 1 {
         facts.push(format!("At the end, {agreeing} members had the same revision and hash."));
+    }
+    if !journal.planted.is_empty() {
+        let flags = journal.planted.join(" --");
+        facts.push(format!("With --{flags}, violations are expected, and are no fault of the server."));
     }
     facts.extend_from_slice(&journal.notes);
     facts

@@ -1,11 +1,12 @@
 //! `check linearizability`: gives the crate `faulttest` etcdctl's connection flags, and the signals.
 
 use faulttest::{NO_VERDICT, Options};
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::client::settings;
 use crate::command::{Call, Command};
 use crate::default_signals;
-use crate::failure::Failure;
+use crate::failure::{Failure, is_terminal};
 use crate::signals::Signals;
 
 pub(crate) const COMMAND: Command = Command {
@@ -33,8 +34,13 @@ async fn check(mut call: Call) -> Result<u8, Failure> {
     if !options.is_recorded {
         let external = if options.is_external { Some(settings::read(&mut call.flags).await?) } else { None };
         let mut signals = Signals::catch()?;
+        // Not under `nohup`, which redirects the output.
+        let mut hangup = is_terminal().then(|| signal(SignalKind::hangup())).transpose()?;
         let interrupt = async {
-            signals.come().await;
+            tokio::select! {
+                () = signals.come() => {}
+                Some(()) = async { hangup.as_mut()?.recv().await } => {}
+            }
             // A second signal does not wait for the cleanup.
             default_signals::restore();
         };

@@ -119,10 +119,6 @@ async fn watch(worker: &mut Worker, plan: Plan<'_>) -> Option<i64> {
         done(vector(&received.items))
     };
     worker.operate(&plan.round.file, "watch", &plan.after.to_string(), work).await;
-    if run.options.is_external {
-        // With authentication, each stream costs the server a login.
-        run.rest(Duration::from_secs(1)).await;
-    }
     received.position
 }
 
