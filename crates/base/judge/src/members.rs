@@ -3,6 +3,7 @@
 //! The recorder writes a key, and each `:compare revision` then asks one member at which revision it has that key. The
 //! result is `[revision]`, or `[revision compacted hash]` with the member's `HashKV`. Other clients may write meanwhile.
 
+use crate::Witness;
 use crate::findings::Findings;
 use crate::history::Operation;
 
@@ -20,8 +21,8 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
         for (one, state) in &states {
             let revision = *state.first()?;
             let others = states.iter().filter(|(_, other)| other != state);
-            let witnesses = [one].into_iter().chain(others.map(|(other, _)| other));
-            let witnesses = witnesses.map(|one| one.witness()).collect();
+            let witnesses = others.map(|(other, state)| witness(other, state));
+            let witnesses = [witness(one, state)].into_iter().chain(witnesses).collect();
             // Hashes are comparable only between the same two revisions.
             let comparable =
                 states.iter().filter(|(_, other)| state.len() == 3 && other.starts_with(&state[..2]));
@@ -44,4 +45,9 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
         }
     }
     Some(agreeing)
+}
+
+fn witness(operation: &Operation<'_>, state: &[i64]) -> Witness {
+    let parts = ["last write at", "compacted at", "hash"].iter().zip(state);
+    operation.labelled(parts.map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>().join(", "))
 }

@@ -205,7 +205,9 @@ impl<'a> Sequence<'a> {
             _ => return,
         };
         let reason = format!("At revision {at}, client {} found {wrong}.", by.process);
-        let witnesses = [by.witness()].into_iter().chain(last.map(|last| last.witness()));
+        let version = found.map_or_else(|| format!("no key {key}"), |found| found.to_string());
+        let label = format!("{} at revision {at} → {version}", by.function);
+        let witnesses = [by.labelled(label)].into_iter().chain(last.map(|last| last.witness()));
         findings.add("wrong-version", reason, witnesses.collect());
     }
 
@@ -268,9 +270,10 @@ fn check_real_time(accesses: &[Access<'_>], findings: &mut Findings) {
         if let Some((earlier, reached)) = highest
             && (revision < reached || revision == reached && access.has_written())
         {
+            let rule = if revision == reached { ", and every write needs a new one" } else { "" };
             let reason = format!(
                 "The {} of client {} got revision {revision}, although the cluster had reached revision {reached} \
-                 before it began.",
+                 before it began{rule}.",
                 later.function, later.process
             );
             let witnesses = [(later, revision), (earlier, reached)]

@@ -36,6 +36,9 @@ pub(crate) async fn compare(worker: &mut Worker) {
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
+    if run.options.is_external && run.names.len() == 1 {
+        run.recorder.note("With one endpoint, members cannot be compared with each other.");
+    }
     obstacles.iter().for_each(|sentence| run.recorder.note(sentence));
 }
 
