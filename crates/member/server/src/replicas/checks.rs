@@ -274,6 +274,17 @@ async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) ->
     }
 }
 
+/// Warns of a replica that members on other machines cannot ask whether it was promoted.
+pub(super) fn warn_of_local_url(member: &Member) {
+    let are_local = |urls: &[String]| urls.iter().all(|url| is_local(url));
+    if are_local(&member.config().peer_urls) && !are_local(&member.member_urls()) {
+        tracing::warn!(
+            advice = "if it is a standby, set --listen-peer-urls to an address of this machine",
+            "the members cannot reach this replica, so they would not notice its promotion"
+        );
+    }
+}
+
 /// Whether a URL means another machine on each machine.
 fn is_local(url: &str) -> bool {
     let Some(host) = url.parse::<http::Uri>().ok().and_then(|url| Some(url.host()?.to_owned())) else {

@@ -128,6 +128,10 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
                 Ok((_, None)) => return Ok(()),
                 Ok((source, Some(refusal))) => match refusal.reason() {
                     Reason::NeedsSnapshot if source.incarnation == incarnation => return Ok(()),
+                    // It has yet to follow the move that this replica has seen.
+                    _ if lineage.is_continuous && source.incarnation == lineage.predecessor => {
+                        problems.push(format!("{url} has not followed the move yet"));
+                    }
                     Reason::NeedsSnapshot => {
                         return refused("has been promoted. Follow it with --replica-of first");
                     }
