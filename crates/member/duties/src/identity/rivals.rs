@@ -141,6 +141,11 @@ impl Machine<'_> {
 
     pub(super) fn outranks(&self, view: View<'_>) -> bool {
         let (ours, has_quorum) = self.our_side(view);
+        let is_new_restore = self.theirs.origin.state.is_some() && !self.theirs.known.has_served();
+        if is_new_restore && ours.iter().any(|one| serves_for(one).is_some()) {
+            // It is about to be refused, whatever its rank.
+            return false;
+        }
         let is_after_restore = self.own.origin.state.is_some() || self.theirs.origin.state.is_some();
         Rank::of(&self.their_side(view), true, is_after_restore)
             > Rank::of(&ours, has_quorum, is_after_restore)

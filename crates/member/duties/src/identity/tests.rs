@@ -208,6 +208,7 @@ fn of_two_clusters_on_the_same_machines_one_gives_way() {
         ("voters=3 serves=100", "restored serves=100", (Wait, stop)),
         ("restored new", "restored new", (stop, Wait)),
         ("restored new", "restored serves=1", (RefuseRestore, Wait)),
+        ("restored new", "revision=1 serves=1", (RefuseRestore, Wait)),
         ("restored serves=1", "restored", (Wait, stop)),
         ("restored new", "voters=3 running=1 serves=1", (RefuseRestore, Wait)),
         ("restored new", "voters=3 running=2", (Wait, stop)),
