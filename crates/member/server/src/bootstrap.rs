@@ -282,8 +282,8 @@ impl OpenError {
             // `start` cannot tell while another process has the database open.
             StartupError::WalMissing(_) => StartError::Wal(WalError::Missing(config.wal_dir())),
             StartupError::Wal(error) if error.is_damage() => {
-                let what = format!("{error}. {}", migrate::rescue_advice(&config.dir()));
-                StartError::Damaged(config.wal_dir(), what)
+                let what = format!("write-ahead log: {error}. {}", migrate::rescue_advice(&config.dir()));
+                StartError::Damaged(config.data_dir.clone(), what)
             }
             StartupError::Wal(error) => StartError::Wal(error),
             StartupError::Metadata(_) => StartError::NotOurs(config.wal_dir(), error.to_string()),
