@@ -196,7 +196,7 @@ class Run:
                 runbook()
             if self.monitor.failures["steps"]:
                 return False
-        print(f"ok: the runbooks end with three voters and a standby; the planned ones keep {runbooks.sessions} sessions")
+        print(f"ok: the runbooks end with three voters and a standby; planned ones keep {runbooks.sessions} sessions")
         return True
 
     def elections(self) -> int:
