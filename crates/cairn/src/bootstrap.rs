@@ -86,7 +86,7 @@ fn join(config: &Config, name: &str, ports: &[Listener], peer_tls: tls::Client) 
         token: config.member.cluster_token.clone(),
         peer_urls: url::strings(&config.advertise_peer_urls),
         tls: peer_tls,
-        secret: config.member.secret.clone(),
+        secret: config.member.duties.secret.clone(),
     };
     match wait(server::find_cluster(&join_config, shared))?? {
         Joined::Cluster(cluster) => of_cluster(config, cluster).map(Found::Cluster),
@@ -114,7 +114,7 @@ pub(crate) fn of_cluster(config: &Config, found: InitialCluster) -> Result<Boots
 fn from_srv(config: &Config, resolver: &Resolver) -> Result<Bootstrap, String> {
     let (domain, suffix) = (&config.discovery.srv, &config.discovery.srv_name);
     let advertised: Vec<Advertised> = config.advertise_peer_urls.iter().map(advertised).collect();
-    let lookup = discovery::by_srv(resolver, domain, suffix, &config.member.name, &advertised);
+    let lookup = discovery::by_srv(resolver, domain, suffix, &config.member.duties.name, &advertised);
     let SrvMembers { members, errors } = wait(lookup)?;
     let errors = errors.join("\n");
     if !errors.is_empty() {
@@ -130,11 +130,11 @@ fn from_srv(config: &Config, resolver: &Resolver) -> Result<Bootstrap, String> {
     }
     let is_secure = members.iter().any(|member| member.contains("https://"));
     let initial_cluster = members.join(",");
-    let own = format!("{}=", config.member.name);
+    let own = format!("{}=", config.member.duties.name);
     if !members.iter().any(|member| member.starts_with(&own)) {
         return Err(format!(
             "error setting up initial cluster: cannot find local etcd member {:?} in SRV records",
-            config.member.name
+            config.member.duties.name
         ));
     }
     Ok(Bootstrap {
@@ -162,7 +162,7 @@ fn from_service(config: &Config) -> Result<Bootstrap, String> {
     let service = &config.discovery.service;
     let token = service.token.clone();
     let own: Vec<String> =
-        config.advertise_peer_urls.iter().map(|url| format!("{}={url}", config.member.name)).collect();
+        config.advertise_peer_urls.iter().map(|url| format!("{}={url}", config.member.duties.name)).collect();
     let own = own.join(",");
     let members = config.initial_members(&own)?;
     if config.member.cluster_state == ClusterState::Existing {
@@ -187,11 +187,11 @@ fn from_service(config: &Config) -> Result<Bootstrap, String> {
     let found = cluster::parse(&initial_cluster)?;
     cluster::check_unique(&found, "discovery")?;
     // Two members with one name would be parsed as one member with the URLs of both.
-    if found.get(&config.member.name) != members.get(&config.member.name) {
+    if found.get(&config.member.duties.name) != members.get(&config.member.duties.name) {
         return Err(format!(
             "discovery cluster {} has another member of the name {:?}; names have to be different",
             cluster::show(&found),
-            config.member.name
+            config.member.duties.name
         ));
     }
     let state = config.member.cluster_state;

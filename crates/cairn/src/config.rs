@@ -175,16 +175,19 @@ impl Config {
         let gates = given.text("feature-gates");
         let config: Config = given.read()?;
         let member = server::Config {
-            auto_compaction,
-            initial_corrupt_check: gates::is_on(&gates, "InitialCorruptCheck"),
+            duties: server::DutySettings {
+                auto_compaction,
+                initial_corrupt_check: gates::is_on(&gates, "InitialCorruptCheck"),
+                compact_hash_check: gates::is_on(&gates, "CompactHashCheck"),
+                join: url::strings(&join.addresses),
+                ..config.member.duties
+            },
             progress_bursts: gates::is_on(&gates, "WatchProgressBursts"),
-            compact_hash_check: gates::is_on(&gates, "CompactHashCheck"),
             not_serving_on_defrag: gates::is_on(&gates, "StopGRPCServiceOnDefrag"),
             features: gates::list(&gates),
             extensive_metrics: given.text("metrics") == "extensive",
             traces: settled::traces(&given)?,
             backup: backups::new(&given, notes)?,
-            join: url::strings(&join.addresses),
             replica_of,
             ..config.member
         };

@@ -35,7 +35,7 @@ impl server::Launcher for Launcher<'_> {
         crate::offline::check_no_restore(&member.data_dir).map_err(StartError::Cluster)?;
         let ports = self.take_ports();
         let found =
-            bootstrap::find(self.config, &member.name, &ports.listeners.peer, member.peer_tls.clone());
+            bootstrap::find(self.config, &member.duties.name, &ports.listeners.peer, member.peer_tls.clone());
         self.ports = Some(ports);
         Ok(match found.map_err(StartError::Cluster)? {
             Found::Cluster(cluster) => enter(cluster, member),
@@ -83,15 +83,16 @@ fn enter(cluster: Bootstrap, member: &mut server::Config) -> Answer {
     };
     logging::note(
         &Note::new(Level::Info, message)
-            .text("name", &member.name)
+            .text("name", &member.duties.name)
             .text("initial-cluster", &initial_cluster)
             .text("token", &token),
     );
     member.cluster_state = state;
     member.cluster_token = token;
-    member.initial_cluster = members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect();
-    if let Some(urls) = member.initial_cluster.get(&member.name) {
-        member.peer_urls.clone_from(urls);
+    member.duties.initial_cluster =
+        members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect();
+    if let Some(urls) = member.duties.initial_cluster.get(&member.duties.name) {
+        member.duties.peer_urls.clone_from(urls);
     }
     if let Some(name) = server_name {
         member.peer_tls = member.peer_tls.clone().expecting(name);

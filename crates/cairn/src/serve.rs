@@ -85,8 +85,8 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
         server::prepare(&mut member, &mut launcher).map_err(|error| NotStarted::after(&member, &error))?;
     if matches!(role, Role::Member(Some(_))) {
         // Machines join a promoted replica, also once --replica-of is removed.
-        member.auto_promote |= !config.is_auto_promote_given;
-        member.auto_replace |= !config.is_auto_replace_given;
+        member.duties.auto_promote |= !config.is_auto_promote_given;
+        member.duties.auto_replace |= !config.is_auto_replace_given;
     }
     let Ports { listeners, certificates, .. } = launcher.take_ports();
     member.certificates = certificates;
@@ -181,31 +181,35 @@ const MAX_SHARDS: usize = 32;
 fn member_config(config: &Config, ports: &Ports) -> Result<server::Config, String> {
     // A damaged member that has no record of its cluster asks these for its repair.
     let named = cluster::parse(&config.initial_cluster).unwrap_or_default();
+    let member = config.member.clone();
     Ok(server::Config {
-        name: member_name(config),
-        peer_urls: url::strings(&config.advertise_peer_urls),
-        client_urls: url::strings(&config.advertise_client_urls),
+        duties: server::DutySettings {
+            name: member_name(config),
+            peer_urls: url::strings(&config.advertise_peer_urls),
+            client_urls: url::strings(&config.advertise_client_urls),
+            // Members that were added to a cluster at the default peer URL would be on the same machine.
+            lone_start_delay: match url::strings(&config.advertise_peer_urls) == ["http://localhost:2380"] {
+                true => Duration::ZERO,
+                false => LONE_START_DELAY,
+            },
+            initial_cluster: named.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect(),
+            ..member.duties
+        },
         auth_token: server::AuthToken::parse(&config.auth_token).map_err(|error| error.to_string())?,
         shards: available_parallelism().map_or(1, usize::from).min(MAX_SHARDS),
-        // Members that were added to a cluster at the default peer URL would be on the same machine.
-        lone_start_delay: match url::strings(&config.advertise_peer_urls) == ["http://localhost:2380"] {
-            true => Duration::ZERO,
-            false => LONE_START_DELAY,
-        },
-        initial_cluster: named.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect(),
         peer_tls: ports.peer_tls.clone(),
         client_cert_auth: ports.client_cert_auth,
         access_log: logging::access::open(&config.access_log, config.access_log_level)?,
-        ..config.member.clone()
+        ..member
     })
 }
 
 /// `--name`. With `--join` or `--replica-of`, where all machines share a command line, the default is the host name.
 fn member_name(config: &Config) -> String {
-    let is_default = flags::find("name").is_some_and(|flag| flag.default == config.member.name);
+    let is_default = flags::find("name").is_some_and(|flag| flag.default == config.member.duties.name);
     let machine = (is_default && (config.join.is_on() || !config.member.replica_of.is_empty()))
         .then(platform::hostname);
-    machine.filter(|name| !name.is_empty()).unwrap_or_else(|| config.member.name.clone())
+    machine.filter(|name| !name.is_empty()).unwrap_or_else(|| config.member.duties.name.clone())
 }
 
 fn wait(config: &Config, started: Started) -> ExitCode {

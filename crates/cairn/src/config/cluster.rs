@@ -16,7 +16,7 @@ impl Config {
     /// # Errors
     /// etcd's message for what is wrong.
     pub(crate) fn initial_members(&self, initial_cluster: &str) -> Result<Members, String> {
-        let name = &self.member.name;
+        let name = &self.member.duties.name;
         let with_cause = |message: String| match name.as_str() {
             "" => format!("{message}; --name is empty"),
             _ if name.contains([',', '=']) => {

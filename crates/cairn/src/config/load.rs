@@ -166,7 +166,7 @@ fn from_sources(
             None => message,
         })
     })?;
-    config.member.secret = secret::read(&given, env, system, notes).map_err(Refusal::Flags)?;
+    config.member.duties.secret = secret::read(&given, env, system, notes).map_err(Refusal::Flags)?;
     secret::review(&config, system, notes).map_err(Refusal::Flags)?;
     notes.extend(secret::warnings(&config));
     if gates::is_on(&given.text("feature-gates"), "SetMemberLocalAddr") {

@@ -63,7 +63,7 @@ pub(crate) fn review(config: &Config, system: &System, notes: &mut Vec<Note>) ->
     const PUBLIC: &str = "the cluster secret is a comment or the example of the manual, which strangers know too; \
                           `openssl rand -hex 32` prints a good one. In a running cluster, set `NEW,OLD` on all \
                           members, and then `NEW`";
-    let secret = &config.member.secret;
+    let secret = &config.member.duties.secret;
     if secret.is_public() {
         if !(system.exists)(config.member.dir().member()) {
             return Err(PUBLIC.to_owned());
@@ -88,10 +88,10 @@ pub(crate) fn warnings(config: &Config) -> Vec<Note> {
     let warn = |message: &str| Note::new(Level::Warn, message).text("advice", ADVICE);
     let is_far = |url: &Url| url.socket_addr().is_some_and(|address| !address.ip().is_loopback());
     let (peers, clients) = (&config.security.peer, &config.security.client);
-    if config.member.secret.is_set() {
+    if config.member.duties.secret.is_set() {
         return notes;
     }
-    let takes_members = config.member.auto_replace || config.member.auto_repair;
+    let takes_members = config.member.duties.auto_replace || config.member.duties.auto_repair;
     if takes_members && !peers.client_cert_auth && config.listen_peer_urls.iter().any(is_far) {
         notes.push(warn(
             "whoever can connect to the port for peers can read all data, and become a member unless users have to log in",

@@ -88,10 +88,12 @@ fn show(note: &Note) -> String {
 fn difference(default: &str, config: &str) -> String {
     let fields = |text: &str| -> Vec<String> {
         let mut fields: Vec<String> = Vec::new();
-        let (_, rest) = text.split_once("\n    member: Config {\n").unwrap();
+        let (_, rest) = text.split_once("\n    member: Config {\n        duties: DutySettings {\n").unwrap();
+        let (duties, rest) = rest.split_once("\n        },\n").unwrap();
+        let duties = duties.lines().map(|line| line.strip_prefix("        ").unwrap());
         let (member, rest) = rest.split_once("\n    },\n").unwrap();
         let member = member.lines().map(|line| line.strip_prefix("    ").unwrap());
-        for line in member.chain(rest.lines()).filter(|line| *line != "}") {
+        for line in duties.chain(member).chain(rest.lines()).filter(|line| *line != "}") {
             let inner = line.strip_prefix("    ").unwrap();
             match fields.last_mut() {
                 Some(last) if inner.starts_with([' ', ']', '}', ')']) => {

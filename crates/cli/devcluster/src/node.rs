@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use embed::{Handle, Listener, Listeners, MemberConfig};
+use embed::{DutySettings, Handle, Listener, Listeners, MemberConfig};
 use server::controls::{Controls, Switches};
 use socket2::{Domain, Socket, Type};
 use tls::{Gate, Traffic};
@@ -151,10 +151,13 @@ impl Node {
         self.switches.is_killed.store(false, Ordering::Release);
         let (clients, peers) = (Gate::default(), Gate::default());
         let member = MemberConfig {
-            name: self.name.clone(),
-            client_urls: vec![self.client_url()],
-            peer_urls: vec![self.peer_url()],
-            initial_cluster: founders.clone(),
+            duties: DutySettings {
+                name: self.name.clone(),
+                client_urls: vec![self.client_url()],
+                peer_urls: vec![self.peer_url()],
+                initial_cluster: founders.clone(),
+                ..Default::default()
+            },
             peer_tls: tls::Client::default().gated(peers.clone()),
             switches: Some(Arc::clone(&self.switches)),
             no_fsync: true,

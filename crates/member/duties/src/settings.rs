@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::Deserialize;
+use smart_default::SmartDefault;
+
 /// The history that automatic compaction keeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AutoCompaction {
@@ -15,43 +18,117 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// A subset of `server::Config`, which documents each field under the same name.
-#[derive(Clone, Debug)]
-#[allow(missing_docs)]
+/// The part of a member's settings that duties read. Each field has the name and the default of its flag, or is left out
+/// (`skip`) and set by the binary.
+#[derive(Clone, Debug, Deserialize, SmartDefault)]
+#[serde(default, rename_all = "kebab-case")]
 pub struct DutySettings {
+    /// `--name`.
+    #[default = "default"]
     pub name: String,
+    /// `--initial-advertise-peer-urls`: the member's id is a hash of them.
+    #[serde(skip)]
+    #[default(vec!["http://localhost:2380".to_owned()])]
     pub peer_urls: Vec<String>,
+    /// `--advertise-client-urls`.
+    #[serde(skip)]
+    #[default(vec!["http://localhost:2379".to_owned()])]
     pub client_urls: Vec<String>,
-    pub join: Vec<String>,
+    /// `--initial-cluster`: the peer URLs of each member by its name, including this one. Used only at the first start.
+    #[serde(skip)]
+    #[default(BTreeMap::from([("default".to_owned(), vec!["http://localhost:2380".to_owned()])]))]
     pub initial_cluster: BTreeMap<String, Vec<String>>,
-    pub lone_start_delay: Duration,
-    pub secret: peer::Secret,
-    pub heartbeat: Duration,
-    pub election_timeout: Duration,
-    pub election_ticks: u64,
-    pub pre_vote: bool,
-    pub catchup_entries: u64,
-    pub initial_election_tick_advance: bool,
-    pub preferred_leaders: Vec<String>,
+    /// `--force-new-cluster`: keep what is in the log, and drop all other members.
     pub force_new_cluster: bool,
+    /// `--initial-election-tick-advance`: a member that starts and is connected to others waits for one heartbeat of a
+    /// leader, not for a whole election timeout, before it campaigns.
+    #[default(true)]
+    pub initial_election_tick_advance: bool,
+    /// `--preferred-leaders`: the names of the members that should lead, best first.
+    pub preferred_leaders: Vec<String>,
+    /// `--auto-promote`: learners become voters once they have caught up.
     pub auto_promote: bool,
+    /// `--auto-replace`: machines without data may join by themselves, and replace dead members.
     pub auto_replace: bool,
+    /// The peer URLs of `--join`.
+    #[serde(skip)]
+    pub join: Vec<String>,
+    /// `--auto-repair`: a member with damaged data sets them aside and comes back without them, and the leader lets it.
     pub auto_repair: bool,
+    /// The secret that the members share: `ETCD_CLUSTER_SECRET`, or what `--cluster-secret-file` holds.
+    #[serde(skip)]
+    pub secret: peer::Secret,
+    /// `--strict-reconfig-check`: refuse changes of members that would cost the quorum.
+    #[default(true)]
     pub strict_reconfig_check: bool,
-    pub max_learners: usize,
-    pub learner_limit: usize,
-    pub downgrade_check: Duration,
-    pub auto_compaction: AutoCompaction,
-    pub keep_history: Duration,
+    /// How long the only voter waits after a restart before it serves. If its data are an old image, members that were added
+    /// since connect meanwhile.
+    #[serde(skip)]
+    pub lone_start_delay: Duration,
+    /// `--heartbeat-interval`: one tick of the raft clock.
+    #[serde(rename = "heartbeat-interval")]
+    #[default(Duration::from_millis(100))]
+    pub heartbeat: Duration,
+    /// `--election-timeout`.
+    #[default(Duration::from_secs(1))]
+    pub election_timeout: Duration,
+    /// `--pre-vote`.
+    #[default(true)]
+    pub pre_vote: bool,
+    /// `--snapshot-catchup-entries`: entries kept in the WAL behind a snapshot record.
+    #[serde(rename = "snapshot-catchup-entries")]
+    #[default(5_000)]
+    pub catchup_entries: u64,
+    /// `--compaction-batch-limit`: rows per step of a compaction.
+    #[serde(rename = "compaction-batch-limit")]
+    #[default(1_000)]
     pub compaction_batch: usize,
-    pub compact_hash_check: bool,
-    pub compact_hash_check_time: Duration,
-    pub initial_corrupt_check: bool,
+    /// `--downgrade-check-time`: the interval at which a leader checks whether a downgrade is complete; zero means
+    /// never.
+    #[serde(rename = "downgrade-check-time")]
+    #[default(Duration::from_secs(5))]
+    pub downgrade_check: Duration,
+    /// `--auto-compaction-mode` and `--auto-compaction-retention`.
+    #[serde(skip)]
+    pub auto_compaction: AutoCompaction,
+    /// `--keep-history`: how long versions are kept after a client has compacted them.
+    pub keep_history: Duration,
+    /// `--corrupt-check-time`: the interval at which the leader compares all members' data; zero means never.
+    #[serde(rename = "corrupt-check-time")]
     pub corrupt_check: Duration,
+    /// The feature gate `InitialCorruptCheck`: compare the data with other members' before clients are served.
+    #[serde(skip)]
+    pub initial_corrupt_check: bool,
+    /// The feature gate `CompactHashCheck`: hash the history at each compaction, and let the leader compare the hashes.
+    #[serde(skip)]
+    #[default(true)]
+    pub compact_hash_check: bool,
+    /// `--compact-hash-check-time`: the interval at which the leader does so.
+    #[default(Duration::from_secs(60))]
+    pub compact_hash_check_time: Duration,
+    /// The interval at which the leader compares what members have applied. There is no flag for it; tests compare more
+    /// often.
+    #[serde(skip)]
+    #[default(Duration::from_secs(5))]
     pub sum_interval: Duration,
+    /// `--max-learners`: checked before a change is proposed, and by the leader, with its own flag, before the change
+    /// enters the log. A flag must not decide how an entry is applied.
+    #[default(1)]
+    pub max_learners: usize,
 }
 
 impl DutySettings {
+    /// The number of learners that the cluster may have for a while: a repaired voter returns as one more.
+    pub fn learner_limit(&self) -> usize {
+        self.max_learners.saturating_add(usize::from(self.auto_repair))
+    }
+
+    /// The election timeout in ticks.
+    pub fn election_ticks(&self) -> u64 {
+        let ticks = self.election_timeout.as_millis() / self.heartbeat.as_millis().max(1);
+        u64::try_from(ticks).unwrap_or(u64::MAX).max(2)
+    }
+
     pub(crate) fn request_timeout(&self) -> Duration {
         request_timeout(self.election_timeout)
     }

@@ -176,12 +176,12 @@ pub fn raft_config(settings: &DutySettings, id: u64, seed: u64) -> raft::Config 
     let limits = raft::Limits {
         catch_up_entries: settings.catchup_entries,
         catch_up_bytes: CATCH_UP_BYTES,
-        learners: settings.learner_limit,
+        learners: settings.learner_limit(),
         snapshot_ticks: (SNAPSHOT_LIMIT.as_millis() / settings.heartbeat.as_millis().max(1)) as u64,
         ..defaults.limits
     };
     raft::Config {
-        election_ticks: settings.election_ticks,
+        election_ticks: settings.election_ticks(),
         pre_vote: settings.pre_vote,
         snapshot_for_joiners: true,
         limits,

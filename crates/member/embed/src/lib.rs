@@ -21,7 +21,7 @@ use server::{Server, Serving};
 use tokio::sync::{Mutex, mpsc, watch};
 use web::MemberPorts;
 
-pub use server::{Config as MemberConfig, Member, StartError, ThreadFailure};
+pub use server::{Config as MemberConfig, DutySettings, Member, StartError, ThreadFailure};
 pub use tls::Listener;
 pub use web::{Listeners, Settings as PortSettings};
 
@@ -54,9 +54,12 @@ impl Config {
         let (client, peer) = (bind()?, bind()?);
         let defaults = MemberConfig::new(data_dir.into());
         let member = MemberConfig {
-            client_urls: urls(&client)?,
-            peer_urls: urls(&peer)?,
-            initial_cluster: BTreeMap::from([(defaults.name.clone(), urls(&peer)?)]),
+            duties: DutySettings {
+                client_urls: urls(&client)?,
+                peer_urls: urls(&peer)?,
+                initial_cluster: BTreeMap::from([(defaults.duties.name.clone(), urls(&peer)?)]),
+                ..defaults.duties
+            },
             ..defaults
         };
         let listeners =
@@ -186,7 +189,7 @@ impl Handle {
 
     /// The URLs that the member advertises to clients.
     pub fn client_urls(&self) -> &[String] {
-        &self.member.config().client_urls
+        &self.member.config().duties.client_urls
     }
 
     /// Waits until the cluster has a leader and this member serves all requests. There is no time limit.

@@ -38,7 +38,7 @@ pub(crate) async fn is_there(member: &Member) -> bool {
         member.leadership.wait_for_stalled(false).await;
         member.leadership.wait_for_leader().await;
     };
-    Box::pin(tokio::time::timeout(member.config().election_timeout, follows)).await.is_ok()
+    Box::pin(tokio::time::timeout(member.config().duties.election_timeout, follows)).await.is_ok()
 }
 
 /// Ends streams that require a leader when there is none for too long.
@@ -55,7 +55,7 @@ impl LeaderWatch {
 
     /// Watches the leader until the member stops.
     pub(crate) async fn monitor(self, member: Arc<Member>) {
-        let limit = member.config().election_timeout * MOST_WITHOUT;
+        let limit = member.config().duties.election_timeout * MOST_WITHOUT;
         let lose = async {
             loop {
                 member.leadership.wait_for_no_leader().await;

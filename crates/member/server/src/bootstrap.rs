@@ -201,26 +201,27 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     closing.0 = Some(backend.clone());
     leave_note(&dir);
     move_record(config);
-    if config.force_new_cluster {
+    if config.duties.force_new_cluster {
         check_forced_start(config, new).map_err(StartError::Cluster)?;
     }
-    let settings = config.duty_settings();
     let mut files = MemberFiles { config, dir, remotes: Vec::new() };
-    let stored = startup::recover(&mut files, &settings, &backend, machine_options(config));
+    let stored = startup::recover(&mut files, &config.duties, &backend, machine_options(config));
     let StoredMember { id, cluster_id, mut machine, shared, mut wal, mut log, log_start } =
         stored.map_err(|error| error.into_start_error(config))?;
-    if config.force_new_cluster && !new {
+    if config.duties.force_new_cluster && !new {
         force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut log)?;
     }
     // No leader has written to this log: it is a founder's, or a restored one.
-    let is_unused = new || !config.force_new_cluster && log_start.1 == Term(1) && log.entries.is_empty();
+    let is_unused =
+        new || !config.duties.force_new_cluster && log_start.1 == Term(1) && log.entries.is_empty();
     let ordering = if is_replica {
         let position = last_position(&wal, log.entries.last(), log_start);
         Ordering::Source(log.entries, position)
     } else {
-        let mut raft = startup::raft_config(&settings, id, seed);
+        let mut raft = startup::raft_config(&config.duties, id, seed);
         raft.limits = crate::memory::raft_limits(config, raft.limits);
-        let node = startup::restore_node(raft, &machine, (log_start, log), &config.loss_record(), &settings);
+        let node =
+            startup::restore_node(raft, &machine, (log_start, log), &config.loss_record(), &config.duties);
         let mut node = node.map_err(|error| OpenError::Startup(error).into_start_error(config))?;
         node.limit_backlog(crate::memory::shares(config).log);
         Ordering::Raft(Box::new(node))
@@ -240,7 +241,7 @@ fn last_position(wal: &Wal, last: Option<&Entry>, (index, term): (Index, Term)) 
 /// The cluster ID, and the state after all entries of the WAL.
 pub(crate) fn replay(config: &Config, backend: &Backend) -> Result<(u64, Machine, Shared), StartError> {
     let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
-    let stored = startup::recover(&mut files, &config.duty_settings(), backend, machine_options(config));
+    let stored = startup::recover(&mut files, &config.duties, backend, machine_options(config));
     let StoredMember { cluster_id, mut machine, shared, log, .. } =
         stored.map_err(|error| error.into_start_error(config))?;
     force_new_cluster::apply_all(backend, &mut machine, &log.entries)?;
@@ -369,7 +370,7 @@ fn machine_options(config: &Config) -> apply::Options {
     apply::Options {
         lease: lease::Config {
             checkpoint_interval: Some(config.checkpoint_interval),
-            ..lease::Config::for_elections(config.election_ticks(), config.heartbeat)
+            ..lease::Config::for_elections(config.duties.election_ticks(), config.duties.heartbeat)
         },
         quota: Quota::from_flag(config.quota_bytes),
         token_ttl: config.auth_token_ttl,

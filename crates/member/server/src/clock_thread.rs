@@ -11,7 +11,7 @@ use crate::membership::peer_events;
 pub(crate) fn run(member: &Member, stop: &AtomicBool) {
     let mut ticker = Ticker::new(member.now());
     let mut moments = crate::moments::Ticker::default();
-    let mut pace = crate::test_settings::first_election_pace(member.config().election_ticks());
+    let mut pace = crate::test_settings::first_election_pace(member.config().duties.election_ticks());
     while !stop.load(Ordering::Acquire) {
         let remaining = ticker.remaining(member);
         if !remaining.is_zero() {
@@ -19,7 +19,7 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) {
             continue;
         }
         if member.config().switches.as_ref().is_some_and(|dev| dev.is_paused.load(Ordering::Acquire)) {
-            std::thread::park_timeout(member.config().heartbeat);
+            std::thread::park_timeout(member.config().duties.heartbeat);
             continue;
         }
         match member.replication.is_replica() {

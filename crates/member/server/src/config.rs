@@ -1,14 +1,14 @@
 //! The settings of a member. The binary fills them from flags, environment and YAML.
 //!
-//! A new flag is a row in the binary's table (`cairn/flags/table.rs`) and a field here with the same name and default.
+//! A new flag is a row in the binary's table (`cairn/flags/table.rs`) and a field with the same name and default,
+//! here or in [`DutySettings`].
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use datadir::{DataDir, Local};
+use duties::DutySettings;
 use duties::leadership::lost_entries::LossRecord;
-use duties::{AutoCompaction, DutySettings};
 use serde::Deserialize;
 use service::AuthToken;
 use smart_default::SmartDefault;
@@ -32,25 +32,12 @@ pub enum ClusterState {
 #[derive(Clone, Debug, Deserialize, SmartDefault)]
 #[serde(default, rename_all = "kebab-case")]
 pub struct Config {
-    /// `--name`.
-    #[default = "default"]
-    pub name: String,
+    /// Its name and addresses, and the settings of membership, leadership, compaction and repair.
+    pub duties: DutySettings,
     /// `--data-dir`.
     pub data_dir: PathBuf,
     /// `--wal-dir`; without it the WAL is in the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// `--initial-advertise-peer-urls`: the member's id is a hash of them.
-    #[serde(skip)]
-    #[default(vec!["http://localhost:2380".to_owned()])]
-    pub peer_urls: Vec<String>,
-    /// `--advertise-client-urls`.
-    #[serde(skip)]
-    #[default(vec!["http://localhost:2379".to_owned()])]
-    pub client_urls: Vec<String>,
-    /// `--initial-cluster`: the peer URLs of each member by its name, including this one. Used only at the first start.
-    #[serde(skip)]
-    #[default(BTreeMap::from([("default".to_owned(), vec!["http://localhost:2380".to_owned()])]))]
-    pub initial_cluster: BTreeMap<String, Vec<String>>,
     /// `--initial-cluster-state`; used only at the first start.
     #[serde(rename = "initial-cluster-state")]
     pub cluster_state: ClusterState,
@@ -63,21 +50,6 @@ pub struct Config {
     /// `--v2-deprecation`: any stage but `write-only` lets a takeover drop the keys of the v2 API.
     #[default(vec!["write-only".to_owned()])]
     pub v2_deprecation: Vec<String>,
-    /// `--force-new-cluster`: keep what is in the log, and drop all other members.
-    pub force_new_cluster: bool,
-    /// `--initial-election-tick-advance`: a member that starts and is connected to others waits for one heartbeat of a
-    /// leader, not for a whole election timeout, before it campaigns.
-    #[default(true)]
-    pub initial_election_tick_advance: bool,
-    /// `--preferred-leaders`: the names of the members that should lead, best first.
-    pub preferred_leaders: Vec<String>,
-    /// `--auto-promote`: learners become voters once they have caught up.
-    pub auto_promote: bool,
-    /// `--auto-replace`: machines without data may join by themselves, and replace dead members.
-    pub auto_replace: bool,
-    /// The peer URLs of `--join`.
-    #[serde(skip)]
-    pub join: Vec<String>,
     /// `--replica-of`: the peer URLs of a replica's sources, best first.
     #[serde(skip)]
     pub replica_of: Vec<String>,
@@ -86,14 +58,6 @@ pub struct Config {
     pub replica_max_lag: Duration,
     /// `--learner-reads`: as a learner, serve watches and linearizable reads.
     pub learner_reads: bool,
-    /// `--auto-repair`: a member with damaged data sets them aside and comes back without them, and the leader lets it.
-    pub auto_repair: bool,
-    /// The secret that the members share: `ETCD_CLUSTER_SECRET`, or what `--cluster-secret-file` holds.
-    #[serde(skip)]
-    pub secret: peer::Secret,
-    /// `--strict-reconfig-check`: refuse changes of members that would cost the quorum.
-    #[default(true)]
-    pub strict_reconfig_check: bool,
     /// `--raft-read-timeout`: the time without data after which a peer's connection is closed.
     #[default(Duration::from_secs(5))]
     pub raft_read_timeout: Duration,
@@ -108,27 +72,9 @@ pub struct Config {
     #[serde(skip)]
     #[default(Duration::from_secs(5))]
     pub ready_timeout: Duration,
-    /// How long the only voter waits after a restart before it serves. If its data are an old image, members that were added
-    /// since connect meanwhile.
-    #[serde(skip)]
-    pub lone_start_delay: Duration,
-    /// `--heartbeat-interval`: one tick of the raft clock.
-    #[serde(rename = "heartbeat-interval")]
-    #[default(Duration::from_millis(100))]
-    pub heartbeat: Duration,
-    /// `--election-timeout`.
-    #[default(Duration::from_secs(1))]
-    pub election_timeout: Duration,
-    /// `--pre-vote`.
-    #[default(true)]
-    pub pre_vote: bool,
     /// `--snapshot-count`: entries between two snapshot records in the WAL.
     #[default(10_000)]
     pub snapshot_count: u64,
-    /// `--snapshot-catchup-entries`: entries kept in the WAL behind a snapshot record.
-    #[serde(rename = "snapshot-catchup-entries")]
-    #[default(5_000)]
-    pub catchup_entries: u64,
     /// `--quota-backend-bytes`, or etcd's default; below 0 there is no limit.
     #[serde(rename = "quota-backend-bytes")]
     #[default(apply::quota::DEFAULT_BYTES.cast_signed())]
@@ -146,10 +92,6 @@ pub struct Config {
     /// `--priority-prefix`: long requests for keys with this prefix are served first.
     #[default = "/registry/leases/"]
     pub priority_prefix: String,
-    /// `--compaction-batch-limit`: rows per step of a compaction.
-    #[serde(rename = "compaction-batch-limit")]
-    #[default(1_000)]
-    pub compaction_batch: usize,
     /// `--compaction-sleep-interval`: the pause between two steps.
     #[serde(rename = "compaction-sleep-interval")]
     #[default(Duration::from_millis(10))]
@@ -159,38 +101,10 @@ pub struct Config {
     #[serde(skip)]
     #[default(Config::SPACE_INTERVAL)]
     pub space_interval: Duration,
-    /// `--downgrade-check-time`: the interval at which a leader checks whether a downgrade is complete; zero means
-    /// never.
-    #[serde(rename = "downgrade-check-time")]
-    #[default(Duration::from_secs(5))]
-    pub downgrade_check: Duration,
-    /// `--auto-compaction-mode` and `--auto-compaction-retention`.
-    #[serde(skip)]
-    pub auto_compaction: AutoCompaction,
-    /// `--keep-history`: how long versions are kept after a client has compacted them.
-    pub keep_history: Duration,
-    /// `--corrupt-check-time`: the interval at which the leader compares all members' data; zero means never.
-    #[serde(rename = "corrupt-check-time")]
-    pub corrupt_check: Duration,
-    /// The feature gate `InitialCorruptCheck`: compare the data with other members' before clients are served.
-    #[serde(skip)]
-    pub initial_corrupt_check: bool,
     /// The feature gate `WatchProgressBursts`: a progress request is followed by notifications for a short time.
     #[serde(skip)]
     #[default(true)]
     pub progress_bursts: bool,
-    /// The feature gate `CompactHashCheck`: hash the history at each compaction, and let the leader compare the hashes.
-    #[serde(skip)]
-    #[default(true)]
-    pub compact_hash_check: bool,
-    /// `--compact-hash-check-time`: the interval at which the leader does so.
-    #[default(Duration::from_secs(60))]
-    pub compact_hash_check_time: Duration,
-    /// The interval at which the leader compares what members have applied. There is no flag for it; tests compare more
-    /// often.
-    #[serde(skip)]
-    #[default(Config::SUM_INTERVAL)]
-    pub sum_interval: Duration,
     /// `--scrub-interval`: the shortest time between two background checks of the store and the WAL; zero means never.
     #[default(Duration::from_secs(30))]
     pub scrub_interval: Duration,
@@ -206,10 +120,6 @@ pub struct Config {
     #[serde(rename = "warning-unary-request-duration")]
     #[default(Duration::from_millis(300))]
     pub warning_request: Duration,
-    /// `--max-learners`: checked before a change is proposed, and by the leader, with its own flag, before the change
-    /// enters the log. A flag must not decide how an entry is applied.
-    #[default(1)]
-    pub max_learners: usize,
     /// The interval of checkpoints of long leases, and so the time that a lease may last longer than granted if leaders
     /// change. etcd has no flag for it either.
     #[serde(skip)]
@@ -317,9 +227,6 @@ impl Config {
     /// The default interval at which free space is checked.
     pub const SPACE_INTERVAL: Duration = Duration::from_secs(10);
 
-    /// The default interval at which the leader compares what members have applied.
-    pub const SUM_INTERVAL: Duration = Duration::from_secs(5);
-
     /// The defaults of etcd's flags, with one thread for connections.
     pub fn new(data_dir: PathBuf) -> Self {
         Self { data_dir, ..Self::default() }
@@ -327,7 +234,8 @@ impl Config {
 
     /// The settings without those that only a member may act on. A replica's quota must not raise an alarm in its cluster.
     pub(crate) fn for_replica(self) -> Self {
-        Self { quota_bytes: -1, auto_repair: false, backup: None, ..self }
+        let duties = DutySettings { auto_repair: false, ..self.duties };
+        Self { duties, quota_bytes: -1, backup: None, ..self }
     }
 
     /// The data directory, without syncs under `--unsafe-no-fsync`.
@@ -346,17 +254,6 @@ impl Config {
         self.dir().snapshots()
     }
 
-    /// The number of learners that the cluster may have for a while: a repaired voter returns as one more.
-    pub(crate) fn learner_limit(&self) -> usize {
-        self.max_learners.saturating_add(usize::from(self.auto_repair))
-    }
-
-    /// The election timeout in ticks.
-    pub(crate) fn election_ticks(&self) -> u64 {
-        let ticks = self.election_timeout.as_millis() / self.heartbeat.as_millis().max(1);
-        u64::try_from(ticks).unwrap_or(u64::MAX).max(2)
-    }
-
     /// The record that this member has lost log entries.
     pub(crate) fn loss_record(&self) -> LossRecord {
         LossRecord(self.dir())
@@ -369,41 +266,6 @@ impl Config {
 
     /// The time after which the outcome of a request is reported as unknown.
     pub fn request_timeout(&self) -> Duration {
-        duties::request_timeout(self.election_timeout)
-    }
-
-    pub(crate) fn duty_settings(&self) -> DutySettings {
-        DutySettings {
-            name: self.name.clone(),
-            peer_urls: self.peer_urls.clone(),
-            client_urls: self.client_urls.clone(),
-            join: self.join.clone(),
-            initial_cluster: self.initial_cluster.clone(),
-            lone_start_delay: self.lone_start_delay,
-            secret: self.secret.clone(),
-            preferred_leaders: self.preferred_leaders.clone(),
-            heartbeat: self.heartbeat,
-            pre_vote: self.pre_vote,
-            catchup_entries: self.catchup_entries,
-            election_ticks: self.election_ticks(),
-            learner_limit: self.learner_limit(),
-            initial_election_tick_advance: self.initial_election_tick_advance,
-            force_new_cluster: self.force_new_cluster,
-            auto_promote: self.auto_promote,
-            auto_replace: self.auto_replace,
-            auto_repair: self.auto_repair,
-            compact_hash_check_time: self.compact_hash_check_time,
-            initial_corrupt_check: self.initial_corrupt_check,
-            corrupt_check: self.corrupt_check,
-            sum_interval: self.sum_interval,
-            election_timeout: self.election_timeout,
-            strict_reconfig_check: self.strict_reconfig_check,
-            max_learners: self.max_learners,
-            downgrade_check: self.downgrade_check,
-            auto_compaction: self.auto_compaction,
-            keep_history: self.keep_history,
-            compaction_batch: self.compaction_batch,
-            compact_hash_check: self.compact_hash_check,
-        }
+        duties::request_timeout(self.duties.election_timeout)
     }
 }

@@ -88,7 +88,9 @@ impl Controls {
         let member = &self.0;
         match member.raft().leader() {
             0 => return,
-            own if own == member.id() => member.inbox().advance_clock(member.config().election_ticks()),
+            own if own == member.id() => {
+                member.inbox().advance_clock(member.config().duties.election_ticks())
+            }
             leader => member.inbox().call(move |raft| raft.leader_gone(NodeId(leader))),
         }
         member.drive();

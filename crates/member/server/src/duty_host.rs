@@ -80,7 +80,7 @@ impl Transport for Member {
         signing: Signing,
         limit: Duration,
     ) -> Result<Response<Bytes>, ClientError> {
-        PeerClient::new(&self.config().peer_tls, &self.config().secret)
+        PeerClient::new(&self.config().peer_tls, &self.config().duties.secret)
             .send(url, request, signing, limit)
             .await
     }
@@ -92,7 +92,7 @@ impl LocalMember for Member {
     }
 
     fn settings(&self) -> &DutySettings {
-        &self.duty_settings
+        &self.config().duties
     }
 
     fn phases(&self) -> &Phases {

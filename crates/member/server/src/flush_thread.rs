@@ -30,7 +30,7 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), backend::Err
     let policy = FlushPolicy {
         max_age: MAX_AGE,
         entries_per_record: member.config().snapshot_count,
-        catch_up_entries: member.config().catchup_entries,
+        catch_up_entries: member.config().duties.catchup_entries,
     };
     let _giving_way = member.backend().give_way();
     let mut flusher = Flusher::new(member.now());

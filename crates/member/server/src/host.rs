@@ -37,7 +37,7 @@ impl Host for Member {
         } else {
             failpoints::hit("raftBeforeFollowerSend");
         }
-        let late = self.leadership.late_heartbeats(&messages, self.config().heartbeat, || self.now());
+        let late = self.leadership.late_heartbeats(&messages, self.config().duties.heartbeat, || self.now());
         self.metrics().heartbeat_failures.inc_by(late);
         self.peers().queue(messages, |id| raft.can_defer_append(id));
     }

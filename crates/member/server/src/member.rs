@@ -7,12 +7,12 @@ use api::etcdserverpb::ResponseHeader;
 use apply::{Alarms, Cluster, Shared};
 use backend::Backend;
 use backup::Moments;
+use duties::Phases;
 use duties::identity::SharedIdentity;
 use duties::joining::Admissions;
 use duties::leadership::LeaderState;
 use duties::repair::Repairs;
 use duties::snapshots::Snapshots;
-use duties::{DutySettings, Phases};
 use engine::{Engine, Inbox, RaftStatus};
 use lease::Lessor;
 use mvcc::Store;
@@ -38,7 +38,6 @@ pub const REQUEST_OVERHEAD: usize = 512 * 1024;
 /// A running member: its pipeline and its services.
 pub struct Member {
     config: Config,
-    pub(crate) duty_settings: DutySettings,
     /// For threads that run longer than a call.
     this: Weak<Member>,
     pub(crate) started: Instant,
@@ -113,7 +112,6 @@ impl Member {
             phases: Phases::default(),
             repairs: Repairs::new(crate::run::random()),
             replication,
-            duty_settings: config.duty_settings(),
             config,
         }
     }
@@ -140,7 +138,7 @@ impl Member {
 
     /// What this member shows to others whom it asks for what strangers are not told.
     pub(crate) fn credentials(&self) -> Credentials<'_> {
-        Credentials { tls: &self.config.peer_tls, secret: Some(&self.config.secret) }
+        Credentials { tls: &self.config.peer_tls, secret: Some(&self.config.duties.secret) }
     }
 
     /// This member's id.
@@ -254,7 +252,7 @@ impl Member {
     /// The time that the write-ahead log has waited for its disk, if that is longer than an election timeout.
     pub fn disk_silence(&self) -> Option<Duration> {
         Some(self.leadership.wal_wait.waits(self.now()))
-            .filter(|waited| *waited > self.config.election_timeout)
+            .filter(|waited| *waited > self.config.duties.election_timeout)
     }
 
     /// The damage that this member has found in its data.
@@ -287,18 +285,18 @@ impl Member {
         let limit = self.config.ready_timeout;
         let expects_vote = || {
             let is_voter = self.cluster().members.get(&self.id()).is_some_and(|own| !own.is_learner);
-            self.config.auto_promote && !self.replication.is_replica() && !is_voter
+            self.config.duties.auto_promote && !self.replication.is_replica() && !is_voter
         };
         let mut wait = limit;
         while tokio::time::timeout(wait, self.published()).await.is_err() {
             if !expects_vote() && self.identity.conflict().is_none() {
                 return tracing::warn!("timed out waiting for the ready notification");
             }
-            wait = self.config.heartbeat;
+            wait = self.config.duties.heartbeat;
         }
         let votes = async {
             while expects_vote() {
-                tokio::time::sleep(self.config.heartbeat).await;
+                tokio::time::sleep(self.config.duties.heartbeat).await;
             }
         };
         // The leader may have other flags.

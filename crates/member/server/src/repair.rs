@@ -5,7 +5,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use datadir::{DataDir, Kept, Replacement, StateFile};
-use duties::DutySettings;
 use duties::joining::Condition;
 use duties::repair::RepairFiles;
 use duties::repair::record::{self, LastRepair, Obstacle, RepairRecord, Stage};
@@ -105,16 +104,18 @@ fn how_to_undo(dir: &DataDir, repair: &LastRepair) -> String {
 /// Records that the member is damaged, so that the next start of the process requests the repair. Returns false if the member
 /// must not be repaired; the leader has then been asked to raise the alarm.
 pub(crate) fn begin_repair(config: &Config, damage: &str) -> bool {
-    let (settings, peers) = (config.duty_settings(), PeerClient::new(&config.peer_tls, &config.secret));
-    if config.auto_repair
-        && !config.force_new_cluster
+    let peers = PeerClient::new(&config.peer_tls, &config.duties.secret);
+    if config.duties.auto_repair
+        && !config.duties.force_new_cluster
         && config.read_record().member == 0
-        && let Err(error) = recover_record(config, &settings, &peers)
+        && let Err(error) = recover_record(config, &peers)
     {
         rejoin::log_refusal(damage, &error.to_string());
         return false;
     }
-    let Err(refusal) = rejoin::begin(config, &settings, backup::unix_time(), damage) else { return true };
+    let Err(refusal) = rejoin::begin(config, &config.duties, backup::unix_time(), damage) else {
+        return true;
+    };
     members::wait(rejoin::report_refusal(config, &peers, refusal));
     false
 }
@@ -126,14 +127,10 @@ pub fn begin_repair_of(member: &Member) -> bool {
 }
 
 /// Writes `repair.json` from the member list of a peer that the flags name, if one responds.
-fn recover_record(
-    config: &Config,
-    settings: &DutySettings,
-    peers: &PeerClient<'_>,
-) -> Result<(), Box<dyn std::error::Error>> {
+fn recover_record(config: &Config, peers: &PeerClient<'_>) -> Result<(), Box<dyn std::error::Error>> {
     let urls: Vec<String> =
-        config.join.iter().chain(config.initial_cluster.values().flatten()).cloned().collect();
-    let Some(found) = members::wait(rejoin::find_record(peers, settings, &urls)).flatten() else {
+        config.duties.join.iter().chain(config.duties.initial_cluster.values().flatten()).cloned().collect();
+    let Some(found) = members::wait(rejoin::find_record(peers, &config.duties, &urls)).flatten() else {
         return Ok(());
     };
     config.dir().create()?;
@@ -149,13 +146,14 @@ pub async fn rejoin(
     config: &Config,
     listeners: Vec<Listener>,
 ) -> Result<Option<InitialCluster>, RejoinError> {
-    let name = &config.name;
+    let name = &config.duties.name;
     let process = crate::run::random();
     for listener in listeners {
         tokio::spawn(peer::answer_all(listener, apply::to_json(&Condition { process, is_damaged: true })));
     }
     let grant =
-        rejoin::rejoin(config, &PeerClient::new(&config.peer_tls, &config.secret), name, process).await?;
+        rejoin::rejoin(config, &PeerClient::new(&config.peer_tls, &config.duties.secret), name, process)
+            .await?;
     Ok(grant.map(|grant| InitialCluster {
         state: ClusterState::Existing,
         members: by_name(name, &grant.successor.peer_urls, &grant.members),

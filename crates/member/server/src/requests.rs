@@ -35,7 +35,7 @@ pub(crate) fn new_service(config: &Config, engine: &Engine, memory: &Memory) -> 
         cluster_id: engine.cluster_id(),
         max_request_bytes: config.max_request_bytes,
         max_txn_ops: config.max_txn_ops,
-        election_timeout: config.election_timeout,
+        election_timeout: config.duties.election_timeout,
         request_timeout: config.request_timeout(),
         auth_token: config.auth_token.clone(),
         client_cert_auth: config.client_cert_auth,
@@ -177,7 +177,7 @@ impl ServiceHost for Member {
     }
 
     fn as_replica(&self) -> Option<api::etcdserverpb::Member> {
-        let Config { name, peer_urls, client_urls, .. } = self.config();
+        let duties::DutySettings { name, peer_urls, client_urls, .. } = &self.config().duties;
         self.replication.is_replica().then(|| api::etcdserverpb::Member {
             id: self.id(),
             name: name.clone(),

@@ -118,7 +118,7 @@ impl Server {
             "opened data directory"
         );
         shared.store.set_record_cache(crate::memory::shares(&config).records);
-        let (forced, applied) = (config.force_new_cluster, machine.applied().0);
+        let (forced, applied) = (config.duties.force_new_cluster, machine.applied().0);
         let (shards, settings) = (config.shards, crate::memory::engine_settings(&config));
         let (engine, last, follower, unapplied) = match ordering {
             bootstrap::Ordering::Raft(node) => {
@@ -133,7 +133,7 @@ impl Server {
                 let follower =
                     Follower::new(&config, following.unwrap_or_default(), position, (quota, as_member));
                 (
-                    Engine::without_raft(engine, config.election_ticks()),
+                    Engine::without_raft(engine, config.duties.election_ticks()),
                     position.index,
                     Some(follower),
                     entries,
@@ -152,7 +152,7 @@ impl Server {
         let peers = peers.map_err(|error| StartError::Io("peers".into(), error))?;
         member.set_peers(peers);
         if is_replica {
-            member.config().secret.demand();
+            member.config().duties.secret.demand();
             // Its sources check that.
             member.phases.identified.set();
             member.replication.feed.activate_at(applied.0);

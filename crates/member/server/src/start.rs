@@ -102,7 +102,7 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::Promote => {
                 directory::promote(config, replica())?;
                 // The cluster has never had another member, and clients wait.
-                config.lone_start_delay = Duration::ZERO;
+                config.duties.lone_start_delay = Duration::ZERO;
             }
             Step::JoinWithData => directory::join_with_data(config, &replica())?,
             Step::Retire => directory::retire(config)?,
@@ -132,7 +132,7 @@ pub fn repair_after(config: &Config, error: &StartError) -> bool {
 fn as_member(config: &mut Config, record: Option<Record>) -> Role {
     let promotion = match record.map(|record| record.stage) {
         Some(Stage::Promoted { is_planned, last_revision, first_revision, age, .. }) => {
-            let peer_urls = config.peer_urls.clone();
+            let peer_urls = config.duties.peer_urls.clone();
             Some(Promotion { is_planned, last_revision, age, first_revision, peer_urls })
         }
         _ => None,
@@ -143,7 +143,7 @@ fn as_member(config: &mut Config, record: Option<Record>) -> Role {
         );
         if promotion.is_some() {
             // These may be the machines of the source's cluster.
-            config.join.clear();
+            config.duties.join.clear();
         }
     }
     Role::Member(promotion)
@@ -152,8 +152,8 @@ fn as_member(config: &mut Config, record: Option<Record>) -> Role {
 fn flags(config: &Config) -> Flags<'_> {
     Flags {
         replica_of: &config.replica_of,
-        has_join: !config.join.is_empty(),
-        force_new_cluster: config.force_new_cluster,
+        has_join: !config.duties.join.is_empty(),
+        force_new_cluster: config.duties.force_new_cluster,
         no_takeover: config.no_takeover,
     }
 }
@@ -172,7 +172,7 @@ fn read(config: &Config) -> Result<(Directory, Option<Record>), StartError> {
         role: record.as_ref().map(Record::role).unwrap_or_default(),
         was_member: record.as_ref().is_some_and(|record| record.was_member),
         has_handed_over: dir.has(StateFile::HandedOver)?,
-        is_repairing: duties::repair::rejoin::is_repairing(config, &config.duty_settings()),
+        is_repairing: duties::repair::rejoin::is_repairing(config, &config.duties),
         former_sources,
     };
     Ok((directory, record))

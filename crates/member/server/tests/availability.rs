@@ -9,7 +9,7 @@ use service::renewals::{self, Renewed};
 
 use crate::support::{
     MemberSetup, RunningMember, find, leader, ready, restart, start_cluster, start_cluster_with_elections,
-    stop_all, wait_until,
+    stop_all, wait_until, with_duties,
 };
 
 pub(crate) fn copy_directory(from: &Path, to: &Path) {
@@ -25,8 +25,11 @@ pub(crate) fn copy_directory(from: &Path, to: &Path) {
 #[test]
 fn the_best_running_member_of_preferred_leaders_leads() {
     let directory = tempfile::tempdir().unwrap();
-    let prefer =
-        |config| Config { preferred_leaders: ["c", "unknown", "b"].map(String::from).to_vec(), ..config };
+    let prefer = |config| {
+        with_duties(config, |duties| {
+            duties.preferred_leaders = ["c", "unknown", "b"].map(String::from).to_vec()
+        })
+    };
     let mut members = start_cluster_with_elections(directory.path(), &["a", "b", "c"], prefer);
     wait_until("c leads", || members[2].member().raft().is_leader());
     let setup = members.remove(2).stop();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::{
     MemberSetup, RunningMember, TIMEOUT, join, leader, put, ready, restart, start_cluster,
-    start_cluster_with, start_cluster_with_elections, stop_all, wait_for, wait_until,
+    start_cluster_with, start_cluster_with_elections, stop_all, wait_for, wait_until, with_duties,
 };
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RequestOp, TxnRequest};
@@ -41,7 +41,7 @@ fn all_members_return_the_same_answers() {
 
 /// Without the strict check, a change of members does not wait until connections have lasted for five seconds.
 fn without_strict_check(config: Config) -> Config {
-    Config { strict_reconfig_check: false, ..config }
+    with_duties(config, |duties| duties.strict_reconfig_check = false)
 }
 
 #[test]
@@ -200,7 +200,8 @@ const MUCH: usize = 70;
 #[ignore = "needs time"]
 fn a_member_behind_the_log_gets_one_snapshot() {
     let directory = tempfile::tempdir().unwrap();
-    let settings = |config| Config { snapshot_count: 10, catchup_entries: 5, ..config };
+    let settings =
+        |config| with_duties(Config { snapshot_count: 10, ..config }, |duties| duties.catchup_entries = 5);
     let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], settings);
     let at = (leader(&members) + 1) % 3;
     members[at].put("before", "1").unwrap();
@@ -393,8 +394,11 @@ fn simultaneous_changes_of_members_are_all_answered() {
 fn a_removed_leader_transfers_its_leadership() {
     let directory = tempfile::tempdir().unwrap();
     // No member campaigns by itself, so only a transfer gives the others a leader.
-    let settings =
-        |config| Config { election_timeout: Duration::from_secs(3600), ..without_strict_check(config) };
+    let settings = |config| {
+        with_duties(without_strict_check(config), |duties| {
+            duties.election_timeout = Duration::from_secs(3600)
+        })
+    };
     let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], settings);
     let at = leader(&members);
     let removed = members.remove(at);
@@ -489,7 +493,7 @@ fn a_new_cluster_is_forced_from_one_of_three_members() {
     assert_eq!(members[1].get("k").unwrap().as_deref(), Some("1"));
     let places = stop_all(members);
     let forced = |setup: &MemberSetup| {
-        let config = Config { force_new_cluster: true, ..setup.config(&[]) };
+        let config = with_duties(setup.config(&[]), |duties| duties.force_new_cluster = true);
         RunningMember::start(setup, setup.listen(), config).unwrap()
     };
     for _ in 0..2 {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::{
     MemberSetup, RunningMember, elect, join, leader, put, ready, start_cluster_with, stop_all, wait_for,
-    wait_until,
+    wait_until, with_duties,
 };
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
@@ -18,7 +18,7 @@ use server::{ChangeError, Config};
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 fn quiet(config: Config) -> Config {
-    Config { compact_hash_check: false, ..config }
+    with_duties(config, |duties| duties.compact_hash_check = false)
 }
 
 /// Three members at revision 4. The one at index `damaged` has lost the row of revision 3, as after an error of its
@@ -73,7 +73,10 @@ fn wait_for_alarm(members: &[RunningMember], id: u64) {
 }
 
 fn checks_compactions(config: Config) -> Config {
-    Config { compact_hash_check: true, compact_hash_check_time: 10 * CHECK_INTERVAL, ..config }
+    with_duties(config, |duties| {
+        duties.compact_hash_check = true;
+        duties.compact_hash_check_time = 10 * CHECK_INTERVAL;
+    })
 }
 
 fn compact(running: &RunningMember, revision: i64) {
@@ -85,7 +88,7 @@ fn compact(running: &RunningMember, revision: i64) {
 }
 
 fn checks_sums(config: Config) -> Config {
-    Config { sum_interval: CHECK_INTERVAL, ..quiet(config) }
+    with_duties(quiet(config), |duties| duties.sum_interval = CHECK_INTERVAL)
 }
 
 /// Three members at revision 3 that compare their sums, stopped.
@@ -210,7 +213,8 @@ fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
         // After this the log does not begin with the first entry.
         let dirs = datadir::DataDir::new(&setup.data_dir, None);
         migrate::export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
-        let config = Config { strict_reconfig_check: false, ..checks_sums(setup.config(&[])) };
+        let config =
+            with_duties(checks_sums(setup.config(&[])), |duties| duties.strict_reconfig_check = false);
         RunningMember::start(setup, setup.listen(), config).unwrap()
     };
     let members: Vec<RunningMember> = setups[..2].iter().map(start).collect();
@@ -258,7 +262,7 @@ fn a_forced_new_cluster_ends_the_alarm_of_member_0() {
     wait_for_alarms(&members, &[0]);
     stop_all(members);
     change_store(&setups[0], |_| {});
-    let config = Config { force_new_cluster: true, ..quiet(setups[0].config(&[])) };
+    let config = with_duties(quiet(setups[0].config(&[])), |duties| duties.force_new_cluster = true);
     let alone = RunningMember::start(&setups[0], setups[0].listen(), config).unwrap();
     ready(std::slice::from_ref(&alone));
     assert_eq!(alarms(&alone), [0_u64; 0]);
@@ -298,7 +302,8 @@ fn the_alarm_returns_after_a_disarm_and_ends_when_the_member_has_the_right_data(
 #[test]
 fn a_compaction_to_revision_0_and_a_restart_raise_no_alarm() {
     let directory = tempfile::tempdir().unwrap();
-    let settings = |config| Config { corrupt_check: CHECK_INTERVAL, ..checks_compactions(config) };
+    let settings =
+        |config| with_duties(checks_compactions(config), |duties| duties.corrupt_check = CHECK_INTERVAL);
     let mut members = start_cluster_with(directory.path(), &["a", "b", "c"], settings);
     compact(&members[leader(&members)], 0);
     let setup = members.remove((leader(&members) + 1) % 3).stop();
@@ -380,10 +385,11 @@ fn a_compaction_shows_that_the_leader_is_damaged() {
 #[test]
 fn members_that_agree_raise_no_alarm() {
     let directory = tempfile::tempdir().unwrap();
-    let settings = |config| Config {
-        corrupt_check: CHECK_INTERVAL,
-        sum_interval: CHECK_INTERVAL,
-        ..checks_compactions(config)
+    let settings = |config| {
+        with_duties(checks_compactions(config), |duties| {
+            duties.corrupt_check = CHECK_INTERVAL;
+            duties.sum_interval = CHECK_INTERVAL;
+        })
     };
     let members = start_cluster_with(directory.path(), &["a", "b", "c"], settings);
     let leads = leader(&members);
@@ -409,7 +415,7 @@ fn members_that_agree_raise_no_alarm() {
 fn the_periodic_check_names_a_follower_and_a_leader() {
     for offset in [0, 1] {
         let directory = tempfile::tempdir().unwrap();
-        let settings = |config| Config { corrupt_check: CHECK_INTERVAL, ..quiet(config) };
+        let settings = |config| with_duties(quiet(config), |duties| duties.corrupt_check = CHECK_INTERVAL);
         let (members, damaged) = cluster(directory.path(), |leads| (leads + offset) % 3, settings);
         wait_for_alarm(&members, members[damaged].id());
         stop_all(members);
@@ -421,9 +427,8 @@ fn a_damaged_member_does_not_start_beside_healthy_ones() {
     let directory = tempfile::tempdir().unwrap();
     let (mut members, damaged) = cluster(directory.path(), |leads| (leads + 1) % 3, quiet);
     let setup = members.remove(damaged).stop();
-    let checking = |setup: &crate::support::MemberSetup| Config {
-        initial_corrupt_check: true,
-        ..quiet(setup.config(&[]))
+    let checking = |setup: &crate::support::MemberSetup| {
+        with_duties(quiet(setup.config(&[])), |duties| duties.initial_corrupt_check = true)
     };
     let mut started = RunningMember::start(&setup, setup.listen(), checking(&setup)).unwrap();
     let id = started.id();
@@ -446,7 +451,7 @@ fn members_that_start_together_are_compared() {
     let (members, damaged) = cluster(directory.path(), |leads| (leads + 1) % 3, quiet);
     let places = stop_all(members);
     let spawn = |setup: &crate::support::MemberSetup| {
-        let config = Config { initial_corrupt_check: true, ..quiet(setup.config(&[])) };
+        let config = with_duties(quiet(setup.config(&[])), |duties| duties.initial_corrupt_check = true);
         RunningMember::start(setup, setup.listen(), config).unwrap()
     };
     let mut started: Vec<RunningMember> = places.iter().map(spawn).collect();

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{TIMEOUT, calm_config, wait_for, wait_for_within};
+use crate::support::{TIMEOUT, calm_config, wait_for, wait_for_within, with_duties};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
@@ -186,11 +186,10 @@ fn a_compaction_shrinks_the_file() {
     const PUT: usize = 24 << 20;
     for length in [100, 10_000] {
         let directory = tempfile::tempdir().unwrap();
-        let config = Config {
-            space_interval: Duration::from_millis(1),
-            compaction_batch: (PUT / length / 50).max(1),
-            ..calm_config(directory.path().join("data"))
-        };
+        let config = with_duties(
+            Config { space_interval: Duration::from_millis(1), ..calm_config(directory.path().join("data")) },
+            |duties| duties.compaction_batch = (PUT / length / 50).max(1),
+        );
         run_with(config, move |member| async move {
             let keys = PUT / length;
             let numbers: Vec<usize> = (0..keys).collect();

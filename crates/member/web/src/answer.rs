@@ -90,7 +90,7 @@ impl MemberAnswer {
             let context = console::api::Context {
                 writes: self.0.console_writes,
                 common_name: client.common_name.as_deref().filter(|_| config.client_cert_auth),
-                client_urls: &config.client_urls,
+                client_urls: &config.duties.client_urls,
             };
             // Without CORS headers: no other origin may call this.
             return match console::api::translate(request, context) {

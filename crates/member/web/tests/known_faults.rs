@@ -221,7 +221,7 @@ fn a_candidate_without_its_lease_does_not_win() {
 fn the_largest_settings_are_kept() {
     let longest = Duration::from_nanos(i64::MAX as u64);
     let change = |config: &mut server::Config, _| {
-        (config.progress_interval, config.corrupt_check, config.downgrade_check) =
+        (config.progress_interval, config.duties.corrupt_check, config.duties.downgrade_check) =
             (longest, longest, longest);
         config.quota_bytes = i64::MAX;
     };

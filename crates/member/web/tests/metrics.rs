@@ -119,8 +119,8 @@ const ZERO_WITHOUT_FAILURES: [&str; 3] = [
 #[test]
 fn all_of_etcds_metrics_exist_and_change() {
     let founder = |config: &mut Config, peer: SocketAddr| {
-        config.peer_urls = vec![format!("http://{peer}")];
-        config.initial_cluster = [("default".to_owned(), config.peer_urls.clone())].into();
+        config.duties.peer_urls = vec![format!("http://{peer}")];
+        config.duties.initial_cluster = [("default".to_owned(), config.duties.peer_urls.clone())].into();
         config.extensive_metrics = true;
         config.snapshot_count = 10;
         config.max_request_bytes = 2 << 20;

@@ -58,7 +58,7 @@ impl Ports {
         let directory = tempfile::tempdir().unwrap();
         let mut config = Config { client_cert_auth: self.client_cert_auth, ..config(directory.path()) };
         if let Some(url) = self.absent {
-            config.initial_cluster.insert("absent".to_owned(), vec![url.to_owned()]);
+            config.duties.initial_cluster.insert("absent".to_owned(), vec![url.to_owned()]);
             config.ready_timeout = Duration::from_secs(3600);
         }
         let socket = ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();

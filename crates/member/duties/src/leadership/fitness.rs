@@ -50,7 +50,7 @@ impl Fitness {
     /// True if the database's disk hangs in a sync. Entries are still applied to the write buffer, but a leader would stop
     /// renewing leases once that is full.
     fn check_commit(&mut self, host: &impl MembershipHost) -> bool {
-        let limit = DISK_STALL * host.settings().election_ticks;
+        let limit = DISK_STALL * host.settings().election_ticks();
         let ticks = self.commit.tick(host.engine().backend().commit_in_progress());
         if ticks == limit {
             tracing::error!("the disk of the database does not answer; the member declines the leadership");
@@ -61,7 +61,7 @@ impl Fitness {
     /// A member with a stale peer URL works through the connections that it opens itself. But followers could not forward
     /// lease renewals to it, so it must not lead.
     fn check_reachability(&mut self, host: &impl MembershipHost) -> bool {
-        let limit = host.settings().election_ticks;
+        let limit = host.settings().election_ticks();
         let before = self.unreachable_ticks;
         self.unreachable_ticks = if host.is_unreachable() { before + 1 } else { 0 };
         if self.unreachable_ticks == UNREACHABLE_WARNING * limit {
@@ -81,7 +81,7 @@ fn check_stall(host: &impl MembershipHost) {
     let settings = host.settings();
     let wal_wait =
         host.leadership().wal_wait.waits(host.now()).div_duration_f64(settings.election_timeout) as u64;
-    let apply_wait = host.raft().apply_stall() / settings.election_ticks;
+    let apply_wait = host.raft().apply_stall() / settings.election_ticks();
     let is_stalled =
         is_stalled(wal_wait, apply_wait, !host.engine().backend().has_room()) && !host.raft().is_alone();
     if host.leadership().stalled.send_if_modified(|was| std::mem::replace(was, is_stalled) != is_stalled) {

@@ -70,7 +70,7 @@ fn advance_clock(host: &impl MembershipHost) -> bool {
     if reached < 2 {
         return false;
     }
-    let ticks = host.settings().election_ticks.saturating_sub(REMAINING_TICKS);
+    let ticks = host.settings().election_ticks().saturating_sub(REMAINING_TICKS);
     tracing::info!(
         "local-member-id" = format!("{:x}", host.id()),
         "forward-ticks" = ticks,

@@ -91,7 +91,7 @@ async fn has_earlier_release(host: &impl RepairHost, damaged: u64) -> bool {
 /// The number of learners that the cluster can have, including the successor of a repair.
 pub(crate) fn learner_limit(host: &impl RepairHost) -> usize {
     // etcd checks its own limit when it applies the entry, and would then have other members than the rest.
-    if may_have_etcd(host) { host.settings().max_learners } else { host.settings().learner_limit }
+    if may_have_etcd(host) { host.settings().max_learners } else { host.settings().learner_limit() }
 }
 
 /// The members that the alarm for blocked repairs names.

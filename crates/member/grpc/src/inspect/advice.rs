@@ -83,7 +83,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         advice.push(format!("--keep-history is not in effect: {}.", history.shortfall));
     }
     let is_kept = member.cluster().tenancy.highest_floor() > member.store().compact_revision();
-    if member.config().auto_compaction == AutoCompaction::Off
+    if member.config().duties.auto_compaction == AutoCompaction::Off
         && !is_kept
         && sizes.old_bytes() > OLD.max(4 * sizes.bytes)
     {

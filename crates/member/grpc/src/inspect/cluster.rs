@@ -57,7 +57,8 @@ pub(crate) async fn members(
     _: MembersRequest,
 ) -> Result<MembersResponse, Status> {
     if member.replication.is_replica() {
-        let (name, client_urls) = (member.config().name.clone(), member.config().client_urls.clone());
+        let (name, client_urls) =
+            (member.config().duties.name.clone(), member.config().duties.client_urls.clone());
         let overview = Some(overview::of(member));
         let itself = MemberReport {
             id: member.id(),

@@ -16,7 +16,7 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
     let signed = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
     let mut overview = OverviewResponse {
         header: Some(member.header(0)),
-        name: member.config().name.clone(),
+        name: member.config().duties.name.clone(),
         cairn_version: env!("CARGO_PKG_VERSION").to_owned(),
         etcd_version: ETCD_VERSION.to_owned(),
         started: signed(now.saturating_sub(member.now()).as_secs()),

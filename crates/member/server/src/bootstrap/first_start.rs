@@ -38,10 +38,10 @@ pub(crate) struct FirstStart {
 /// # Errors
 /// In etcd's words, why this member can do neither.
 pub(crate) fn decide(config: &Config) -> Result<FirstStart, String> {
-    if !config.initial_cluster.contains_key(&config.name) {
+    if !config.duties.initial_cluster.contains_key(&config.duties.name) {
         return Err(format!(
             "couldn't find local name {:?} in the initial cluster configuration",
-            config.name
+            config.duties.name
         ));
     }
     match config.cluster_state {
@@ -52,7 +52,7 @@ pub(crate) fn decide(config: &Config) -> Result<FirstStart, String> {
 
 /// The members in `--initial-cluster`, in the order of their ids.
 fn named(config: &Config) -> Result<BTreeMap<u64, Member>, String> {
-    founders(&config.initial_cluster, &config.cluster_token)
+    founders(&config.duties.initial_cluster, &config.cluster_token)
 }
 
 /// The members of a new cluster, given the peer URLs of each by its name, in the order of their ids.
@@ -85,9 +85,9 @@ fn others_urls<'a>(members: impl IntoIterator<Item = &'a Member>, name: &str) ->
 
 fn create_cluster(config: &Config) -> Result<FirstStart, String> {
     let members = named(config)?;
-    let own = members.values().find(|member| member.name == config.name);
+    let own = members.values().find(|member| member.name == config.duties.name);
     let id = own.map(|member| member.id).unwrap_or_default();
-    let urls = others_urls(members.values(), &config.name);
+    let urls = others_urls(members.values(), &config.duties.name);
     if !urls.is_empty() {
         // Detects a lost disk: the other members know one with this id, and have its promises.
         let limit = config.bootstrap_timeout;
@@ -117,18 +117,18 @@ fn was_started(members: &[Member], id: u64) -> bool {
 
 fn join(config: &Config) -> Result<FirstStart, String> {
     let named = named(config)?;
-    let urls = others_urls(named.values(), &config.name);
-    let knows = |known: &Known| assign(&named, &known.members, &config.name).is_ok();
+    let urls = others_urls(named.values(), &config.duties.name);
+    let knows = |known: &Known| assign(&named, &known.members, &config.duties.name).is_ok();
     let known = members::ask_any(&config.peer_tls, urls, JOIN_TIMEOUT, Failures::Logged, knows)
         .map_err(|words| format!("cannot fetch cluster info from peer urls: {words}"))?;
     let validating = |words| format!("error validating peerURLs {}: {words}", show(&known));
-    let own = assign(&named, &known.members, &config.name).map_err(validating)?;
+    let own = assign(&named, &known.members, &config.duties.name).map_err(validating)?;
     let others: Vec<Member> = known.members.iter().filter(|member| member.id != own).cloned().collect();
     let cluster = Cluster {
         members: known.members.iter().map(|member| (member.id, member.clone())).collect(),
         ..Cluster::default()
     };
-    let peers = PeerClient::new(&config.peer_tls, &config.secret);
+    let peers = PeerClient::new(&config.peer_tls, &config.duties.secret);
     let compatible = versions::is_compatible(&peers, &cluster, own, config.request_timeout());
     if members::wait(compatible) != Some(true) {
         return Err("incompatible with current running cluster".to_owned());
@@ -142,10 +142,10 @@ fn join(config: &Config) -> Result<FirstStart, String> {
         ));
     }
     let learners = known.members.iter().filter(|member| member.is_learner).count();
-    if learners > config.learner_limit() {
+    if learners > config.duties.learner_limit() {
         return Err(format!(
             "current cluster has {learners} learners, exceeding maxLearners limit of {}",
-            config.max_learners
+            config.duties.max_learners
         ));
     }
     Ok(FirstStart {
@@ -199,8 +199,7 @@ mod tests {
         let initial_cluster =
             urls.iter().map(|(name, url)| ((*name).to_owned(), vec![(*url).to_owned()])).collect();
         Config {
-            name: name.to_owned(),
-            initial_cluster,
+            duties: duties::DutySettings { name: name.to_owned(), initial_cluster, ..Default::default() },
             bootstrap_timeout: Duration::from_millis(1),
             ..Config::new("unused".into())
         }

@@ -15,7 +15,7 @@ use crate::duty_host::PeerClient;
 
 /// Records the first state at a member's first start. A member that joins takes that of its cluster.
 pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir::Error> {
-    let peers = PeerClient::new(&config.peer_tls, &config.secret);
+    let peers = PeerClient::new(&config.peer_tls, &config.duties.secret);
     let urls = start.remotes.iter().flat_map(|other| &other.peer_urls);
     let questions = join_all(urls.map(|url| ask(&peers, url, Signing::Unsigned, PROBE_TIMEOUT)));
     let answers = members::wait(questions).unwrap_or_default();
@@ -34,7 +34,7 @@ pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir:
 /// Reads or creates the ID of the directory. `is_new` is true if no leader has written to the member's log.
 pub(super) fn directory_ids(config: &Config, is_new: bool) -> Result<DirectoryIds, StartError> {
     let dir = config.dir();
-    let is_forced = config.force_new_cluster && !is_new;
+    let is_forced = config.duties.force_new_cluster && !is_new;
     let restored = log_id::read(&dir)?.filter(|_| !is_forced);
     let number = restored.unwrap_or_else(crate::run::random);
     Ok(DirectoryIds::open(&dir, number, is_new || restored.is_some(), is_forced)?)
@@ -54,7 +54,8 @@ mod tests {
         let config = || Config { no_fsync: true, ..Config::new(directory.path().into()) };
         fs::create_dir(directory.path().join("member")).unwrap();
         let before = directory_ids(&config(), true).unwrap();
-        let forced = directory_ids(&Config { force_new_cluster: true, ..config() }, false).unwrap();
+        let duties = duties::DutySettings { force_new_cluster: true, ..Default::default() };
+        let forced = directory_ids(&Config { duties, ..config() }, false).unwrap();
         assert_ne!(forced.own, before.own);
         assert_eq!(directory_ids(&config(), false).unwrap(), forced);
     }

@@ -134,13 +134,15 @@ fn changes(config: &Config, id: u64, cluster: &Cluster) -> Vec<ConfChange> {
     let own = cluster.members.get(&id);
     // Its successor may have its address, and has to be removed before it is added.
     let takes_address = |other: &&Other| {
-        own.is_none() && other.is_learner && other.peer_urls.iter().any(|url| config.peer_urls.contains(url))
+        own.is_none()
+            && other.is_learner
+            && other.peer_urls.iter().any(|url| config.duties.peer_urls.contains(url))
     };
     let (first, last): (Vec<&Other>, Vec<&Other>) =
         cluster.members.values().filter(|member| member.id != id).partition(takes_address);
     let vote = match own {
         None => {
-            let (name, peer_urls) = (config.name.clone(), config.peer_urls.clone());
+            let (name, peer_urls) = (config.duties.name.clone(), config.duties.peer_urls.clone());
             Some(apply::to_json(&Other { id, name, peer_urls, ..Other::default() }))
         }
         Some(own) if own.is_learner => {

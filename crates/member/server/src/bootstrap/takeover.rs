@@ -32,7 +32,7 @@ pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
         let percent = done.saturating_mul(100).checked_div(total).unwrap_or(100);
         tracing::info!(bytes = done, "total-bytes" = total, percent, "{doing}");
     };
-    let taken = if config.force_new_cluster && !dirs.has_wal() {
+    let taken = if config.duties.force_new_cluster && !dirs.has_wal() {
         tracing::warn!(
             "etcd's database has no write-ahead log; beginning a new cluster from the database alone"
         );
@@ -59,10 +59,11 @@ pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
 
 /// This member as the only one of a new cluster.
 fn founder(config: &Config) -> Founder {
-    let mut peer_urls = config.peer_urls.clone();
+    let mut peer_urls = config.duties.peer_urls.clone();
     peer_urls.sort();
     let id = member_id(&peer_urls, &config.cluster_token);
-    let member = apply::Member { id, name: config.name.clone(), peer_urls, ..apply::Member::default() };
+    let member =
+        apply::Member { id, name: config.duties.name.clone(), peer_urls, ..apply::Member::default() };
     Founder { member, cluster_id: cluster_id(&[id]), bind_log }
 }
 

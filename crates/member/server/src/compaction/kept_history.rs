@@ -63,7 +63,7 @@ impl RecentPeak {
 
 /// Describes the kept history, if this member asks for some or the cluster has some.
 pub fn kept_history(member: &Member) -> Option<KeptHistory> {
-    let (cluster, store, asked) = (member.cluster(), member.store(), member.config().keep_history);
+    let (cluster, store, asked) = (member.cluster(), member.store(), member.config().duties.keep_history);
     let (tenancy, compacted) = (&cluster.tenancy, store.compact_revision());
     if asked.is_zero() && !tenancy.has_floors(store) {
         return None;

@@ -169,15 +169,15 @@ pub(crate) fn start(
         write_timeout: config.raft_write_timeout,
         queue_bytes: 2 * crate::memory::shares(config).log,
         tls: config.peer_tls.clone(),
-        secret: config.secret.clone(),
+        secret: config.duties.secret.clone(),
         open_paths: duties::calls::OPEN_PATHS,
         restored_state: member.identity.lock().origin_name().map(str::to_owned),
         ..Settings::new(
             member.id(),
             member.cluster_id(),
-            config.peer_urls.clone(),
+            config.duties.peer_urls.clone(),
             config.snapshot_dir(),
-            config.election_timeout,
+            config.duties.election_timeout,
         )
     };
     Peers::start(settings, Arc::new(PeerEvents { member: Arc::downgrade(member), failures }))
@@ -216,7 +216,7 @@ pub(crate) fn follow(member: &Member, before: &Cluster, after: &Cluster) {
 /// Disconnects members that were removed a while ago. Not at once: they should learn of their removal from the log, and
 /// a removed leader has still to name its successor.
 pub(crate) fn disconnect_removed(member: &Member) {
-    let timeout = member.config().election_timeout;
+    let timeout = member.config().duties.election_timeout;
     for (id, _) in member.leaving.lock().extract_if(.., |(_, since)| since.elapsed() > timeout) {
         member.peers().remove(id);
     }

@@ -39,10 +39,10 @@ fn is_noted(config: &Config) -> bool {
 /// # Errors
 /// None of them responds, or the requirement cannot be stored.
 pub(crate) fn inherit(config: &Config, others: &[Other]) -> Result<(), String> {
-    if !config.secret.is_set() || config.secret.takes_unsigned() || others.is_empty() {
+    if !config.duties.secret.is_set() || config.duties.secret.takes_unsigned() || others.is_empty() {
         return Ok(());
     }
-    let credentials = Credentials { tls: &config.peer_tls, secret: Some(&config.secret) };
+    let credentials = Credentials { tls: &config.peer_tls, secret: Some(&config.duties.secret) };
     let urls = others.iter().flat_map(|other| &other.peer_urls);
     let questions: Vec<_> =
         urls.map(|url| client::requires_signatures(credentials, url, ASK_TIMEOUT)).collect();
@@ -58,7 +58,7 @@ pub(crate) fn inherit(config: &Config, others: &[Other]) -> Result<(), String> {
 
 /// Before the member speaks with others: demands the secret if it did so before.
 pub(crate) fn resume(config: &Config) {
-    let secret = &config.secret;
+    let secret = &config.duties.secret;
     if secret.is_set() && !secret.takes_unsigned() {
         if is_noted(config) {
             secret.demand();
@@ -79,7 +79,7 @@ pub(crate) fn resume(config: &Config) {
 /// Demands the secret as soon as all members know it, and stores the requirement, also one that a peer has announced.
 pub(crate) async fn demand_once_shared(member: &Member) {
     let config = member.config();
-    if !config.secret.is_set() || config.secret.takes_unsigned() || is_noted(config) {
+    if !config.duties.secret.is_set() || config.duties.secret.takes_unsigned() || is_noted(config) {
         return;
     }
     let started = Instant::now();
@@ -91,11 +91,13 @@ pub(crate) async fn demand_once_shared(member: &Member) {
             .filter(|other| !member.peers().shares_secret(other.id))
             .map(|other| other.name.as_str())
             .collect();
-        if config.secret.is_demanded() || strangers.is_empty() && cluster.members.contains_key(&member.id()) {
+        if config.duties.secret.is_demanded()
+            || strangers.is_empty() && cluster.members.contains_key(&member.id())
+        {
             if let Err(error) = config.dir().mark(StateFile::SecretIsDemanded) {
                 tracing::warn!(%error, "cannot note that all members share a secret; after a restart they are asked again");
             }
-            config.secret.demand();
+            config.duties.secret.demand();
             tracing::info!(
                 "local-member-id" = format!("{:x}", member.id()),
                 "all members share a secret; from now on nobody else is heard on the port for peers"

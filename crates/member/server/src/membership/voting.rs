@@ -47,7 +47,7 @@ pub fn voting_obstacle(member: &Member) -> Option<String> {
 pub(crate) fn changed_scheme(member: &Member) -> Option<String> {
     let cluster = member.cluster();
     let stored = &cluster.members.get(&member.id()).filter(|_| cluster.members.len() > 1)?.peer_urls;
-    let given = &member.config().peer_urls;
+    let given = &member.config().duties.peer_urls;
     let rest = |url: &String| url.split_once("://").map(|(_, rest)| rest.to_owned());
     let has_changed =
         stored.iter().all(|url| !given.contains(url) && given.iter().any(|new| rest(new) == rest(url)));

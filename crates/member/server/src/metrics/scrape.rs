@@ -285,7 +285,7 @@ fn optional_features(member: &Member, to: &Readings) {
     if member.config().backup.is_some() && member.raft().is_leader() {
         backups(member, to);
     }
-    if member.config().auto_repair {
+    if member.config().duties.auto_repair {
         let (since, is_over) =
             member.repairs.last().map_or((0, true), |last| (last.since, last.stage == Stage::Done));
         to.gauge(
@@ -332,7 +332,7 @@ fn replicas(member: &Member, to: &Readings) {
             "cairn_server_member",
             "Is 1 on a member, and has its name in the label `name`.",
             "name",
-            &member.config().name,
+            &member.config().duties.name,
         );
     }
     let mut replicas = crate::replicas(member);

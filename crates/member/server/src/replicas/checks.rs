@@ -61,7 +61,7 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
     };
     let (mut survey, mut hashes) = (None, ok("not compared, since the cluster is not asked"));
     if is_connected {
-        let url = member.config().peer_urls.first().cloned().unwrap_or_default();
+        let url = member.config().duties.peer_urls.first().cloned().unwrap_or_default();
         survey = replica::call(member, upstream, Call::Survey(url))
             .await
             .ok()
@@ -253,7 +253,7 @@ async fn check_files(member: &Member) -> Result<(), String> {
 }
 
 async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) -> Finding {
-    let url = member.config().peer_urls.first().map_or("", String::as_str);
+    let url = member.config().duties.peer_urls.first().map_or("", String::as_str);
     let (reached, from) = match survey {
         Some(survey) => (survey.reached, "the cluster"),
         None => {
@@ -277,7 +277,7 @@ async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) ->
 /// Warns of a replica that members on other machines cannot ask whether it was promoted.
 pub(super) fn warn_of_local_url(member: &Member) {
     let are_local = |urls: &[String]| urls.iter().all(|url| is_local(url));
-    if are_local(&member.config().peer_urls) && !are_local(&member.member_urls()) {
+    if are_local(&member.config().duties.peer_urls) && !are_local(&member.member_urls()) {
         tracing::warn!(
             advice = "if it is a standby, set --listen-peer-urls to an address of this machine",
             "the members cannot reach this replica, so they would not notice its promotion"
@@ -296,7 +296,7 @@ fn is_local(url: &str) -> bool {
 
 fn joining(member: &Member) -> Finding {
     let config = member.config();
-    if member.auth().is_enabled() && !config.secret.is_set() {
+    if member.auth().is_enabled() && !config.duties.secret.is_set() {
         let text = "with authentication, --join needs a cluster secret, and this replica has none. Give all machines the same \
             --cluster-secret-file, or run `etcdctl member add` for each";
         return (Verdict::Warning, text.to_owned());

@@ -113,11 +113,11 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
         (link::of(config), lineage.incarnation, Some(Call::Feed(Reports::default())));
     let request =
         Request { cluster_id, incarnation, replica: record.id, position, call, ..Request::default() };
-    config.secret.demand();
+    config.duties.secret.demand();
     for attempt in 0.. {
         let ask = async |url: &String| (url.clone(), link.send(url, request.clone(), GREETING).await);
         let (mut responses, mut problems): (FuturesUnordered<_>, Vec<String>) =
-            (config.join.iter().map(ask).collect(), Vec::new());
+            (config.duties.join.iter().map(ask).collect(), Vec::new());
         while let Some((url, response)) = responses.next().await {
             let refused = |why: &str| {
                 Err(StartError::Cluster(format!(
@@ -211,7 +211,7 @@ pub(crate) async fn fetch_data(
     known: Option<&Record>,
     moved_to: &[String],
 ) -> Result<(), StartError> {
-    config.secret.demand();
+    config.duties.secret.demand();
     let record = match known {
         Some(known) => known.clone(),
         None if moved_to.is_empty() => Record::new(random_id(), 0),
@@ -320,8 +320,8 @@ async fn create_from(
     let file = staged.dir().member().join("fetched");
     let report = Replica {
         id: record.id,
-        name: config.name.clone(),
-        client_urls: config.client_urls.clone(),
+        name: config.duties.name.clone(),
+        client_urls: config.duties.client_urls.clone(),
         ..Replica::default()
     };
     let request = Request { replica: record.id, report: Some(report), ..Request::default() };
@@ -368,7 +368,7 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
     let backend = open_store(config, &dir)?;
     if open_machine(&backend)?.1.cluster.get().lineage.incarnation != incarnation {
         let (name, peer_urls, client_urls) =
-            (config.name.clone(), config.peer_urls.clone(), config.client_urls.clone());
+            (config.duties.name.clone(), config.duties.peer_urls.clone(), config.duties.client_urls.clone());
         let member = apply::Member { id: record.id, name, peer_urls, client_urls, is_learner: false };
         bootstrap::replay(config, &backend)?
             .1

@@ -330,7 +330,7 @@ impl ReplicaHost for Member {
     }
 
     fn peer_urls(&self) -> Vec<String> {
-        self.config().peer_urls.clone()
+        self.config().duties.peer_urls.clone()
     }
 
     fn member_urls(&self) -> Vec<String> {
@@ -352,7 +352,8 @@ impl ReplicaHost for Member {
     }
 
     fn details(&self) -> Replica {
-        let (name, client_urls) = (self.config().name.clone(), self.config().client_urls.clone());
+        let (name, client_urls) =
+            (self.config().duties.name.clone(), self.config().duties.client_urls.clone());
         Replica { name, client_urls, watchers: self.metrics().watchers.get(), ..Replica::default() }
     }
 }

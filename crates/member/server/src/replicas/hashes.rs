@@ -165,7 +165,8 @@ pub(super) enum Comparison {
 
 /// Checks the data of this replica at its start, and then regularly. Never returns.
 pub(super) async fn monitor(member: &Member, upstream: &Upstream) {
-    let interval = Some(member.config().corrupt_check).filter(|time| !time.is_zero()).unwrap_or(INTERVAL);
+    let interval =
+        Some(member.config().duties.corrupt_check).filter(|time| !time.is_zero()).unwrap_or(INTERVAL);
     member.phases.published.wait().await;
     loop {
         let began = member.now();

@@ -61,7 +61,7 @@ pub async fn promote(
     let step = spawn_step(Arc::clone(member), action, force, dry_run);
     let (has_changed, checks) = step.await.map_err(|error| FenceError::Unknown(error.to_string()))??;
     let promotion = member.replication.promotion.clone().filter(|_| member.phases.published.is_set());
-    let (header, name) = (Some(member.header(0)), member.config().name.clone());
+    let (header, name) = (Some(member.header(0)), member.config().duties.name.clone());
     Ok(PromoteReplicaResponse { header, name, promotion, has_changed, checks })
 }
 
@@ -136,7 +136,7 @@ async fn take_step(
         let (checks, _) =
             passed(checks::run(member, follower, if force { Plan::Forced } else { Plan::Unplanned }).await)?;
         let (incarnation, promoted) =
-            (member.cluster().lineage.incarnation, Some(member.config().name.clone()));
+            (member.cluster().lineage.incarnation, Some(member.config().duties.name.clone()));
         let notice = Request { incarnation, replica: member.id(), promoted, ..Request::default() };
         if let Some(objection) = announce(member, follower, &notice).await.filter(|_| !force) {
             return Err(PromotionError::Refused(checks::two_sides(&objection)));
@@ -213,7 +213,7 @@ pub(crate) fn settings(config: &Config) -> BTreeMap<String, String> {
         AuthToken::Jwt(_) => "jwt",
         AuthToken::None => "empty",
     };
-    let retention = match config.auto_compaction {
+    let retention = match config.duties.auto_compaction {
         AutoCompaction::Off => "0".to_owned(),
         AutoCompaction::Periodic(time) => format!("{time:?}"),
         AutoCompaction::Revision(revisions) => format!("{revisions} revisions"),
@@ -221,11 +221,11 @@ pub(crate) fn settings(config: &Config) -> BTreeMap<String, String> {
     let settings = [
         ("auth-token", tokens.to_owned()),
         ("auto-compaction-retention", retention),
-        ("auto-repair", config.auto_repair.to_string()),
+        ("auto-repair", config.duties.auto_repair.to_string()),
         ("backup-url", if config.backup.is_some() { "set" } else { "not set" }.to_owned()),
         ("client-cert-auth", config.client_cert_auth.to_string()),
-        ("election-timeout", config.election_timeout.as_millis().to_string()),
-        ("keep-history", go::show_duration(config.keep_history)),
+        ("election-timeout", config.duties.election_timeout.as_millis().to_string()),
+        ("keep-history", go::show_duration(config.duties.keep_history)),
         ("max-request-bytes", config.max_request_bytes.to_string()),
         ("max-txn-ops", config.max_txn_ops.to_string()),
         ("quota-backend-bytes", config.quota_bytes.to_string()),
@@ -235,7 +235,7 @@ pub(crate) fn settings(config: &Config) -> BTreeMap<String, String> {
 
 impl FenceHost for Member {
     fn identity(&self) -> (u64, String, Vec<String>) {
-        (self.id(), self.config().name.clone(), self.config().peer_urls.clone())
+        (self.id(), self.config().duties.name.clone(), self.config().duties.peer_urls.clone())
     }
 
     fn applied_lineage(&self) -> Lineage {

@@ -22,13 +22,13 @@ pub(super) async fn monitor(member: &Member) {
     let follower = follower::of(member);
     let is_unknown = Record::read(member.config())
         .is_ok_and(|record| record.is_some_and(|it| it.first_incarnation.is_none()));
-    if is_unknown && !member.config().join.is_empty() {
+    if is_unknown && !member.config().duties.join.is_empty() {
         let incarnation = member.cluster().lineage.incarnation;
         // After a failure it stays a replica until its flags change.
         let _ = change_record(member, move |record| record.first_incarnation = Some(incarnation)).await;
     }
     let mut greeted: Option<(Duration, Vec<String>)> = None;
-    while !member.config().join.is_empty() {
+    while !member.config().duties.join.is_empty() {
         duties::sleep_until_aligned_tick(member, INTERVAL).await;
         let may_join =
             || follower.upstream.is_current(member.now()) && member.cluster().lineage.fence.is_none();
@@ -60,7 +60,7 @@ fn is_meant_as_replica(member: &Member) -> bool {
     let Ok(Some(record)) = Record::read(config) else { return true };
     let has_moved =
         record.first_incarnation.is_some_and(|first| first != member.cluster().lineage.incarnation);
-    let has_place = member.member_urls().iter().any(|url| config.peer_urls.contains(url));
+    let has_place = member.member_urls().iter().any(|url| config.duties.peer_urls.contains(url));
     !(config.replica_of.is_empty() || record.was_member || has_moved || has_place)
 }
 
@@ -68,7 +68,7 @@ fn is_meant_as_replica(member: &Member) -> bool {
 /// standby with the settings of its members names only them.
 async fn is_among_its_machines(member: &Member) -> bool {
     let greet = |url| member.send(url, Request::default(), GREETING);
-    let responses = join_all(member.config().join.iter().map(String::as_str).map(greet)).await;
+    let responses = join_all(member.config().duties.join.iter().map(String::as_str).map(greet)).await;
     let cluster = member.cluster();
     let sources = responses.iter().flatten().map(|response| &response.source);
     let mut ours = sources.filter(|source| source.incarnation == cluster.lineage.incarnation);

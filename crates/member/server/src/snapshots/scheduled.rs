@@ -68,7 +68,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     let archive =
         Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
     let parent = Origin::read(&member.config().dir())?.parent;
-    let beginning = Beginning { parent, is_forced: member.config().force_new_cluster };
+    let beginning = Beginning { parent, is_forced: member.config().duties.force_new_cluster };
     let source = ThisMember { member: Arc::clone(member), reader, beginning };
     // A drill that was interrupted has left its files.
     let _ = std::fs::remove_dir_all(member.config().dir().drill());

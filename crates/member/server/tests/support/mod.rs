@@ -31,8 +31,11 @@ static RUNNING: Mutex<Vec<u64>> = Mutex::new(Vec::new());
 /// The default settings, with timeouts that a busy machine does not reach.
 pub fn calm_config(data_dir: PathBuf) -> Config {
     Config {
-        election_timeout: ELECTION_TIMEOUT,
-        initial_election_tick_advance: false,
+        duties: server::DutySettings {
+            election_timeout: ELECTION_TIMEOUT,
+            initial_election_tick_advance: false,
+            ..Default::default()
+        },
         ready_timeout: TIMEOUT,
         raft_read_timeout: TIMEOUT,
         raft_write_timeout: TIMEOUT,
@@ -78,20 +81,26 @@ impl MemberSetup {
         let data_dir = self.data_dir.clone();
         let timers = match self.has_elections {
             true => Config {
-                heartbeat: Duration::from_millis(40),
-                election_timeout: Duration::from_millis(400),
+                duties: server::DutySettings {
+                    heartbeat: Duration::from_millis(40),
+                    election_timeout: Duration::from_millis(400),
+                    ..Default::default()
+                },
                 ..Config::new(data_dir)
             },
             false => calm_config(data_dir),
         };
         Config {
-            name: self.name.clone(),
-            peer_urls: vec![self.url.clone()],
-            client_urls: vec![format!("http://{}.invalid:2379", self.name)],
-            initial_cluster: cluster
-                .iter()
-                .map(|setup| (setup.name.clone(), vec![setup.url.clone()]))
-                .collect::<BTreeMap<_, _>>(),
+            duties: server::DutySettings {
+                name: self.name.clone(),
+                peer_urls: vec![self.url.clone()],
+                client_urls: vec![format!("http://{}.invalid:2379", self.name)],
+                initial_cluster: cluster
+                    .iter()
+                    .map(|setup| (setup.name.clone(), vec![setup.url.clone()]))
+                    .collect::<BTreeMap<_, _>>(),
+                ..timers.duties
+            },
             // Members are started one after the other, so the first one would wait in vain for the others.
             bootstrap_timeout: Duration::ZERO,
             compaction_sleep: Duration::from_millis(1),
@@ -406,4 +415,10 @@ pub fn join(
 ) -> Result<RunningMember, StartError> {
     let config = Config { cluster_state: ClusterState::Existing, ..setup.config(cluster) };
     RunningMember::start(setup, listener, config)
+}
+
+/// The same settings, with a change to those of the duties.
+pub fn with_duties(mut config: Config, change: impl FnOnce(&mut server::DutySettings)) -> Config {
+    change(&mut config.duties);
+    config
 }

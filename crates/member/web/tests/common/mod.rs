@@ -17,10 +17,10 @@ use web::{Access, Listeners, Settings};
 /// Settings with timeouts that a busy machine does not reach. That of requests follows from the election timeout.
 pub(crate) fn config(directory: &Path) -> Config {
     Config {
+        duties: server::DutySettings { election_timeout: Duration::from_secs(30), ..Default::default() },
         max_request_bytes: 10_000,
         no_fsync: true,
         shards: 2,
-        election_timeout: Duration::from_secs(30),
         ready_timeout: TIMEOUT,
         ..Config::new(directory.join("data"))
     }
@@ -131,15 +131,19 @@ fn listeners(client: TcpListener, peer: TcpListener) -> Listeners {
 pub(crate) fn join(peer: TcpListener, founder: &str, until: impl FnOnce()) {
     let directory = tempfile::tempdir().unwrap();
     let own = format!("http://{}", peer.local_addr().unwrap());
+    let usual = config(directory.path());
     let config = Config {
-        name: "joined".to_owned(),
-        peer_urls: vec![own.clone()],
+        duties: server::DutySettings {
+            name: "joined".to_owned(),
+            peer_urls: vec![own.clone()],
+            initial_cluster: BTreeMap::from([
+                ("default".to_owned(), vec![founder.to_owned()]),
+                ("joined".to_owned(), vec![own]),
+            ]),
+            ..usual.duties
+        },
         cluster_state: ClusterState::Existing,
-        initial_cluster: BTreeMap::from([
-            ("default".to_owned(), vec![founder.to_owned()]),
-            ("joined".to_owned(), vec![own]),
-        ]),
-        ..config(directory.path())
+        ..usual
     };
     let client = ports::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false).unwrap();
     let _member = embed::start(embed::Config::new(config, listeners(client, peer))).unwrap();

@@ -112,7 +112,6 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         secret: peer::Secret::default(),
         heartbeat: Duration::from_micros(plan.tick),
         election_timeout: Duration::from_micros(plan.election_timeout()),
-        election_ticks: plan.election_ticks,
         pre_vote: true,
         catchup_entries: plan.catch_up,
         initial_election_tick_advance: true,
@@ -123,8 +122,6 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         auto_repair: joins,
         strict_reconfig_check: true,
         max_learners,
-        // One more beside a learner that is meant to remain one.
-        learner_limit: max_learners + usize::from(!plan.auto_promote),
         downgrade_check: Duration::from_secs(5),
         auto_compaction: plan.retention.map_or(AutoCompaction::Off, AutoCompaction::Periodic),
         keep_history: Duration::ZERO,
