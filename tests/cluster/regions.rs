@@ -2,7 +2,8 @@
 
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use datadir::{DataDir, StateFile};
 use tempfile::TempDir;
 use tests::{Port, Server, wait_for};
 
@@ -87,6 +88,13 @@ async fn a_lost_region_gives_way_and_gets_its_voters_back_after_a_move() -> Resu
     drop((first, second));
 
     let (a, b) = tokio::try_join!(regions.start_empty(0, Some(2)), regions.start_empty(1, Some(2)))?;
+    // As after an upgrade from 0.2.0, whose replicas did not note what they first followed.
+    drop(b);
+    let dir = DataDir::new(&regions.directory.path().join("b"), None);
+    let mut record: serde_json::Map<_, _> = dir.read(StateFile::Replica)?.context("it is a replica")?;
+    record.remove("first_incarnation");
+    dir.write(StateFile::Replica, &record)?;
+    let b = regions.start(1, Some(2)).await?;
     promote(&a, &["--planned"])?;
     let before = voters(&mut a.client().await?, &["a", "b"]).await?;
     follows(&standby, &b, "back").await?;
