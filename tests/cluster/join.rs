@@ -437,8 +437,11 @@ async fn of_machines_that_have_run_alone_the_one_with_data_grows() -> Result<()>
     let a = machine(path, "a", &ports[0], &join).await?;
     empty.says("have run as separate clusters")?;
     ensure!(!empty.child.wait()?.success());
+    let status = || crate::commands::run(&format!("cairn status --endpoints {}", a.endpoint()));
+    ensure!(status()?.out.contains("This is the only member"));
     std::fs::remove_dir_all(path.join("b"))?;
     let b = machine(path, "b", &ports[1], &join).await?;
     voters(&mut a.client().await?, &["a", "b"]).await?;
+    ensure!(!status()?.out.contains("This is the only member"));
     has_the_data(&b).await
 }

@@ -53,6 +53,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         advice.push(format!("The disk of the log has not answered for {} s.", silent.as_secs()));
     }
     advice.extend(overview.peers.iter().filter_map(|peer| about_peer(member, overview, peer)));
+    advice.extend(about_lone_member(member));
     if member.memory().budget().is_short() {
         advice.push("The process has nearly reached its --memory-limit, or exceeds it, so it admits less work. If that lasts, raise the limit.".to_owned());
     }
@@ -134,6 +135,17 @@ fn about_certificate(
         left => format!("expires within {} days", left / 86_400 + 1),
     };
     Some(format!("The {description} {when}. Replace the file: that needs no restart."))
+}
+
+/// Machines that never joined are in no member list, so nothing else misses them.
+fn about_lone_member(member: &Member) -> Option<String> {
+    let machines = member.config().duties.join.len();
+    let is_alone = member.cluster().members.keys().eq([&member.id()]);
+    (is_alone && machines > 1).then(|| {
+        format!(
+            "This is the only member, but --join names {machines} machines. Start the others, or read in their logs why they have not joined."
+        )
+    })
 }
 
 fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Option<String> {
