@@ -445,3 +445,45 @@ async fn of_machines_that_have_run_alone_the_one_with_data_grows() -> Result<()>
     ensure!(!status()?.out.contains("This is the only member"));
     has_the_data(&b).await
 }
+
+#[test]
+fn machines_that_have_run_alone_do_not_both_serve_with_initial_cluster() -> Result<()> {
+    let directory = TempDir::new()?;
+    let ports = [Port::reserve()?, Port::reserve()?];
+    let start = |name: &str, at: &Port| {
+        let path = directory.path().join(name);
+        Server::start_configured(&path, |client, _| {
+            let flags = vec![
+                format!("--name={name}"),
+                format!("--data-dir={}", path.display()),
+                format!("--listen-client-urls={client}"),
+                format!("--advertise-client-urls={client}"),
+                format!("--listen-peer-urls={}", at.url()),
+                format!("--initial-advertise-peer-urls={}", at.url()),
+                format!("--initial-cluster=a={},b={}", ports[0].url(), ports[1].url()),
+            ];
+            (flags, Vec::new())
+        })
+    };
+    for name in ["a", "b"] {
+        drop(Server::start_alone(&directory.path().join(name), &[])?);
+    }
+    // As on etcd, the flag alone does not keep a member from serving.
+    let _first = start("a", &ports[0])?;
+    ensure!(start("b", &ports[1]).is_err());
+    let reason = std::fs::read_to_string(directory.path().join("b/member/outdated"))?;
+    ensure!(reason.contains("--initial-cluster names both"), "{reason}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_disk_of_a_lone_member_grows_on_another_of_its_machines() -> Result<()> {
+    let directory = TempDir::new()?;
+    let ports = [Port::reserve()?, Port::reserve()?];
+    let path = directory.path();
+    drop(machine(path, "a", &ports[0], &ports[0].url()).await?);
+    let join = format!("{},{}", ports[0].url(), ports[1].url());
+    let moved = machine(path, "a", &ports[1], &join).await?;
+    let _new = machine(path, "b", &ports[0], &join).await?;
+    voters(&mut moved.client().await?, &["a", "b"]).await.map(drop)
+}

@@ -148,8 +148,8 @@ async fn publish_peer_urls(host: &impl MembershipHost) {
     let urls = &settings.peer_urls;
     let cluster = host.cluster();
     let Some(own) = cluster.members.get(&host.id()).filter(|_| cluster.members.len() == 1) else { return };
-    let is_named = |urls: &[String]| urls.iter().any(|url| settings.join.contains(url));
-    let is_outdated = own.peer_urls == [DEFAULT_URL] || is_named(urls) && !is_named(&own.peer_urls);
+    let is_named = urls.iter().any(|url| settings.join.contains(url));
+    let is_outdated = own.peer_urls == [DEFAULT_URL] || is_named;
     if !settings.auto_replace || !is_outdated || own.peer_urls == *urls {
         return;
     }

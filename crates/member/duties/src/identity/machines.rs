@@ -16,15 +16,16 @@ use crate::joining::Known;
 /// The interval at which a member checks whether it has applied its log.
 const RETRY: Duration = Duration::from_millis(10);
 
-/// The addresses of `--join`. Without that flag, those of `--initial-cluster` if the member was restored without the others.
+/// The addresses of `--join`. Without that flag, those of `--initial-cluster` if the member has begun without the others.
 fn addresses(host: &impl IdentityHost) -> Vec<String> {
     let settings = host.settings();
     let cluster = host.cluster();
-    let is_restored_alone = origin(host).state.is_some() && cluster.members.len() == 1;
+    // A cluster that has shrunk, or was forced, may keep its old flags.
+    let began_alone = cluster.members.keys().eq([&host.id()]) && cluster.removed.is_empty();
     if cluster.lineage.successor().is_some() {
         // It has handed over, perhaps to one of these machines.
         Vec::new()
-    } else if settings.join.is_empty() && settings.initial_cluster.len() > 1 && is_restored_alone {
+    } else if settings.join.is_empty() && settings.initial_cluster.len() > 1 && began_alone {
         settings.initial_cluster.values().flatten().cloned().collect()
     } else {
         settings.join.clone()
@@ -132,19 +133,13 @@ fn advice(host: &impl IdentityHost, url: &str, own: &Description, theirs: &Descr
     let dir = host.shared_identity().dir.root().display();
     let is_new = own.origin.state.is_some() && !own.known.has_served();
     match (&own.origin.state, &theirs.origin.state) {
+        (None, _) | (_, None) if host.settings().join.is_empty() => {
+            advice_after_running_alone(host, url, theirs)
+        }
+        (None, None) => advice_after_running_alone(host, url, theirs),
         _ if host.settings().join.is_empty() => format!(
             "this member was restored as a cluster of one, and so was {url}. Stop all members, move their data directories away, \
              and restore each with its --name, --initial-cluster and --initial-advertise-peer-urls"
-        ),
-        (None, None) => format!(
-            "this machine and {url} have run as separate clusters, and --join names both. This one has revision {}{}. Move \
-             {dir} away, and it joins the other one",
-            host.store().current_revision(),
-            theirs
-                .standing
-                .as_ref()
-                .map(|other| format!(", the other {}", other.revision))
-                .unwrap_or_default(),
         ),
         (ours, other) if ours == other => format!(
             "this member was restored, and so was {url}. With --join, only one machine is restored: keep the data \
@@ -160,4 +155,27 @@ fn advice(host: &impl IdentityHost, url: &str, own: &Description, theirs: &Descr
             theirs.known.cluster_id
         ),
     }
+}
+
+/// Only the operator knows which side has the data that matter.
+fn advice_after_running_alone(host: &impl IdentityHost, url: &str, theirs: &Description) -> String {
+    let dir = host.shared_identity().dir.root().display();
+    let revision = host.store().current_revision();
+    let other = theirs.standing.as_ref().map(|other| format!(", the other {}", other.revision));
+    let (flag, then) = match host.settings().join.is_empty() {
+        true => ("--initial-cluster", "start all machines with --join in place of that flag"),
+        false => ("--join", "it joins the other one"),
+    };
+    let loss = match revision {
+        1 => "",
+        _ => {
+            ". The other one may lack its writes. To keep these, stop all other machines, and move their \
+             directories away"
+        }
+    };
+    format!(
+        "this machine and {url} have run as separate clusters, and {flag} names both. This one has revision \
+         {revision}{}{loss}. To give up this machine's data, move {dir} away, and {then}",
+        other.unwrap_or_default()
+    )
 }
