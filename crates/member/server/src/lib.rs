@@ -107,6 +107,7 @@ pub use metrics::{ETCD_VERSION, Metrics};
 pub use moments::revision_at;
 pub use peer::Secret;
 pub use repair::{begin_repair_of, rejoin, repair_advice};
+pub use replicas::checks::standby_advice;
 pub use replicas::promotion::{PromotionError, promote};
 pub use replicas::{
     Replication, is_superseded, ports_closing, replica_obstacle, replicas, requests_abandoned,

@@ -13,7 +13,7 @@
 //! | `promotion`, `checks` | the steps of `cairn replica promote`, and the checks before them |
 //! | `retirement`, `rejoin` | makes a member that has handed over a replica of its successor, and a member again |
 
-mod checks;
+pub(crate) mod checks;
 pub(crate) mod directory;
 pub(crate) mod follower;
 mod hashes;

@@ -53,6 +53,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         advice.push(format!("The disk of the log has not answered for {} s.", silent.as_secs()));
     }
     advice.extend(overview.peers.iter().filter_map(|peer| about_peer(member, overview, peer)));
+    advice.extend(server::standby_advice(member).map(str::to_owned));
     advice.extend(about_lone_member(member));
     if member.memory().budget().is_short() {
         advice.push("The process has nearly reached its --memory-limit, or exceeds it, so it admits less work. If that lasts, raise the limit.".to_owned());
@@ -72,7 +73,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     }
     if (1..overview.db_size_in_use / 4 * 5 + SPARE).contains(&overview.disk_free) {
         advice.push(format!(
-            "The disk has {} left. A copy of the store, which defragmentation makes, needs more.",
+            "The disk has {} left. The WAL and a copy of the store, which defragmentation makes, may need more.",
             binary_size(overview.disk_free.unsigned_abs())
         ));
     }

@@ -262,7 +262,10 @@ async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) ->
         }
     };
     if reached == member.id() {
-        return ok(format!("{url} leads to this replica from {from}"));
+        return match standby_advice(member) {
+            Some(advice) => (Verdict::Warning, advice.to_owned()),
+            None => ok(format!("{url} leads to this replica from {from}")),
+        };
     }
     let text = format!("{url} does not lead to this replica from {from}");
     // A firewall can be opened later, and the member's URL can be updated. But the handover names this one for good.
@@ -274,15 +277,17 @@ async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) ->
     }
 }
 
-/// Warns of a replica that members on other machines cannot ask whether it was promoted.
-pub(super) fn warn_of_local_url(member: &Member) {
-    let are_local = |urls: &[String]| urls.iter().all(|url| is_local(url));
-    if are_local(&member.config().duties.peer_urls) && !are_local(&member.member_urls()) {
-        tracing::warn!(
-            advice = "if it is a standby, set --listen-peer-urls to an address of this machine",
-            "the members cannot reach this replica, so they would not notice its promotion"
-        );
-    }
+/// Advice for a replica that members on other machines cannot ask whether it was promoted.
+pub fn standby_advice(member: &Member) -> Option<&'static str> {
+    member.replication.upstream()?;
+    is_hidden_by_default(&member.config().duties.peer_urls, &member.member_urls()).then_some(
+        "The members cannot reach this replica, so they would not notice its promotion. Set --listen-peer-urls to an \
+         address of this machine, or to one with 127.0.0.1 if it is no standby.",
+    )
+}
+
+fn is_hidden_by_default(own: &[String], members: &[String]) -> bool {
+    own == duties::DutySettings::default().peer_urls && !members.iter().all(|url| is_local(url))
 }
 
 /// Whether a URL means another machine on each machine.
@@ -321,6 +326,15 @@ fn differences(own: &BTreeMap<String, String>, members: Option<&BTreeMap<String,
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_default_url_beside_other_machines_gets_advice() {
+        let [default, chosen, remote] =
+            ["localhost", "127.0.0.1", "10.0.0.1"].map(|host| [format!("http://{host}:2380")]);
+        assert!(is_hidden_by_default(&default, &remote));
+        assert!(!is_hidden_by_default(&chosen, &remote));
+        assert!(!is_hidden_by_default(&default, &chosen));
+    }
 
     #[test]
     fn only_addresses_of_the_asking_machine_are_local() {

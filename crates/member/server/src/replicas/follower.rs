@@ -194,7 +194,6 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
         // Clients must not read an older state than before the restart.
         member.replication.feed.wait_for(upstream.position().index).await;
         member.phases.checked.set();
-        super::checks::warn_of_local_url(member);
         replica::run(member, upstream).await;
     };
     let ended = runtime.block_on(async {
