@@ -166,13 +166,7 @@ fn advice_after_running_alone(host: &impl IdentityHost, url: &str, theirs: &Desc
         true => ("--initial-cluster", "start all machines with --join in place of that flag"),
         false => ("--join", "it joins the other one"),
     };
-    let loss = match revision {
-        1 => "",
-        _ => {
-            ". The other one may lack its writes. To keep these, stop all other machines, and move their \
-             directories away"
-        }
-    };
+    let loss = if revision > 1 { ". The other one may lack its writes" } else { "" };
     format!(
         "this machine and {url} have run as separate clusters, and {flag} names both. This one has revision \
          {revision}{}{loss}. To give up this machine's data, move {dir} away, and {then}",
