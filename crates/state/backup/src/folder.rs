@@ -18,9 +18,6 @@ use bytes::Bytes;
 const SMALL_FILE: u64 = 16 << 20;
 const SMALL_FILE_PATIENCE: Duration = Duration::from_millis(150);
 
-/// The most files that one deletion keeps open.
-const MAX_HELD: usize = 32;
-
 /// Creates a folder with those above it. Only its owner may read them: backups have everything.
 pub(crate) fn create(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
@@ -97,20 +94,6 @@ pub(crate) fn read_step(file: &File) -> io::Result<Bytes> {
     Ok(step.into())
 }
 
-/// Opens the files that would stall the disk if their space were freed at once. Pass them to [`free`] once they are deleted.
-pub(crate) fn hold_large(paths: impl IntoIterator<Item = PathBuf>) -> Vec<File> {
-    let is_large = |path: &PathBuf| path.symlink_metadata().is_ok_and(|found| found.len() > SMALL_FILE);
-    let open = |path| File::options().write(true).open(path).ok();
-    paths.into_iter().filter(is_large).filter_map(open).take(MAX_HELD).collect()
-}
-
-/// Frees the space of deleted files in steps, unless a reader has locked them. Closing them frees what is left.
-pub(crate) fn free(files: Vec<File>) {
-    for file in files.into_iter().filter(|file| file.try_lock().is_ok()) {
-        let _ = pace::free_space(&file);
-    }
-}
-
 fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
@@ -143,19 +126,6 @@ mod tests {
             std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         names.sort();
         names
-    }
-
-    #[test]
-    fn only_a_deleted_file_without_a_reader_is_truncated() {
-        let dir = tempfile::tempdir().unwrap();
-        let paths = ["deleted", "read", "kept"].map(|name| dir.path().join(name));
-        let files = paths.each_ref().map(|path| File::create(path).unwrap());
-        files.iter().for_each(|file| file.set_len(2 * SMALL_FILE).unwrap());
-        files[1].lock_shared().unwrap();
-        let held = hold_large(paths.clone());
-        paths[..2].iter().for_each(|path| std::fs::remove_file(path).unwrap());
-        free(held);
-        assert_eq!(files.map(|file| file.metadata().unwrap().len()), [0, 2 * SMALL_FILE, 2 * SMALL_FILE]);
     }
 
     #[test]

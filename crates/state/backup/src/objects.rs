@@ -391,11 +391,6 @@ impl Objects {
     /// Removes objects, in bulk if the bucket supports that. Returns the names of the removed ones, and the first error.
     pub(crate) async fn delete_all(&self, names: &[String]) -> (Vec<String>, Option<Error>) {
         let paths: Vec<Path> = names.iter().map(|name| self.path(name)).collect();
-        let mut held = Vec::new();
-        if let Some(dir) = &self.dir {
-            let files: Vec<PathBuf> = names.iter().map(|name| dir.join(name)).collect();
-            held = on_disk_thread(|| folder::hold_large(files)).await.unwrap_or_default();
-        }
         let single = self.single_deletes.as_deref();
         let (mut removed, mut refused) = match single {
             Some(single) if self.rejected.bulk_deletes.load(Ordering::Relaxed) => {
@@ -408,9 +403,6 @@ impl Objects {
         {
             (removed, refused) = delete_singly(single, paths).await;
             self.rejected.bulk_deletes.store(refused.is_none(), Ordering::Relaxed);
-        }
-        if !held.is_empty() {
-            let _ = on_disk_thread(|| folder::free(held)).await;
         }
         let removed = names.iter().filter(|name| removed.contains(&self.path(name))).cloned().collect();
         let what = match names {
@@ -484,8 +476,6 @@ async fn put_file(
 
 /// Reads a file in steps. The library would change threads for every 8 KiB, and not give way.
 fn file_pieces(file: File) -> impl Stream<Item = Result<Bytes, StoreError>> {
-    // If it is pruned meanwhile, it stays whole. Without locks, `folder::free` leaves all files alone.
-    let _ = file.try_lock_shared();
     let steps = stream::try_unfold(file, |file| async {
         let (step, file) = on_disk_thread(move || (folder::read_step(&file), file)).await?;
         step.map(|step| (!step.is_empty()).then_some((step, file)))
