@@ -10,6 +10,7 @@
 //! | `moment` | revisions and times in flags |
 //! | `scope` | the keys that a prefix, `--namespace`, `--kind` and `--exclude` name |
 //! | `sheet`, `shell` | prints tables, keys and sizes; prints commands for pasting |
+//! | `plan`, `quota`, `consent`, `write`, `revisions` | plans changes to keys, checks their size, asks, writes them, and records when |
 //! | `overview` | `status`: all members on one screen |
 //! | `replicas`, `promote` | the tree of replicas in `status`; `replica promote` |
 //! | `backup_now` | `backup now`: a full backup by the leader |
@@ -27,14 +28,18 @@
 pub(crate) mod backup_now;
 mod budget;
 mod cluster;
+mod consent;
 mod differences;
 mod landmark;
 pub(crate) mod linearizability;
 mod log;
 mod moment;
 mod overview;
+mod plan;
 mod promote;
+mod quota;
 mod replicas;
+mod revisions;
 mod scope;
 pub(crate) mod sheet;
 mod shell;
@@ -46,6 +51,7 @@ mod twins;
 mod undo;
 mod usage;
 mod versions;
+mod write;
 
 pub(crate) use self::cluster::Link;
 pub(crate) use self::tenant::is_switched_on;

@@ -8,16 +8,11 @@
 mod backup;
 mod deletions;
 mod objects;
-mod plan;
-mod quota;
 mod report;
 mod reverse;
-mod revisions;
 mod sweep;
-mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, IsTerminal as _};
 
 use api::KeyRange;
 use api::cairnpb::{DiffRequest, Difference};
@@ -28,12 +23,13 @@ use go::text;
 
 use self::backup::Backup;
 use super::cluster::{Cluster, failure};
+use super::consent::{self, Consent, Plan};
 use super::differences;
 use super::landmark::{self, Landmark};
 use super::moment::Typed;
 use super::scope::Scope;
 use super::shell::{self, UndoLine};
-use super::{sheet, spelled, tenant};
+use super::{plan, quota, revisions, sheet, spelled, tenant, write};
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output;
@@ -56,12 +52,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     if call.flags.text("to").is_empty() && !finds_target {
         return Err(Failure::args("undo needs --to with a revision or a time"));
     }
-    if call.flags.uint("max-txn-ops") < 2 {
-        return Err(Failure::args("--max-txn-ops must be at least 2: a comparison and a write"));
-    }
-    if call.flags.is_set("yes") && call.flags.is_set("dry-run") {
-        return Err(Failure::args("--yes and --dry-run contradict each other"));
-    }
+    consent::check_flags(&call)?;
     let for_backups =
         ["key-file", "backup-cluster", "timeline", "life"].into_iter().find(|flag| call.flags.is_given(flag));
     if let Some(flag) = for_backups.filter(|_| !from_backup) {
@@ -72,40 +63,15 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     }
     let cluster = Cluster::connect_to_voter(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "undo")?;
-    cluster.require_current()?;
-    cluster.remember_revision(cluster.revision).await;
-    let names: BTreeSet<String> =
-        cluster.link().members().await.map_err(failure)?.into_iter().map(|one| one.name).collect();
-    eprintln!(
-        "Cluster {:x} ({}) at {}",
-        cluster.id,
-        sheet::name(&Vec::from_iter(names).join(", ")),
-        cluster.link().endpoint
-    );
+    consent::announce(&cluster).await?;
     scope.check_names(&cluster).await;
     let undo = Undo::plan(&call, &cluster, scope, is_json).await?;
-    let has_writes = undo.steps.iter().any(|step| step.action.writes());
-    let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
-    if call.flags.is_set("yes") {
-        undo.check_quota().await?;
-        undo.run(&BTreeMap::new()).await
-    } else if can_ask && has_writes && !call.flags.is_set("dry-run") {
-        undo.check_quota().await?;
-        undo.confirm()?;
-        // The answer can take any time.
-        let nothing_done = |failure: Failure| Failure {
-            message: failure.message.map(|why| format!("nothing was written: {why}")),
-            ..failure
-        };
-        cluster.verify().await.map_err(nothing_done)?;
-        undo.check_quota().await?;
-        let shown = undo.steps.iter().map(|step| (step.key.clone(), step.action)).collect();
-        undo.run(&shown).await
-    } else {
-        undo.show()?;
-        undo.check_quota().await?;
-        if has_writes { undo.say(&format!("To write it: {}\n", undo.command())) } else { Ok(()) }
-    }
+    let shown = match consent::obtain(&call, &cluster, is_json, &undo).await? {
+        Consent::InAdvance => BTreeMap::new(),
+        Consent::Answered => undo.steps.iter().map(|step| (step.key.clone(), step.action)).collect(),
+        Consent::Withheld => return Ok(()),
+    };
+    undo.run(&shown).await
 }
 
 fn reads_backup(call: &Call) -> bool {
@@ -427,13 +393,8 @@ impl<'a> Undo<'a> {
         Ok(is_planned || self.read(&key, 0).await?.is_some() || self.wanted(&key).await?.is_some())
     }
 
-    /// Prints text for people. It goes to standard error if standard output is for JSON.
     fn say(&self, text: &str) -> Result<(), Failure> {
-        if self.is_json {
-            eprint!("{text}");
-            return Ok(());
-        }
-        output::text(text)
+        consent::say(self.is_json, text)
     }
 
     /// Prints these steps. For people, Leases and Events are only counted.
@@ -448,39 +409,6 @@ impl<'a> Undo<'a> {
             }
         }
         Ok(())
-    }
-
-    /// Prints the plan. What it overwrites and deletes comes last, so that it is on the screen with the question.
-    fn show(&self) -> Result<(), Failure> {
-        let mut steps = Vec::from_iter(&self.steps);
-        // JSON keeps the order of writing.
-        if !self.is_json {
-            steps.sort_by_key(|step| {
-                (step.action.writes(), matches!(step.action, Action::Change | Action::Delete))
-            });
-        }
-        self.list(steps.into_iter())?;
-        self.say(&report::summary(&self.steps, self.to, false))?;
-        report::shortfall(&self.steps, self.seen)
-            .map_or(Ok(()), |keys| self.say(&format!("Not undone: {keys}.\n")))
-    }
-
-    /// Shows the plan, and fails unless the operator accepts it.
-    fn confirm(&self) -> Result<(), Failure> {
-        self.show()?;
-        output::text(&format!("Write this to cluster {:x}? [y/N] ", self.cluster.id))?;
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer)?;
-        if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-            return Ok(());
-        }
-        output::text(&format!("Nothing was written.\nTo write it: {}\n", self.command()))?;
-        Err(Failure::reported(ERROR))
-    }
-
-    /// The command that writes this plan, or the rest of it.
-    fn command(&self) -> String {
-        self.line(self.to, self.seen, self.sum, self.choices(), true)
     }
 
     /// The flags that select the keys and their values, and `--written`.
@@ -506,7 +434,7 @@ impl<'a> Undo<'a> {
 
     /// The most steps in a request.
     fn batch(&self) -> usize {
-        usize::try_from(self.call.flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX)
+        write::batch(&self.call.flags)
     }
 
     /// Writes the plan, and reports what was done. A key is not listed if `shown` has its action.
@@ -514,7 +442,7 @@ impl<'a> Undo<'a> {
         let (deletions, batch, resume, before) =
             (self.deletions(), self.batch(), self.command(), self.written.clone());
         let Undo { steps, rules, written, .. } = &mut self;
-        let progress = write::write(&deletions, steps, rules, batch, written, Some(&resume)).await?;
+        let progress = deletions.write(steps, rules, batch, written, Some(&resume)).await?;
         let outlasted = if progress.stop.is_none() { self.outlast_sweeps().await } else { Ok(()) };
         let has_written = self.written != before;
         // The undo has happened, even if there is no way to describe its reverse.
@@ -539,6 +467,36 @@ impl<'a> Undo<'a> {
         let shortfall = report::shortfall(done, self.seen);
         shortfall
             .map_or(Ok(()), |keys| Err(Failure::new(ERROR, format!("not everything was undone: {keys}"))))
+    }
+}
+
+impl Plan for Undo<'_> {
+    fn has_writes(&self) -> bool {
+        self.steps.iter().any(|step| step.action.writes())
+    }
+
+    async fn check(&self) -> Result<(), Failure> {
+        self.check_quota().await
+    }
+
+    /// Prints the plan. What it overwrites and deletes comes last, so that it is on the screen with the question.
+    fn show(&self) -> Result<(), Failure> {
+        let mut steps = Vec::from_iter(&self.steps);
+        // JSON keeps the order of writing.
+        if !self.is_json {
+            steps.sort_by_key(|step| {
+                (step.action.writes(), matches!(step.action, Action::Change | Action::Delete))
+            });
+        }
+        self.list(steps.into_iter())?;
+        self.say(&report::summary(&self.steps, self.to, false))?;
+        report::shortfall(&self.steps, self.seen)
+            .map_or(Ok(()), |keys| self.say(&format!("Not undone: {keys}.\n")))
+    }
+
+    /// The command that writes this plan, or the rest of it.
+    fn command(&self) -> String {
+        self.line(self.to, self.seen, self.sum, self.choices(), true)
     }
 }
 

@@ -2,6 +2,10 @@
 //!
 //! Such a deletion must stay. But neither a diff nor the comparison of a transaction tells an absent key from one that is absent
 //! again, so only the key's history shows it.
+//!
+//! Whenever other clients write, the histories of a request's
+//! keys are read before it is sent. If a write came between that and the request, they are read again, and a key that was put back
+//! over a deletion is deleted again.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +14,9 @@ use api::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 
-use super::plan::{Action, Step};
+use super::plan::{Action, Rules, Step};
+use super::revisions::Revisions;
+use super::write::{Batches, Progress, Written, request, write_batch};
 use crate::failure::Failure;
 use crate::inspect::cluster::{Cluster, failure};
 
@@ -33,6 +39,21 @@ pub(super) struct Deletions<'a> {
 }
 
 impl Deletions<'_> {
+    /// Writes the steps, at most `batch` in a request. The revisions that it creates are added to `written`.
+    pub(super) async fn write(
+        &self,
+        steps: &mut [Step],
+        rules: &mut Rules,
+        batch: usize,
+        written: &mut Revisions,
+        resume: Option<&str>,
+    ) -> Result<Progress, Failure> {
+        let mut writer = Writer { deletions: self, checked: self.cluster.revision, written };
+        let mut batches = Batches::new(steps.len(), batch, resume)?;
+        batches.write(steps, async |steps: &mut [Step]| writer.write(steps, rules).await).await;
+        Ok(batches.progress)
+    }
+
     /// Marks the steps whose key was deleted after the revision that was seen, and was still absent at revision `at`. Returns
     /// their keys.
     pub(super) async fn mark(&self, steps: &mut [Step], at: i64) -> Result<Vec<Bytes>, Failure> {
@@ -49,5 +70,47 @@ impl Deletions<'_> {
             Ok(is_deleted.then(|| step.key.clone()))
         });
         stream::iter(checks).buffer_unordered(CONCURRENT).try_filter_map(future::ok).try_collect().await
+    }
+}
+
+/// Writes one request after the other, and keeps the deletions that other clients make meanwhile.
+struct Writer<'a> {
+    deletions: &'a Deletions<'a>,
+    /// Up to this revision, the deletions of all remaining keys are known.
+    checked: i64,
+    written: &'a mut Revisions,
+}
+
+impl Writer<'_> {
+    async fn write(&mut self, steps: &mut [Step], rules: &mut Rules) -> Result<Written, Failure> {
+        if !steps.iter().any(|step| step.action.writes()) {
+            return Ok(Written::Done(None));
+        }
+        let before = revision(self.deletions.cluster).await?;
+        if before != self.checked {
+            self.deletions.mark(steps, before).await?;
+        }
+        let written = write_batch(self.deletions.cluster, steps, rules).await?;
+        let Written::Done(Some(revision)) = written else { return Ok(written) };
+        self.written.add(revision..=revision);
+        if revision > before + 1 {
+            let keys = self.deletions.mark(steps, revision - 1).await?;
+            self.delete_again(keys, revision).await?;
+        } else if before == self.checked {
+            self.checked = revision;
+        }
+        Ok(written)
+    }
+
+    /// Deletes the keys that were put back at `revision`, unless they were written since.
+    async fn delete_again(&mut self, keys: Vec<Bytes>, revision: i64) -> Result<(), Failure> {
+        for key in keys {
+            let step = Step::new(key, Action::Delete, None, revision);
+            let response = self.deletions.cluster.ask(request(&step)).await.map_err(failure)?;
+            if let Some(header) = response.header.filter(|_| response.succeeded) {
+                self.written.add(header.revision..=header.revision);
+            }
+        }
+        Ok(())
     }
 }

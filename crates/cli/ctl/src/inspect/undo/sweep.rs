@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::plan::Step;
-use super::{Undo, deletions, objects, write};
+use super::{Undo, deletions, objects};
 use crate::failure::{ERROR, Failure, INTERRUPTED};
 use crate::inspect::scope::Scope;
 use crate::inspect::{sheet, shell};
@@ -86,7 +86,7 @@ impl Undo<'_> {
             }
             let (deletions, batch) = (self.deletions(), self.batch());
             let Undo { steps, rules, written, .. } = self;
-            let progress = write::write(&deletions, steps, rules, batch, written, None).await?;
+            let progress = deletions.write(steps, rules, batch, written, None).await?;
             steps.truncate(progress.steps);
             let again: BTreeSet<&Bytes> = steps.iter().map(|step| &step.key).collect();
             done.retain(|step| !again.contains(&step.key));

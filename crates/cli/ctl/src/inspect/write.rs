@@ -1,11 +1,7 @@
-//! Writes the steps of an undo.
+//! Writes the steps of a plan.
 //!
 //! Each key has a small transaction that compares its revision with the one that was seen, and many of these are sent in one request.
 //! So a key that was written meanwhile stays, the others are still put back, and repeating a request or the whole command is safe.
-//!
-//! The comparison cannot see that a key was created and deleted again. So whenever other clients write, the histories of a request's
-//! keys are read before it is sent. If a write came between that and the request, they are read again, and a key that was put back
-//! over a deletion is deleted again.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -19,11 +15,10 @@ use api::etcdserverpb::{
 };
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
+use go::flags::Flags;
 
-use super::deletions::{self, Deletions};
 use super::plan::{Action, Rules, Step};
 use super::quota;
-use super::revisions::Revisions;
 use crate::client::Error;
 use crate::failure::{ERROR, Failure, INTERRUPTED, takes_escapes};
 use crate::inspect::cluster::{Cluster, failure};
@@ -51,103 +46,72 @@ pub(super) async fn leases(cluster: &Cluster) -> Result<BTreeSet<i64>, Failure> 
     Ok(response.leases.into_iter().map(|lease| lease.id).collect())
 }
 
-/// Writes the steps, at most `batch` in a request. After a signal it finishes the request that is under way, and stops. The
-/// revisions that it creates are added to `written`.
-pub(super) async fn write(
-    deletions: &Deletions<'_>,
-    steps: &mut [Step],
-    rules: &mut Rules,
-    mut batch: usize,
-    written: &mut Revisions,
-    mut resume: Option<&str>,
-) -> Result<Progress, Failure> {
-    let mut signals = Signals::catch()?;
-    let mut progress = Progress::default();
-    let total = steps.len();
-    let mut is_interrupted = false;
-    let mut writer = Writer { deletions, checked: deletions.cluster.revision, written };
-    while progress.steps < total && progress.stop.is_none() {
-        if is_interrupted {
-            progress.stop = Some(Failure::new(INTERRUPTED, "interrupted"));
-            break;
-        }
-        let rest = &mut steps[progress.steps..];
-        let count = batch_length(rest, batch);
-        let writes = |steps: &[Step]| steps.iter().any(|step| step.action.writes());
-        if let Some(resume) = resume.take_if(|_| writes(&rest[..count]) && writes(&rest[count..])) {
-            // Printed first, because a process that is killed prints nothing.
-            eprintln!(
-                "{}If it is interrupted, this resumes it: {resume}",
-                if takes_escapes() { "\r\x1b[K" } else { "" }
-            );
-        }
-        let mut writing = pin!(writer.write(&mut rest[..count], rules));
-        let written = tokio::select! {
-            written = &mut writing => written,
-            () = signals.come() => {
-                is_interrupted = true;
-                writing.await
+/// The most steps in a request, by `--max-txn-ops`.
+pub(super) fn batch(flags: &Flags) -> usize {
+    usize::try_from(flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX)
+}
+
+/// Divides a plan into requests, and shows the progress. The plan can arrive in parts.
+pub(super) struct Batches<'a> {
+    signals: Signals,
+    is_interrupted: bool,
+    /// The most steps in a request.
+    batch: usize,
+    /// The command that resumes the plan, until it is printed.
+    resume: Option<&'a str>,
+    total: usize,
+    pub(super) progress: Progress,
+}
+
+impl<'a> Batches<'a> {
+    pub(super) fn new(total: usize, batch: usize, resume: Option<&'a str>) -> Result<Self, Failure> {
+        let signals = Signals::catch()?;
+        Ok(Batches { signals, is_interrupted: false, batch, resume, total, progress: Progress::default() })
+    }
+
+    /// Passes the steps to `send`, a request's worth at a time. After a signal it finishes the request that is under way, and
+    /// stops.
+    pub(super) async fn write(
+        &mut self,
+        steps: &mut [Step],
+        mut send: impl AsyncFnMut(&mut [Step]) -> Result<Written, Failure>,
+    ) {
+        let first = self.progress.steps;
+        while self.progress.steps < first + steps.len() && self.progress.stop.is_none() {
+            if self.is_interrupted {
+                self.progress.stop = Some(Failure::new(INTERRUPTED, "interrupted"));
+                break;
             }
-        };
-        match written {
-            // The members have a low `--max-request-bytes` or `--max-txn-ops`.
-            Ok(Written::TooLarge) => batch = count / 2,
-            Ok(Written::Done(_)) => progress.steps += count,
-            Err(failure) => progress.stop = Some(failure),
+            let rest = &mut steps[self.progress.steps - first..];
+            let count = batch_length(rest, self.batch);
+            let writes = |steps: &[Step]| steps.iter().any(|step| step.action.writes());
+            if let Some(resume) = self.resume.take_if(|_| writes(&rest[..count]) && writes(&rest[count..])) {
+                // Printed first, because a process that is killed prints nothing.
+                let erase = if takes_escapes() { "\r\x1b[K" } else { "" };
+                eprintln!("{erase}If it is interrupted, this resumes it: {resume}");
+            }
+            let mut writing = pin!(send(&mut rest[..count]));
+            let written = tokio::select! {
+                written = &mut writing => written,
+                () = self.signals.come() => {
+                    self.is_interrupted = true;
+                    writing.await
+                }
+            };
+            match written {
+                // The members have a low `--max-request-bytes` or `--max-txn-ops`.
+                Ok(Written::TooLarge) => self.batch = count / 2,
+                Ok(Written::Done(_)) => self.progress.steps += count,
+                Err(failure) => self.progress.stop = Some(failure),
+            }
+            if takes_escapes() {
+                let done = sheet::number(self.progress.steps as i64);
+                eprint!("\rWriting: {done} of {}", sheet::count(self.total, "key", "keys"));
+            }
         }
         if takes_escapes() {
-            eprint!(
-                "\rWriting: {} of {}",
-                sheet::number(progress.steps as i64),
-                sheet::count(total, "key", "keys")
-            );
+            eprint!("\r\x1b[K");
         }
-    }
-    if takes_escapes() {
-        eprint!("\r\x1b[K");
-    }
-    Ok(progress)
-}
-
-/// Writes one request after the other, and keeps the deletions that other clients make meanwhile.
-struct Writer<'a> {
-    deletions: &'a Deletions<'a>,
-    /// Up to this revision, the deletions of all remaining keys are known.
-    checked: i64,
-    written: &'a mut Revisions,
-}
-
-impl Writer<'_> {
-    async fn write(&mut self, steps: &mut [Step], rules: &mut Rules) -> Result<Written, Failure> {
-        if !steps.iter().any(|step| step.action.writes()) {
-            return Ok(Written::Done(None));
-        }
-        let before = deletions::revision(self.deletions.cluster).await?;
-        if before != self.checked {
-            self.deletions.mark(steps, before).await?;
-        }
-        let written = write_batch(self.deletions.cluster, steps, rules).await?;
-        let Written::Done(Some(revision)) = written else { return Ok(written) };
-        self.written.add(revision..=revision);
-        if revision > before + 1 {
-            let keys = self.deletions.mark(steps, revision - 1).await?;
-            self.delete_again(keys, revision).await?;
-        } else if before == self.checked {
-            self.checked = revision;
-        }
-        Ok(written)
-    }
-
-    /// Deletes the keys that were put back at `revision`, unless they were written since.
-    async fn delete_again(&mut self, keys: Vec<Bytes>, revision: i64) -> Result<(), Failure> {
-        for key in keys {
-            let step = Step::new(key, Action::Delete, None, revision);
-            let response = self.deletions.cluster.ask(request(&step)).await.map_err(failure)?;
-            if let Some(header) = response.header.filter(|_| response.succeeded) {
-                self.written.add(header.revision..=header.revision);
-            }
-        }
-        Ok(())
     }
 }
 
@@ -163,7 +127,7 @@ fn batch_length(steps: &[Step], batch: usize) -> usize {
 }
 
 /// The result of a request.
-enum Written {
+pub(super) enum Written {
     /// With the revision that it created, if it changed a key.
     Done(Option<i64>),
     /// It was refused for its size, or for the number of its operations.
@@ -189,7 +153,11 @@ async fn send<Q: UnaryRequest + Clone>(cluster: &Cluster, request: Q) -> Result<
 }
 
 /// Writes the steps in one request. [`Written::TooLarge`] only if there are several.
-async fn write_batch(cluster: &Cluster, steps: &mut [Step], rules: &mut Rules) -> Result<Written, Failure> {
+pub(super) async fn write_batch(
+    cluster: &Cluster,
+    steps: &mut [Step],
+    rules: &mut Rules,
+) -> Result<Written, Failure> {
     match (write_compared(cluster, steps, rules).await?, steps) {
         (Written::TooLarge, [step]) => write_too_large(cluster, step, rules).await.map(Written::Done),
         (written, _) => Ok(written),
@@ -254,7 +222,7 @@ async fn write_compared(
 }
 
 /// The transaction for one key. It only reads the key if that is no longer what was seen.
-fn request(step: &Step) -> TxnRequest {
+pub(super) fn request(step: &Step) -> TxnRequest {
     let key = || step.key.clone();
     let compare = Compare {
         result: CompareResult::Equal.into(),
