@@ -38,9 +38,10 @@ mod serve;
 mod systemd;
 mod tool;
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::io::{self, Write};
 use std::net::{IpAddr, UdpSocket};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -51,28 +52,13 @@ use note::{Level, Note};
 /// Runs the binary: a member, a client, a proxy or a subcommand.
 pub fn main() -> ExitCode {
     let _log_is_written = logging::Finish;
-    let given: Vec<OsString> = std::env::args_os().collect();
-    let given = without_entry_point(&given);
-    let arranged = tool::client_command_first(given);
-    let given = arranged.as_deref().unwrap_or(given);
-    if let Some(line) = called_as(given, "etcdctl", "ctl") {
-        return tool::moved_from_etcdctl(line).unwrap_or_else(|| ctl::main(line));
-    }
-    if let Some(code) = given.get(1..).and_then(|line| ctl::nested(line).or_else(|| ctl::inspect(line))) {
+    let given = arguments();
+    // Keys and values need not be UTF-8.
+    let words: Vec<String> = given.iter().map(|word| go::text::of(word.as_bytes())).collect();
+    if let Some(code) = tool::run(&words) {
         return code;
     }
-    let text = |args: &[OsString]| args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    if let Some(line) = called_as(given, "etcdutl", "util") {
-        let line: Vec<String> = text(line);
-        return tool::etcdutl(&line);
-    }
-    let args: Vec<String> = text(given);
-    if proxy::is_asked_for(args.get(1..).unwrap_or_default()) {
-        return proxies::run(&args);
-    }
-    if let Some(code) = tool::run(&args) {
-        return code;
-    }
+    let args: Vec<String> = given.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let env: Vec<(String, String)> = std::env::vars_os()
         .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
         .collect();
@@ -98,14 +84,17 @@ pub fn main() -> ExitCode {
         Verdict::Stop { stdout, stderr, code } => {
             log_refusal(&notes, None);
             let _ = io::stderr().write_all(stderr.as_bytes());
-            if let Some(meant) =
-                tool::command_position(given).filter(|_| code != 0).and_then(|at| tool::meant(&args[at]))
-            {
+            if let Some(meant) = args.get(1..).filter(|_| code != 0).and_then(tool::meant) {
                 eprintln!("Did you mean {meant}?");
             }
             if code == 0 { output::print(&stdout) } else { ExitCode::from(code) }
         }
     }
+}
+
+/// The arguments of the process, with the program's name.
+fn arguments() -> Vec<OsString> {
+    without_entry_point(&Vec::from_iter(std::env::args_os())).to_vec()
 }
 
 /// Removes the program's name if it is given twice, as in `IMAGE /usr/local/bin/etcd --name s1` for an image with an
@@ -122,16 +111,6 @@ fn without_entry_point(args: &[OsString]) -> &[OsString] {
             &args[1..]
         }
         _ => args,
-    }
-}
-
-/// The arguments of another program in this binary, called through a link with its name, or as a subcommand.
-fn called_as<'a>(args: &'a [OsString], name: &str, subcommand: &str) -> Option<&'a [OsString]> {
-    let called = args.first().map(Path::new).and_then(Path::file_name);
-    match args {
-        [_, line @ ..] if called == Some(OsStr::new(name)) => Some(line),
-        [_, first, line @ ..] if first == subcommand => Some(line),
-        _ => None,
     }
 }
 

@@ -2,34 +2,33 @@
 
 use std::io::Write as _;
 use std::path::Path;
-use std::process::ExitCode;
 
-use clap::{Arg, ArgAction, Command};
+use ctl::{Command, Failure, Run, group};
 use discovery::Resolver;
-use go::flags::Kind;
 use proxy::{COMMANDS, Proxy, Running, Verdict};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::note::Level;
-use crate::{core_files, logging, open_files, output, systemd};
+use crate::{core_files, logging, open_files, systemd};
 
-/// Runs a proxy. The arguments begin with the program's name. The exit codes are etcd's.
-pub(crate) fn run(args: &[String]) -> ExitCode {
+/// Runs a proxy. The exit codes are etcd's.
+fn run(line: &[String]) -> Result<String, Failure> {
+    let args: Vec<String> =
+        crate::arguments().iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let is_etcd =
         args.first().is_some_and(|called| Path::new(called).file_name().is_some_and(|name| name == "etcd"));
-    let program = if is_etcd { "etcd" } else { "cairn" };
-    match proxy::read(program, args.get(1..).unwrap_or_default()) {
-        Verdict::Serve(proxy) => match serve(proxy, args) {
-            Ok(()) => ExitCode::SUCCESS,
+    match proxy::read(if is_etcd { "etcd" } else { "cairn" }, line) {
+        Verdict::Serve(proxy) => match serve(proxy, &args) {
+            Ok(()) => Ok(String::new()),
             Err(message) => {
                 tracing::error!(target: logging::FATAL, error = message, "the proxy cannot go on");
-                ExitCode::FAILURE
+                Err(Failure::reported(1))
             }
         },
         Verdict::Stop { stdout, stderr, code } => {
             let _ = std::io::stderr().write_all(stderr.as_bytes());
-            if code == 0 { output::print(&stdout) } else { ExitCode::from(code) }
+            if code == 0 { Ok(stdout) } else { Err(Failure::reported(code)) }
         }
     }
 }
@@ -60,15 +59,11 @@ fn serve(proxy: Proxy, args: &[String]) -> Result<(), String> {
     })
 }
 
-/// The commands, for shell completion and the man page.
-pub(crate) fn command_lines() -> Vec<Command> {
-    let arg = |flag: &'static go::flags::Flag| {
-        let arg = Arg::new(flag.name).long(flag.name).help(flag.help.trim_end_matches('.'));
-        arg.action(if flag.kind == Kind::Bool { ArgAction::SetTrue } else { ArgAction::Set })
-    };
-    let command = |command: &'static proxy::Command| {
-        let start = Command::new("start").about(command.start).args(command.flags.iter().map(arg));
-        Command::new(command.name).about(command.start).disable_help_subcommand(true).subcommand(start)
-    };
-    COMMANDS.iter().map(command).collect()
+/// The proxies as commands of `cairn`.
+pub(crate) fn commands() -> impl Iterator<Item = Command> {
+    COMMANDS.iter().map(|proxy| {
+        let start = Command { usage: "start", short: proxy.start, flags: proxy.flags, ..Command::NONE };
+        let family = Command::leaf(proxy.name, proxy.start, Run::Program(run));
+        Command { group: group::ETCD, below: vec![start].leak(), ..family }
+    })
 }

@@ -66,6 +66,26 @@ fn an_unknown_flag_is_an_error_with_code_2() {
 }
 
 #[test]
+fn a_near_miss_names_the_right_command() {
+    for (line, meant) in [
+        ("serve --name a", "cairn without a command, which starts the server"),
+        ("snapshot save a.db --cacert c", "cairn ctl snapshot save"),
+        ("check perf", "cairn ctl check perf"),
+        ("restore a.db", "cairn snapshot restore a.db"),
+        ("restore Cargo.toml", "cairn snapshot restore Cargo.toml"),
+        ("snapshot restore file:///a", "cairn restore file:///a"),
+        ("backup restore file:///a --data-dir d", "cairn restore"),
+        ("backup ls", "list"),
+    ] {
+        let output = cairn(&Vec::from_iter(line.split(' ')));
+        let stderr = text(&output.stderr);
+        assert!(stderr.contains(&format!("Did you mean {meant}?\n")), "{line}: {stderr}");
+        assert_eq!(output.status.code(), Some(1), "{line}");
+    }
+    assert!(!text(&cairn(&["util", "snapshot", "save"]).stderr).contains("Did you mean"));
+}
+
+#[test]
 fn a_refused_start_is_logged_and_exits_with_code_1() {
     let output = cairn(&["--heartbeat-interval", "300"]);
     assert_eq!((output.status.code(), text(&output.stdout).as_str()), (Some(1), ""));

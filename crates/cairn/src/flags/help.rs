@@ -26,16 +26,8 @@ const USAGE: &str = "Usage:
     Start the server with the settings in a YAML file. Other flags and
     environment variables are ignored.
 
-  cairn ctl command
-    Run an etcdctl command, such as cairn ctl put key value. cairn ctl --help
-    lists the commands.
-
-  cairn util command
-    Run an etcdutl command, with exactly etcdutl's output and exit codes.
-
   cairn command
     Run one of these commands. Add --help for its flags.
-
 ";
 
 /// The maximum width of `--help`.
@@ -44,12 +36,17 @@ const WIDTH: usize = 80;
 /// The output of `--help`.
 pub(crate) fn full() -> String {
     let mut text = USAGE.to_owned();
-    for (mut name, about) in crate::tool::subcommands() {
-        for line in wrap(&about, WIDTH - 23) {
-            let _ = writeln!(text, "    {:<18} {line}", std::mem::take(&mut name));
+    let paths = crate::tool::paths();
+    for group in ctl::group::ALL {
+        let _ = writeln!(text, "\n{group}:");
+        for path in paths.iter().filter(|path| path[1].group == group) {
+            let mut name = ctl::names(&path[1..]);
+            for line in wrap(path[path.len() - 1].short, WIDTH - 23) {
+                let _ = writeln!(text, "    {:<18} {line}", std::mem::take(&mut name));
+            }
         }
     }
-    let connection: Vec<String> = ctl::connection_flags().map(|name| format!("--{name}")).collect();
+    let connection: Vec<String> = ctl::ETCDCTL.shared.iter().map(|flag| format!("--{}", flag.name)).collect();
     let connection = format!(
         "A command that connects to a cluster accepts etcdctl's flags before or after its name, and its ETCDCTL_* variables: {}.",
         connection.join(", ")
@@ -161,10 +158,16 @@ mod tests {
     }
 
     #[test]
-    fn help_lists_the_subcommands_of_every_table() {
+    fn help_lists_every_command_and_the_daily_ones_first() {
         let help = full();
-        for name in ["backup now", "migrate cluster", "replica promote", "undo", "gateway start", "dev"] {
-            assert!(help.contains(&format!("\n    {name}  ")), "{name}");
+        let position = |name: &str| help.find(&format!("\n    {name} ")).expect(name);
+        assert!(
+            ["get", "undo", "replica promote", "backup now", "dev", "gateway start"]
+                .map(position)
+                .is_sorted()
+        );
+        for path in crate::tool::paths() {
+            position(&ctl::names(&path[1..]));
         }
         assert!(["--endpoints", "--cacert", "--user"].iter().all(|flag| help.contains(flag)));
     }

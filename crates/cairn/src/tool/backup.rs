@@ -16,15 +16,15 @@ use backup::{
     Archive, Catalog, Id, Keys, Moment, Objects, Parent, Removed, RestorePoint, Retention, Route, Surplus,
     Until, Wanted, time_text, unix_time,
 };
+use ctl::{Call, Command, Failure, Run};
 use go::flags::{Flag, Kind, flag, switch, text};
 use tempfile::TempDir;
 
 use self::get::get;
 use self::list::list;
 use self::relatives::Relatives;
-use super::commands::{Call, Command, NEW_MEMBER};
+use super::commands::NEW_MEMBER;
 use super::confirm::{DRY_RUN, YES, confirm};
-use super::failure::Failure;
 use super::progress::Line;
 use super::restore;
 use crate::offline::{self, Staging};
@@ -51,20 +51,24 @@ const REVISION: Flag = flag("revision", Kind::Int, "0", "same as --at with a rev
 
 /// The subcommands of `backup`.
 pub(super) static COMMANDS: [Command; 8] = [
-    Command::leaf("now", "Makes the leader write a full backup", now),
-    Command::leaf("list [<url>]", "Lists full backups and the time ranges that can be restored", list),
+    ctl::BACKUP_NOW,
+    Command::leaf(
+        "list [<url>]",
+        "Lists full backups and the time ranges that can be restored",
+        Run::Files(list),
+    ),
     Command {
         usage: "verify [<url>]",
         short: "Restores backups to a temporary directory and compares their hashes",
         flags: &[switch("all", "verify all full backups, not only the newest two")],
-        run: Some(verify),
+        run: Some(Run::Files(verify)),
         ..Command::NONE
     },
     Command {
         usage: "save <file> [<url>]",
         short: "Saves the state at a point in time as an etcd snapshot file",
         flags: &[AT, TIME, REVISION],
-        run: Some(save),
+        run: Some(Run::Files(save)),
         ..Command::NONE
     },
     Command {
@@ -81,7 +85,7 @@ pub(super) static COMMANDS: [Command; 8] = [
             switch("yaml", "show Kubernetes objects as YAML in a pipe too, as on a terminal"),
             switch("show-secrets", "do not mask the data of Kubernetes Secrets in YAML"),
         ],
-        run: Some(get),
+        run: Some(Run::Files(get)),
         ..Command::NONE
     },
     Command {
@@ -95,20 +99,20 @@ pub(super) static COMMANDS: [Command; 8] = [
             DRY_RUN,
             YES,
         ],
-        run: Some(prune),
+        run: Some(Run::Files(prune)),
         ..Command::NONE
     },
     Command {
         usage: "delete <name> [<url>]",
         short: "Deletes a full backup with its increments",
         flags: &[switch("force", "delete it even if damage makes other moments depend on it"), DRY_RUN, YES],
-        run: Some(delete),
+        run: Some(Run::Files(delete)),
         ..Command::NONE
     },
     Command::leaf(
         "retire <timeline> [<url>]",
         "Marks the timeline of a stopped cluster as ended, so that restores prefer the other one",
-        retire,
+        Run::Files(retire),
     ),
 ];
 
@@ -141,6 +145,13 @@ pub(super) static RESTORE: [Flag; 18] = [
 
 /// `restore`.
 pub(super) fn restore(call: &Call) -> Result<String, Failure> {
+    let is_file =
+        |word: &&String| !word.contains("://") && (word.ends_with(".db") || Path::new(word).is_file());
+    if let Some(file) = call.args.first().filter(is_file) {
+        let why = "restore needs the URL of scheduled backups, such as file:///srv/backups";
+        let meant = format!("{} snapshot restore {}", call.program(), restore::quoted(file));
+        return Err(Failure::from(format!("{why}\nDid you mean {meant}?")));
+    }
     let mut options = restore::new_member(call)?;
     let mut wanted = wanted(call)?;
     let revision = if let Until::Revision(revision) = wanted.until { revision } else { 0 };
@@ -314,11 +325,6 @@ fn retire(call: &Call) -> Result<String, Failure> {
     Ok(format!("retired timeline {timeline}; its backups can still be restored with --timeline {timeline}\n"))
 }
 
-/// `cairn backup now` is a client of the cluster, and is run before these commands are looked up.
-fn now(_: &Call) -> Result<String, Failure> {
-    Err(Failure::args("see `cairn backup now --help`"))
-}
-
 fn objects(route: &Route) -> String {
     let (name, bytes) = (&route.full.name, human_size(route.log.iter().map(|part| part.size).sum()));
     match route.log.len() {
@@ -360,7 +366,7 @@ impl Store {
     fn of(call: &Call) -> Result<Store, Failure> {
         let url = match (arguments(call)?.1, call.flags.text(spelling(call, &["backup-url", "url"])?)) {
             (Some(url), "") | (None, url) => or_variable(url, "ETCD_BACKUP_URL"),
-            _ => return Err(Failure::args(format!("{} accepts one URL", call.name()))),
+            _ => return Err(Failure::args(format!("{} accepts one URL", call.full_name()))),
         };
         if url.is_empty() {
             let why = "pass the URL of the backups, such as file:///srv/backups or s3://bucket/path, or set ETCD_BACKUP_URL";
@@ -477,10 +483,10 @@ fn arguments(call: &Call) -> Result<(&str, Option<&str>), Failure> {
     match (call.command().usage.contains(" <"), &call.args[..]) {
         (false, []) => Ok(("", None)),
         (false, [url]) => Ok(("", Some(url))),
-        (false, _) => Err(Failure::args(format!("{} accepts one URL", call.name()))),
+        (false, _) => Err(Failure::args(format!("{} accepts one URL", call.full_name()))),
         (true, [own]) => Ok((own, None)),
         (true, [own, url] | [url, own]) if is_url(url) && !is_url(own) => Ok((own, Some(url))),
-        (true, _) => Err(Failure::args(format!("{} requires exactly one argument", call.name()))),
+        (true, _) => Err(Failure::args(format!("{} requires exactly one argument", call.full_name()))),
     }
 }
 
@@ -562,10 +568,4 @@ fn run_on_thread<'a>(task: Box<dyn FnOnce() -> Task<'a> + Send + 'a>) -> io::Res
         let thread = std::thread::Builder::new().stack_size(TXN_STACK_BYTES).spawn_scoped(scope, run)?;
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
-}
-
-impl From<backup::Error> for Failure {
-    fn from(error: backup::Error) -> Failure {
-        Failure::from(error.to_string())
-    }
 }

@@ -3,11 +3,9 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use ctl::{Call, Command, Failure, Run};
 use go::flags::{Flag, Kind, flag, switch};
 use tls::{Error, Holder};
-
-use super::commands::{Call, Command};
-use super::failure::Failure;
 
 const DIR: Flag = flag("dir", Kind::Text, "certs", "output directory");
 const FORCE: Flag = switch("force", "overwrite an existing certificate; the CA is kept");
@@ -18,28 +16,28 @@ pub(super) static KINDS: [Command; 3] = [
         usage: "server [<name or address> ...]",
         short: "Generates a server certificate for a member or proxy",
         flags: &[DIR, FORCE, flag("name", Kind::Text, "server", "base name of the files")],
-        run: Some(run),
+        run: Some(Run::Files(run)),
         ..Command::NONE
     },
     Command {
         usage: "peer [<name or address> ...]",
         short: "Generates a peer certificate for a member",
         flags: &[DIR, FORCE, flag("name", Kind::Text, "peer", "base name of the files")],
-        run: Some(run),
+        run: Some(Run::Files(run)),
         ..Command::NONE
     },
     Command {
         usage: "client <user>",
         short: "Generates a client certificate with the user as its common name",
         flags: &[DIR, FORCE],
-        run: Some(run),
+        run: Some(Run::Files(run)),
         ..Command::NONE
     },
 ];
 
 /// Makes the files, and returns their names and the flags for them.
 fn run(call: &Call) -> Result<String, Failure> {
-    let kind = call.command().name();
+    let kind = call.name;
     let dir = call.flags.text("dir");
     let (name, hosts) = match (kind, &call.args[..]) {
         ("client", [user]) => (user.as_str(), Vec::new()),
@@ -142,7 +140,7 @@ mod tests {
 
     fn call(line: &[&str]) -> Result<String, Failure> {
         let line: Vec<String> = [&["cert"], line].concat().into_iter().map(str::to_owned).collect();
-        crate::tool::parse(&CAIRN, &line).and_then(|(run, call)| run(&call))
+        ctl::perform(&CAIRN, &line)
     }
 
     #[test]
@@ -167,7 +165,7 @@ mod tests {
         let keys = || ["ca.key", "peer-ca.key"].map(|name| std::fs::read(folder.path().join(name)).unwrap());
         let before = keys();
         for line in [&["client", "ca"][..], &["server", "--name", "peer-ca"], &["peer", "--name", "ca"]] {
-            let refused = call(&[line, &["--dir", dir, "--force"]].concat()).unwrap_err().message;
+            let refused = call(&[line, &["--dir", dir, "--force"]].concat()).unwrap_err().message.unwrap();
             assert!(refused.contains("reserved for the CA"), "{refused}");
         }
         assert_eq!(keys(), before);
@@ -179,7 +177,7 @@ mod tests {
         let dir = folder.path().to_str().unwrap();
         let said = call(&["client", "ann", "--dir", dir]).unwrap();
         assert!(said.contains(&format!("--cacert {dir}/ca.crt --cert {dir}/ann.crt")), "{said}");
-        let refused = call(&["client", "ann", "--dir", dir]).unwrap_err().message;
+        let refused = call(&["client", "ann", "--dir", dir]).unwrap_err().message.unwrap();
         assert_eq!(refused, format!("{dir}/ann.crt is there already; --force replaces it"));
         let said = call(&["client", "ann", "--dir", dir, "--force"]).unwrap();
         assert!(!said.contains("ca.key"), "the authority stays: {said}");

@@ -1,54 +1,75 @@
-//! The table of subcommands, with their flags. `cairn` and `etcdutl` share it.
+//! The trees of `cairn` and `etcdutl`, and the table of the commands that both have.
 
-use go::flags::{Flag, Flags, Kind, flag, switch, text};
+use std::sync::LazyLock;
+
+use ctl::{Command, Run, group};
+use go::flags::{Flag, Kind, flag, switch, text};
 
 use super::confirm::{DRY_RUN, YES};
-use super::{Failure, backup, cert, completion, dev, files, man_page, migration, restore, version};
+use super::{backup, cert, completion, dev, files, man_page, migration, restore, version};
+use crate::proxies;
 
-/// A subcommand, or a family of them.
-pub(super) type Command = go::command::Command<Run>;
+/// All commands of `cairn`. The shared flags are those of the commands for files; see [`ctl::inherited`].
+pub(super) static CAIRN: LazyLock<Command> = LazyLock::new(|| {
+    static SHARED: [Flag; 2] = [WRITE_OUT, flag("timeout", Kind::Duration, "0s", TIMEOUT)];
+    let tables = ctl::CLIENTS.iter().chain(&COMMANDS).chain(&PROGRAMS);
+    let below = tables.map(|command| Command { ..*command }).chain(proxies::commands());
+    Command {
+        usage: "cairn",
+        short: "An etcd-compatible key-value server",
+        shared: &SHARED,
+        below: Vec::from_iter(below).leak(),
+        ..Command::NONE
+    }
+});
 
-/// Runs a subcommand and returns what it prints to standard output.
-pub(super) type Run = fn(&Call) -> Result<String, Failure>;
+pub(super) static ETCDUTL: LazyLock<Command> = LazyLock::new(|| {
+    static SHARED: [Flag; 2] = [WRITE_OUT, flag("timeout", Kind::Duration, "10s", TIMEOUT)];
+    let below = COMMANDS.iter().map(|command| Command { group: "", ..*command });
+    Command {
+        usage: "etcdutl",
+        short: "Works on backups and on the data of stopped members",
+        shared: &SHARED,
+        below: Vec::from_iter(below).leak(),
+        ..Command::NONE
+    }
+});
 
-/// A parsed command line.
-pub(super) struct Call {
-    /// The command, behind those above it.
-    pub(super) path: Vec<&'static Command>,
-    pub(super) flags: Flags,
-    /// The arguments that are not flags.
-    pub(super) args: Vec<String>,
+/// The path from `cairn` to each command that can run. The commands of `ctl` are left to its own help.
+pub(crate) fn paths() -> Vec<Vec<&'static Command>> {
+    fn add(path: &[&'static Command], all: &mut Vec<Vec<&'static Command>>) {
+        for command in path[path.len() - 1].below {
+            let path = [path, &[command]].concat();
+            let is_proxy = proxy::COMMANDS.iter().any(|proxy| proxy.name == command.name());
+            if command.below.is_empty() || command.run.is_some() && !is_proxy {
+                all.push(path.clone());
+            }
+            if command.groups.is_empty() {
+                add(&path, all);
+            }
+        }
+    }
+    let mut all = Vec::new();
+    add(&[&*CAIRN], &mut all);
+    all
 }
 
-impl Call {
-    pub(super) fn command(&self) -> &'static Command {
-        self.path.last().copied().unwrap_or(&CAIRN)
-    }
-
-    /// `cairn` or `etcdutl`.
-    pub(super) fn program(&self) -> &'static str {
-        self.path.first().map_or("", |root| root.name())
-    }
-
-    /// The name of the command, such as `snapshot restore`.
-    pub(super) fn name(&self) -> String {
-        self.path.iter().skip(1).map(|command| command.name()).collect::<Vec<_>>().join(" ")
-    }
-}
-
-pub(super) static CAIRN: Command = Command {
-    usage: "cairn",
-    short: "Works on backups and on the data of stopped members",
-    shared: &[WRITE_OUT, flag("timeout", Kind::Duration, "0s", TIMEOUT)],
-    below: &COMMANDS,
-    ..Command::NONE
-};
-
-pub(super) static ETCDUTL: Command = Command {
-    usage: "etcdutl",
-    shared: &[WRITE_OUT, flag("timeout", Kind::Duration, "10s", TIMEOUT)],
-    ..CAIRN
-};
+static PROGRAMS: [Command; 2] = [
+    Command {
+        usage: "ctl",
+        group: group::ETCD,
+        short: "Runs an etcdctl command, such as cairn ctl member list",
+        run: Some(Run::Program(|line| super::etcdctl(&line[1..]))),
+        ..ctl::ETCDCTL
+    },
+    Command {
+        usage: "util",
+        group: group::ETCD,
+        short: "Runs an etcdutl command",
+        run: Some(Run::Program(|line| super::etcdutl(&line[1..]))),
+        ..Command::NONE
+    },
+];
 
 const WRITE_OUT: Flag =
     flag("write-out", Kind::Text, "simple", "set the output format (fields, json, simple, table)")
@@ -61,25 +82,27 @@ const WAL_DIR: Flag = text("wal-dir", "WAL directory of the member, if it is not
 static COMMANDS: [Command; 11] = [
     Command {
         usage: "snapshot",
+        group: group::DATA,
         short: "Restores or inspects a snapshot file",
         below: &[
             Command {
                 usage: "restore <file>",
                 short: "Restores a snapshot file to a new data directory",
                 flags: &RESTORE,
-                run: Some(restore::restore),
+                run: Some(Run::Files(restore::restore)),
                 ..Command::NONE
             },
             Command::leaf(
                 "status <file>",
                 "Prints the hash, revision, key count, size and version of a snapshot file",
-                files::status,
+                Run::Files(files::status),
             ),
         ],
         ..Command::NONE
     },
     Command {
         usage: "backup",
+        group: group::DATA,
         short: "Lists, verifies and reads the backups at a cluster's --backup-url",
         shared: &backup::STORE,
         below: &backup::COMMANDS,
@@ -87,27 +110,31 @@ static COMMANDS: [Command; 11] = [
     },
     Command {
         usage: "restore [<url>]",
+        group: group::DATA,
         short: "Restores a data directory to a point in time from the backups at --backup-url",
         flags: &backup::RESTORE,
-        run: Some(backup::restore),
+        run: Some(Run::Files(backup::restore)),
         ..Command::NONE
     },
     Command {
         usage: "defrag",
+        group: group::DATA,
         short: "Defragments the database of a stopped member",
         flags: &[DATA_DIR],
-        run: Some(files::defragment),
+        run: Some(Run::Files(files::defragment)),
         ..Command::NONE
     },
     Command {
         usage: "hashkv <file>",
+        group: group::DATA,
         short: "Prints the KV history hash of a snapshot file or of a stopped member's cairn.redb",
         flags: &[flag("rev", Kind::Int, "0", "highest revision to hash (default: the latest)")],
-        run: Some(files::hash),
+        run: Some(Run::Files(files::hash)),
         ..Command::NONE
     },
     Command {
         usage: "migrate",
+        group: group::DATA,
         short: "Migrates between etcd and Cairn, or checks a target storage version",
         flags: &[
             DATA_DIR,
@@ -115,32 +142,43 @@ static COMMANDS: [Command; 11] = [
             switch("force", "has no effect; accepted for compatibility with etcdutl"),
         ],
         below: &MIGRATE,
-        run: Some(migration::check_version),
+        run: Some(Run::Files(migration::check_version)),
         ..Command::NONE
     },
     Command {
         usage: "cert",
+        group: group::TESTS,
         short: "Generates a CA and certificates for testing TLS",
         below: &cert::KINDS,
         ..Command::NONE
     },
     dev::DEV,
-    Command { usage: "version", short: "Prints the version", run: Some(version), ..Command::NONE },
-    Command::leaf(
-        "completion <bash|zsh|fish|powershell>",
-        "Prints a shell completion script",
-        completion::print,
-    ),
-    Command::leaf("man", "Prints the man page in roff format", |_| Ok(man_page::page())),
+    Command {
+        usage: "version",
+        group: group::ABOUT,
+        short: "Prints the version",
+        run: Some(Run::Files(version)),
+        ..Command::NONE
+    },
+    Command {
+        usage: "completion <bash|zsh|fish|powershell>",
+        group: group::ABOUT,
+        short: "Prints a shell completion script",
+        run: Some(Run::Files(completion::print)),
+        ..Command::NONE
+    },
+    Command {
+        usage: "man",
+        group: group::ABOUT,
+        short: "Prints the man page in roff format",
+        run: Some(Run::Files(|_| Ok(man_page::page()))),
+        ..Command::NONE
+    },
 ];
 
-/// What etcdutl does not have. `cluster` and `finish` are clients of a running cluster, which `main` handles.
+/// What etcdutl does not have.
 static MIGRATE: [Command; 4] = [
-    Command::leaf(
-        "cluster",
-        "Migrates a running cluster from etcd to Cairn or back, one member at a time",
-        |_| Err(Failure::args("call it as `cairn migrate cluster`, with all flags behind that")),
-    ),
+    ctl::MIGRATE_CLUSTER,
     Command {
         usage: "export",
         short: "Converts a stopped member's data for etcd 3.5 or later",
@@ -150,19 +188,17 @@ static MIGRATE: [Command; 4] = [
             text("to", "data directory to create for etcd; must be empty or not exist"),
             switch("in-place", "convert the member's own data directory"),
         ],
-        run: Some(migration::export),
+        run: Some(Run::Files(migration::export)),
         ..Command::NONE
     },
     Command {
         usage: "clean",
         short: "Deletes the previous server's files that a migration has kept",
         flags: &[DATA_DIR, WAL_DIR, DRY_RUN, YES],
-        run: Some(migration::clean),
+        run: Some(Run::Files(migration::clean)),
         ..Command::NONE
     },
-    Command::leaf("finish", "Finishes a migration from etcd by raising the cluster version", |_| {
-        Err(Failure::args("call it as `cairn migrate finish`, with all flags behind that"))
-    }),
+    ctl::MIGRATE_FINISH,
 ];
 
 /// Where a member that is made from a backup is to be, and which members its cluster has.

@@ -1,13 +1,14 @@
 //! Shell completion, generated from the table of flags and the subcommands.
 
+use std::collections::BTreeSet;
+
 use clap::{Arg, ArgAction, Command, ValueHint};
 use clap_complete::{Shell, generate};
-use ctl::described;
+use ctl::{Call, Failure, Run, described};
+use go::command::known;
 
-use super::commands::{CAIRN, Call, ETCDUTL};
-use super::failure::Failure;
+use super::commands::{CAIRN, ETCDUTL};
 use crate::flags::{FLAGS, Flag, Kind};
-use crate::proxies;
 
 /// The shells with completion.
 const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
@@ -33,46 +34,32 @@ fn script(shell: &str, program: &str, mut command: Command) -> Option<String> {
     String::from_utf8(script).ok()
 }
 
-/// The subcommands of `cairn` that work on files, with their flags.
-pub(super) fn tools() -> Command {
-    let shell = Arg::new("shell").value_parser(SHELLS);
-    let tools = described(&CAIRN).mut_subcommand("completion", |completion| completion.arg(shell));
-    ctl::nested_lines().fold(tools, |tools, (family, client)| {
-        let name = client.get_name().to_owned();
-        tools.mut_subcommand(family, |family| family.mut_subcommand(name, |_| client))
-    })
-}
-
 /// The whole command line of `cairn`, for completion alone: `flags` parses it with Go's rules.
 fn command() -> Command {
-    let tools = tools();
-    // The global flags of the subcommands are not flags of the server.
-    let shared: Vec<Arg> = tools.get_arguments().cloned().collect();
     let flags = FLAGS.iter().filter(|flag| flag.name != "help" && !flag.is_gone()).map(arg);
+    let shell = Arg::new("shell").value_parser(SHELLS);
     Command::new("cairn")
-        .about("An etcd-compatible key-value server")
+        .about(CAIRN.short)
         .disable_help_subcommand(true)
         .args(flags)
-        .subcommands(tools.get_subcommands().cloned().map(|tool| tool.args(shared.clone())))
-        .subcommands(ctl::inspect_lines())
-        .subcommand(ctl::command_line().name("ctl"))
-        .subcommands(proxies::command_lines())
+        .subcommands(CAIRN.below.iter().map(|command| subcommand(&[&*CAIRN], command)))
+        .mut_subcommand("completion", |completion| completion.arg(shell))
 }
 
-/// Every subcommand with its description, for `--help`. `ctl` has a list of its own.
-pub(crate) fn subcommands() -> Vec<(String, String)> {
-    fn add(name: String, command: &Command, all: &mut Vec<(String, String)>) {
-        if !command.has_subcommands() || name == "dev" {
-            all.push((name.clone(), command.get_about().map(ToString::to_string).unwrap_or_default()));
-        }
-        command.get_subcommands().for_each(|below| add(format!("{name} {}", below.get_name()), below, all));
+/// A command with the flags that it accepts, and the commands below it.
+fn subcommand(above: &[&'static ctl::Command], command: &'static ctl::Command) -> Command {
+    if matches!(command.run, Some(Run::Program(_))) {
+        return described(command);
     }
-    let mut all = Vec::new();
-    for command in command().get_subcommands().filter(|command| command.get_name() != "ctl") {
-        add(command.get_name().to_owned(), command, &mut all);
-    }
-    all.sort();
-    all
+    let path = [above, &[command]].concat();
+    // A command's own flag hides an inherited one, and clap adds `--help` itself.
+    let mut seen = BTreeSet::from(["help"]);
+    let flags = known(&ctl::inherited(&path)).into_iter().filter(|flag| seen.insert(flag.name));
+    Command::new(command.name())
+        .about(command.short)
+        .disable_help_subcommand(true)
+        .args(flags.map(|flag| ctl::arg(flag, false)))
+        .subcommands(command.below.iter().map(|below| subcommand(&path, below)))
 }
 
 fn arg(flag: &'static Flag) -> Arg {
@@ -102,13 +89,19 @@ mod tests {
     /// `migrate export` all old files.
     const LOSE_NOTHING: &str = "backup get, backup list, backup now, backup retire, backup save, backup verify, check cluster, \
         check linearizability, completion, defrag, dev, diff, du, find, gateway, get, grpc-proxy, hashkv, history, log, man, migrate export, restore, \
-        snapshot restore, snapshot status, status, tenant, top, version";
+        snapshot restore, snapshot status, status, tenant, top, version, export, ls, watch";
 
-    /// `ctl` is left out, since it behaves as etcdctl does.
+    /// These behave as etcd's tools do.
+    const AS_IN_ETCD: [&str; 4] = ["ctl", "util", "put", "del"];
+
     #[test]
     fn a_command_that_deletes_or_overwrites_has_a_dry_run_or_needs_force() {
         let root = command();
-        for (name, _) in subcommands() {
+        for name in crate::tool::paths().iter().map(|path| ctl::names(&path[1..])) {
+            // By itself, `migrate` only checks a version.
+            if AS_IN_ETCD.contains(&name.as_str()) || name == "migrate" {
+                continue;
+            }
             let command = name.split(' ').fold(&root, |above, word| above.find_subcommand(word).unwrap());
             let has = |flag: &str| command.get_arguments().any(|known| known.get_long() == Some(flag));
             let loses_nothing =

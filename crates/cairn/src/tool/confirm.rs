@@ -2,10 +2,8 @@
 
 use std::io::{self, IsTerminal as _};
 
+use ctl::{Call, Failure};
 use go::flags::{Flag, switch};
-
-use super::commands::Call;
-use super::failure::Failure;
 
 pub(super) const DRY_RUN: Flag = switch("dry-run", "only print what would be deleted");
 pub(super) const YES: Flag = switch("yes", "do not ask on a terminal");

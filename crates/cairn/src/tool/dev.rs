@@ -3,14 +3,13 @@
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::time::Duration;
 
+use ctl::{Call, Command, Failure, Run, group};
 use go::flags::{Flag, Kind, flag, switch, text};
 use rustix::fs::{FileType, fstat};
 use rustix::process::{Pid, getpgrp, getpid, getppid};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
-use super::commands::{Call, Command};
-use super::failure::Failure;
 use crate::{logging, open_files};
 
 /// The variable that replaces `--control`.
@@ -24,6 +23,7 @@ const CONTROL: Flag =
 
 pub(super) const DEV: Command = Command {
     usage: "dev",
+    group: group::TESTS,
     short: "Starts a throwaway cluster for tests, and prints one JSON line when it is ready",
     long: "Starts a throwaway cluster for tests on free ports, and prints one JSON line when it is ready. It exits and \
            deletes its data\nwhen standard input closes, when its parent process dies, or on SIGINT, SIGTERM or SIGHUP.\n\n\
@@ -34,12 +34,12 @@ pub(super) const DEV: Command = Command {
         switch("verbose", "write the server log to standard error"),
     ],
     below: &CONTROLS,
-    run: Some(run),
+    run: Some(Run::Files(run)),
     ..Command::NONE
 };
 
 const fn control(usage: &'static str, short: &'static str) -> Command {
-    Command { usage, short, flags: &[CONTROL], run: Some(send), ..Command::NONE }
+    Command { usage, short, flags: &[CONTROL], run: Some(Run::Files(send)), ..Command::NONE }
 }
 
 static CONTROLS: [Command; 12] = [
@@ -62,7 +62,7 @@ static CONTROLS: [Command; 12] = [
 
 /// Sends a control, and returns the response.
 fn send(call: &Call) -> Result<String, Failure> {
-    let name = call.command().name();
+    let name = call.name;
     let parameter = match name {
         "advance" => "by",
         "compact" => "revision",

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Instant;
 
 use api::human_size;
+use ctl::{Call, Failure};
 
-use super::commands::Call;
 use super::print::{self, Format};
 use super::progress::{Line, show_progress};
 use super::retry::retry_while_in_use;
-use super::{Failure, required, single_file};
+use super::{required, single_file};
 use crate::offline;
 
 pub(super) fn status(call: &Call) -> Result<String, Failure> {

@@ -2,12 +2,11 @@
 
 use std::fmt::Write;
 
-use clap::{Arg, Command};
+use ctl::Command;
 
-use super::completion::tools;
+use super::commands::{CAIRN, paths};
 use crate::flags::help::holds;
 use crate::flags::{FLAGS, Flag, Kind, Status};
-use crate::proxies;
 
 /// The sections before the flags.
 const HEAD: &str = r#".SH NAME
@@ -89,15 +88,11 @@ pub(super) fn page() -> String {
         describe(&mut page, flag);
     }
     page += ".SH COMMANDS\n";
-    let tools = tools();
-    for tool in tools.get_subcommands() {
-        command(&mut page, "cairn", tool);
-    }
-    for other in ctl::inspect_lines().chain(proxies::command_lines()) {
-        command(&mut page, "cairn", &other);
-    }
-    page += ".SS \"flags of all commands\"\n";
-    tools.get_arguments().for_each(|arg| argument(&mut page, arg));
+    paths().iter().for_each(|path| command(&mut page, path));
+    page += ".SS \"flags of all commands that connect to a cluster\"\n";
+    arguments(&mut page, &ctl::CONNECTION);
+    page += ".SS \"flags of all commands that work on files\"\n";
+    arguments(&mut page, CAIRN.shared);
     page + TAIL
 }
 
@@ -121,28 +116,19 @@ fn describe(page: &mut String, flag: &Flag) {
     }
 }
 
-fn command(page: &mut String, above: &str, command: &Command) {
-    let name = format!("{above} {}", command.get_name());
-    if command.has_subcommands() {
-        command.get_subcommands().for_each(|below| self::command(page, &name, below));
-        return;
-    }
-    let words = command.get_positionals().fold(name, |words, arg| words + " " + arg.get_id().as_str());
-    let _ = writeln!(page, ".SS \"{}\"", roff(&words));
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-    let _ = writeln!(page, "{}.", roff(&about));
-    command
-        .get_arguments()
-        .filter(|arg| !arg.is_positional() && !arg.is_hide_set())
-        .for_each(|arg| argument(page, arg));
+fn command(page: &mut String, path: &[&'static Command]) {
+    let path = ctl::inherited(path);
+    let Some((command, above)) = path.split_last() else { return };
+    let _ = writeln!(page, ".SS \"{} {}\"", roff(&ctl::names(above)), roff(command.usage));
+    let _ = writeln!(page, "{}.", roff(command.short));
+    arguments(page, command.flags);
+    above.iter().skip(1).for_each(|family| arguments(page, family.shared));
 }
 
-fn argument(page: &mut String, arg: &Arg) {
-    let name = arg.get_long().unwrap_or_default();
-    let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-    let _ = writeln!(page, ".TP\n\\fB\\-\\-{}\\fP\n{}.", roff(name), roff(&help));
-    if let [default] = arg.get_default_values() {
-        let _ = writeln!(page, "Default: {}.", roff(&default.to_string_lossy()));
+fn arguments(page: &mut String, flags: &[go::flags::Flag]) {
+    for flag in flags.iter().filter(|flag| !flag.is_hidden) {
+        let help = roff(flag.help.trim_end_matches('.'));
+        let _ = writeln!(page, ".TP\n\\fB\\-\\-{}\\fP\n{help}.", roff(flag.name));
     }
 }
 

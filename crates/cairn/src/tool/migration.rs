@@ -2,12 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use ctl::{Call, Failure};
 use datadir::DataDir;
 use migrate::Exported;
 
-use super::commands::Call;
 use super::confirm::confirm;
-use super::failure::Failure;
 use super::progress::show_progress;
 use super::required;
 use super::retry::retry_while_in_use;
@@ -59,7 +58,8 @@ pub(super) fn export(call: &Call) -> Result<String, Failure> {
             true => migrate::export_in_place(&dirs, progress),
             false => migrate::export(&dirs, to, progress),
         })
-    })?;
+    })
+    .map_err(failure)?;
     Ok(summary(&exported, if in_place { dirs.root() } else { to }))
 }
 
@@ -80,15 +80,20 @@ fn summary(exported: &Exported, at: &Path) -> String {
 /// `migrate clean`.
 pub(super) fn clean(call: &Call) -> Result<String, Failure> {
     let dirs = member_dirs(call)?;
-    let kept = dirs.recover().and_then(|()| dirs.converted()).map_err(migrate::Error::from)?;
+    let kept = dirs.recover().and_then(|()| dirs.converted()).map_err(failure)?;
     let kept: Vec<String> = kept.iter().map(|path| path.display().to_string()).collect();
     if call.flags.is_set("dry-run") {
         return Ok(kept.iter().map(|path| format!("Would remove {path}\n")).collect());
     }
     confirm(call, &kept)?;
-    let removed = dirs.remove_converted().map_err(migrate::Error::from)?;
+    let removed = dirs.remove_converted().map_err(failure)?;
     if removed.is_empty() {
         return Ok("There is nothing to remove.\n".to_owned());
     }
     Ok(removed.iter().map(|path| format!("Removed {}\n", path.display())).collect())
+}
+
+fn failure(error: impl Into<migrate::Error>) -> Failure {
+    let error: migrate::Error = error.into();
+    Failure::from(error.to_string())
 }

@@ -1,10 +1,9 @@
 //! Results in etcdutl's formats.
 
 use api::human_size;
-use ctl::table;
+use ctl::{Failure, table};
 use serde_json::json;
 
-use super::failure::Failure;
 use crate::offline::{HashKv, Status};
 
 /// An output format.

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::commands::Call;
-use super::failure::Failure;
+use ctl::{Call, Failure};
+
 use super::progress::show_progress;
 use super::single_file;
 use crate::config::cluster;
@@ -46,6 +46,10 @@ pub(super) fn make(options: &Restore) -> Result<String, Failure> {
 /// Reads the arguments and checks whatever can be checked without opening a file.
 fn parse(call: &Call) -> Result<Restore, Failure> {
     let snapshot = single_file(call)?;
+    if call.program() == "cairn" && call.args[0].contains("://") && !snapshot.exists() {
+        let meant = format!("cairn restore {}", quoted(&call.args[0]));
+        return Err(Failure::from(format!("snapshot restore needs a file\nDid you mean {meant}?")));
+    }
     let bump = Some(call.flags.uint("bump-revision")).filter(|bump| *bump > 0);
     if bump.is_some() != call.flags.is_set("mark-compacted") {
         return Err(Failure::args("--mark-compacted required if --revision-bump > 0"));
@@ -146,7 +150,7 @@ fn path_of(path: &str, own: &str, other: &str) -> String {
 }
 
 /// A word for a POSIX shell.
-fn quoted(word: &str) -> String {
+pub(super) fn quoted(word: &str) -> String {
     let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(&byte));
     if is_plain && !word.is_empty() { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
@@ -162,7 +166,7 @@ mod tests {
     fn the_first_restore_prints_the_commands_for_the_other_members() {
         let steps = |line: &str| {
             let line: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-            let (_, call) = crate::tool::parse(&CAIRN, &line).unwrap();
+            let call = ctl::parse(&CAIRN, &line).unwrap();
             next_steps(&call, &new_member(&call).unwrap(), "STATE")
         };
         let first = "restore s3://b?x=1&y=2 --time 10m --name a --initial-cluster a=http://h:1,b=http://h:2 \
@@ -181,7 +185,7 @@ mod tests {
         const DEFAULT: u64 = 0xcdf8_1819_4e3a_8c32;
         let id = |line: &str, source| {
             let line: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-            let (_, call) = crate::tool::parse(&CAIRN, &line).unwrap();
+            let call = ctl::parse(&CAIRN, &line).unwrap();
             let options = new_member(&call).unwrap();
             let founders = server::founders(&options.members, &token(&call, &options, source)).unwrap();
             server::cluster_id(&Vec::from_iter(founders.into_keys()))
@@ -201,7 +205,7 @@ mod tests {
                     --name a --initial-cluster a=http://h:1,b=http://h:2 --initial-cluster-token t \
                     --initial-advertise-peer-urls http://h:1 --wal-dir w f --initial-memory-map-size 1";
         let line: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let (_, call) = crate::tool::parse(&CAIRN, &line).unwrap();
+        let call = ctl::parse(&CAIRN, &line).unwrap();
         let what = parse(&call).unwrap();
         assert_eq!((what.snapshot, what.data_dir), (PathBuf::from("f"), PathBuf::from("a.etcd")));
         assert_eq!((what.wal_dir, what.bump), (Some(PathBuf::from("w")), Some(7)));

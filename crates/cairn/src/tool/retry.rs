@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::commands::Call;
+use ctl::Call;
+
 use crate::offline;
 
 /// Errors that may pass once a member has stopped.

@@ -2,7 +2,7 @@
 
 use go::flags::{Flag, Kind};
 
-use crate::command::{Call, Command};
+use crate::command::{Call, Command, Run};
 use crate::global_flags::{GLOBAL, flag, int, short, switch, text};
 use crate::{
     auth, check, cluster, concurrency, endpoint, kv, lease, member, mirror, role, snapshot, txn, user, watch,
@@ -71,7 +71,7 @@ const SNAPSHOTS: &str = r#"  # Save a snapshot from the default endpoint
   etcdctl --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert=me.crt --key=me.key snapshot save backup.db"#;
 
 /// The root command. Suggestions for unknown names have the order of its subcommands.
-pub(crate) static ROOT: Command = Command {
+pub static ETCDCTL: Command = Command {
     usage: "etcdctl",
     short: "A simple command line client for etcd3.",
     groups: &[KV, CLUSTER, CONCURRENCY, AUTH, UTILITY],
@@ -86,7 +86,7 @@ static COMMANDS: [Command; 25] = [
         short: "Gets the key or a range of keys",
         group: KV,
         flags: &kv::GET_FLAGS,
-        run: Some(|call| Box::pin(kv::get(call))),
+        run: Some(Run::Client(|call| Box::pin(kv::get(call)))),
         ..Command::NONE
     },
     Command {
@@ -100,7 +100,7 @@ static COMMANDS: [Command; 25] = [
             switch("ignore-value", "updates the key using its current value"),
             switch("ignore-lease", "updates the key using its current lease"),
         ],
-        run: Some(|call| Box::pin(kv::put(call))),
+        run: Some(Run::Client(|call| Box::pin(kv::put(call)))),
         ..Command::NONE
     },
     Command {
@@ -116,7 +116,7 @@ static COMMANDS: [Command; 25] = [
             ),
             switch("range", "delete range of keys"),
         ],
-        run: Some(|call| Box::pin(kv::del(call))),
+        run: Some(Run::Client(|call| Box::pin(kv::del(call)))),
         ..Command::NONE
     },
     Command {
@@ -125,7 +125,7 @@ static COMMANDS: [Command; 25] = [
         long: TXN,
         group: KV,
         flags: &[short('i', switch("interactive", "Input transaction in interactive mode"))],
-        run: Some(|call| Box::pin(txn::txn(call))),
+        run: Some(Run::Client(|call| Box::pin(txn::txn(call)))),
         ..Command::NONE
     },
     Command {
@@ -133,7 +133,7 @@ static COMMANDS: [Command; 25] = [
         short: "Compacts the event history in etcd",
         group: KV,
         flags: &[switch("physical", "'true' to wait for compaction to physically remove all old revisions")],
-        run: Some(|call| Box::pin(kv::compaction(call))),
+        run: Some(Run::Client(|call| Box::pin(kv::compaction(call)))),
         ..Command::NONE
     },
     Command {
@@ -142,8 +142,16 @@ static COMMANDS: [Command; 25] = [
         long: "Alarm related commands",
         group: CLUSTER,
         below: &[
-            Command::leaf("disarm", "Disarms all alarms", |call| Box::pin(cluster::alarm_disarm(call))),
-            Command::leaf("list", "Lists all alarms", |call| Box::pin(cluster::alarm_list(call))),
+            Command::leaf(
+                "disarm",
+                "Disarms all alarms",
+                Run::Client(|call| Box::pin(cluster::alarm_disarm(call))),
+            ),
+            Command::leaf(
+                "list",
+                "Lists all alarms",
+                Run::Client(|call| Box::pin(cluster::alarm_list(call))),
+            ),
         ],
         ..Command::NONE
     },
@@ -152,7 +160,7 @@ static COMMANDS: [Command; 25] = [
         short: "Defragments the storage of the etcd members with given endpoints",
         group: CLUSTER,
         shared: &CLUSTER_WIDE,
-        run: Some(|call| Box::pin(cluster::defrag(call))),
+        run: Some(Run::Client(|call| Box::pin(cluster::defrag(call)))),
         ..Command::NONE
     },
     Command {
@@ -165,20 +173,20 @@ static COMMANDS: [Command; 25] = [
             Command::leaf(
                 "health",
                 "Checks the healthiness of endpoints specified in `--endpoints` flag",
-                |call| Box::pin(endpoint::health(call)),
+                Run::Client(|call| Box::pin(endpoint::health(call))),
             ),
             Command {
                 usage: "status",
                 short: "Prints out the status of endpoints specified in `--endpoints` flag",
                 long: ENDPOINT_STATUS,
-                run: Some(|call| Box::pin(endpoint::status(call))),
+                run: Some(Run::Client(|call| Box::pin(endpoint::status(call)))),
                 ..Command::NONE
             },
             Command {
                 usage: "hashkv",
                 short: "Prints the KV history hash for each endpoint in --endpoints",
                 flags: &[int("rev", "maximum revision to hash (default: latest revision)")],
-                run: Some(|call| Box::pin(endpoint::hashkv(call))),
+                run: Some(Run::Client(|call| Box::pin(endpoint::hashkv(call)))),
                 ..Command::NONE
             },
         ],
@@ -188,7 +196,7 @@ static COMMANDS: [Command; 25] = [
         usage: "move-leader <transferee-member-id>",
         short: "Transfers leadership to another etcd cluster member.",
         group: CLUSTER,
-        run: Some(|call| Box::pin(cluster::move_leader(call))),
+        run: Some(Run::Client(|call| Box::pin(cluster::move_leader(call)))),
         ..Command::NONE
     },
     Command {
@@ -202,14 +210,14 @@ static COMMANDS: [Command; 25] = [
             switch("prev-kv", "get the previous key-value pair before the event happens"),
             switch("progress-notify", "get periodic watch progress notification from server"),
         ],
-        run: Some(|call| Box::pin(watch::watch(call))),
+        run: Some(Run::Client(|call| Box::pin(watch::watch(call)))),
         ..Command::NONE
     },
     Command {
         usage: "version",
         short: "Prints the version of etcdctl",
         group: UTILITY,
-        run: Some(|call| Box::pin(version(call))),
+        run: Some(Run::Client(|call| Box::pin(version(call)))),
         ..Command::NONE
     },
     Command {
@@ -218,16 +226,20 @@ static COMMANDS: [Command; 25] = [
         long: "Lease related commands",
         group: KV,
         below: &[
-            Command::leaf("grant <ttl>", "Creates leases", |call| Box::pin(lease::grant(call))),
-            Command::leaf("revoke <leaseID>", "Revokes leases", |call| Box::pin(lease::revoke(call))),
+            Command::leaf("grant <ttl>", "Creates leases", Run::Client(|call| Box::pin(lease::grant(call)))),
+            Command::leaf(
+                "revoke <leaseID>",
+                "Revokes leases",
+                Run::Client(|call| Box::pin(lease::revoke(call))),
+            ),
             Command {
                 usage: "timetolive <leaseID> [options]",
                 short: "Get lease information",
                 flags: &[switch("keys", "Get keys attached to this lease")],
-                run: Some(|call| Box::pin(lease::time_to_live(call))),
+                run: Some(Run::Client(|call| Box::pin(lease::time_to_live(call)))),
                 ..Command::NONE
             },
-            Command::leaf("list", "List all active leases", |call| Box::pin(lease::list(call))),
+            Command::leaf("list", "List all active leases", Run::Client(|call| Box::pin(lease::list(call)))),
             Command {
                 usage: "keep-alive [options] <leaseID>",
                 short: "Keeps leases alive (renew)",
@@ -236,7 +248,7 @@ static COMMANDS: [Command; 25] = [
                     "once",
                     "Resets the keep-alive time to its original value and cobrautl.Exits immediately",
                 )],
-                run: Some(|call| Box::pin(lease::keep_alive(call))),
+                run: Some(Run::Client(|call| Box::pin(lease::keep_alive(call)))),
                 ..Command::NONE
             },
         ],
@@ -255,21 +267,21 @@ static COMMANDS: [Command; 25] = [
                     text("peer-urls", "comma separated peer URLs for the new member."),
                     switch("learner", "indicates if the new member is raft learner"),
                 ],
-                run: Some(|call| Box::pin(member::add(call))),
+                run: Some(Run::Client(|call| Box::pin(member::add(call)))),
                 ..Command::NONE
             },
             Command {
                 usage: "remove <memberID>",
                 short: "Removes a member from the cluster",
                 flags: &[switch("if-exists", "Succeed if the member does not exist")],
-                run: Some(|call| Box::pin(member::remove(call))),
+                run: Some(Run::Client(|call| Box::pin(member::remove(call)))),
                 ..Command::NONE
             },
             Command {
                 usage: "update <memberID> [options]",
                 short: "Updates a member in the cluster",
                 flags: &[text("peer-urls", "comma separated peer URLs for the updated member.")],
-                run: Some(|call| Box::pin(member::update(call))),
+                run: Some(Run::Client(|call| Box::pin(member::update(call)))),
                 ..Command::NONE
             },
             Command {
@@ -277,14 +289,14 @@ static COMMANDS: [Command; 25] = [
                 short: "Lists all members in the cluster",
                 long: MEMBER_LIST,
                 flags: &[flag("consistency", Kind::Text, "l", "Linearizable(l) or Serializable(s)")],
-                run: Some(|call| Box::pin(member::list(call))),
+                run: Some(Run::Client(|call| Box::pin(member::list(call)))),
                 ..Command::NONE
             },
             Command {
                 usage: "promote <memberID>",
                 short: "Promotes a non-voting member in the cluster",
                 long: MEMBER_PROMOTE,
-                run: Some(|call| Box::pin(member::promote(call))),
+                run: Some(Run::Client(|call| Box::pin(member::promote(call)))),
                 ..Command::NONE
             },
         ],
@@ -299,7 +311,7 @@ static COMMANDS: [Command; 25] = [
             usage: "save <filename>",
             short: "Stores an etcd node backend snapshot to a given file",
             example: SNAPSHOTS,
-            run: Some(|call| Box::pin(snapshot::save(call))),
+            run: Some(Run::Client(|call| Box::pin(snapshot::save(call)))),
             ..Command::NONE
         }],
         ..Command::NONE
@@ -343,7 +355,7 @@ static COMMANDS: [Command; 25] = [
                 "Destination password for authentication (if this option is used, --user option shouldn't include password)",
             ),
         ],
-        run: Some(|call| Box::pin(mirror::make_mirror(call))),
+        run: Some(Run::Client(|call| Box::pin(mirror::make_mirror(call)))),
         ..Command::NONE
     },
     Command {
@@ -351,7 +363,7 @@ static COMMANDS: [Command; 25] = [
         short: "Acquires a named lock",
         group: CONCURRENCY,
         flags: &[flag("ttl", Kind::Int, "10", "timeout for session")],
-        run: Some(|call| Box::pin(concurrency::lock(call))),
+        run: Some(Run::Client(|call| Box::pin(concurrency::lock(call)))),
         ..Command::NONE
     },
     Command {
@@ -359,7 +371,7 @@ static COMMANDS: [Command; 25] = [
         short: "Observes and participates in leader election",
         group: CONCURRENCY,
         flags: &[short('l', switch("listen", "observation mode"))],
-        run: Some(|call| Box::pin(concurrency::elect(call))),
+        run: Some(Run::Client(|call| Box::pin(concurrency::elect(call)))),
         ..Command::NONE
     },
     Command {
@@ -368,9 +380,21 @@ static COMMANDS: [Command; 25] = [
         long: "Enable or disable authentication",
         group: AUTH,
         below: &[
-            Command::leaf("enable", "Enables authentication", |call| Box::pin(auth::enable(call))),
-            Command::leaf("disable", "Disables authentication", |call| Box::pin(auth::disable(call))),
-            Command::leaf("status", "Returns authentication status", |call| Box::pin(auth::status(call))),
+            Command::leaf(
+                "enable",
+                "Enables authentication",
+                Run::Client(|call| Box::pin(auth::enable(call))),
+            ),
+            Command::leaf(
+                "disable",
+                "Disables authentication",
+                Run::Client(|call| Box::pin(auth::disable(call))),
+            ),
+            Command::leaf(
+                "status",
+                "Returns authentication status",
+                Run::Client(|call| Box::pin(auth::status(call))),
+            ),
         ],
         ..Command::NONE
     },
@@ -393,18 +417,22 @@ static COMMANDS: [Command; 25] = [
                     text("new-user-password", "Supply password from the command line flag"),
                     switch("no-password", "Create a user without password (CN based auth only)"),
                 ],
-                run: Some(|call| Box::pin(user::add(call))),
+                run: Some(Run::Client(|call| Box::pin(user::add(call)))),
                 ..Command::NONE
             },
-            Command::leaf("delete <user name>", "Deletes a user", |call| Box::pin(user::delete(call))),
+            Command::leaf(
+                "delete <user name>",
+                "Deletes a user",
+                Run::Client(|call| Box::pin(user::delete(call))),
+            ),
             Command {
                 usage: "get <user name> [options]",
                 short: "Gets detailed information of a user",
                 flags: &[switch("detail", "Show permissions of roles granted to the user")],
-                run: Some(|call| Box::pin(user::get(call))),
+                run: Some(Run::Client(|call| Box::pin(user::get(call)))),
                 ..Command::NONE
             },
-            Command::leaf("list", "Lists all users", |call| Box::pin(user::list(call))),
+            Command::leaf("list", "Lists all users", Run::Client(|call| Box::pin(user::list(call)))),
             Command {
                 usage: "passwd <user name> [options]",
                 short: "Changes password of user",
@@ -414,15 +442,19 @@ static COMMANDS: [Command; 25] = [
                     "true",
                     "If true, read password from stdin instead of interactive terminal",
                 )],
-                run: Some(|call| Box::pin(user::passwd(call))),
+                run: Some(Run::Client(|call| Box::pin(user::passwd(call)))),
                 ..Command::NONE
             },
-            Command::leaf("grant-role <user name> <role name>", "Grants a role to a user", |call| {
-                Box::pin(user::grant_role(call))
-            }),
-            Command::leaf("revoke-role <user name> <role name>", "Revokes a role from a user", |call| {
-                Box::pin(user::revoke_role(call))
-            }),
+            Command::leaf(
+                "grant-role <user name> <role name>",
+                "Grants a role to a user",
+                Run::Client(|call| Box::pin(user::grant_role(call))),
+            ),
+            Command::leaf(
+                "revoke-role <user name> <role name>",
+                "Revokes a role from a user",
+                Run::Client(|call| Box::pin(user::revoke_role(call))),
+            ),
         ],
         ..Command::NONE
     },
@@ -432,12 +464,22 @@ static COMMANDS: [Command; 25] = [
         long: "Role related commands",
         group: AUTH,
         below: &[
-            Command::leaf("add <role name>", "Adds a new role", |call| Box::pin(role::add(call))),
-            Command::leaf("delete <role name>", "Deletes a role", |call| Box::pin(role::delete(call))),
-            Command::leaf("get <role name>", "Gets detailed information of a role", |call| {
-                Box::pin(role::get(call))
-            }),
-            Command::leaf("list", "Lists all roles", |call| Box::pin(role::list(call))),
+            Command::leaf(
+                "add <role name>",
+                "Adds a new role",
+                Run::Client(|call| Box::pin(role::add(call))),
+            ),
+            Command::leaf(
+                "delete <role name>",
+                "Deletes a role",
+                Run::Client(|call| Box::pin(role::delete(call))),
+            ),
+            Command::leaf(
+                "get <role name>",
+                "Gets detailed information of a role",
+                Run::Client(|call| Box::pin(role::get(call))),
+            ),
+            Command::leaf("list", "Lists all roles", Run::Client(|call| Box::pin(role::list(call)))),
             Command {
                 usage: "grant-permission [options] <role name> <permission type> <key> [endkey]",
                 short: "Grants a key to a role",
@@ -448,7 +490,7 @@ static COMMANDS: [Command; 25] = [
                         "grant a permission of keys that are greater than or equal to the given key using byte compare",
                     ),
                 ],
-                run: Some(|call| Box::pin(role::grant_permission(call))),
+                run: Some(Run::Client(|call| Box::pin(role::grant_permission(call)))),
                 ..Command::NONE
             },
             Command {
@@ -461,7 +503,7 @@ static COMMANDS: [Command; 25] = [
                         "revoke a permission of keys that are greater than or equal to the given key using byte compare",
                     ),
                 ],
-                run: Some(|call| Box::pin(role::revoke_permission(call))),
+                run: Some(Run::Client(|call| Box::pin(role::revoke_permission(call)))),
                 ..Command::NONE
             },
         ],
@@ -492,7 +534,7 @@ static COMMANDS: [Command; 25] = [
                     switch("auto-compact", "Compact storage with last revision after test is finished."),
                     switch("auto-defrag", "Defragment storage after test is finished."),
                 ],
-                run: Some(|call| Box::pin(check::perf(call))),
+                run: Some(Run::Client(|call| Box::pin(check::perf(call)))),
                 ..Command::NONE
             },
             Command {
@@ -515,7 +557,7 @@ static COMMANDS: [Command; 25] = [
                     switch("auto-compact", "Compact storage with last revision after test is finished."),
                     switch("auto-defrag", "Defragment storage after test is finished."),
                 ],
-                run: Some(|call| Box::pin(check::datascale(call))),
+                run: Some(Run::Client(|call| Box::pin(check::datascale(call)))),
                 ..Command::NONE
             },
         ],
@@ -526,7 +568,7 @@ static COMMANDS: [Command; 25] = [
         short: "Generate completion script",
         long: COMPLETION,
         group: UTILITY,
-        run: Some(|call| Box::pin(completion::completion(call))),
+        run: Some(Run::Client(|call| Box::pin(completion::completion(call)))),
         ..Command::NONE
     },
     Command {
@@ -538,14 +580,18 @@ static COMMANDS: [Command; 25] = [
             Command::leaf(
                 "validate <TARGET_VERSION>",
                 "Validate downgrade capability before starting downgrade",
-                |call| Box::pin(cluster::downgrade_validate(call)),
+                Run::Client(|call| Box::pin(cluster::downgrade_validate(call))),
             ),
-            Command::leaf("enable <TARGET_VERSION>", "Start a downgrade action to cluster", |call| {
-                Box::pin(cluster::downgrade_enable(call))
-            }),
-            Command::leaf("cancel", "Cancel the ongoing downgrade action to cluster", |call| {
-                Box::pin(cluster::downgrade_cancel(call))
-            }),
+            Command::leaf(
+                "enable <TARGET_VERSION>",
+                "Start a downgrade action to cluster",
+                Run::Client(|call| Box::pin(cluster::downgrade_enable(call))),
+            ),
+            Command::leaf(
+                "cancel",
+                "Cancel the ongoing downgrade action to cluster",
+                Run::Client(|call| Box::pin(cluster::downgrade_cancel(call))),
+            ),
         ],
         ..Command::NONE
     },
@@ -553,7 +599,7 @@ static COMMANDS: [Command; 25] = [
         usage: "options",
         short: "Show the global command-line flags",
         group: UTILITY,
-        run: Some(|call| Box::pin(options(call))),
+        run: Some(Run::Client(|call| Box::pin(options(call)))),
         ..Command::NONE
     },
     Command {
@@ -561,7 +607,7 @@ static COMMANDS: [Command; 25] = [
         short: "Help about any command",
         long: "Help provides help for any command in the application.\nSimply type etcdctl help [path to command] for full details.",
         group: UTILITY,
-        run: Some(|call| Box::pin(nothing(call))),
+        run: Some(Run::Client(|call| Box::pin(nothing(call)))),
         ..Command::NONE
     },
 ];

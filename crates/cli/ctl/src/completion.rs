@@ -30,13 +30,8 @@ pub(crate) async fn completion(call: Call) -> Result<(), Failure> {
     bytes(&script)
 }
 
-/// A command, with its flags and those of `root`.
-pub(crate) fn with_flags_of(root: &'static Command, command: &'static Command) -> clap::Command {
-    described(command).args(root.shared.iter().map(|flag| arg(flag, false)))
-}
-
 /// A command with its flags and the commands below it.
-pub fn described<R>(from: &'static go::command::Command<R>) -> clap::Command {
+pub fn described(from: &'static Command) -> clap::Command {
     let flags = from.flags.iter().map(|flag| arg(flag, false));
     let shared = from.shared.iter().map(|flag| arg(flag, true));
     clap::Command::new(from.name())
@@ -46,7 +41,8 @@ pub fn described<R>(from: &'static go::command::Command<R>) -> clap::Command {
         .subcommands(from.below.iter().map(described))
 }
 
-fn arg(flag: &'static Flag, is_global: bool) -> Arg {
+/// A flag. The commands below have a global one too.
+pub fn arg(flag: &'static Flag, is_global: bool) -> Arg {
     let arg = Arg::new(flag.name).long(flag.name).help(flag.help).global(is_global).hide(flag.is_hidden);
     let arg = match flag.short {
         Some(letter) => arg.short(letter),
@@ -67,15 +63,15 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::commands::ROOT;
+    use crate::commands::ETCDCTL;
 
     #[test]
     fn every_shell_knows_every_command() {
         for shell in SHELLS {
             let mut script = Vec::new();
-            generate(shell.parse::<Shell>().unwrap(), &mut described(&ROOT), "etcdctl", &mut script);
+            generate(shell.parse::<Shell>().unwrap(), &mut described(&ETCDCTL), "etcdctl", &mut script);
             let script = String::from_utf8(script).unwrap();
-            for name in ROOT.below.iter().map(Command::name).chain(["timetolive", "write-out", "ASCEND"]) {
+            for name in ETCDCTL.below.iter().map(Command::name).chain(["timetolive", "write-out", "ASCEND"]) {
                 assert!(script.contains(name), "{shell} does not know {name}");
             }
         }

@@ -21,11 +21,11 @@ pub(crate) const NO_READER: u8 = 141;
 
 /// The error message and the exit code of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub struct Failure {
     /// The message; None if it is already printed.
-    pub(crate) message: Option<String>,
+    pub message: Option<String>,
     /// The exit code.
-    pub(crate) code: u8,
+    pub code: u8,
 }
 
 impl Failure {
@@ -35,17 +35,22 @@ impl Failure {
     }
 
     /// The arguments are invalid.
-    pub(crate) fn args(message: impl fmt::Display) -> Failure {
+    pub fn args(message: impl fmt::Display) -> Failure {
         Failure::new(BAD_ARGS, message)
     }
 
+    /// The output format does not exist.
+    pub fn format(message: &str) -> Failure {
+        Failure::new(BAD_FEATURE, message)
+    }
+
     /// A failure whose message is already printed.
-    pub(crate) fn reported(code: u8) -> Failure {
+    pub fn reported(code: u8) -> Failure {
         Failure { message: None, code }
     }
 
     /// Prints the message to standard error, in red on a terminal.
-    pub(crate) fn print(&self) {
+    pub fn print(&self) {
         if let Some(message) = &self.message {
             let is_red = takes_escapes() && std::env::var_os("NO_COLOR").is_none();
             let error = if is_red { "\x1b[31mError:\x1b[0m" } else { "Error:" };
@@ -71,6 +76,18 @@ pub(crate) fn is_terminal() -> bool {
 
 impl From<crate::client::Error> for Failure {
     fn from(error: crate::client::Error) -> Failure {
+        Failure::new(ERROR, error)
+    }
+}
+
+impl From<String> for Failure {
+    fn from(message: String) -> Failure {
+        Failure::new(ERROR, message)
+    }
+}
+
+impl From<backup::Error> for Failure {
+    fn from(error: backup::Error) -> Failure {
         Failure::new(ERROR, error)
     }
 }

@@ -53,19 +53,16 @@ mod usage;
 mod versions;
 mod write;
 
-pub(crate) use self::cluster::Link;
+pub(crate) use self::cluster::{Link, require_named};
 pub(crate) use self::tenant::is_switched_on;
 use go::flags::{Flag, Flags, Kind};
 
-use crate::command::Command;
+use crate::command::{Command, Run, group};
 use crate::global_flags::{GLOBAL, flag, int, short, switch, text};
 use crate::kv;
 
-/// `cairn` as a client. The server and its tools have command lines of their own.
-pub(crate) static ROOT: Command =
-    Command { usage: "cairn", shared: &SHARED, below: COMMANDS, ..Command::NONE };
-
-static SHARED: [Flag; GLOBAL.len() + 2] = prepended(
+/// The flags of all commands of `cairn` that connect to a cluster.
+pub static CONNECTION: [Flag; GLOBAL.len() + 2] = prepended(
     text("cluster", "refuse to work on any cluster but the one with this ID"),
     &prepended::<{ GLOBAL.len() + 1 }>(text("cluster-id", "").hidden(), &GLOBAL),
 );
@@ -218,16 +215,69 @@ It lasts a few seconds. It writes two keys below cairn-check/, whose leases
 delete them even if it is interrupted. To compare the data, each member reads
 its whole store once. The exit code is 1 if a check fails."#;
 
-static COMMANDS: &[Command] = &[
+/// The commands of `cairn` that connect to a cluster, apart from those in `backup` and `migrate`.
+pub static CLIENTS: &[Command] = &[
+    Command {
+        usage: "status",
+        group: group::CLUSTER,
+        short: "Shows the members and their problems",
+        long: STATUS,
+        run: Some(Run::Client(|call| Box::pin(overview::status(call)))),
+        ..Command::NONE
+    },
+    Command { group: group::CLUSTER, ..tenant::COMMAND },
+    Command {
+        usage: "top",
+        group: group::CLUSTER,
+        short: "Shows the load on the cluster by prefix, key, client, user or method",
+        long: TOP,
+        flags: &[
+            flag("by", Kind::Text, "prefix", "group requests by prefix, key, client, user or method"),
+            flag("limit", Kind::Uint32, "20", "maximum number of rows"),
+            switch("once", "print one page and exit"),
+        ],
+        run: Some(Run::Client(|call| Box::pin(top::top(call)))),
+        ..Command::NONE
+    },
+    Command {
+        usage: "du [prefix]",
+        group: group::CLUSTER,
+        short: "Shows the number and size of the keys under each prefix",
+        long: DU,
+        flags: &[
+            flag("depth", Kind::Uint32, "2", "number of levels to show below the prefix"),
+            text("separator", "separator between levels, instead of a slash"),
+            switch("all", "also show individual keys"),
+            switch("largest", "list the biggest keys instead of folders"),
+            flag(
+                "limit",
+                Kind::Uint32,
+                "0",
+                "show only this many of the biggest rows, or all for 0 (20 with --largest)",
+            ),
+        ],
+        run: Some(Run::Client(|call| Box::pin(usage::du(call)))),
+        ..Command::NONE
+    },
+    Command {
+        usage: "find <text> [prefix]",
+        group: group::CLUSTER,
+        short: "Lists the keys whose name contains a text, ignoring case",
+        long: FIND,
+        flags: &[flag("limit", Kind::Uint32, "100", "maximum number of keys, or 0 for all")],
+        run: Some(Run::Client(|call| Box::pin(usage::find(call)))),
+        ..Command::NONE
+    },
     Command {
         usage: "check",
+        group: group::CLUSTER,
         short: "Tests a cluster",
         below: &[
             Command {
                 usage: "cluster",
                 short: "Tests reads, data, leases, disks, clocks and certificates",
                 long: CHECK_CLUSTER,
-                run: Some(|call| Box::pin(trial::cluster(call))),
+                run: Some(Run::Client(|call| Box::pin(trial::cluster(call)))),
                 ..Command::NONE
             },
             linearizability::COMMAND,
@@ -236,6 +286,7 @@ static COMMANDS: &[Command] = &[
     },
     Command {
         usage: "replica",
+        group: group::CLUSTER,
         short: "Promotes a replica",
         below: &[Command {
             usage: "promote",
@@ -252,60 +303,14 @@ static COMMANDS: &[Command] = &[
                 switch("dry-run", "only print the checks and the last revision that the replica has"),
                 switch("force", "without --planned: promote even though another side accepts writes"),
             ],
-            run: Some(|call| Box::pin(promote::promote(call))),
+            run: Some(Run::Client(|call| Box::pin(promote::promote(call)))),
             ..Command::NONE
         }],
         ..Command::NONE
     },
     Command {
-        usage: "status",
-        short: "Shows the members and their problems",
-        long: STATUS,
-        run: Some(|call| Box::pin(overview::status(call))),
-        ..Command::NONE
-    },
-    tenant::COMMAND,
-    Command {
-        usage: "top",
-        short: "Shows the load on the cluster by prefix, key, client, user or method",
-        long: TOP,
-        flags: &[
-            flag("by", Kind::Text, "prefix", "group requests by prefix, key, client, user or method"),
-            flag("limit", Kind::Uint32, "20", "maximum number of rows"),
-            switch("once", "print one page and exit"),
-        ],
-        run: Some(|call| Box::pin(top::top(call))),
-        ..Command::NONE
-    },
-    Command {
-        usage: "du [prefix]",
-        short: "Shows the number and size of the keys under each prefix",
-        long: DU,
-        flags: &[
-            flag("depth", Kind::Uint32, "2", "number of levels to show below the prefix"),
-            text("separator", "separator between levels, instead of a slash"),
-            switch("all", "also show individual keys"),
-            switch("largest", "list the biggest keys instead of folders"),
-            flag(
-                "limit",
-                Kind::Uint32,
-                "0",
-                "show only this many of the biggest rows, or all for 0 (20 with --largest)",
-            ),
-        ],
-        run: Some(|call| Box::pin(usage::du(call))),
-        ..Command::NONE
-    },
-    Command {
-        usage: "find <text> [prefix]",
-        short: "Lists the keys whose name contains a text, ignoring case",
-        long: FIND,
-        flags: &[flag("limit", Kind::Uint32, "100", "maximum number of keys, or 0 for all")],
-        run: Some(|call| Box::pin(usage::find(call))),
-        ..Command::NONE
-    },
-    Command {
         usage: "log [prefix]",
+        group: group::CHANGES,
         short: "Shows who changed what, with the commands that undo it",
         long: LOG,
         example: LOG_EXAMPLE,
@@ -329,11 +334,12 @@ static COMMANDS: &[Command] = &[
             switch("keys", "list the first ten keys of each entry"),
             EXACT,
         ],
-        run: Some(|call| Box::pin(log::log(call))),
+        run: Some(Run::Client(|call| Box::pin(log::log(call)))),
         ..Command::NONE
     },
     Command {
         usage: "history <key>",
+        group: group::CHANGES,
         short: "Shows when a key was created, changed and deleted",
         long: HISTORY,
         flags: &[
@@ -342,19 +348,21 @@ static COMMANDS: &[Command] = &[
             SHOW_SECRETS,
             RAW,
         ],
-        run: Some(|call| Box::pin(versions::history(call))),
+        run: Some(Run::Client(|call| Box::pin(versions::history(call)))),
         ..Command::NONE
     },
     Command {
         usage: "get [options] <key> [range_end]",
+        group: group::KEYS,
         short: "Gets keys like etcdctl get, optionally at an earlier revision or time",
         long: GET,
         flags: &GET_FLAGS,
-        run: Some(|call| Box::pin(versions::get(call))),
+        run: Some(Run::Client(|call| Box::pin(versions::get(call)))),
         ..Command::NONE
     },
     Command {
         usage: "diff [prefix]",
+        group: group::CHANGES,
         short: "Shows which keys differ between two revisions or times",
         long: DIFF,
         flags: &[
@@ -368,11 +376,12 @@ static COMMANDS: &[Command] = &[
             SHOW_SECRETS,
             RAW,
         ],
-        run: Some(|call| Box::pin(differences::diff(call))),
+        run: Some(Run::Client(|call| Box::pin(differences::diff(call)))),
         ..Command::NONE
     },
     Command {
         usage: "undo [prefix]",
+        group: group::CHANGES,
         short: "Restores keys to their state at a revision or time",
         long: UNDO,
         example: UNDO_EXAMPLE,
@@ -413,7 +422,7 @@ static COMMANDS: &[Command] = &[
                 "maximum number of operations in a transaction; lowered if the members refuse it",
             ),
         ],
-        run: Some(|call| Box::pin(undo::undo(call))),
+        run: Some(Run::Client(|call| Box::pin(undo::undo(call)))),
         ..Command::NONE
     },
 ];

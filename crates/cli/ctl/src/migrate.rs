@@ -21,23 +21,18 @@ mod steps;
 
 use std::collections::BTreeMap;
 
-use crate::command::{Call, Command};
+use crate::command::{Call, Command, Run};
 use crate::failure::{BAD_FEATURE, ERROR, Failure};
-use crate::global_flags::{GLOBAL, flag, switch};
+use crate::global_flags::{flag, switch};
 use crate::output::{Format, line};
 use go::flags::Kind as Holds;
 use members::{Kind, Members};
 use steps::Steps;
 
-/// The commands, each behind its parents. They are not in etcdctl.
-pub(crate) static PATHS: [[&Command; 3]; 2] =
-    [[&CAIRN, &MIGRATE, &CLUSTER], [&CAIRN, &MIGRATE, &finish::FINISH]];
+pub use finish::MIGRATE_FINISH;
 
-static CAIRN: Command = Command { usage: "cairn", shared: &GLOBAL, ..Command::NONE };
-
-static MIGRATE: Command = Command { usage: "migrate", ..Command::NONE };
-
-static CLUSTER: Command = Command {
+/// `cairn migrate cluster`.
+pub const MIGRATE_CLUSTER: Command = Command {
     usage: "cluster",
     short: "Migrates a running cluster from etcd to Cairn or back, one member at a time",
     long: LONG,
@@ -53,7 +48,7 @@ static CLUSTER: Command = Command {
         ),
         flag("wait", Holds::Duration, "1h", "time to wait for each member to be switched and to catch up"),
     ],
-    run: Some(|call| Box::pin(cluster(call))),
+    run: Some(Run::Client(|call| Box::pin(cluster(call)))),
     ..Command::NONE
 };
 

@@ -181,11 +181,6 @@ static GRPC_PROXY: [Flag; 39] = [
     ),
 ];
 
-/// Whether a command line, without the program's name, is for a proxy.
-pub fn is_asked_for(line: &[String]) -> bool {
-    line.first().is_some_and(|first| COMMANDS.iter().any(|command| command.name == first))
-}
-
 /// Parses a command line. `program` is the name of the executable for the help.
 pub fn read(program: &str, line: &[String]) -> Verdict {
     let print = |stdout: String| Verdict::Stop { stdout, stderr: String::new(), code: 0 };

@@ -52,7 +52,7 @@ use discovery::Resolver;
 use futures_util::future::LocalBoxFuture;
 use tokio::net::lookup_host;
 
-pub use command::{COMMANDS, Command, Verdict, is_asked_for, read};
+pub use command::{COMMANDS, Command, Verdict, read};
 
 /// A proxy to run.
 pub enum Proxy {

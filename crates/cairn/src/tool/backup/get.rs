@@ -7,11 +7,10 @@ use api::mvccpb::KeyValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use ctl::{Call, Failure};
 use serde_json::{Value, json};
 
 use super::{Store, argument, block_on, described, wanted};
-use crate::tool::commands::Call;
-use crate::tool::failure::Failure;
 use crate::tool::print::Format;
 
 pub(super) fn get(call: &Call) -> Result<String, Failure> {
@@ -21,7 +20,7 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     if is_set("raw") && (is_json || ["prefix", "keys-only", "yaml"].into_iter().any(is_set)) {
         return Err(Failure::args("--raw cannot be combined with --prefix, --keys-only, --yaml or -w json"));
     }
-    let bytes = Bytes::from(key.to_owned());
+    let bytes = go::text::bytes(key);
     let range = if is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
     let (wanted, store) = (wanted(call)?, Store::of(call)?);
     let (cluster, state, pairs) = block_on(async || {

@@ -2,12 +2,10 @@
 
 use api::human_size;
 use backup::{Catalog, Full, Manifest, Moment, Timeline, time_text};
-use ctl::table;
+use ctl::{Call, Failure, table};
 use serde_json::{Value, json};
 
 use super::{Store, block_on};
-use crate::tool::commands::Call;
-use crate::tool::failure::Failure;
 use crate::tool::print::Format;
 
 pub(super) fn list(call: &Call) -> Result<String, Failure> {

@@ -6,23 +6,19 @@ use tokio::time::Instant;
 
 use super::cluster::{Cluster, failure};
 use super::sheet;
-use crate::command::{Call, Command};
+use crate::command::{Call, Command, Run};
 use crate::failure::{ERROR, Failure};
 use crate::output;
 
-/// The other commands of `cairn backup` work on the bucket alone, and have other flags.
-pub(crate) static PATH: [&Command; 3] = [
-    &super::ROOT,
-    &Command { usage: "backup", ..Command::NONE },
-    &Command {
-        usage: "now",
-        short: "Makes the leader write a full backup, and waits until it can be restored",
-        long: "Makes the leader write a full backup, and waits until it can be restored.\n\n\
-               Any member's endpoint works. There is no timeout unless --command-timeout is given.",
-        run: Some(|call| Box::pin(now(call))),
-        ..Command::NONE
-    },
-];
+/// `cairn backup now`.
+pub const BACKUP_NOW: Command = Command {
+    usage: "now",
+    short: "Makes the leader write a full backup",
+    long: "Makes the leader write a full backup, and waits until it can be restored.\n\n\
+           Any member's endpoint works. There is no timeout unless --command-timeout is given.",
+    run: Some(Run::Client(|call| Box::pin(now(call)))),
+    ..Command::NONE
+};
 
 async fn now(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {

@@ -500,6 +500,11 @@ pub(super) fn wanted_cluster(call: &Call) -> Result<Option<u64>, Failure> {
     })
 }
 
+/// Refuses a response from another cluster than the one that `--cluster` names. For commands that have no [`Cluster`].
+pub(crate) fn require_named(call: &Call, endpoint: &str, header: ResponseHeader) -> Result<(), Failure> {
+    check_identities(&[(endpoint.to_owned(), header)], wanted_cluster(call)?)
+}
+
 /// Tries all endpoints, and returns the most capable one that is up to date and undamaged, or else the one with the newest data.
 async fn choose(surveyor: &Surveyor, wanted: Option<u64>, needs: Needs) -> Result<Link, Failure> {
     let settings = &surveyor.settings;

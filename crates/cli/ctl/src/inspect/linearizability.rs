@@ -4,7 +4,7 @@ use faulttest::{NO_VERDICT, Options};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::client::settings;
-use crate::command::{Call, Command};
+use crate::command::{Call, Command, Run};
 use crate::default_signals;
 use crate::failure::{Failure, is_terminal};
 use crate::signals::Signals;
@@ -15,7 +15,7 @@ pub(crate) const COMMAND: Command = Command {
     long: faulttest::DESCRIPTION,
     example: faulttest::EXAMPLES,
     flags: &faulttest::FLAGS,
-    run: Some(|call| Box::pin(run(call))),
+    run: Some(Run::Client(|call| Box::pin(run(call)))),
     ..Command::NONE
 };
 

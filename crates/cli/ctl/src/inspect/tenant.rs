@@ -13,7 +13,7 @@ use super::cluster::{Cluster, failure, is_unknown_call};
 use super::overview;
 use super::sheet::{self, Sheet};
 use crate::client::Error;
-use crate::command::{Call, Command};
+use crate::command::{Call, Command, Run};
 use crate::failure::{ERROR, Failure};
 use crate::global_flags::text;
 use crate::output;
@@ -67,24 +67,26 @@ pub(super) const COMMAND: Command = Command {
                 text("quota", "the size that its keys may have, such as 500MiB"),
                 text("user", "the tenant's user, or \"\" for none"),
             ],
-            run: Some(|call| Box::pin(set(call))),
+            run: Some(Run::Client(|call| Box::pin(set(call)))),
             ..Command::NONE
         },
         Command {
             usage: "list",
             short: "Lists the tenants with their sizes, quotas and refusals",
             long: LIST,
-            run: Some(|call| Box::pin(list(call))),
+            run: Some(Run::Client(|call| Box::pin(list(call)))),
             ..Command::NONE
         },
-        Command::leaf("remove <name>", "Removes a tenant, and leaves its keys, user and role", |call| {
-            Box::pin(remove(call))
-        }),
+        Command::leaf(
+            "remove <name>",
+            "Removes a tenant, and leaves its keys, user and role",
+            Run::Client(|call| Box::pin(remove(call))),
+        ),
         Command {
             usage: "export <name> <file>",
             short: "Writes the keys of a tenant as an etcd snapshot",
             long: EXPORT,
-            run: Some(|call| Box::pin(export::export(call))),
+            run: Some(Run::Client(|call| Box::pin(export::export(call)))),
             ..Command::NONE
         },
     ],

@@ -9,18 +9,19 @@ use api::etcdserverpb::downgrade_request::DowngradeAction;
 use tokio::time::Instant;
 
 use super::members::{Member, Members};
-use crate::command::{Call, Command};
+use crate::command::{Call, Command, Run};
 use crate::connected::Connected;
 use crate::failure::{ERROR, Failure};
 use crate::global_flags::switch;
 use crate::output::{Printable, line};
 
-pub(super) static FINISH: Command = Command {
+/// `cairn migrate finish`.
+pub const MIGRATE_FINISH: Command = Command {
     usage: "finish",
     short: "Finishes a migration from etcd by raising the cluster version",
     long: LONG,
     flags: &[switch("dry-run", "only print what would change"), switch("yes", "do not ask on a terminal")],
-    run: Some(|call| Box::pin(finish(call))),
+    run: Some(Run::Client(|call| Box::pin(finish(call)))),
     ..Command::NONE
 };
 

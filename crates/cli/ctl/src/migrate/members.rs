@@ -130,6 +130,7 @@ impl Members {
             )
         })?;
         survey.require_one_cluster()?;
+        crate::inspect::require_named(call, &survey.anchor.endpoint, survey.anchor.header())?;
         Ok(Members {
             surveyor,
             cluster_id: survey.anchor.header().cluster_id,

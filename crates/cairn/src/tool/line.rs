@@ -1,0 +1,155 @@
+//! Tells the line of a command from that of the server, and suggests a command for a line that is neither.
+
+use ctl::{Command, Run};
+use go::command::find;
+
+use super::commands::{CAIRN, paths};
+use crate::flags;
+use crate::flags::nearest::nearest;
+
+/// Moves the names of a command in front of the flags. None unless the first word that is no flag names a command.
+pub(super) fn arranged(root: &'static Command, line: &[String]) -> Option<Vec<String>> {
+    let mut rest = line.to_vec();
+    let mut at = next_word(root, &rest, 0)?;
+    // Only whole names: `cairn st` may become another command one day.
+    let mut command = root.below.iter().find(|command| command.name() == rest[at])?;
+    let mut names = vec![rest.remove(at)];
+    while !is_program(command)
+        && let Some(next) = next_word(command, &rest, at)
+        && let [_, below] = find(command, &rest[next..=next]).0[..]
+    {
+        names.push(rest.remove(next));
+        command = below;
+        at = next;
+    }
+    Some([names, rest].concat())
+}
+
+fn is_program(command: &Command) -> bool {
+    matches!(command.run, Some(Run::Program(_)))
+}
+
+/// The position of the first word from `at` on that is neither a flag nor its value.
+fn next_word(family: &'static Command, line: &[String], mut at: usize) -> Option<usize> {
+    loop {
+        let word = line.get(at).filter(|word| *word != "--" && *word != "-")?;
+        if !word.starts_with('-') {
+            return Some(at);
+        }
+        at += if needs_value(family, word) { 2 } else { 1 };
+    }
+}
+
+/// Whether a flag of the server, or of a command in the family, is followed by its value.
+fn needs_value(family: &'static Command, word: &str) -> bool {
+    let name = word.trim_start_matches('-');
+    if name.contains('=') {
+        return false;
+    }
+    if let Some(flag) = flags::find(name) {
+        return !matches!(flag.kind, flags::Kind::Bool);
+    }
+    let mut commands = vec![family];
+    let mut known = Vec::from_iter(&ctl::CONNECTION);
+    while let Some(command) = commands.pop() {
+        known.extend(command.flags.iter().chain(command.shared));
+        commands.extend(command.below.iter().filter(|below| !is_program(below)));
+    }
+    known.retain(|flag| flag.name == name || flag.short.is_some_and(|letter| name.chars().eq([letter])));
+    match known.is_empty() {
+        // `-wjson`, or a typo that the command will report.
+        true => word.starts_with("--"),
+        false => !known.iter().any(|flag| flag.is_switch()),
+    }
+}
+
+/// What other programs call a command.
+const SYNONYMS: [(&[&str], &str); 6] = [
+    (&["serve", "server", "start", "run"], "cairn without a command, which starts the server"),
+    (&["set"], "cairn put"),
+    (&["delete", "remove", "rm"], "cairn del"),
+    (&["list"], "cairn ls"),
+    (&["dump"], "cairn export"),
+    (&["load"], "cairn import"),
+];
+
+/// What a line that the server has refused probably meant: a synonym, a command of a family, or one with a similar name.
+pub(crate) fn meant(line: &[String]) -> Option<String> {
+    let at = next_word(&CAIRN, line, 0)?;
+    // After a flag of the server, the word is rather a stray value.
+    let name = |word: &String| word.trim_start_matches('-').split('=').next().and_then(flags::find);
+    if line[..at].iter().any(|word| word.starts_with('-') && name(word).is_some()) {
+        return None;
+    }
+    let word = line[at].as_str();
+    if let Some((_, meant)) = SYNONYMS.iter().find(|(words, _)| words.contains(&word)) {
+        return Some((*meant).to_owned());
+    }
+    if ctl::ETCDCTL.below.iter().any(|command| command.name() == word) {
+        return Some(format!("cairn ctl {word}"));
+    }
+    let mut all = paths();
+    // The controls of `dev` are of no use for a real cluster.
+    all.retain(|path| path[1].name() != "dev" && path[path.len() - 1].name() == word);
+    if let Some(path) = all.first() {
+        return Some(ctl::names(path));
+    }
+    let names = CAIRN.below.iter().map(Command::name).chain(["help"]);
+    nearest(word, names).map(|name| format!("cairn {name}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(line: &str) -> Vec<String> {
+        line.split(' ').map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn flags_may_stand_before_and_between_the_names() {
+        for (line, expected) in [
+            ("--data-dir x snapshot restore f", "snapshot restore --data-dir x f"),
+            ("--skip-hash-check snapshot rest f --name a", "snapshot rest --skip-hash-check f --name a"),
+            ("-w json hashkv -- f", "hashkv -w json -- f"),
+            ("-wjson --yes --to=5 undo /a --exact", "undo -wjson --yes --to=5 /a --exact"),
+            ("--user status -w json ctl get k", "ctl --user status -w json get k"),
+            ("--endpoint x check cluster", "check cluster --endpoint x"),
+            ("-wjson backup --endpoints x --debug now", "backup now -wjson --endpoints x --debug"),
+            ("migrate --cacert c cluster", "migrate cluster --cacert c"),
+            ("--cluster 1 tenant --prefix list set a", "tenant set --cluster 1 --prefix list a"),
+            ("--prefix watch a -- ls -l", "watch --prefix a -- ls -l"),
+            ("backup get now", "backup get now"),
+        ] {
+            assert_eq!(arranged(&CAIRN, &words(line)), Some(words(expected)));
+        }
+    }
+
+    #[test]
+    fn the_value_of_a_servers_flag_is_no_command() {
+        for flag in flags::FLAGS.iter().filter(|flag| !matches!(flag.kind, flags::Kind::Bool)) {
+            for dashes in ["-", "--"] {
+                let line = format!("{dashes}{} export", flag.name);
+                assert_eq!(arranged(&CAIRN, &words(&line)), None, "{line}");
+            }
+        }
+        for line in ["x snapshot", "stat", "-- status"] {
+            assert_eq!(arranged(&CAIRN, &words(line)), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_command_suggests_another() {
+        for (line, expected) in [
+            ("member list", Some("cairn ctl member")),
+            ("--endpoints x rm", Some("cairn del")),
+            ("verify", Some("cairn backup verify")),
+            ("snapsot", Some("cairn snapshot")),
+            ("grpcproxy", Some("cairn grpc-proxy")),
+            ("--name a verify", None),
+            ("nonsense", None),
+        ] {
+            assert_eq!(meant(&words(line)).as_deref(), expected, "{line}");
+        }
+    }
+}
