@@ -12,6 +12,7 @@ mod downgrade;
 mod etcdctl;
 mod failover;
 mod join;
+mod keys;
 mod later_etcd;
 mod leases;
 mod load;

@@ -68,6 +68,7 @@ const SESSIONS: &[&[&str]] = &[
     &[MEMBER, "README.md"],
     &[MEMBER, "docs/README.zh.md"],
     &["docs/getting-started.md"],
+    &[MEMBER, "docs/keys.md"],
     &["docs/backup.md", "docs/restore.md"],
     &[MEMBER, "docs/undo.md", "docs/find-a-heavy-client.md", "docs/troubleshooting.md"],
     &[MEMBER, "docs/inspect.md", "docs/reference/inspection.md"],

@@ -71,6 +71,11 @@ impl Call {
         self.root.name()
     }
 
+    /// Whether it is one of [`group::KEYS`].
+    pub(crate) fn is_for_keys(&self) -> bool {
+        self.command().group == group::KEYS
+    }
+
     /// The name with that of the family, such as `snapshot restore`.
     pub fn full_name(&self) -> String {
         names(&self.path[1..])

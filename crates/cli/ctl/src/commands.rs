@@ -94,12 +94,7 @@ static COMMANDS: [Command; 25] = [
         short: "Puts the given key into the store",
         long: PUT,
         group: KV,
-        flags: &[
-            flag("lease", Kind::Text, "0", "lease ID (in hexadecimal) to attach to the key"),
-            switch("prev-kv", "return the previous key-value pair before modification"),
-            switch("ignore-value", "updates the key using its current value"),
-            switch("ignore-lease", "updates the key using its current lease"),
-        ],
+        flags: &kv::PUT_FLAGS,
         run: Some(Run::Client(|call| Box::pin(kv::put(call)))),
         ..Command::NONE
     },
@@ -107,15 +102,7 @@ static COMMANDS: [Command; 25] = [
         usage: "del [options] <key> [range_end]",
         short: "Removes the specified key or range of keys [key, range_end)",
         group: KV,
-        flags: &[
-            switch("prefix", "delete keys with matching prefix"),
-            switch("prev-kv", "return deleted key-value pairs"),
-            switch(
-                "from-key",
-                "delete keys that are greater than or equal to the given key using byte compare",
-            ),
-            switch("range", "delete range of keys"),
-        ],
+        flags: &kv::DEL_FLAGS,
         run: Some(Run::Client(|call| Box::pin(kv::del(call)))),
         ..Command::NONE
     },
@@ -203,13 +190,7 @@ static COMMANDS: [Command; 25] = [
         usage: "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
         short: "Watches events stream on keys or prefixes",
         group: KV,
-        flags: &[
-            short('i', switch("interactive", "Interactive mode")),
-            switch("prefix", "Watch on a prefix if prefix is set"),
-            int("rev", "Revision to start watching"),
-            switch("prev-kv", "get the previous key-value pair before the event happens"),
-            switch("progress-notify", "get periodic watch progress notification from server"),
-        ],
+        flags: &watch::FLAGS,
         run: Some(Run::Client(|call| Box::pin(watch::watch(call)))),
         ..Command::NONE
     },

@@ -39,6 +39,9 @@ impl Call {
     /// # Errors
     /// The settings are invalid, or the connection or the login fails.
     pub(crate) async fn connect(&mut self) -> Result<Connected, Failure> {
+        if self.is_for_keys() {
+            return Box::pin(crate::inspect::keys::connect(self)).await;
+        }
         let (settings, output) = self.settings().await?;
         let until = Some(Instant::now() + self.timeout());
         let client = connect(&settings).await?;

@@ -11,6 +11,7 @@
 //! | `scope` | the keys that a prefix, `--namespace`, `--kind` and `--exclude` name |
 //! | `sheet`, `shell` | prints tables, keys and sizes; prints commands for pasting |
 //! | `plan`, `quota`, `consent`, `write`, `revisions` | plans changes to keys, checks their size, asks, writes them, and records when |
+//! | `keys` | `put`, `del`, `watch`, `ls`, `export` and `import` |
 //! | `overview` | `status`: all members on one screen |
 //! | `replicas`, `promote` | the tree of replicas in `status`; `replica promote` |
 //! | `backup_now` | `backup now`: a full backup by the leader |
@@ -30,6 +31,7 @@ mod budget;
 mod cluster;
 mod consent;
 mod differences;
+pub(crate) mod keys;
 mod landmark;
 pub(crate) mod linearizability;
 mod log;
@@ -360,6 +362,12 @@ pub static CLIENTS: &[Command] = &[
         run: Some(Run::Client(|call| Box::pin(versions::get(call)))),
         ..Command::NONE
     },
+    keys::PUT,
+    keys::DEL,
+    keys::LS,
+    keys::WATCH,
+    keys::EXPORT,
+    keys::IMPORT,
     Command {
         usage: "diff [prefix]",
         group: group::CHANGES,

@@ -40,6 +40,20 @@ pub(crate) const GET_FLAGS: [Flag; 15] = [
     switch("stream", "Use the RangeStream RPC"),
 ];
 
+pub(crate) const PUT_FLAGS: [Flag; 4] = [
+    flag("lease", Kind::Text, "0", "lease ID (in hexadecimal) to attach to the key"),
+    switch("prev-kv", "return the previous key-value pair before modification"),
+    switch("ignore-value", "updates the key using its current value"),
+    switch("ignore-lease", "updates the key using its current lease"),
+];
+
+pub(crate) const DEL_FLAGS: [Flag; 4] = [
+    switch("prefix", "delete keys with matching prefix"),
+    switch("prev-kv", "return deleted key-value pairs"),
+    switch("from-key", "delete keys that are greater than or equal to the given key using byte compare"),
+    switch("range", "delete range of keys"),
+];
+
 /// The end of an open range.
 const OPEN: Bytes = Bytes::from_static(b"\0");
 

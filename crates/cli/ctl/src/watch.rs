@@ -14,9 +14,18 @@ use crate::client::Client;
 use crate::client::watch::{Notice, Watch};
 use crate::command::{Call, Command};
 use crate::failure::{BAD_ARGS, ERROR, Failure, INTERRUPTED, INVALID_INPUT};
+use crate::global_flags::{int, short, switch};
 use crate::output::{Output, Printable, line};
 use crate::split_words::split_words;
-use go::flags::Flags;
+use go::flags::{Flag, Flags};
+
+pub(crate) const FLAGS: [Flag; 5] = [
+    short('i', switch("interactive", "Interactive mode")),
+    switch("prefix", "Watch on a prefix if prefix is set"),
+    int("rev", "Revision to start watching"),
+    switch("prev-kv", "get the previous key-value pair before the event happens"),
+    switch("progress-notify", "get periodic watch progress notification from server"),
+];
 
 /// The key and the range's end from the environment.
 type Named = Option<(String, Option<String>)>;

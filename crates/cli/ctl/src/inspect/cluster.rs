@@ -75,12 +75,12 @@ pub(crate) struct Link {
 impl Link {
     /// A learner refuses logins. It is sent `token` instead, if a voting member has issued one.
     pub(super) async fn open(
-        settings: &Settings,
+        surveyor: &Surveyor,
         endpoint: &str,
-        timeout: Duration,
         token: Option<&str>,
     ) -> Result<Link, Failure> {
-        let settings = Settings { single_connection: true, ..settings.at(endpoint) };
+        let settings = Settings { single_connection: true, ..surveyor.settings.at(endpoint) };
+        let timeout = surveyor.timeout;
         let began = Instant::now();
         let greet = async {
             let connected = match (Client::connect(&settings).await, token) {
@@ -91,7 +91,17 @@ impl Link {
                 (connected, _) => connected,
             };
             let client = connected.map_err(|error| login_failure(endpoint, &error))?;
-            match client.ask_whole(StatusRequest {}, Some(Instant::now() + timeout)).await {
+            let until = Some(Instant::now() + timeout);
+            let response = match client.ask_whole(StatusRequest {}, until).await {
+                Err(error) if error.is(api::Error::PermissionDenied) && !surveyor.needs_status => {
+                    let list = client.ask_whole(MemberListRequest { linearizable: false }, until).await;
+                    list.map(|list| {
+                        list.map(|list| StatusResponse { header: list.header, ..Default::default() })
+                    })
+                }
+                response => response,
+            };
+            match response {
                 Ok(response) => Ok(Link {
                     endpoint: endpoint.to_owned(),
                     client,
@@ -164,9 +174,18 @@ impl Link {
             confirmed => confirmed.is_ok(),
         };
         self.is_damaged = overview.is_ok_and(|overview| overview.is_damaged);
-        let has_status = self.ask(StatusRequest {}).await.map(|status| self.status = status).is_ok();
+        let has_status =
+            self.or_known(self.ask(StatusRequest {}).await).map(|status| self.status = status).is_ok();
         self.has_quorum = is_confirmed && has_status;
         Ok(())
+    }
+
+    /// A new status, or the known one if this user gets none.
+    fn or_known(&self, response: Result<StatusResponse, Error>) -> Result<StatusResponse, Error> {
+        match response {
+            Err(error) if error.is(api::Error::PermissionDenied) => Ok(self.status.clone()),
+            response => response,
+        }
     }
 
     /// How many of Cairn's own RPCs the member has: 0 for etcd, 1 for a release without `Log`, and 2 for all.
@@ -307,12 +326,15 @@ impl Cluster {
         let given = shell::connection_flags(&call.flags);
         let (settings, output) = call.settings().await?;
         let user_agent = format!("cairn-{}/{}", call.name, env!("CARGO_PKG_VERSION"));
-        // Without `--at`, `get` is etcdctl's, and sees what clients see.
-        let reads_kept_history = call.name != "get" || call.flags.is_given("at");
+        let reads_kept_history = !call.is_for_keys() || call.flags.is_given("at");
         let mut settings = Settings { user_agent, reads_kept_history, ..settings };
         // The members decide how large a value can be.
         if call.flags.int("max-request-bytes") <= 0 {
             settings.max_request_bytes = i32::MAX as usize;
+        }
+        // These request fewer keys if a response is too large.
+        if ["ls", "export", "import"].contains(&call.name) && call.flags.int("max-recv-bytes") <= 0 {
+            settings.max_recv_bytes = 32 << 20;
         }
         let surveyor = Surveyor::new(call, settings)?;
         let Surveyor { settings, timeout, .. } = surveyor.clone();
@@ -407,7 +429,8 @@ impl Cluster {
 
     /// Checks again that the member is of this cluster and not damaged, and changes to another member if it is damaged.
     pub(super) async fn refresh(&self) -> Result<(), Failure> {
-        let status = self.ask(StatusRequest {}).await.map_err(failure)?;
+        let response = self.ask(StatusRequest {}).await;
+        let status = self.link().or_known(response).map_err(failure)?;
         check_identities(&[(self.link().endpoint, status.header.unwrap_or_default())], Some(self.id))?;
         self.link.borrow_mut().status.errors = status.errors;
         if self.link().doubt().is_some() {

@@ -57,6 +57,8 @@ pub(crate) struct Surveyor {
     pub(crate) timeout: Duration,
     /// Whether slow processes get the whole timeout.
     pub(crate) is_patient: bool,
+    /// False if the identity of a member is enough. etcd 3.6.4 gives its status only to root.
+    pub(super) needs_status: bool,
     /// TLS for the question why a process waits.
     inquiry: tls::Client,
 }
@@ -72,6 +74,7 @@ impl Surveyor {
             settings: Settings { report, ..settings },
             timeout: call.timeout(),
             is_patient: call.flags.is_given("command-timeout"),
+            needs_status: !call.is_for_keys(),
             // A port for gRPC alone refuses a handshake without h2.
             inquiry: Secure::of(&call.flags).speaking(&["http/1.1", "h2", tls::INQUIRY])?,
         })
@@ -146,7 +149,7 @@ impl Surveyor {
 
     /// Connects to whichever process has an address.
     pub(crate) async fn open(&self, address: &str, token: Option<&str>) -> Result<Link, Failure> {
-        Link::open(&self.settings, address, self.timeout, token).await
+        Link::open(self, address, token).await
     }
 
     async fn open_named(&self) -> Opened {

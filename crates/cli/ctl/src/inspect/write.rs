@@ -141,7 +141,10 @@ fn is_too_large(error: &Error) -> bool {
 }
 
 /// Sends a write. None if it is too large for the members, or for the command's own `--max-request-bytes`.
-async fn send<Q: UnaryRequest + Clone>(cluster: &Cluster, request: Q) -> Result<Option<Q::Response>, Error> {
+pub(super) async fn send<Q: UnaryRequest + Clone>(
+    cluster: &Cluster,
+    request: Q,
+) -> Result<Option<Q::Response>, Error> {
     if request.encoded_len() > cluster.settings.max_request_bytes {
         return Ok(None);
     }
@@ -243,6 +246,6 @@ fn put(KeyValue { key, value, lease, .. }: &KeyValue) -> PutRequest {
     PutRequest { key: key.clone(), value: value.clone(), lease: *lease, ..Default::default() }
 }
 
-fn operation(request: Request) -> RequestOp {
+pub(super) fn operation(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }

@@ -1,0 +1,207 @@
+//! Walks the outer lists of a JSON file of any length, in UTF-8 or UTF-16, and counts its lines. `serde_json` parses the items.
+
+use std::io::{self, Read};
+
+use serde_json::Value;
+
+/// The bytes that are read at once; an even number.
+const CHUNK: u64 = 64 << 10;
+/// A longer item has lost its closing bracket.
+const LONGEST: usize = 64 << 20;
+
+/// What is wrong with a file, and where.
+#[derive(Debug)]
+pub(super) struct Flaw {
+    pub(super) line: u64,
+    pub(super) why: String,
+}
+
+pub(super) struct Scanner<'a> {
+    input: &'a mut dyn Read,
+    /// The byte order, if the input is in UTF-16.
+    utf16: Option<fn([u8; 2]) -> u16>,
+    /// The current chunk, in UTF-8.
+    text: Vec<u8>,
+    at: usize,
+    pub(super) line: u64,
+}
+
+impl<'a> Scanner<'a> {
+    pub(super) fn new(input: &'a mut dyn Read) -> Result<Scanner<'a>, Flaw> {
+        let mut scanner = Scanner { input, utf16: None, text: Vec::new(), at: 0, line: 1 };
+        let first = scanner.read(CHUNK)?;
+        // JSON begins with an ASCII character.
+        match first[..] {
+            [0xff, 0xfe, ..] | [_, 0, ..] => scanner.utf16 = Some(u16::from_le_bytes),
+            [0xfe, 0xff, ..] | [0, ..] => scanner.utf16 = Some(u16::from_be_bytes),
+            _ => {}
+        }
+        scanner.load(first)?;
+        while scanner.text[scanner.at..].starts_with("\u{feff}".as_bytes()) {
+            scanner.at += 3;
+        }
+        Ok(scanner)
+    }
+
+    pub(super) fn flaw(&self, why: impl Into<String>) -> Flaw {
+        Flaw { line: self.line, why: why.into() }
+    }
+
+    fn read(&mut self, most: u64) -> Result<Vec<u8>, Flaw> {
+        let mut bytes = Vec::new();
+        let result: io::Result<usize> = Read::take(&mut *self.input, most).read_to_end(&mut bytes);
+        result.map(|_| bytes).map_err(|error| self.flaw(go::system_words(&error)))
+    }
+
+    /// Makes these bytes the current chunk. Invalid UTF-16 becomes invalid UTF-8, which is reported with its line.
+    fn load(&mut self, mut bytes: Vec<u8>) -> Result<(), Flaw> {
+        self.at = 0;
+        let Some(unit) = self.utf16 else {
+            self.text = bytes;
+            return Ok(());
+        };
+        let splits_pair = bytes.last_chunk::<2>().is_some_and(|last| (0xd800..0xdc00).contains(&unit(*last)));
+        if splits_pair {
+            bytes.extend(self.read(2)?);
+        }
+        self.text.clear();
+        let (units, odd) = bytes.as_chunks::<2>();
+        for letter in char::decode_utf16(units.iter().copied().map(unit)) {
+            match letter {
+                Ok(letter) => self.text.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()),
+                Err(_) => self.text.push(0xff),
+            }
+        }
+        self.text.extend_from_slice(odd);
+        Ok(())
+    }
+
+    /// Reads the next chunk if this one is used up. False at the end of the file.
+    fn fill(&mut self) -> Result<bool, Flaw> {
+        if self.at == self.text.len() {
+            let bytes = self.read(CHUNK)?;
+            self.load(bytes)?;
+        }
+        Ok(self.at < self.text.len())
+    }
+
+    /// Skips white space, and returns the byte after it.
+    pub(super) fn peek(&mut self) -> Result<Option<u8>, Flaw> {
+        while self.fill()? {
+            match self.text[self.at] {
+                b'\n' => self.line += 1,
+                b' ' | b'\t' | b'\r' => {}
+                b'/' | b'#' => return Err(self.flaw("this is not JSON, which has no comments")),
+                byte => return Ok(Some(byte)),
+            }
+            self.at += 1;
+        }
+        Ok(None)
+    }
+
+    fn accept(&mut self, byte: u8) -> Result<bool, Flaw> {
+        let is_next = self.peek()? == Some(byte);
+        self.at += usize::from(is_next);
+        Ok(is_next)
+    }
+
+    pub(super) fn require(&mut self, byte: u8) -> Result<(), Flaw> {
+        if self.accept(byte)? {
+            return Ok(());
+        }
+        Err(match self.peek()? {
+            Some(_) => self.flaw(format!("`{}` is missing before this text", char::from(byte))),
+            None => self.flaw("the file ends too early"),
+        })
+    }
+
+    /// Calls `item` at each item between two brackets. A comma may follow the last one, as it does when a line was deleted.
+    pub(super) fn list(
+        &mut self,
+        [open, close]: [u8; 2],
+        mut item: impl FnMut(&mut Self) -> Result<(), Flaw>,
+    ) -> Result<(), Flaw> {
+        self.require(open)?;
+        while !self.accept(close)? {
+            item(self)?;
+            if self.peek()? != Some(close) {
+                self.require(b',')?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Parses the next value.
+    pub(super) fn value(&mut self) -> Result<Value, Flaw> {
+        self.peek()?;
+        let mut extent = Extent::default();
+        let mut bytes = Vec::new();
+        while !extent.is_complete && bytes.len() < LONGEST && self.fill()? {
+            let rest = &self.text[self.at..];
+            let length = extent.measure(rest);
+            bytes.extend_from_slice(&rest[..length]);
+            self.at += length;
+        }
+        let text = std::str::from_utf8(&bytes).map_err(|error| {
+            let lines = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+            Flaw { line: self.line + lines as u64 - 1, why: "this is neither UTF-8 nor UTF-16".to_owned() }
+        })?;
+        let value = text.parse::<Value>().map_err(|error| {
+            let message = error.to_string();
+            let why = match error.is_eof() {
+                true if !extent.is_complete => "the file ends too early",
+                true if extent.is_in_string => "a string does not end on its line",
+                true => "a value is missing",
+                false => message.split(" at line ").next().unwrap_or_default(),
+            };
+            Flaw { line: self.line + error.line().saturating_sub(1) as u64, why: why.to_owned() }
+        })?;
+        if value.as_object().is_some_and(|fields| fields.len() < extent.fields) {
+            return Err(self.flaw("this entry has a field twice"));
+        }
+        self.line += extent.lines;
+        Ok(value)
+    }
+}
+
+/// Finds the end of a value.
+#[derive(Default)]
+struct Extent {
+    depth: usize,
+    is_in_string: bool,
+    is_escaped: bool,
+    is_complete: bool,
+    /// The fields of the outermost object.
+    fields: usize,
+    lines: u64,
+}
+
+impl Extent {
+    /// How many of these bytes belong to the value.
+    fn measure(&mut self, bytes: &[u8]) -> usize {
+        let mut length = 0;
+        while length < bytes.len() && !self.is_complete {
+            let byte = bytes[length];
+            self.is_complete = match self.is_in_string {
+                true => byte == b'\n' || byte == b'\r',
+                false => self.depth == 0 && matches!(byte, b',' | b':' | b'}' | b']' | b'\n'),
+            };
+            match byte {
+                _ if self.is_complete => break,
+                _ if self.is_escaped => self.is_escaped = false,
+                b'"' => self.is_in_string = !self.is_in_string,
+                _ if self.is_in_string => self.is_escaped = byte == b'\\',
+                b'{' | b'[' => self.depth += 1,
+                b'}' | b']' => {
+                    self.depth -= 1;
+                    self.is_complete = self.depth == 0;
+                }
+                b':' if self.depth == 1 => self.fields += 1,
+                b'\n' => self.lines += 1,
+                _ => {}
+            }
+            length += 1;
+        }
+        length
+    }
+}

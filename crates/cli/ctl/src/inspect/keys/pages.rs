@@ -1,0 +1,78 @@
+//! Reads the keys with a prefix in responses of a bounded size.
+
+use api::etcdserverpb::{RangeRequest, RangeResponse};
+use api::key_range::prefix_end;
+use bytes::Bytes;
+
+use crate::client::Error;
+use crate::failure::Failure;
+use crate::inspect::cluster::Cluster;
+use crate::inspect::{differences, moment, sheet};
+
+/// The keys in the first page. Later ones double, up to [`MOST_KEYS`] or about [`PAGE_BYTES`].
+pub(super) const FIRST_KEYS: i64 = 16;
+/// etcd counts all remaining keys for each page, so pages must be long.
+const MOST_KEYS: i64 = 10_000;
+const PAGE_BYTES: i64 = 2 << 20;
+
+/// Whether a response is above `--max-recv-bytes`. Only tonic's text tells.
+pub(super) fn is_too_long(error: &Error) -> bool {
+    matches!(error, Error::Refused(status) if status.message().contains("decoded message length too large"))
+}
+
+pub(super) struct Pages<'a> {
+    cluster: &'a Cluster,
+    prefix: Bytes,
+    /// The request for the next page.
+    pub(super) request: RangeRequest,
+    has_more: bool,
+}
+
+impl<'a> Pages<'a> {
+    pub(super) fn new(cluster: &'a Cluster, prefix: &Bytes) -> Pages<'a> {
+        let (key, range_end) = differences::range(prefix, false);
+        // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to date.
+        let serializable = cluster.link().is_learner();
+        let request = RangeRequest { key, range_end, limit: FIRST_KEYS, serializable, ..Default::default() };
+        Pages { cluster, prefix: prefix.clone(), request, has_more: true }
+    }
+
+    /// The next page. The first one may be empty.
+    pub(super) async fn read(&mut self) -> Result<Option<RangeResponse>, Error> {
+        if !self.has_more {
+            return Ok(None);
+        }
+        let page = loop {
+            match self.cluster.ask(self.request.clone()).await {
+                // Large values follow small ones.
+                Err(error) if is_too_long(&error) && self.request.limit > 1 => {
+                    self.request.limit = (self.request.limit / 16).max(1);
+                }
+                response => break response?,
+            }
+        };
+        self.has_more = page.more && !page.kvs.is_empty();
+        if let Some(last) = page.kvs.last() {
+            let bytes: usize = page.kvs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
+            let fitting = PAGE_BYTES * page.kvs.len() as i64 / bytes.max(1) as i64;
+            self.request.limit = fitting.min(2 * self.request.limit).clamp(1, MOST_KEYS);
+            self.request.key = [&last.key[..], b"\0"].concat().into();
+        }
+        Ok(Some(page))
+    }
+
+    /// Continues after all keys in a folder.
+    pub(super) fn skip(&mut self, folder: &[u8]) {
+        self.request.key = prefix_end(folder);
+        self.has_more &= self.request.key != self.request.range_end;
+    }
+
+    /// Explains an error of [`Pages::read`].
+    pub(super) async fn failure(&self, error: Error) -> Failure {
+        if !error.is(api::Error::PermissionDenied) {
+            return moment::out_of_range(self.cluster, error).await;
+        }
+        let why = format!("this user may not read all keys that begin with {}", sheet::key(&self.prefix));
+        Failure::from(format!("permission denied: {why}; name a prefix that its roles grant"))
+    }
+}

@@ -1,0 +1,271 @@
+//! The daily commands for keys: `put`, `del`, `watch`, `ls`, `export` and `import`.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use anyhow::{Result, ensure};
+use etcd_client::{Client, GetOptions, Permission, PutOptions};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tests::Server;
+use tests::support::get;
+
+use crate::commands::{Ran, count, on_terminal, printed_after, put, run, type_and_wait, until_question};
+
+/// A server, and a folder in which commands run.
+struct Desk {
+    server: Server,
+    folder: TempDir,
+}
+
+impl Desk {
+    fn new(flags: &[&str]) -> Result<Desk> {
+        let folder = tempfile::tempdir()?;
+        Ok(Desk { server: Server::start_alone(&folder.path().join("data"), flags)?, folder })
+    }
+
+    fn line(&self, command: &str) -> String {
+        let flags = format!("--endpoints {} --command-timeout 1m --dial-timeout 1m", self.server.endpoint());
+        format!("cd {}; cairn {flags} {command}", self.folder.path().display())
+    }
+
+    fn run(&self, command: &str) -> Result<Ran> {
+        run(&self.line(command))
+    }
+
+    fn ok(&self, command: &str) -> Result<String> {
+        self.run(command)?.ok()
+    }
+
+    /// Runs the command that `text` has after `label`.
+    fn paste(&self, text: &str, label: &str) -> Result<String> {
+        run(&format!("cd {}; {}", self.folder.path().display(), printed_after(text, label)?))?.ok()
+    }
+
+    /// Writes the file `f`, whose first key is on line 2.
+    fn file(&self, keys: &[impl AsRef<str>], value: &str) -> Result<()> {
+        let lines = keys.iter().map(|key| json!({ "key": key.as_ref(), "value": value }).to_string());
+        let text = format!("{{\"keys\": [\n{}\n]}}", Vec::from_iter(lines).join(",\n"));
+        Ok(fs::write(self.folder.path().join("f"), text)?)
+    }
+
+    fn range_requests(&self) -> Result<usize> {
+        let page = get(self.server.client_port(), "/metrics")?.body;
+        let line = printed_after(&page, "grpc_server_started_total{grpc_method=\"Range\",")?;
+        Ok(printed_after(&line, "} ")?.parse()?)
+    }
+}
+
+/// The keys without their prefix, and their values.
+async fn contents(client: &mut Client, prefix: &str) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    let found = client.get(prefix, Some(GetOptions::new().with_prefix())).await?;
+    Ok(found.kvs().iter().map(|pair| (pair.key()[prefix.len()..].to_vec(), pair.value().to_vec())).collect())
+}
+
+async fn lease_of(client: &mut Client, key: &str) -> Result<i64> {
+    Ok(client.get(key, None).await?.kvs()[0].lease())
+}
+
+/// Uses every command as a user who may write `/app/` and read `/shared/`. Returns the output of an import.
+async fn work_without_root(desk: &Desk) -> Result<String> {
+    let client = &mut desk.server.client().await?;
+    for user in ["root", "ann"] {
+        client.user_add(user, "secret", None).await?;
+        client.role_add(user).await?;
+        client.user_grant_role(user, user).await?;
+    }
+    client.role_grant_permission("ann", Permission::read_write("/app/").with_prefix()).await?;
+    client.role_grant_permission("ann", Permission::read("/shared/").with_prefix()).await?;
+    client.auth_enable().await?;
+    let ann = |command: &str| desk.run(&format!("--user ann:secret {command}"));
+    assert_eq!(ann("put /app/a/x 1")?.ok()?, "OK\n");
+    ann("put /app/b 2 --ttl 1h")?.ok()?;
+    assert_eq!(ann("watch /app/b --rev 1 -- false")?.out, "PUT\n/app/b\n2\n");
+    assert_eq!(ann("ls /app")?.ok()?, "/app/a/\n/app/b\n");
+    let long: Value = serde_json::from_str(&ann("ls -l /app/b -w json")?.ok()?)?;
+    ensure!(long["ttl"].as_i64().is_some_and(|ttl| (1..=3600).contains(&ttl)), "{long}");
+    ann("ls /")?.fails_with("may not read all keys")?;
+    ann("export /app/ > all")?.ok()?;
+    assert_eq!(ann("del /app/ --prefix")?.ok()?, "2\n");
+
+    desk.file(&["/app/a-long-name", "/shared/a"], "1")?;
+    ann("import f --dry-run")?.ok()?;
+    ann("import f --yes --max-txn-ops 2")?
+        .fails_with("line 3: /shared/a is a key that this user has no permission to write")?;
+    let imported = ann("import - --yes --ttl 1h < all")?.ok()?;
+    assert_eq!(ann("get /app/ --prefix")?.ok()?, "/app/a/x\n1\n/app/b\n2\n");
+    Ok(imported)
+}
+
+#[tokio::test]
+async fn the_permissions_for_the_keys_are_enough() -> Result<()> {
+    let desk = Desk::new(&["--bcrypt-cost=4"])?;
+    let imported = work_without_root(&desk).await?;
+    desk.paste(&imported.replace("--user=ann", "--user=root:secret --yes"), "with the role root: ")?;
+    assert_eq!(desk.ok("ls --user root:secret")?, "");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn the_commands_work_against_etcd() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let server = Server::start_etcd(&folder.path().join("data"), &["--bcrypt-cost=4"])?;
+    ensure!(work_without_root(&Desk { server, folder }).await?.contains("etcd has no undo"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_put_that_is_refused_leaves_no_key_and_no_lease() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    for (command, why) in [
+        ("put a b --ttl ''", "--ttl needs"),
+        ("put a b --ttl 0", "--ttl needs"),
+        ("put a b --ttl 5m --lease 7", "cannot be combined"),
+        ("put a two words", "quote a value"),
+        ("put a --ignore-value --ttl 5m", "key not found"),
+        ("put a b --cluster 1", "is for cluster 1"),
+        ("migrate finish --cluster 1", "is for cluster 1"),
+    ] {
+        desk.run(command)?.fails_with(why)?;
+    }
+    let client = &mut desk.server.client().await?;
+    ensure!(count(client, "a").await? == 0 && client.leases().await?.leases().is_empty());
+    desk.ok("put a 'two words' --ttl 300")?;
+    let lease = lease_of(client, "a").await?;
+    assert_eq!(client.lease_time_to_live(lease, None).await?.granted_ttl(), 300);
+    Ok(())
+}
+
+#[tokio::test]
+async fn ls_shows_one_level_and_does_not_read_the_keys_below() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    let mut keys = Vec::from_iter((0..600).map(|n| format!("/big/{}/{n}", n % 2)));
+    // Folders of every length around that of a page, each between its closest neighbours.
+    let mut expected = BTreeSet::new();
+    for n in 1..20 {
+        keys.extend((0..n).map(|below| format!("/mix/{n}x/{below}")));
+        let level = ["", ".", "/", "0"].map(|end| format!("/mix/{n}x{end}"));
+        keys.extend(level.clone());
+        expected.extend(level);
+    }
+    desk.file(&keys, "")?;
+    desk.ok("import f --yes")?;
+    assert_eq!(Vec::from_iter(desk.ok("ls /mix/")?.lines()), Vec::from_iter(expected));
+    let before = desk.range_requests()?;
+    assert_eq!(desk.ok("ls /big")?, "/big/0/\n/big/1/\n");
+    assert_eq!(desk.range_requests()? - before, 3);
+
+    let client = &mut desk.server.client().await?;
+    let secret = r#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"aHVzaA=="}}"#;
+    put(client, "a:b", "x\n\x1b").await?;
+    put(client, "a:c", secret).await?;
+    assert_eq!(desk.ok("ls")?, "/big/\n/mix/\na:b\na:c\n");
+    let long = "NAME  SIZE  TTL  VALUE\na:b    3 B    -  x\\n\\x1b\na:c   83 B    -  (Kubernetes object)\n";
+    assert_eq!(desk.ok("ls -l a --separator :")?, long);
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_export_is_imported_elsewhere_and_undone() -> Result<()> {
+    let desk = Desk::new(&["--max-txn-ops=8"])?;
+    let client = &mut desk.server.client().await?;
+    for byte in (0..=255).step_by(15) {
+        client.put([b'/', b'a', b'/', byte], vec![byte; usize::from(byte)], None).await?;
+    }
+    let revision = put(client, "/b/x", "old").await?;
+    let before = contents(client, "/").await?;
+    desk.ok("export /a/ > own")?;
+    desk.ok("ctl get /a/ --prefix -w json > etcdctl")?;
+    for file in ["own", "etcdctl --from-prefix /a/"] {
+        let plan = desk.ok(&format!("import {file} --to-prefix /b/"))?;
+        ensure!(plan.contains("change     /b/x\n17 would be created, 1 changed, 0 unchanged."), "{plan}");
+        assert_eq!(contents(client, "/").await?, before);
+        let done = desk.paste(&plan, "To write it: ")?;
+        assert_eq!(contents(client, "/b/").await?, contents(client, "/a/").await?);
+        assert_eq!(desk.paste(&plan, "To write it: ")?, "0 created, 0 changed, 18 unchanged.\n");
+        desk.paste(&done, "To undo it: ")?;
+        assert_eq!(contents(client, "/").await?, before);
+    }
+    desk.ok("del /a/ --prefix")?;
+    let own = fs::read_to_string(desk.folder.path().join("own"))?;
+    assert_eq!(desk.ok(&format!("export /a/ --at {revision}"))?, own);
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_export_has_one_revision_although_keys_change_meanwhile() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    desk.file(&Vec::from_iter((10..30).map(|n| format!("/{n}"))), &"v".repeat(10_000))?;
+    desk.ok("import f --yes")?;
+    // The first page does not fit into the pipe, and the second is read after the deletion.
+    let delete = desk.line("del /29").replacen("cairn ", "\"$CAIRN\" ", 1);
+    let export = desk.ok(&format!("export / | {{ read -r; {delete}; cat; }}"))?;
+    ensure!(export.starts_with("1\n") && export.contains("\"/29\""));
+    assert_eq!(desk.ok("export / --max-recv-bytes 30000")?.matches("\"key\"").count(), 19);
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_import_makes_no_key_permanent_unasked() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    let client = &mut desk.server.client().await?;
+    let lease = client.lease_grant(600, None).await?.id();
+    for key in ["/a/web".to_owned(), format!("/a/lock/{lease:x}")] {
+        client.put(key, "up", Some(PutOptions::new().with_lease(lease))).await?;
+    }
+    desk.ok("export /a/ > f")?;
+    desk.ok("import f --yes")?;
+    desk.run("import f --yes --to-prefix /b/")?.fails_with("1 key had a lease")?;
+    assert_eq!(count(client, "/b/").await?, 0);
+    desk.ok("import f --yes --to-prefix /b/ --ttl 10m")?;
+    ensure!(![0, lease].contains(&lease_of(client, "/b/web").await?));
+    desk.ok("import f --yes --to-prefix /c/ --without-lease")?;
+    assert_eq!((lease_of(client, "/c/web").await?, count(client, "/c/").await?), (0, 1));
+    desk.file(&["/a/web"], "down")?;
+    desk.run("import f --yes")?.fails_with("live lease")?;
+    ensure!(desk.ok("import f --yes --include-leased")?.contains("1 changed"));
+    assert_eq!(lease_of(client, "/a/web").await?, lease);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_file_that_cannot_be_imported_changes_nothing() -> Result<()> {
+    let desk = Desk::new(&["--max-request-bytes=21000", "--quota-backend-bytes=8000000"])?;
+    let client = &mut desk.server.client().await?;
+    put(client, "/a", "old").await?;
+    desk.ok("tenant set t --prefix /t/ --quota 10KiB")?;
+    for (last, flags, why) in [
+        ("", "", "f, line 3: this entry has no key"),
+        ("/a", "", "line 3: this key is also on line 2"),
+        ("b", "--from-prefix / --to-prefix /c/", "line 3: b does not begin with /"),
+        ("/b", "--to-prefix ''", "is empty"),
+        (&"k".repeat(400), "", "too large for --max-request-bytes"),
+        ("/t/a", "", "tenant t would have"),
+    ] {
+        desk.file(&["/a", last], &"v".repeat(20_000))?;
+        desk.run(&format!("import f --yes --max-txn-ops 2 {flags}"))?.fails_with(why)?;
+    }
+    desk.file(&Vec::from_iter((0..400).map(|n| format!("/{n}"))), &"v".repeat(20_000))?;
+    desk.run("import f --yes")?.fails_with("the quota has room for")?;
+    desk.ok("ctl get /a --keys-only -w json > names")?;
+    desk.run("import names --yes")?.fails_with("would lose its value")?;
+    assert_eq!(contents(client, "/").await?, [(b"a".to_vec(), b"old".to_vec())]);
+    desk.ok("import names --yes --to-prefix /t")?;
+    desk.file(&["/a", "/b"], &"v".repeat(20_800))?;
+    desk.ok("import f --yes").map(drop)
+}
+
+#[tokio::test]
+async fn an_import_asks_and_keeps_what_was_written_during_the_question() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    let client = &mut desk.server.client().await?;
+    desk.file(&["/a", "/b"], "file")?;
+    ensure!(on_terminal(&desk.line("import f"), "n\n")?.code == 1 && count(client, "/").await? == 0);
+    let asking = until_question(&desk.line("import f"))?;
+    put(client, "/b", "other").await?;
+    let ran = type_and_wait(asking, "y\n")?;
+    ensure!(ran.code == 1 && ran.out.contains("/b  (changed after the plan was made)"), "{ran:?}");
+    assert_eq!(desk.ok("get / --prefix")?, "/a\nfile\n/b\nother\n");
+    Ok(())
+}
