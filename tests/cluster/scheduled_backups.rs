@@ -251,3 +251,35 @@ async fn an_unrestored_member_without_a_known_first_state_is_refused() -> Result
     assert_eq!(cluster.client(&[leader]).await?.get("state", None).await?.kvs()[0].value(), b"good");
     cluster.wait_for_same_data(&[0, 1]).await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_follow_a_restore_that_changed_the_cluster_id() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let url = format!("file://{}", store.path().display());
+    let put_and_back_up = async |cluster: &Cluster, value: &str| -> Result<()> {
+        let at = format!("--endpoints={}", cluster.endpoint(0));
+        cairn(&["put", "owner", value, &at])?;
+        wait_for("a backup", async || cairn(&["backup", "now", &at]).ok()).await.map(drop)
+    };
+    let mut lost = Cluster::start(lone().flags(&["--backup-url", &url])).await?;
+    put_and_back_up(&lost, "ann").await?;
+    put_and_back_up(&lost, "bob").await?;
+    lost.kill(0)?;
+    // Otherwise commands wait to see whether it writes again.
+    let age = ["-exec", "touch", "-t", "202001010000", "{}", "+"];
+    ensure!(Command::new("find").arg(store.path()).args(age).status()?.success());
+    let mut restored = Cluster::prepare(lone().flags(&["--backup-url", &url]))?;
+    restored.restore_by(0, Command::new(tests::binary()).args(["restore", &url, "--at", "2"]))?;
+    restored.start_member(0)?;
+    restored.ready().await?;
+    put_and_back_up(&restored, "eve").await?;
+    assert_eq!(json(&["backup", "list", &url, "-w", "json"])?.as_array().map(Vec::len), Some(2));
+
+    cairn(&["backup", "verify", &url])?;
+    assert_eq!(cairn(&["backup", "get", "owner", &url, "--raw"])?, "eve");
+    assert_eq!(cairn(&["backup", "get", "owner", &url, "--raw", "--at", "3"])?, "bob");
+    let at = format!("--endpoints={}", restored.endpoint(0));
+    cairn(&["undo", "owner", "--to", "3", "--backup-url", &url, "--yes", &at])?;
+    assert_eq!(cairn(&["get", "owner", &at])?, "owner\nbob\n");
+    Ok(())
+}

@@ -4,7 +4,6 @@
 
 mod get;
 mod list;
-mod relatives;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,13 +15,12 @@ use backup::{
     Archive, Catalog, Id, Keys, Moment, Objects, Parent, Removed, RestorePoint, Retention, Route, Surplus,
     Until, Wanted, time_text, unix_time,
 };
-use ctl::{Call, Command, Failure, Run};
+use ctl::{Call, Command, Failure, Relatives, Run};
 use go::flags::{Flag, Kind, flag, switch, text};
 use tempfile::TempDir;
 
 use self::get::get;
 use self::list::list;
-use self::relatives::Relatives;
 use super::commands::NEW_MEMBER;
 use super::confirm::{DRY_RUN, YES, confirm};
 use super::progress::Line;
@@ -318,10 +316,11 @@ fn lost(surplus: &Surplus) -> String {
 
 fn retire(call: &Call) -> Result<String, Failure> {
     let (timeline, store): (Id, _) = (argument(call)?.parse().map_err(Failure::args)?, Store::of(call)?);
+    let wanted = Wanted { timeline: Some(timeline), until: Until::Newest };
     let explain = |seconds: i64| {
         eprintln!("waiting {seconds} s to see whether the cluster of this timeline is running")
     };
-    block_on(async || Ok(backup::retire(&store.one(call).await?, timeline, explain).await?))?;
+    block_on(async || Ok(backup::retire(&store.with(call, wanted).await?, timeline, explain).await?))?;
     Ok(format!("retired timeline {timeline}; its backups can still be restored with --timeline {timeline}\n"))
 }
 
@@ -392,7 +391,7 @@ impl Store {
 
     /// The one cluster, once it is clear which of its timelines has the wanted state.
     async fn settled(&self, call: &Call, wanted: Wanted) -> Result<Archive, Failure> {
-        let archive = self.one(call).await?;
+        let archive = self.with(call, wanted).await?;
         let explain = |seconds| {
             eprintln!(
                 "the cluster has just restarted, or a copy of it has started; waiting up to {seconds} s for another writer"
@@ -452,10 +451,31 @@ impl Store {
 
     /// The one cluster that the command is about.
     async fn one(&self, call: &Call) -> Result<Archive, Failure> {
-        let (timeline, mut matching, mut choices) = (timeline(call)?, Vec::new(), String::new());
+        self.with(call, Wanted { timeline: timeline(call)?, until: Until::Newest }).await
+    }
+
+    /// The one of several IDs that has the wanted state, if restores have given them to one cluster in turn.
+    async fn followed(&self, all: &[Archive], wanted: Wanted) -> Option<Archive> {
+        let any = all.first()?.cluster;
+        let relatives = Relatives::settled(&self.root, &self.keys, any).await;
+        let id = relatives.follow(any, wanted).filter(|_| relatives.family(any).len() == all.len())?;
+        eprintln!(
+            "using the backups of cluster {id:x}; --cluster selects another ID of this restored cluster"
+        );
+        all.iter().find(|archive| archive.cluster == id).cloned()
+    }
+
+    /// The one cluster with the wanted state.
+    async fn with(&self, call: &Call, wanted: Wanted) -> Result<Archive, Failure> {
+        let (mut matching, mut choices) = (Vec::new(), String::new());
         let mut all = self.all(call).await?;
         if all.len() <= 1 {
             return all.pop().ok_or_else(|| Failure::from("there are no backups".to_owned()));
+        }
+        if wanted.timeline.is_none()
+            && let Some(archive) = self.followed(&all, wanted).await
+        {
+            return Ok(archive);
         }
         for archive in all {
             let catalog = Catalog::load(&archive).await?;
@@ -463,7 +483,7 @@ impl Store {
                 choices += &format!("\n({:x} has not finished its first full backup)", archive.cluster);
             }
             for one in catalog.timelines() {
-                if Some(one.id) == timeline {
+                if Some(one.id) == wanted.timeline {
                     matching.push(archive.clone());
                 }
                 for (from, to) in one.ranges(&catalog.known_defects(&one)) {

@@ -13,6 +13,7 @@
 //! | `output/` | output formats, one file each |
 //! | `migrate/` | `cairn migrate cluster` and `finish`, which etcdctl does not have |
 //! | `inspect/` | `cairn status`, `log`, `undo` and the other commands for operators, likewise |
+//! | `relatives` | which backups belong to a cluster whose ID a restore has changed |
 //! | the others | the commands, a file for each family, such as `kv` or `member` |
 #![forbid(unsafe_code)]
 
@@ -40,6 +41,7 @@ mod migrate;
 mod mirror;
 mod output;
 mod password;
+mod relatives;
 mod role;
 mod signals;
 mod snapshot;
@@ -59,3 +61,4 @@ pub use inspect::sheet::readable;
 pub use inspect::{CLIENTS, CONNECTION};
 pub use migrate::{MIGRATE_CLUSTER, MIGRATE_FINISH};
 pub use output::table;
+pub use relatives::{Relative, Relatives};

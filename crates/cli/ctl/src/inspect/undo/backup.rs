@@ -19,6 +19,7 @@ use crate::inspect::cluster::{Cluster, failure};
 use crate::inspect::landmark::{self, Landmark};
 use crate::inspect::moment::{self, Moment, Typed};
 use crate::inspect::{shell, spelled};
+use crate::relatives::Relatives;
 
 /// A range of keys as a backup has it.
 pub(super) struct Backup {
@@ -48,7 +49,7 @@ impl Backup {
                 "--from-backup needs the backups' location in --backup-url or ETCD_BACKUP_URL",
             ));
         }
-        // The backups of another cluster are only used if it is named.
+        // The backups of another cluster are only used if it is named, or if this one has replaced it.
         let named = call.flags.text("backup-cluster");
         let id = match named {
             "" => cluster.id,
@@ -66,10 +67,16 @@ impl Backup {
         // The URL of a proxy can have a password, and printed commands end up in logs.
         let is_secret =
             url.splitn(3, ':').nth(2).is_some_and(|rest| rest.contains('@')) || url.contains("%40");
+        let wanted = Wanted { timeline, until };
+        let mut source = Source { url: url.clone(), key_file: key_file.clone(), cluster: id };
+        if named.is_empty() {
+            source.follow(wanted).await;
+        }
+        let id = source.cluster;
+        let named = if id == cluster.id { named.to_owned() } else { format!("{id:x}") };
         let place = if is_secret { String::new() } else { format!(" at {url}") };
         eprintln!("Reading the backups of cluster {id:x}{place}");
-        let source = Source { url: url.clone(), key_file: key_file.clone(), cluster: id };
-        let (found, pairs) = source.read_on_thread(Wanted { timeline, until }, range).await?;
+        let (found, pairs) = source.read_on_thread(wanted, range).await?;
         let (revision, timeline) = (found.moment.revision, found.timeline.to_string());
         match moment {
             Moment::Time(time) => to.echo(time, &format!("revision {revision}")),
@@ -83,7 +90,7 @@ impl Backup {
         let given = [
             ("backup-url", if is_secret { "" } else { url.as_str() }),
             ("key-file", &key_file),
-            ("backup-cluster", named),
+            ("backup-cluster", &named),
             ("timeline", &timeline),
         ];
         let given = given.into_iter().filter(|(_, value)| !value.is_empty());
@@ -171,6 +178,28 @@ struct Source {
 }
 
 impl Source {
+    /// Changes to the ID that the cluster had before a restore, if only that has the wanted state.
+    async fn follow(&mut self, wanted: Wanted) {
+        // Reading reports these errors.
+        let Ok(root) = Objects::open(&self.url, &tls::Client::default()) else { return };
+        let Ok(keys) = Keys::read(&self.key_file) else { return };
+        let own = self.cluster;
+        let having = Relatives::load(&root, &keys).await.having(own, wanted);
+        if having.is_empty() || having.contains(&own) {
+            return;
+        }
+        let all = Relatives::settled(&root, &keys, own).await;
+        match all.follow(own, wanted).filter(|_| all.successor(own) == Some(own)) {
+            Some(earlier) => {
+                eprintln!("This state is from before a restore, when the cluster had the ID {earlier:x}.");
+                self.cluster = earlier;
+            }
+            None => having
+                .iter()
+                .for_each(|id| eprintln!("A related cluster has this moment: --backup-cluster {id:x}")),
+        }
+    }
+
     /// Runs [`Source::read`] on a thread with the stack that the replay of deeply nested transactions needs.
     async fn read_on_thread(
         self,

@@ -1,0 +1,210 @@
+//! The timelines of all clusters at one URL. A restore with other members changes the cluster ID, so one cluster may have several.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use backup::{Archive, Catalog, Id, Keys, Moment, Objects, Until, Wanted, unix_time};
+
+/// Within so many seconds, a running leader writes its next manifest.
+const HEARTBEAT: i64 = 25;
+
+/// One timeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Relative {
+    /// The ID of its cluster.
+    pub cluster: u64,
+    /// Its own ID.
+    pub timeline: Id,
+    /// Its first state.
+    begin: Moment,
+    /// Its last state.
+    pub end: Moment,
+    /// The timeline that it was restored from.
+    parent: Option<Id>,
+    /// When it was last written, by the bucket's clock.
+    written: i64,
+    /// True if it was retired, or written at the same time as another timeline.
+    may_be_copy: bool,
+}
+
+/// All timelines, the oldest of each cluster first.
+pub struct Relatives {
+    timelines: Vec<Relative>,
+    /// Includes timelines that have no backup yet.
+    pub highest_revision: i64,
+    /// The highest Raft term in any backup.
+    pub highest_term: u64,
+}
+
+impl Relatives {
+    /// Backups of other clusters that cannot be read are reported, but prevent no restore.
+    pub async fn load(root: &Objects, keys: &Keys) -> Relatives {
+        let report =
+            |error: &backup::Error| eprintln!("cannot read the backups of all clusters at this URL: {error}");
+        let (mut all, mut highest_revision, mut highest_term) = (Vec::new(), 0, 0);
+        for archive in Archive::all(root, keys).await.inspect_err(report).unwrap_or_default() {
+            let catalog = Catalog::load(&archive).await.inspect_err(report).unwrap_or_default();
+            highest_revision = catalog.highest_revision().max(highest_revision);
+            highest_term = catalog.highest_term().max(highest_term);
+            all.extend(catalog.timelines().iter().map(|timeline| Relative {
+                cluster: archive.cluster,
+                timeline: timeline.id,
+                begin: timeline.manifests().next().unwrap_or(timeline.newest()).full.moment(),
+                end: timeline.last(),
+                parent: timeline.newest().parent.map(|parent| parent.timeline),
+                written: catalog.written_at(timeline),
+                may_be_copy: timeline.is_retired || timeline.has_rival,
+            }));
+        }
+        Relatives { timelines: all, highest_revision, highest_term }
+    }
+
+    /// As [`Relatives::load`]. A copy of `cluster` that has just started looks like its successor until the original writes again,
+    /// so this waits for that.
+    pub async fn settled(root: &Objects, keys: &Keys, cluster: u64) -> Relatives {
+        let all = Relatives::load(root, keys).await;
+        let Some(successor) = all.successor(cluster) else { return all };
+        let earlier = all.related(cluster).filter(|one| one.cluster != successor);
+        let written = earlier.map(|one| one.written).max().unwrap_or(0);
+        let left @ 1.. = (written + HEARTBEAT - unix_time()).min(HEARTBEAT) else { return all };
+        eprintln!(
+            "cluster {successor:x} was just restored; waiting {left} s to see whether the original is running"
+        );
+        tokio::time::sleep(Duration::from_secs(left.unsigned_abs())).await;
+        Relatives::load(root, keys).await
+    }
+
+    /// The IDs that restores connect with this one, and itself.
+    pub fn family(&self, cluster: u64) -> BTreeSet<u64> {
+        let mut family = BTreeSet::from([cluster]);
+        let is_parent = |parent: &Relative, child: &Relative| child.parent == Some(parent.timeline);
+        while let Some(next) = self.timelines.iter().find(|one| {
+            let mut known = self.timelines.iter().filter(|known| family.contains(&known.cluster));
+            !family.contains(&one.cluster)
+                && known.any(|known| is_parent(known, one) || is_parent(one, known))
+        }) {
+            family.insert(next.cluster);
+        }
+        family
+    }
+
+    fn related(&self, cluster: u64) -> impl Iterator<Item = &Relative> {
+        let family = self.family(cluster);
+        self.timelines.iter().filter(move |one| family.contains(&one.cluster))
+    }
+
+    /// The ID under which a cluster lives on: that of the restore which began after all its other IDs had stopped writing.
+    pub fn successor(&self, cluster: u64) -> Option<u64> {
+        let has_ended =
+            |old: &Relative, new: &Relative| old.end.time <= new.begin.time && old.written <= new.written;
+        let is_last = |new: &&Relative| {
+            self.related(cluster).all(|old| old.cluster == new.cluster || has_ended(old, new))
+        };
+        let restored = self.related(cluster).filter(|one| one.parent.is_some() && !one.may_be_copy);
+        only(restored.filter(is_last).map(|one| one.cluster).collect())
+    }
+
+    /// The IDs of a cluster that have the wanted timeline or moment.
+    pub fn having(&self, cluster: u64, wanted: Wanted) -> BTreeSet<u64> {
+        let has = |one: &&Relative| match (wanted.timeline, wanted.until) {
+            (Some(timeline), _) => one.timeline == timeline,
+            (None, Until::Revision(revision)) => (one.begin.revision..=one.end.revision).contains(&revision),
+            (None, Until::Time(time)) => (one.begin.time..=one.end.time).contains(&time),
+            (None, Until::Newest | Until::Entry(_)) => false,
+        };
+        self.related(cluster).filter(has).map(|one| one.cluster).collect()
+    }
+
+    /// The ID that has the wanted state, or else the successor. None if the operator must choose.
+    pub fn follow(&self, cluster: u64, wanted: Wanted) -> Option<u64> {
+        let successor = self.successor(cluster)?;
+        let having = self.having(cluster, wanted);
+        if having.is_empty() { Some(successor) } else { only(having) }
+    }
+
+    /// The newest state with data, apart from the timeline `found`, among the clusters that restores connect with `cluster`.
+    pub fn alternative(&self, cluster: u64, found: Id) -> Option<Relative> {
+        let family = self.family(cluster);
+        let is_candidate = |one: &&Relative| {
+            family.contains(&one.cluster)
+                && (one.cluster, one.timeline) != (cluster, found)
+                && one.end.revision > 1
+                && !one.may_be_copy
+        };
+        self.timelines.iter().filter(is_candidate).max_by_key(|one| (one.written, one.end.revision)).copied()
+    }
+}
+
+fn only(mut clusters: BTreeSet<u64>) -> Option<u64> {
+    clusters.pop_first().filter(|_| clusters.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    /// The timeline of a cluster, whose revisions equal its times.
+    fn span(cluster: u64, parent: Option<u64>, begin: i64, end: i64) -> Relative {
+        let id = |number: u64| number.to_string().parse::<Id>().unwrap();
+        let [begin, end] = [begin, end].map(|time| Moment { time, index: 9, revision: time });
+        Relative {
+            cluster,
+            timeline: id(cluster),
+            begin,
+            end,
+            parent: parent.map(id),
+            written: end.time,
+            may_be_copy: false,
+        }
+    }
+
+    #[test]
+    fn a_restore_is_followed_only_if_it_has_replaced_the_cluster() {
+        let follow = |later: &[Relative], until: Until| {
+            let timelines = [&[span(1, None, 0, 10)][..], later].concat();
+            Relatives { timelines, highest_revision: 0, highest_term: 0 }.follow(1, until.into())
+        };
+        for parent in [1, 2] {
+            let twice = [span(2, Some(1), 12, 20), span(3, Some(parent), 20, 30)];
+            assert_eq!(follow(&twice, Until::Newest), Some(3));
+            assert_eq!(follow(&twice, Until::Time(5)), Some(1));
+            assert_eq!(follow(&twice, Until::Revision(15)), Some(2));
+            assert_eq!(follow(&twice, Until::Revision(20)), None);
+        }
+        // A copy that ran beside the original, two copies, and a stranger.
+        assert_eq!(follow(&[span(2, Some(1), 8, 20)], Until::Newest), None);
+        assert_eq!(follow(&[span(2, Some(1), 12, 20), span(3, Some(1), 15, 30)], Until::Newest), None);
+        assert_eq!(follow(&[span(2, None, 12, 20)], Until::Newest), None);
+    }
+
+    #[test]
+    fn the_alternative_is_the_newest_timeline_with_data_under_any_id_of_the_cluster() {
+        let id = |number: u64| number.to_string().parse::<Id>().unwrap();
+        let timeline = |cluster, number: u64, parent: Option<u64>, revision| Relative {
+            cluster,
+            timeline: id(number),
+            begin: Moment::default(),
+            end: Moment { time: 0, index: 9, revision },
+            parent: parent.map(id),
+            written: number.cast_signed(),
+            may_be_copy: number == 6,
+        };
+        // Restored under another ID, twice started empty, a cluster that has nothing to do with it, and a retired copy.
+        let timelines = [
+            timeline(1, 1, None, 5),
+            timeline(2, 2, Some(1), 90),
+            timeline(1, 3, None, 1),
+            timeline(1, 4, None, 1),
+        ];
+        let all = Relatives {
+            highest_revision: 700,
+            highest_term: 2,
+            timelines: [&timelines[..], &[timeline(3, 5, None, 700), timeline(1, 6, None, 80)]].concat(),
+        };
+        assert_eq!(all.alternative(1, id(4)), Some(timelines[1]));
+        assert_eq!(all.alternative(2, id(2)), Some(timelines[0]));
+        assert_eq!(all.alternative(3, id(5)), None);
+    }
+}
