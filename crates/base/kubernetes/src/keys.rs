@@ -91,6 +91,21 @@ impl<'a> Path<'a> {
         ANYWHERE.iter().find_map(by_its_end).or(given)
     }
 
+    /// The prefix of all objects of this resource.
+    pub fn folder(&self) -> Vec<u8> {
+        let folder = match FOLDERS.iter().find(|(_, resource)| *resource == self.resource) {
+            _ if !self.group.is_empty() => format!("{}/{}/", self.group, self.resource),
+            Some((renamed, _)) => (*renamed).to_owned(),
+            None => format!("{}/", self.resource),
+        };
+        [self.root, folder.as_bytes()].concat()
+    }
+
+    /// Whether the object is of one of these built-in resources.
+    pub fn is_one_of(&self, resources: &[&str]) -> bool {
+        self.group.is_empty() && resources.contains(&self.resource)
+    }
+
     /// Whether the object is a Namespace.
     pub fn is_namespace(&self) -> bool {
         (self.group, self.resource) == ("", "namespaces")
@@ -98,7 +113,7 @@ impl<'a> Path<'a> {
 
     /// Whether the object is a Lease, or the record by which an API server announces itself.
     pub fn is_lease(&self) -> bool {
-        self.group.is_empty() && LEASES.contains(&self.resource)
+        self.is_one_of(&LEASES)
     }
 
     /// Whether the object is an Event.

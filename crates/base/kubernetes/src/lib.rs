@@ -5,15 +5,19 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | `compression` | unpacks compressed values |
 //! | `wire` | splits a protobuf message into fields |
 //! | `schema` | field names and types, from the generated table `fields.txt` |
 //! | `decode` | protobuf and schema to a JSON tree; unknown fields keep their numbers |
 //! | `mask` | hides the contents of Secrets |
 //! | `yaml` | prints the tree |
 //! | `keys` | splits keys, and selects them by namespace and kind |
+//! | `container` | Namespaces and definitions, and the keys of their objects |
 //!
 //! Values come from clients, so any bytes are accepted, and the output has no control characters except line breaks.
 
+mod compression;
+mod container;
 mod decode;
 mod keys;
 mod mask;
@@ -23,11 +27,13 @@ mod tests;
 mod wire;
 mod yaml;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value};
 use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline, group_diff_ops};
 
+pub use container::Container;
 pub use keys::{Path, ROOT, Selection};
 
 /// The prefix of a value that the API server has encrypted. The provider's name follows.
@@ -84,6 +90,25 @@ pub struct Owner {
 /// Whether the API server has encrypted a value, which hides its metadata.
 pub fn is_encrypted(value: &[u8]) -> bool {
     value.starts_with(ENCRYPTED)
+}
+
+/// The provider, version and name of the key that encrypts a value, such as `aescbc:v1:key1`. With KMS it is the plugin's name.
+pub fn encryption_key(value: &[u8]) -> Option<&[u8]> {
+    let rest = value.strip_prefix(ENCRYPTED)?;
+    let (end, _) = rest.iter().enumerate().filter(|(_, byte)| **byte == b':').nth(2)?;
+    Some(&rest[..end])
+}
+
+/// What no other Service may have, such as `IP 10.96.0.7` and `node port 30080`. Empty unless the value is a readable Service.
+pub fn service_addresses(value: &[u8]) -> BTreeSet<String> {
+    let Some(Stored::Object(object)) = Stored::parse(value) else { return BTreeSet::new() };
+    let spec = object.get("spec").unwrap_or(&Value::Null);
+    let list = |name: &str| spec[name].as_array().into_iter().flatten();
+    let ips = list("clusterIPs").chain([&spec["clusterIP"]]).filter_map(Value::as_str);
+    let ips = ips.filter(|ip| !["", "None"].contains(ip)).map(|ip| format!("IP {ip}"));
+    let ports = list("ports").map(|port| &port["nodePort"]).chain([&spec["healthCheckNodePort"]]);
+    let ports = ports.filter_map(Value::as_i64).filter(|port| *port != 0);
+    ips.chain(ports.map(|port| format!("node port {port}"))).collect()
 }
 
 /// The metadata of a stored value. None if it is not a Kubernetes object, or encrypted.
@@ -170,6 +195,17 @@ impl<'a> Stored<'a> {
         if let Some(rest) = value.strip_prefix(ENCRYPTED) {
             return Some(Self::Encrypted(rest));
         }
+        if !value.starts_with(compression::MAGIC) {
+            return Self::parse_plain(value);
+        }
+        let plain = compression::unpack(value).unwrap_or_default();
+        match Stored::parse_plain(&plain) {
+            Some(Stored::Object(object)) => Some(Self::Object(object)),
+            _ => Some(Self::Damaged(value)),
+        }
+    }
+
+    fn parse_plain(value: &'a [u8]) -> Option<Self> {
         let object = match value.strip_prefix(decode::MAGIC) {
             Some(envelope) => decode::object(envelope),
             None => serde_json::from_slice(value).ok(),

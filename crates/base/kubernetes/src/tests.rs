@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
+use std::io::Read as _;
 use std::path::PathBuf;
 
 use serde_json::json;
@@ -219,4 +220,62 @@ fn corrupted_and_deeply_nested_values_render_without_control_characters() {
     }
     let nested = (0..5_000).fold(Vec::new(), |inner, _| field(2, &[&inner]));
     check(&stored("a/v1", "A", &[&nested]));
+}
+
+fn frame(algorithm: u8, body: &[u8]) -> Vec<u8> {
+    let head = [0, b'k', b'8', b's', algorithm];
+    let checksum = crc32c::crc32c(&[&head[..], body].concat());
+    [&head[..], &checksum.to_le_bytes()[..], body].concat()
+}
+
+/// A frame that declares `length`, which is below 2 MiB.
+fn deflated(plain: &[u8], length: usize) -> Vec<u8> {
+    let mut body = vec![length as u8 | 0x80, (length >> 7) as u8 | 0x80, (length >> 14) as u8];
+    flate2::read::DeflateEncoder::new(plain, flate2::Compression::fast()).read_to_end(&mut body).unwrap();
+    frame(1, &body)
+}
+
+#[test]
+fn a_compressed_object_reads_like_the_plain_one() {
+    for path in samples().into_iter().flat_map(|path| [path.with_extension("json"), path]) {
+        let plain = std::fs::read(&path).unwrap();
+        let Some(expected) = render(&plain, Show::default()) else { continue };
+        for value in [deflated(&plain, plain.len()), frame(0, &plain)] {
+            assert_eq!(render(&value, Show::default()).as_ref(), Some(&expected), "{}", path.display());
+            assert_eq!(metadata(&value), metadata(&plain));
+        }
+    }
+}
+
+#[test]
+fn a_frame_that_the_api_server_would_refuse_is_hidden() {
+    let plain = stored("v1", "Secret", &[&named("db"), &entry(2, "password", "made-up")]);
+    let good = deflated(&plain, plain.len());
+    let mut refused = vec![frame(2, &plain), frame(0, &good)];
+    refused.extend([0, plain.len() - 1, plain.len() + 1].map(|length| deflated(&plain, length)));
+    for at in 4..good.len() {
+        let mut flipped = good.clone();
+        flipped[at] ^= 1;
+        refused.extend([flipped, good[..at].to_vec(), frame(1, &good[9..at.max(9)])]);
+    }
+    for value in refused {
+        assert!(yaml(&value).starts_with("# A damaged"), "{value:?}");
+    }
+    for (length, fits) in [(1_507_328, true), (1_507_329, false)] {
+        assert_eq!(compression::unpack(&deflated(&vec![0; length], length)).is_some(), fits);
+    }
+}
+
+#[test]
+fn addresses_and_encryption_keys_are_read_from_values() {
+    let all = service_addresses(include_bytes!("../tests/data/core.v1.Service.pb"));
+    assert_eq!(
+        Vec::from_iter(all),
+        ["IP clusterIPValue", "IP clusterIPsValue", "node port 12", "node port 5"]
+    );
+    let spec = json!({"clusterIP": "None", "ports": [{"nodePort": 0}, 7]});
+    let headless = json!({"apiVersion": "v1", "kind": "Service", "metadata": {}, "spec": spec});
+    assert!(service_addresses(headless.to_string().as_bytes()).is_empty());
+    assert_eq!(encryption_key(b"k8s:enc:aescbc:v1:key1:\xff:a"), Some(&b"aescbc:v1:key1"[..]));
+    assert_eq!(encryption_key(b"k8s:enc:aescbc:"), None);
 }

@@ -29,7 +29,7 @@ pub(crate) fn fields(mut rest: &[u8]) -> Option<Vec<(u32, Wire<'_>)>> {
     Some(fields)
 }
 
-fn varint(rest: &mut &[u8]) -> Option<u64> {
+pub(crate) fn varint(rest: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
         let byte = *rest.split_off_first()?;

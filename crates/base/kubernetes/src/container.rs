@@ -1,0 +1,109 @@
+//! Namespaces and CustomResourceDefinitions: the objects whose deletion deletes other objects first.
+
+use crate::Path;
+
+const NAMESPACES: &str = "namespaces/";
+const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions/";
+
+/// The built-in groups that appear in keys. They have no definitions.
+const BUILT_IN: [&str; 2] = ["apiextensions.k8s.io", "apiregistration.k8s.io"];
+
+/// A Namespace or a CustomResourceDefinition.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Container {
+    /// The API server's `--etcd-prefix`, with a slash at its end.
+    pub root: Vec<u8>,
+    /// False for a definition.
+    pub is_namespace: bool,
+    /// Such as `shop` or `widgets.example.com`.
+    pub name: String,
+}
+
+impl Container {
+    /// The Namespace with this name.
+    pub fn namespace(root: &[u8], name: &str) -> Container {
+        Container { root: root.to_vec(), is_namespace: true, name: name.to_owned() }
+    }
+
+    /// The definition with this name.
+    pub fn definition(root: &[u8], name: &str) -> Container {
+        Container { root: root.to_vec(), is_namespace: false, name: name.to_owned() }
+    }
+
+    /// The container that a key names by its end. Only the caller can know whether the rest is a root.
+    pub fn at(key: &[u8]) -> Option<Container> {
+        let (folder, name) = key.split_at(key.iter().rposition(|byte| *byte == b'/')? + 1);
+        let name = str::from_utf8(name).ok()?;
+        let root = |end: &str| folder.strip_suffix(end.as_bytes()).filter(|root| root.ends_with(b"/"));
+        let namespace = root(NAMESPACES).map(|root| Container::namespace(root, name));
+        namespace.or_else(|| root(DEFINITIONS).map(|root| Container::definition(root, name)))
+    }
+
+    /// The containers that an object needs: its Namespace and its definition, if it has them.
+    pub fn around(path: &Path<'_>) -> Vec<Container> {
+        let mut all = Vec::new();
+        if !path.namespace.is_empty() {
+            all.push(Container::namespace(path.root, path.namespace));
+        }
+        if !path.group.is_empty() && !BUILT_IN.contains(&path.group) {
+            all.push(Container::definition(path.root, &format!("{}.{}", path.resource, path.group)));
+        }
+        all
+    }
+
+    /// Its own key.
+    pub fn key(&self) -> Vec<u8> {
+        let folder = if self.is_namespace { NAMESPACES } else { DEFINITIONS };
+        self.below_root(&format!("{folder}{}", self.name))
+    }
+
+    /// The longest prefix that all its objects have.
+    pub fn prefix(&self) -> Vec<u8> {
+        match self.name.split_once('.').filter(|_| !self.is_namespace) {
+            Some((resource, group)) => self.below_root(&format!("{group}/{resource}/")),
+            None => self.root.clone(),
+        }
+    }
+
+    /// Whether a key is that of one of its objects.
+    pub fn holds(&self, key: &[u8]) -> bool {
+        Path::parse(&self.root, key).is_some_and(|path| Container::around(&path).contains(self))
+    }
+
+    /// The key of a Namespace's default ServiceAccount. Kubernetes recreates that unless the Namespace is terminating.
+    pub fn default_account(&self) -> Option<Vec<u8>> {
+        self.is_namespace.then(|| self.below_root(&format!("serviceaccounts/{}/default", self.name)))
+    }
+
+    fn below_root(&self, rest: &str) -> Vec<u8> {
+        [&self.root[..], rest.as_bytes()].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_holds_its_objects_and_no_others() {
+        let shop = Container::namespace(b"/a/b/", "shop");
+        let widgets = Container::definition(b"/a/b/", "widgets.example.com");
+        for (key, expected) in [
+            ("/a/b/secrets/shop/db", [true, false]),
+            ("/a/b/example.com/widgets/shop/one", [true, true]),
+            ("/a/b/example.com/widgets/shop", [false, true]),
+            ("/a/b/example.com/widgetsets/shopping/one", [false, false]),
+            ("/a/b/namespaces/shop", [false, false]),
+            ("/a/secrets/shop/db", [false, false]),
+        ] {
+            assert_eq!([&shop, &widgets].map(|one| one.holds(key.as_bytes())), expected, "{key}");
+        }
+        assert_eq!(widgets.prefix(), b"/a/b/example.com/widgets/");
+        for one in [shop, widgets] {
+            let key = one.key();
+            assert!(Container::around(&Path::parse(&one.root, &key).expect("a path")).is_empty());
+            assert_eq!(Container::at(&key), Some(one));
+        }
+        assert_eq!(Container::at(b"/a/subnamespaces/shop"), None);
+    }
+}
