@@ -40,5 +40,6 @@ mod tenants;
 mod tls;
 mod trial;
 mod undo;
+mod undo_kubernetes;
 mod upgrade;
 mod watches;

@@ -635,7 +635,7 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
     };
     assert_eq!(entries("--deletions")?, 4);
     ensure!(
-        cairn(&format!("undo --kind pvc --to {good}"))?.err.contains("shop is deleted, and is not selected")
+        cairn(&format!("undo --kind pvc --to {good}"))?.out.contains("shop is deleted, and is not selected")
     );
     ensure!(cairn(&format!("undo --namespace shop --to {}", marked + 4))?.err.contains("already deleted"));
     assert_eq!(entries("--namespace shop --kind Service,widgets.example.com")?, 4);
@@ -646,7 +646,9 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
     let all = cairn(&format!("undo /registry/ --to {good}"))?.ok()?;
     ensure!(all.contains("1 Lease or Event is left alone") && !all.contains(LEASE), "{all}");
 
-    let claim = run(&printed_after(&cairn(&format!("log {CLAIM}"))?.ok()?, "undo: ")?)?.ok()?;
+    let line = printed_after(&cairn(&format!("log {CLAIM}"))?.ok()?, "undo: ")?;
+    run(&line)?.fails_with("unable to use 1 object")?;
+    let claim = run(&format!("{line} --force"))?.ok()?;
     assert_eq!(registry(client).await?[CLAIM], object(false));
     run(&printed_after(&claim, "To undo this undo: ")?)?.ok()?;
     let plan = run(&printed_after(&cairn(&format!("log {NAMESPACE}"))?.ok()?, "undo: ")?)?.ok()?;
@@ -658,7 +660,7 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
     client.compact(marked, None).await?;
     cairn(&format!("undo {CLAIM} --to {marked} --yes"))?.fails_with("Kubernetes would delete it again")?;
     assert_eq!(count(client, CLAIM).await?, 0);
-    cairn(&format!("undo {CLAIM} --to {marked} --yes --overwrite {CLAIM}"))?.ok()?;
+    cairn(&format!("undo {CLAIM} --to {marked} --yes --force --overwrite {CLAIM}"))?.ok()?;
     assert_eq!(registry(client).await?[CLAIM], object(true));
     Ok(())
 }
@@ -701,7 +703,7 @@ async fn an_undo_outlasts_a_deletion_that_is_under_way() -> Result<()> {
     }
     put(client, NAMESPACE, &object(true)).await?;
     client.delete(early.as_str(), None).await?;
-    let alone = cairn(&format!("undo --kind secrets --to {good}"))?.ok()?;
+    let alone = cairn(&format!("undo --kind secrets --to {good} --force"))?.ok()?;
     ensure!(alone.contains(&format!("will be deleted again with {NAMESPACE}")), "{alone}");
     let plan = cairn("undo --namespace shop")?.ok()?;
     ensure!(plan.contains("1 would be put back, 1 changed") && !plan.contains("again"), "{plan}");
@@ -725,7 +727,7 @@ async fn an_undo_outlasts_a_deletion_that_is_under_way() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deleted_owner_and_misspelled_names_get_a_warning() -> Result<()> {
+async fn a_deleted_owner_is_refused_and_misspelled_names_get_a_warning() -> Result<()> {
     const OWNER: &str = "/registry/example.com/widgets/shop/one";
     const DEPENDENT: &str = "/registry/configmaps/shop/one";
     let directory = tempfile::tempdir()?;
@@ -737,9 +739,10 @@ async fn a_deleted_owner_and_misspelled_names_get_a_warning() -> Result<()> {
     let dependent = object(false).replace(r#""name":"a""#, &format!(r#""ownerReferences":[{reference}]"#));
     let good = put(client, DEPENDENT, &dependent).await?;
     let is_doomed = |selection: &str| {
-        let plan = cairn(&format!("undo {selection} --to {good}"))?.ok()?;
+        let Ran { code, out: plan, .. } = cairn(&format!("undo {selection} --to {good}"))?;
         ensure!(plan.contains(&format!("put back     {DEPENDENT}")), "{plan}");
-        Ok(plan.contains(&format!("will be deleted again with {OWNER}")))
+        assert_eq!(code == 1, plan.contains(&format!("will be deleted again with {OWNER}")), "{plan}");
+        Ok(code == 1)
     };
     client.delete(DEPENDENT, None).await?;
     ensure!(!is_doomed("--kind cm")?);

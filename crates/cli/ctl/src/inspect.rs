@@ -8,7 +8,7 @@
 //! | `landmark` | recognizes the cluster's history on a new connection |
 //! | `twins` | tells apart clusters that have the same IDs |
 //! | `moment` | revisions and times in flags |
-//! | `scope` | the keys that a prefix, `--namespace`, `--kind` and `--exclude` name |
+//! | `scope`, `roots` | the keys that a prefix and the selecting flags name; an API server's `--etcd-prefix` |
 //! | `sheet`, `shell` | prints tables, keys and sizes; prints commands for pasting |
 //! | `plan`, `quota`, `consent`, `write`, `revisions` | plans changes to keys, checks their size, asks, writes them, and records when |
 //! | `keys` | `put`, `del`, `watch`, `ls`, `export` and `import` |
@@ -42,6 +42,7 @@ mod promote;
 mod quota;
 mod replicas;
 mod revisions;
+mod roots;
 mod scope;
 pub(crate) mod sheet;
 mod shell;
@@ -91,6 +92,7 @@ fn spelled(flags: &Flags, name: &'static str) -> &'static str {
     earlier.filter(|_| !flags.is_given(name)).map_or(name, |(_, earlier)| earlier)
 }
 
+const TENANT: Flag = text("tenant", "only the keys of this tenant; no prefix is needed then");
 const NAMESPACE: Flag = text("namespace", "only this Kubernetes namespace and the objects in it");
 const KIND: Flag = flag(
     "kind",
@@ -162,11 +164,14 @@ const DIFF: &str = r#"Shows the keys under a prefix that differ between two revi
 
 const UNDO: &str = r#"Restores all keys under a prefix to their state at a revision or time.
 
-With --namespace or --kind, the prefix is Kubernetes' --etcd-prefix, /registry/
-by default. --namespace without --to undoes the deletion of that namespace.
-Deleted objects come back as they were before their deletion began. If the
-namespace is still terminating, the command waits until Kubernetes has deleted
-nothing for 10 seconds, and also puts back what was deleted meanwhile.
+With --namespace, --crd or --kind, the prefix is Kubernetes' --etcd-prefix,
+/registry/ by default. Without --to, --namespace and --crd undo that deletion.
+Deleted objects come back as they were before their deletion began. If it is
+still under way, the command waits until Kubernetes has deleted nothing for 10
+seconds, and also puts back what was deleted meanwhile.
+
+If Kubernetes may be unable to use an object, the plan says why, and nothing is
+written without --force.
 
 On a terminal it shows the plan and asks. Otherwise it needs --yes; without it,
 it prints the plan and the command that writes it. An interrupted undo prints
@@ -189,7 +194,7 @@ Each key changes atomically. 128 keys or more need several transactions, so
 clients can see some of them before the rest."#;
 
 const UNDO_EXAMPLE: &str = r#"  cairn undo --namespace shop
-  cairn undo /tenant-prefix/ --namespace shop
+  cairn undo --tenant blue --crd widgets.example.com
   cairn undo --namespace shop --kind secrets --to "2 minutes ago"
   cairn undo /shop/ --to 1234 --yes
   cairn undo /shop/ --to yesterday --backup-url s3://bucket/path"#;
@@ -330,6 +335,7 @@ pub static CLIENTS: &[Command] = &[
             ),
             short('f', switch("follow", "print the oldest first, and wait for new changes")),
             switch("deletions", "only revisions that deleted a key"),
+            TENANT,
             NAMESPACE,
             KIND,
             EXCLUDE,
@@ -376,6 +382,7 @@ pub static CLIENTS: &[Command] = &[
         flags: &[
             text("from", AT),
             text("to", "the later revision or time (default: now)"),
+            TENANT,
             NAMESPACE,
             KIND,
             EXCLUDE,
@@ -395,11 +402,14 @@ pub static CLIENTS: &[Command] = &[
         example: UNDO_EXAMPLE,
         flags: &[
             text("to", AT),
+            TENANT,
             NAMESPACE,
+            text("crd", "only this CustomResourceDefinition and its objects"),
             KIND,
             EXCLUDE,
             EXACT,
             switch("yes", "write without asking"),
+            switch("force", "also write objects that Kubernetes may be unable to use"),
             switch("dry-run", "only print the plan, also on a terminal"),
             text("seen", "the revision or time at which the plan was made; later writes stay").hidden(),
             text("plan", "the checksum of the plan in a printed command; refuses another history").hidden(),

@@ -63,16 +63,18 @@ pub(super) fn key(difference: &Difference) -> Option<&Bytes> {
 }
 
 pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
-    let Some(scope) = Scope::of(&call)? else {
-        return Err(Failure::args("diff needs one prefix, --namespace or --kind; \"\" means all keys"));
+    let Some(mut scope) = Scope::of(&call)? else {
+        return Err(Failure::args(
+            "diff needs one prefix, --tenant, --namespace or --kind; \"\" means all keys",
+        ));
     };
-    let (key, range_end) = scope.range();
     if call.flags.text("from").is_empty() {
         return Err(Failure::args("diff needs --from with a revision or a time"));
     }
     let cluster = Cluster::connect(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "diff")?;
-    scope.check_names(&cluster).await;
+    scope.resolve(&call, &cluster).await?;
+    let (key, range_end) = scope.range();
     let typed = |flag| Typed { flag, text: call.flags.text(flag) };
     let from_revision = typed("from").revision(&cluster).await?;
     let to_revision = if typed("to").text.is_empty() { 0 } else { typed("to").revision(&cluster).await? };

@@ -8,14 +8,14 @@ use api::cairnpb::{Author, LogEntry, LogFilter, LogRequest, LogResponse};
 use api::tenants::is_compaction_counter;
 use bytes::Bytes;
 use go::json_string;
-use kubernetes::{Path, ROOT};
+use kubernetes::{Container, ROOT};
 use when::Time;
 
 use super::cluster::Cluster;
 use super::moment::{self, KEEP_HISTORY, Moment, Typed};
 use super::scope::Scope;
 use super::shell::{self, UndoLine};
-use super::{sheet, tenant};
+use super::{roots, sheet, tenant};
 use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output::{self, line};
@@ -31,12 +31,11 @@ const RECENT: usize = 10;
 const POLL: Duration = Duration::from_millis(250);
 
 pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
-    let Some(scope) = Scope::of(&call)? else {
+    let Some(mut scope) = Scope::of(&call)? else {
         return Err(Failure::args("log accepts one prefix, or none for all keys"));
     };
-    let (key, range_end) = scope.range();
     let follows = call.flags.is_set("follow");
-    if key.is_empty() {
+    if scope.is_exact && scope.prefix.is_empty() {
         return Err(Failure::args("--exact needs a key"));
     }
     if follows && call.flags.is_given("until") {
@@ -44,7 +43,8 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     }
     let cluster = Cluster::connect(&mut call).await?;
     cluster.require_current()?;
-    scope.check_names(&cluster).await;
+    scope.resolve(&call, &cluster).await?;
+    let (key, range_end) = scope.range();
     let typed =
         |flag| Some(Typed { flag, text: call.flags.text(flag) }).filter(|typed| !typed.text.is_empty());
     let since = match typed("since") {
@@ -248,6 +248,12 @@ impl Printer<'_> {
                 format!("{endpoint} runs {lacks}; `diff` and `undo` can select"),
             ));
         }
+        for Container { root, .. } in page.entries.iter().filter_map(deleted_container) {
+            let root = Bytes::from(root);
+            if !self.roots.contains(&root) && roots::is_root(self.cluster, &root).await? {
+                self.roots.push(root);
+            }
+        }
         for name in &page.unreachable {
             if self.unreachable.insert(name.clone()) {
                 eprintln!("Member {name} cannot be asked who made the writes that it served.");
@@ -290,12 +296,11 @@ impl Printer<'_> {
 
     /// The command that undoes an entry. On a terminal it asks first.
     fn undo(&self, entry: &LogEntry) -> Option<String> {
-        // The contents of a namespace were deleted in earlier revisions. `undo` finds the first of them, and shows its plan.
-        if let Some(path) =
-            self.roots.iter().filter_map(|root| Path::parse(root, &entry.prefix)).find(Path::is_namespace)
-            && (entry.deleted, keys(entry)) == (1, 1)
+        // The contents of a container were deleted in earlier revisions. `undo` finds the first of them, and shows its plan.
+        if let Some(container) = deleted_container(entry)
+            && self.roots.iter().any(|root| *root == container.root)
         {
-            let undo = shell::undo_namespace(path.root, path.name);
+            let undo = shell::undo_container(&container);
             return Some(format!("{undo} --to {} {}", entry.revision - 1, self.cluster.flags));
         }
         let line = UndoLine {
@@ -311,6 +316,10 @@ impl Printer<'_> {
         let is_counter = keys(entry) == 1 && is_compaction_counter(&entry.prefix);
         (!entry.only_locks && !is_counter).then(|| line.text(self.cluster))
     }
+}
+
+fn deleted_container(entry: &LogEntry) -> Option<Container> {
+    Container::at(&entry.prefix).filter(|_| (entry.deleted, keys(entry)) == (1, 1))
 }
 
 fn keys(entry: &LogEntry) -> i64 {

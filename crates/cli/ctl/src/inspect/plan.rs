@@ -57,8 +57,6 @@ pub(super) struct Step {
     pub(super) revives: bool,
     /// The revision of the value in `wanted`, if that is from before the object's deletion began.
     pub(super) earlier: Option<i64>,
-    /// The deleted owner or the terminating Namespace because of which Kubernetes will delete it again.
-    pub(super) doomed_by: Option<Bytes>,
     /// Lower stages are written first, and no request has steps of two stages.
     pub(super) stage: usize,
 }
@@ -74,7 +72,6 @@ impl Step {
             loses_lease: false,
             revives: false,
             earlier: None,
-            doomed_by: None,
             stage: 0,
         }
     }

@@ -6,11 +6,14 @@
 //! other history is written to after a reconnect.
 
 mod backup;
+mod beginning;
 mod deletions;
 mod objects;
+mod obstacles;
 mod report;
 mod reverse;
 mod sweep;
+mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +23,7 @@ use api::etcdserverpb::{RangeRequest, StatusRequest};
 use api::undo::PlanSum;
 use bytes::Bytes;
 use go::text;
+use kubernetes::Container;
 
 use self::backup::Backup;
 use super::cluster::{Cluster, failure};
@@ -34,6 +38,7 @@ use crate::command::Call;
 use crate::failure::{ERROR, Failure};
 use crate::output;
 use deletions::Deletions;
+use obstacles::Obstacles;
 use plan::{Action, Rules, Step};
 use revisions::Revisions;
 
@@ -41,14 +46,16 @@ use revisions::Revisions;
 const ROW_OVERHEAD: usize = 64;
 
 pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
-    let Some(scope) = Scope::of(&call)? else {
+    let Some(mut scope) = Scope::of(&call)? else {
         let has_path = call.args.len() > 1 && call.flags.is_set("from-backup");
         let hint =
             if has_path { "--from-backup takes a URL such as file:///path" } else { "\"\" means all keys" };
-        return Err(Failure::args(format!("undo needs one prefix, --namespace or --kind; {hint}")));
+        return Err(Failure::args(format!(
+            "undo needs one prefix, --tenant, --namespace, --crd or --kind; {hint}"
+        )));
     };
     let from_backup = reads_backup(&call);
-    let finds_target = !scope.selection.namespace.is_empty() && !from_backup && !call.flags.is_given("to");
+    let finds_target = scope.container().is_some() && !from_backup && !call.flags.is_given("to");
     if call.flags.text("to").is_empty() && !finds_target {
         return Err(Failure::args("undo needs --to with a revision or a time"));
     }
@@ -64,11 +71,17 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     let cluster = Cluster::connect_to_voter(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "undo")?;
     consent::announce(&cluster).await?;
-    scope.check_names(&cluster).await;
-    let undo = Undo::plan(&call, &cluster, scope, is_json).await?;
+    scope.resolve(&call, &cluster).await?;
+    let mut undo = Undo::plan(&call, &cluster, scope, is_json).await?;
+    undo.check_found().await?;
+    undo.check_obstacles().await?;
     let shown = match consent::obtain(&call, &cluster, is_json, &undo).await? {
         Consent::InAdvance => BTreeMap::new(),
-        Consent::Answered => undo.steps.iter().map(|step| (step.key.clone(), step.action)).collect(),
+        Consent::Answered => {
+            // The answer can take any time.
+            undo.check_obstacles().await?;
+            undo.steps.iter().map(|step| (step.key.clone(), step.action)).collect()
+        }
         Consent::Withheld => return Ok(()),
     };
     undo.run(&shown).await
@@ -100,8 +113,9 @@ struct Undo<'a> {
     rules: Rules,
     /// The keys of `--overwrite`.
     overwritten: BTreeSet<Bytes>,
-    /// The terminating namespaces that the plan makes active again.
-    stopped: BTreeSet<String>,
+    /// The terminating containers that the plan makes active again.
+    stopped: BTreeSet<Container>,
+    obstacles: Obstacles,
     /// Sorted by key while the plan is made, and then in the order of writing.
     steps: Vec<Step>,
 }
@@ -115,17 +129,17 @@ impl<'a> Undo<'a> {
     ) -> Result<Self, Failure> {
         let typed = Typed { flag: "to", text: call.flags.text("to") };
         let (to, backup) = if reads_backup(call) {
-            let backup = objects::read_backup(call, cluster, &scope, typed).await?;
+            let backup = target::in_backups(call, cluster, &scope, typed).await?;
             (backup.revision, Some(backup))
-        } else if typed.text.is_empty() {
-            (objects::namespace_target(cluster, &scope, None).await?, None)
+        } else if let Some(container) = scope.container().filter(|_| typed.text.is_empty()) {
+            (target::in_history(cluster, &container, None).await?, None)
         } else {
             let to = typed.revision(cluster).await?;
             // A printed command keeps its revisions.
-            let can_move = !scope.selection.namespace.is_empty()
-                && !call.flags.is_given("seen")
-                && to <= cluster.revision;
-            (if can_move { objects::namespace_target(cluster, &scope, Some(to)).await? } else { to }, None)
+            match scope.container().filter(|_| !call.flags.is_given("seen") && to <= cluster.revision) {
+                Some(container) => (target::in_history(cluster, &container, Some(to)).await?, None),
+                None => (to, None),
+            }
         };
         // Reading a backup can take long.
         let current = if backup.is_some() { deletions::revision(cluster).await? } else { cluster.revision };
@@ -174,9 +188,10 @@ impl<'a> Undo<'a> {
             rules,
             overwritten,
             stopped,
+            obstacles: Obstacles::default(),
             steps,
         };
-        undo.read_steps(|_, _| true).await?;
+        undo.read_steps(|_| true).await?;
         if is_compacted && !undo.has_given_sum() {
             return Err(undo.outdated(given));
         }
@@ -185,6 +200,8 @@ impl<'a> Undo<'a> {
             undo.written = revisions("written", seen, current)?;
         }
         undo.keep_only().await?;
+        undo.scope.find_roots(cluster, undo.steps.iter().filter_map(|step| step.wanted.as_ref())).await?;
+        undo.stopped.extend(sweep::possibly_stopped(&undo.scope, &undo.steps));
         objects::skip_terminating_versions(undo.history(), &mut undo.steps, &undo.rules).await?;
         undo.mark_later_writes().await?;
         undo.add_overwritten().await?;
@@ -193,10 +210,22 @@ impl<'a> Undo<'a> {
         if is_compacted && undo.steps.iter().any(revives) {
             return Err(undo.outdated(given));
         }
-        objects::mark_doomed(cluster, &undo.scope, &mut undo.steps).await;
+        undo.obstacles = undo.past_obstacles().await?;
         objects::order(&mut undo.steps, &undo.scope);
         quota::make_room(&tenant::known(cluster).await, &mut undo.steps);
         Ok(undo)
+    }
+
+    /// Refuses an empty plan for a container that does not exist, which would look like a success.
+    async fn check_found(&self) -> Result<(), Failure> {
+        if let Some(container) = self.scope.container().filter(|_| self.steps.is_empty())
+            && self.read(&container.key().into(), 0).await?.is_none()
+        {
+            let name = target::title(&container);
+            let why = format!("{name} does not exist, and revision {} has nothing to put back", self.to);
+            return Err(Failure::new(ERROR, format!("nothing was done: {why}")));
+        }
+        Ok(())
     }
 
     /// The cluster, if the wanted versions are from its history.
@@ -231,7 +260,7 @@ impl<'a> Undo<'a> {
     }
 
     /// Plans the selected keys that pass the filter.
-    async fn read_steps(&mut self, filter: impl Fn(&Scope, &Difference) -> bool) -> Result<(), Failure> {
+    async fn read_steps(&mut self, filter: impl Fn(&Difference) -> bool) -> Result<(), Failure> {
         let request = self.request(self.seen, self.to);
         // The landmark covers the whole range, and the plan only the selected keys.
         let mut whole = PlanSum::default();
@@ -241,7 +270,7 @@ impl<'a> Undo<'a> {
                 return;
             }
             landmark::add_difference(&mut self.sum, &difference);
-            if !filter(&self.scope, &difference) {
+            if !filter(&difference) {
                 return;
             }
             self.stopped.extend(sweep::stopped(&self.scope, &difference));
@@ -351,9 +380,7 @@ impl<'a> Undo<'a> {
                 }
                 _ => vec![text::bytes(value)],
             };
-            if let Some(outside) =
-                keys.iter().find(|key| !range.contains(key) || !self.scope.selection.contains(key))
-            {
+            if let Some(outside) = keys.iter().find(|key| !range.contains(key) || !self.scope.contains(key)) {
                 let scope = [vec![sheet::key(&self.scope.prefix)], self.scope.flags()].concat().join(" ");
                 return Err(Failure::args(format!(
                     "--overwrite: {} is outside of {scope}",
@@ -403,9 +430,9 @@ impl<'a> Undo<'a> {
         for step in steps {
             match step.action {
                 Action::AlreadyDone => {}
-                _ if self.is_json => output::text(&report::json(step, &common))?,
+                _ if self.is_json => output::text(&report::json(step, &self.obstacles, &common))?,
                 Action::Spared => {}
-                _ => output::text(&report::plain(step))?,
+                _ => output::text(&report::plain(step, &self.obstacles))?,
             }
         }
         Ok(())
@@ -413,8 +440,9 @@ impl<'a> Undo<'a> {
 
     /// The flags that select the keys and their values, and `--written`.
     fn choices(&self) -> Vec<String> {
-        let switches =
-            ["without-lease", "include-leased"].into_iter().filter(|name| self.call.flags.is_set(name));
+        let switches = ["without-lease", "include-leased", "force"]
+            .into_iter()
+            .filter(|name| self.call.flags.is_set(name));
         let mut flags: Vec<String> = switches.map(|name| format!("--{name}")).collect();
         flags.extend(self.overwritten.iter().map(|key| format!("--overwrite {}", shell::word(key))));
         flags.extend(self.backup.iter().flat_map(|backup| backup.flags.clone()));
@@ -490,6 +518,7 @@ impl Plan for Undo<'_> {
         }
         self.list(steps.into_iter())?;
         self.say(&report::summary(&self.steps, self.to, false))?;
+        self.say(&self.obstacles.summary())?;
         report::shortfall(&self.steps, self.seen)
             .map_or(Ok(()), |keys| self.say(&format!("Not undone: {keys}.\n")))
     }

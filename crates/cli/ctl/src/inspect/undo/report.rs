@@ -3,6 +3,7 @@
 use api::mvccpb::KeyValue;
 use go::json_string;
 
+use super::obstacles::Obstacles;
 use super::plan::{Action, Step};
 use crate::inspect::sheet;
 use crate::output;
@@ -20,9 +21,9 @@ fn verb(action: Action) -> &'static str {
 }
 
 /// Why a key is not written, or what to know before it is.
-fn reason(step: &Step) -> Option<String> {
-    if let Some(other) = step.doomed_by.as_ref().filter(|_| step.action.writes()) {
-        return Some(format!("will be deleted again with {}", sheet::key(other)));
+fn reason(step: &Step, obstacles: &Obstacles) -> Option<String> {
+    if let Some(reason) = obstacles.reason(&step.key).filter(|_| step.action.writes()) {
+        return Some(reason);
     }
     Some(match step.action {
         Action::PutBack | Action::Change if step.loses_lease => "will never expire; may be a lock".to_owned(),
@@ -46,16 +47,17 @@ fn reason(step: &Step) -> Option<String> {
 }
 
 /// The line of a step.
-pub(super) fn plain(step: &Step) -> String {
-    let why = reason(step).map(|why| format!("  ({why})")).unwrap_or_default();
+pub(super) fn plain(step: &Step, obstacles: &Obstacles) -> String {
+    let why = reason(step, obstacles).map(|why| format!("  ({why})")).unwrap_or_default();
     format!("{:<11}  {}{why}\n", verb(step.action), sheet::key(&step.key))
 }
 
 /// The JSON line of a step. `common` has the fields that all lines share.
-pub(super) fn json(step: &Step, common: &str) -> String {
+pub(super) fn json(step: &Step, obstacles: &Obstacles, common: &str) -> String {
     let key = output::message("mvccpb.KeyValue", &KeyValue { key: step.key.clone(), ..KeyValue::default() });
     let key = key.trim_start_matches('{').trim_end_matches('}');
-    let why = reason(step).map(|why| format!(",\"reason\":{}", json_string(&why))).unwrap_or_default();
+    let why =
+        reason(step, obstacles).map(|why| format!(",\"reason\":{}", json_string(&why))).unwrap_or_default();
     format!("{{\"action\":{},{key}{why},{common}}}\n", json_string(verb(step.action)))
 }
 
@@ -78,14 +80,6 @@ pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
     if let lasting @ 1.. = steps.iter().filter(|step| step.action.writes() && step.loses_lease).count() {
         let keys = sheet::count(lasting, "key", "keys");
         text += &format!("{keys} that had a lease will never expire. A lock among them stays locked.\n");
-    }
-    if let doomed @ 1.. = steps.iter().filter(|step| step.action.writes() && step.doomed_by.is_some()).count()
-    {
-        text += &format!(
-            "Kubernetes will delete {} again, because the owner or the namespace is deleted. Undo that deletion instead: \
-             --namespace with an earlier --to includes both.\n",
-            sheet::count(doomed, "object", "objects")
-        );
     }
     if let done @ 1.. = count(steps, Action::AlreadyDone) {
         text += &format!("{} already undone.\n", sheet::count(done, "key was", "keys were"));
