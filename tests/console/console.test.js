@@ -11,7 +11,7 @@ import { join } from 'node:path';
 import { after, before, test } from 'node:test';
 import { chromium } from 'playwright-core';
 import { ALONE, BINARY, base64, cluster, freePorts, replica } from './members.js';
-import { networkPolicy, pod, secret } from './objects.js';
+import { COMPRESSED, networkPolicy, pod, secret } from './objects.js';
 
 /** The longest wait for anything, in milliseconds. Beside other suites on two cores, opening a page can take 20 s. */
 const TIMEOUT = 120_000;
@@ -621,6 +621,19 @@ test('the first screen has the restorable range, and the log finds a deletion am
   assert.match((await entries.locator('code').textContent()) ?? '', /^cairn undo --namespace shop --to 2 /);
   await page.locator('footer code').getByText('--exclude /registry/events/ --deletions').waitFor();
   await pictures(page, 'deletions');
+});
+
+test('a compressed object is shown, and a deleted definition has its own undo command', async (t) => {
+  const [member] = await cluster(t, 1);
+  const definition = '/registry/apiextensions.k8s.io/customresourcedefinitions/widgets.example.com';
+  await member.put('db', COMPRESSED);
+  await member.put(definition, '{}');
+  await member.call('kv/deleterange', { key: base64(definition) });
+  const page = await visit(t);
+  await page.goto(`${member.url}/console/#key:db`);
+  await sees(page, 'token: (hidden, 64 bytes)');
+  await page.goto(`${member.url}/console/#log`);
+  await page.getByText('cairn undo --crd widgets.example.com --to 3').waitFor({ state: 'attached' });
 });
 
 test('damaged data is marked, and a truncated Secret is masked', async (t) => {

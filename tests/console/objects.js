@@ -28,6 +28,12 @@ export function secret(password) {
   return stored('v1', 'Secret', [field(1, [field(1, 'db')]), ...data, field(3, 'Opaque')]);
 }
 
+/** A Secret with a token of 64 bytes, in the frame of Kubernetes 1.38's compression. */
+export const COMPRESSED = Buffer.from(
+  'AGs4cwGYiPbTZcu2KGbg4uFiKjMUYgtOTS5KLREK5GLhYkpJEvLkYi3Jz07NE3KooBAAAA==',
+  'base64',
+);
+
 /**
  * A policy that admits no traffic or, with one empty rule, all.
  * @param {boolean} hasEmptyRule

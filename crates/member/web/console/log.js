@@ -184,11 +184,12 @@ function author({ author, lease, lease_expired }) {
 function undo({ revision, plan = 0, only_locks, lease, deleted }, prefix, total) {
   if (only_locks) return [h('p', { class: 'faint' }, 'These keys belong to locks or elections, which undo skips.')];
   const to = ['--to', String(Number(revision) - 1)];
-  // The contents of a namespace were deleted in earlier revisions, of which `undo` finds the first.
-  const namespace = total === 1 && deleted && /^\/registry\/namespaces\/([^/]+)$/.exec(prefix)?.[1];
+  // The contents of a namespace or definition were deleted in earlier revisions, of which `undo` finds the first.
+  const containers = /^\/registry\/(namespaces|apiextensions\.k8s\.io\/customresourcedefinitions)\/([^/]+)$/;
+  const container = total === 1 && deleted && containers.exec(prefix);
   const bound = ['--seen', revision, '--plan', plan.toString(16).padStart(8, '0')];
-  const command = namespace
-    ? { words: ['cairn', 'undo', '--namespace', namespace, ...to] }
+  const command = container
+    ? { words: ['cairn', 'undo', container[1] === 'namespaces' ? '--namespace' : '--crd', container[2], ...to] }
     : { words: ['cairn', 'undo', ...(total === 1 ? ['--exact'] : []), ...to, ...bound], operands: [prefix] };
   return [
     lease && h('p', {}, LOST_LEASE),

@@ -93,7 +93,7 @@ export async function valueSection(place, versions, signal) {
  * @returns {Promise<Rendered>}
  */
 async function render({ at, set }, version, previous, signal) {
-  const mayBeObject = (/** @type {string} */ bytes) => /^k8s|"apiVersion"|Secret/.test(bytes);
+  const mayBeObject = (/** @type {string} */ bytes) => /^\0?k8s|"apiVersion"|Secret/.test(bytes);
   if (![version, previous].map(bytesOf).some(mayBeObject)) return {};
   const options = { show_secrets: revealed === at, show_managed_fields: set.has('managed') };
   const revision = version.readAt ?? version.revision;
