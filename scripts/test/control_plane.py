@@ -91,14 +91,22 @@ class ControlPlane(Processes):
         try:
             if not self.endpoints:
                 self.start("cairn", self.cairn)
-            servers = f"--etcd-servers={','.join(self.endpoints) or 'http://127.0.0.1:2379'}"
-            flags = [servers, f"--secure-port={self.port}", *API_SERVER.split(), *self.flags]
-            self.start("api-server", self.programs / "kube-apiserver", *flags)
-            eventually(lambda: self.kubectl("get", "--raw=/readyz"))
+            self.start_api_server()
         except BaseException as error:
             self.__exit__(type(error), error, None)
             raise
         return self
+
+    def restart_api_server(self) -> None:
+        self.processes["api-server"].kill()
+        self.processes["api-server"].wait()
+        self.start_api_server()
+
+    def start_api_server(self) -> None:
+        servers = f"--etcd-servers={','.join(self.endpoints) or 'http://127.0.0.1:2379'}"
+        flags = [servers, f"--secure-port={self.port}", *API_SERVER.split(), *self.flags]
+        self.start("api-server", self.programs / "kube-apiserver", *flags)
+        eventually(lambda: self.kubectl("get", "--raw=/readyz"))
 
     def kubectl(self, *arguments: str, stdin: str = "") -> str:
         line = ["--kubeconfig=kubeconfig", "--cache-dir=cache", *arguments]
