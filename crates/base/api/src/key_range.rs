@@ -76,6 +76,22 @@ impl KeyRange {
         }
     }
 
+    /// The keys that are in both ranges.
+    pub fn intersection(&self, other: &KeyRange) -> KeyRange {
+        use KeyRange::{Empty, From, Key, Range};
+        match (self, other) {
+            (Key(key), range) | (range, Key(key)) if range.contains(key) => Key(key.clone()),
+            (Key(_) | Empty, _) | (_, Key(_) | Empty) => Empty,
+            (From(start), From(from)) => From(start.max(from).clone()),
+            (Range { start, end }, From(from)) | (From(from), Range { start, end }) => {
+                KeyRange::range(start.max(from).clone(), end.clone())
+            }
+            (Range { start, end }, Range { start: from, end: to }) => {
+                KeyRange::range(start.max(from).clone(), end.min(to).clone())
+            }
+        }
+    }
+
     /// Whether no key can be in the range.
     pub fn is_empty(&self) -> bool {
         matches!(self, KeyRange::Empty)

@@ -186,6 +186,8 @@ impl Method {
             Usage                => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/usage"]),
             Largest              => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/largest"]),
             Search               => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/search"]),
+            Browse               => (User,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/browse"]),
+            Permissions          => (User,       Short,  LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/permissions"]),
             Members              => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/members"]),
             Render               => (User,       Page,   LEARNER | CONSOLE,                    &["inspect/render"]),
             History              => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/history"]),

@@ -9,6 +9,7 @@
 //! revisions in transactions, and needs nothing from the server that others do not have.
 
 mod advice;
+mod browse;
 mod budget;
 mod cluster;
 mod diff;
@@ -18,6 +19,7 @@ mod overview;
 mod render;
 mod tenant;
 mod top;
+mod ttls;
 
 use std::sync::Arc;
 
@@ -30,7 +32,7 @@ use api::cairnpb::{
 };
 use api::error::Error as Etcd;
 use bytes::Bytes;
-use mvcc::{SearchQuery, Sizes, UsageQuery, VersionsQuery};
+use mvcc::{Scope, SearchQuery, Sizes, UsageQuery, VersionsQuery};
 use server::Member;
 use service::Call;
 use service::flow::Flow;
@@ -39,6 +41,7 @@ use tonic::Status;
 use crate::services::Handlers;
 use crate::status;
 
+pub(crate) use browse::{browse, permissions};
 pub(crate) use cluster::{members, report_to_peers};
 pub(crate) use diff::diff;
 pub(crate) use log::log;
@@ -114,6 +117,7 @@ pub(crate) async fn usage(
     let separator = if separator.is_empty() { Bytes::from_static(b"/") } else { separator };
     let query = UsageQuery {
         prefix: prefix.clone(),
+        scope: Scope::All,
         separator,
         guess_folders,
         depth: depth.max(1) as usize,
@@ -131,7 +135,7 @@ pub(crate) async fn largest(
     call: &Call,
     LargestRequest { prefix, limit, from, children }: LargestRequest,
 ) -> Result<UsageResponse, Status> {
-    let query = SearchQuery { prefix: prefix.clone(), from, limit: self::limit(limit) };
+    let query = SearchQuery { prefix: prefix.clone(), scope: Scope::All, from, limit: self::limit(limit) };
     let store = member.store().clone();
     let read = move || if children { store.largest_children(&query) } else { store.largest_keys(&query) };
     Ok(listing(member, prefix, apart(&flow(member, call), read).await?))
@@ -142,7 +146,7 @@ pub(crate) async fn search(
     call: &Call,
     SearchRequest { prefix, text, limit, from }: SearchRequest,
 ) -> Result<UsageResponse, Status> {
-    let query = SearchQuery { prefix: prefix.clone(), from, limit: self::limit(limit) };
+    let query = SearchQuery { prefix: prefix.clone(), scope: Scope::All, from, limit: self::limit(limit) };
     let store = member.store().clone();
     let found = apart(&flow(member, call), move || store.search(&query, &text)).await?;
     Ok(listing(member, prefix, found))

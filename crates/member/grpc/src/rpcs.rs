@@ -217,6 +217,8 @@ fn call_other<'a>(
         Method::Usage => local!(shared, inspect::usage),
         Method::Largest => local!(shared, inspect::largest),
         Method::Search => local!(shared, inspect::search),
+        Method::Browse => local!(shared, inspect::browse),
+        Method::Permissions => local!(shared, inspect::permissions),
         Method::Members => local!(shared, inspect::members),
         Method::Render => local!(shared, inspect::render),
         Method::History => local!(shared, inspect::history),

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use api::key_range::KeyRange;
 use api::tenants::compaction_counter;
 use api::{Error as Etcd, Method, Requirement};
 use apply::permission::{self, Need};
@@ -59,6 +60,8 @@ fn needs_current_users(host: &impl ServiceHost, method: Method) -> bool {
         _ if method.skips_auth_wait() => false,
         // Authentication may have been enabled since.
         Requirement::Root => true,
+        // It has no read round of its own, so that it also works without a leader.
+        Requirement::User if method == Method::Browse => true,
         Requirement::User => host.shared().auth.is_enabled(),
         Requirement::Open | Requirement::PerRequest => {
             method.service() == Method::AuthEnable.service() && host.shared().auth.is_enabled()
@@ -210,9 +213,19 @@ impl Reader {
         Ok(Self(caller))
     }
 
+    /// Whether the caller has the role `root`, or authentication is disabled.
+    pub fn is_root(&self, host: &impl ServiceHost) -> bool {
+        allow(host, &self.0, &[Need::Root]).is_ok()
+    }
+
+    /// The parts of a range to which the caller has access, in order.
+    pub fn permitted(&self, host: &impl ServiceHost, access: Access, range: &KeyRange) -> Vec<KeyRange> {
+        host.shared().auth.read(|store| store.permitted(&self.0, access, range))
+    }
+
     /// Checks that the caller may read these keys, too.
     pub(crate) fn may_read(&self, host: &impl ServiceHost, keys: &[Bytes]) -> Result<(), Error> {
-        if keys.is_empty() || allow(host, &self.0, &[Need::Root]).is_ok() {
+        if keys.is_empty() || self.is_root(host) {
             return Ok(());
         }
         let needs: Vec<Need<'_>> = keys.iter().map(|key| Need::Keys(Access::Read, key, &[])).collect();
@@ -221,7 +234,7 @@ impl Reader {
 
     /// The caller's floor, if it is above the real compaction and the caller lacks the role `root`.
     pub fn floor(&self, host: &impl ServiceHost) -> Option<i64> {
-        crate::floors::of_user(host, &self.0.user).filter(|_| allow(host, &self.0, &[Need::Root]).is_err())
+        crate::floors::of_user(host, &self.0.user).filter(|_| !self.is_root(host))
     }
 
     /// Checks that users and roles have not changed since the first check, so that what was read may be returned.

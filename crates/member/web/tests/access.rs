@@ -204,7 +204,9 @@ fn every_method_is_denied_without_permission() {
                 _ => Bytes::new(),
             };
             assert_eq!(outcome(&channel, &path, request.clone(), None).await, EMPTY, "{path}");
-            assert_eq!(outcome(&channel, &path, request.clone(), Some(&eve)).await, DENIED, "{path}");
+            // These leave out what the user may not read, which `browse.rs` tests.
+            let for_eve = if matches!(method.name(), "Browse" | "Permissions") { "ok" } else { DENIED };
+            assert_eq!(outcome(&channel, &path, request.clone(), Some(&eve)).await, for_eve, "{path}");
             let said = outcome(&channel, &path, request, Some(&root)).await;
             assert!(said != EMPTY && said != DENIED, "{path} by root: {said}");
         }

@@ -4,6 +4,7 @@
 //! byte zero), or the keys between two. A permission with an empty key or an end that is not above its key
 //! covers nothing. etcd no longer accepts such permissions, but older versions stored them.
 
+use api::key_range::KeyRange;
 use bytes::Bytes;
 
 /// The end of an interval. The order of the variants makes an open one the greatest.
@@ -63,6 +64,18 @@ impl Ranges {
         let Some((_, end)) = after.checked_sub(1).and_then(|at| self.0.get(at)) else { return false };
         let End::Before(end) = end else { return true };
         key < end.as_ref() && range_end != OPEN && (range_end.is_empty() || range_end <= end.as_ref())
+    }
+
+    /// The parts of a range that are in the set, in order.
+    pub(crate) fn within(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let first = self
+            .0
+            .partition_point(|(_, end)| matches!(end, End::Before(end) if end.as_ref() <= range.start()));
+        let intervals = self.0[first..].iter().map(|(start, end)| match end {
+            End::Before(end) => KeyRange::range(start.clone(), end.clone()),
+            End::Open => KeyRange::From(start.clone()),
+        });
+        intervals.map(|one| one.intersection(range)).take_while(|part| !part.is_empty()).collect()
     }
 
     /// Whether the set is empty.

@@ -19,6 +19,7 @@ use api::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
     AuthUserChangePasswordRequest,
 };
+use api::key_range::KeyRange;
 use backend::{Table, TableOp};
 use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -400,6 +401,18 @@ impl Store {
             ranges.covers(key, range_end)
         });
         if covers { Ok(()) } else { Err(Error::PermissionDenied) }
+    }
+
+    /// The parts of a range to which a caller has access, in order.
+    pub fn permitted(&self, caller: &Caller, access: Access, range: &KeyRange) -> Vec<KeyRange> {
+        if self.check_root(caller).is_ok() {
+            return vec![range.clone()];
+        }
+        match (self.permitted.get(&caller.user), access) {
+            (Some(permitted), Access::Read) => permitted.read.within(range),
+            (Some(permitted), Access::Write) => permitted.write.within(range),
+            (None, _) => Vec::new(),
+        }
     }
 
     /// Checks that a caller has the role `root`.

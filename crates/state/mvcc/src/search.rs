@@ -7,6 +7,7 @@ use api::key_range::{KeyRange, prefix_end};
 use bytes::Bytes;
 
 use crate::index::Index;
+use crate::scope::Scope;
 use crate::sizes::Sizes;
 use crate::store::Store;
 use crate::usage::{self, BYTES_PER_CALL, Part, Usage, UsageQuery};
@@ -22,6 +23,8 @@ const MAX_EXAMINED_BYTES: usize = 64 << 20;
 pub struct SearchQuery {
     /// The beginning of all keys in question.
     pub prefix: Bytes,
+    /// Other keys are treated as absent.
+    pub scope: Scope,
     /// Skips smaller keys: [`Usage::next`] of the previous call.
     pub from: Bytes,
     /// The maximum number of results; at least 1.
@@ -67,6 +70,7 @@ impl Store {
         self.find(query, |index| {
             let mut page = UsageQuery {
                 prefix: query.prefix.clone(),
+                scope: query.scope.clone(),
                 separator: Bytes::from_static(b"/"),
                 guess_folders: true,
                 depth: 1,
@@ -95,7 +99,7 @@ impl Store {
     fn find(&self, query: &SearchQuery, find: impl FnOnce(&Index) -> (Vec<Part>, Bytes)) -> Usage {
         let (revision, index) = self.current_index();
         let (parts, next) = find(&index);
-        Usage { revision, total: index.sizes(&KeyRange::prefix(&query.prefix)), parts, next }
+        Usage { revision, total: query.scope.sizes(&index, &KeyRange::prefix(&query.prefix)), parts, next }
     }
 }
 
@@ -108,7 +112,8 @@ fn scan(
 ) -> Bytes {
     let start = query.from.clone().max(query.prefix.clone());
     let (mut keys, mut bytes, mut next) = (0, 0, Bytes::new());
-    index.walk(&KeyRange::from_request(&start, &prefix_end(&query.prefix)), |key, history| {
+    let range = KeyRange::from_request(&start, &prefix_end(&query.prefix));
+    query.scope.walk(index, &range, |key, history| {
         let sizes = history.sizes();
         if keys >= max_keys || bytes >= MAX_EXAMINED_BYTES || sizes.keys > 0 && visit(key, sizes).is_break() {
             next = Bytes::copy_from_slice(key);
@@ -236,7 +241,7 @@ mod tests {
     }
 
     fn query(prefix: &'static str, limit: usize) -> SearchQuery {
-        SearchQuery { prefix: prefix.into(), from: Bytes::new(), limit }
+        SearchQuery { prefix: prefix.into(), scope: Scope::All, from: Bytes::new(), limit }
     }
 
     #[test]
@@ -284,6 +289,7 @@ mod tests {
             assert_eq!(sized(store.largest_keys(&query(prefix, limit)).parts), sorted(keys.collect(), limit));
             let children = store.usage(&UsageQuery {
                 prefix: prefix.into(),
+                scope: Scope::All,
                 separator: "/".into(),
                 guess_folders: true,
                 depth: 1,

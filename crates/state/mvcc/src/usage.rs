@@ -10,6 +10,7 @@ use api::key_range::{KeyRange, prefix_end};
 use bytes::Bytes;
 
 use crate::index::Index;
+use crate::scope::Scope;
 use crate::sizes::Sizes;
 use crate::store::Store;
 
@@ -18,6 +19,8 @@ use crate::store::Store;
 pub struct UsageQuery {
     /// The beginning of all keys in question.
     pub prefix: Bytes,
+    /// Other keys are treated as absent.
+    pub scope: Scope,
     /// What separates levels. Several in a row count as one.
     pub separator: Bytes,
     /// Also groups keys that do not use the separator, see `Listing::guess_folder`.
@@ -71,7 +74,7 @@ impl Store {
     pub fn usage(&self, query: &UsageQuery) -> Usage {
         let (revision, index) = self.current_index();
         let (parts, next) = list(&index, query);
-        Usage { revision, total: index.sizes(&KeyRange::prefix(&query.prefix)), parts, next }
+        Usage { revision, total: query.scope.sizes(&index, &KeyRange::prefix(&query.prefix)), parts, next }
     }
 
     /// The current revision, and a snapshot of the index at it.
@@ -102,8 +105,9 @@ impl Listing<'_> {
         let end = prefix_end(&self.query.prefix);
         let mut from = Some(self.query.from.clone().max(self.query.prefix.clone()));
         let mut left = KEYS_PER_CALL;
+        let scope = &self.query.scope;
         while let Some(start) = from.take() {
-            self.index.walk(&KeyRange::from_request(&start, &end), |key, history| {
+            scope.walk(self.index, &KeyRange::from_request(&start, &end), |key, history| {
                 if left == 0 {
                     self.next = Bytes::copy_from_slice(key);
                     return ControlFlow::Break(());
@@ -134,7 +138,8 @@ impl Listing<'_> {
             let name = &key[..end];
             // The names of new folders are greater than all before. Others are listed already.
             if self.parts.last().is_none_or(|last| last.name < name) && self.query.from <= name {
-                let sizes = self.index.sizes(&KeyRange::prefix(&Bytes::copy_from_slice(name)));
+                let folder = KeyRange::prefix(&Bytes::copy_from_slice(name));
+                let sizes = self.query.scope.sizes(self.index, &folder);
                 if !self.list(name, false, sizes) {
                     return Visited::Full;
                 }
@@ -158,7 +163,8 @@ impl Listing<'_> {
         let separator = &self.query.separator;
         let (end, min_keys) = boundary(key, begin, separator)?;
         let mut keys = 0;
-        self.index.walk(&KeyRange::prefix(&Bytes::copy_from_slice(&key[..end])), |other, _| {
+        let folder = KeyRange::prefix(&Bytes::copy_from_slice(&key[..end]));
+        self.query.scope.walk(self.index, &folder, |other, _| {
             let agrees = || {
                 folder_end(other, begin, separator).is_none()
                     && boundary(other, begin, separator) == Some((end, min_keys))
@@ -249,6 +255,7 @@ mod tests {
     fn query(prefix: &str, depth: usize) -> UsageQuery {
         UsageQuery {
             prefix: Bytes::copy_from_slice(prefix.as_bytes()),
+            scope: Scope::All,
             separator: Bytes::from_static(b"/"),
             guess_folders: false,
             depth,

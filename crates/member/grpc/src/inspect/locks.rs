@@ -1,27 +1,22 @@
 //! Locks and elections, as the services for them and etcd's client library write them: a key below the name for each session,
 //! with the session's lease in its name. The oldest one holds.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::cairnpb::{Lock, LocksResponse, Waiter};
-use api::etcdserverpb::LeaseTimeToLiveRequest;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
 use lease::LeaseId;
 use mvcc::{KeyInfo, KeyRange, RangeQuery, ReadError};
 use server::Member;
+
+use super::ttls;
 
 /// The most sessions that are gathered.
 const MAX_SESSIONS: usize = 100_000;
 
 /// The most bytes of values that are read.
 const VALUES: usize = 1 << 20;
-
-/// A follower asks the leader about so many leases at once, and for so long in total.
-const PARALLEL_TTLS: usize = 8;
-const TTL_TIME: Duration = Duration::from_secs(1);
 
 /// Fills in the remaining times that only the leader knows, those of the holders first.
 pub(super) async fn add_leaders_ttls(member: &Arc<Member>, locks: &mut [Lock]) {
@@ -31,17 +26,8 @@ pub(super) async fn add_leaders_ttls(member: &Arc<Member>, locks: &mut [Lock]) {
         .map(|(place, waiter)| (place > 0, waiter.lease))
         .collect();
     unknown.sort_unstable();
-    unknown.dedup();
-    let ask = |(_, id): (bool, i64)| {
-        let member = Arc::clone(member);
-        async move {
-            service::leases::leaders_time_to_live(&*member, LeaseTimeToLiveRequest { id, keys: false }).await
-        }
-    };
-    let responses = stream::iter(unknown).map(ask).buffer_unordered(PARALLEL_TTLS);
-    let responses: Vec<_> = responses.take_until(tokio::time::sleep(TTL_TIME)).collect().await;
-    let ttls: HashMap<i64, i64> =
-        responses.into_iter().flatten().map(|lease| (lease.id, lease.ttl)).collect();
+    let leases = unknown.into_iter().map(|(_, lease)| lease).collect();
+    let ttls = ttls::of(member, leases).await;
     for waiter in locks.iter_mut().flat_map(|lock| &mut lock.waiters) {
         waiter.ttl = ttls.get(&waiter.lease).copied().unwrap_or(waiter.ttl);
     }
@@ -80,6 +66,6 @@ fn waiter(member: &Member, key: Bytes, info: &KeyInfo, left: &mut usize) -> Resu
         value = found.records.first().map(|record| record.decode().value).unwrap_or_default();
         *left = left.saturating_sub(value.len());
     }
-    let ttl = ttl.map_or(-1, |left| left.remaining);
+    let ttl = ttl.map_or(ttls::UNKNOWN, |left| left.remaining);
     Ok(Waiter { key, lease: info.lease, ttl, create_revision: info.create_revision, value })
 }

@@ -1,0 +1,151 @@
+//! The key space as one user may see and change it, for the console.
+
+use std::sync::Arc;
+
+use api::cairnpb::{
+    BrowseEntry, BrowseRequest, BrowseResponse, EditableRange, PermissionsRequest, PermissionsResponse,
+};
+use auth::Access;
+use bytes::Bytes;
+use kubernetes::Show;
+use mvcc::{KeyRange, RangeQuery, ReadError, Scope, SearchQuery, UsageQuery};
+use server::Member;
+use service::Call;
+use service::access::Reader;
+use service::flow::Flow;
+use tonic::Status;
+
+use super::{LIMIT, apart, ttls};
+use crate::status;
+
+/// The bytes of a value that an entry contains.
+const PREVIEW: usize = 256;
+
+/// A page ends once this many bytes of values were read for it. Only one value is in memory at a time.
+const VALUES: i64 = 4 << 20;
+
+/// The most ranges that `Permissions` lists.
+const RANGES: usize = 20;
+
+pub(crate) async fn permissions(
+    member: &Member,
+    call: &Call,
+    PermissionsRequest { prefix }: PermissionsRequest,
+) -> Result<PermissionsResponse, Status> {
+    let reader = Reader::of(member, call, &[]).map_err(status::of)?;
+    let readable = reader.permitted(member, Access::Read, &KeyRange::prefix(&prefix));
+    let editable = readable.iter().flat_map(|range| reader.permitted(member, Access::Write, range));
+    let editable = editable.filter_map(|range| match range {
+        KeyRange::Range { start, end } => Some(EditableRange { key: start, range_end: end }),
+        KeyRange::From(key) => Some(EditableRange { key, range_end: Bytes::from_static(b"\0") }),
+        KeyRange::Key(key) => Some(EditableRange { key, range_end: Bytes::new() }),
+        KeyRange::Empty => None,
+    });
+    let editable = editable.take(RANGES).collect();
+    Ok(PermissionsResponse { header: Some(member.header(0)), is_root: reader.is_root(member), editable })
+}
+
+pub(crate) async fn browse(
+    member: &Arc<Member>,
+    call: &Call,
+    request: BrowseRequest,
+) -> Result<BrowseResponse, Status> {
+    let reader = Reader::of(&**member, call, &[]).map_err(status::of)?;
+    let readable = reader.permitted(&**member, Access::Read, &KeyRange::prefix(&request.prefix));
+    let flow = Flow::of(&**member, call, &request.prefix);
+    let shared = Arc::clone(member);
+    let response = apart(&flow, move || page(&shared, request, readable)).await?;
+    let mut response = response.map_err(status::store)?;
+    reader.check_again(&**member).map_err(status::of)?;
+    let leases = response.entries.iter().map(|entry| entry.lease).filter(|lease| *lease != 0).collect();
+    let ttls = ttls::of(member, leases).await;
+    for entry in &mut response.entries {
+        entry.ttl = ttls.get(&entry.lease).copied().unwrap_or(0);
+    }
+    Ok(response)
+}
+
+fn page(
+    member: &Member,
+    request: BrowseRequest,
+    readable: Vec<KeyRange>,
+) -> Result<BrowseResponse, ReadError> {
+    let BrowseRequest { prefix, text, limit, from, count_locks } = request;
+    let limit = super::limit(limit).min(LIMIT);
+    let scope = Scope::Existing(readable.clone());
+    let found = if text.is_empty() {
+        member.store().usage(&UsageQuery {
+            prefix,
+            scope,
+            separator: Bytes::from_static(b"/"),
+            guess_folders: true,
+            depth: 1,
+            folders_only: false,
+            from,
+            limit,
+        })
+    } else {
+        member.store().search(&SearchQuery { prefix, scope, from, limit }, &text)
+    };
+    let mut response = BrowseResponse {
+        header: Some(member.header(found.revision)),
+        keys: found.total.keys as i64,
+        entries: Vec::new(),
+        next: found.next,
+        locks: if count_locks { locks(member, &readable) } else { 0 },
+    };
+    let mut read = 0;
+    for part in found.parts {
+        if read >= VALUES {
+            response.next = part.name;
+            break;
+        }
+        if !part.is_key {
+            let keys = part.sizes.keys as i64;
+            response.entries.push(BrowseEntry { name: part.name, keys, ..BrowseEntry::default() });
+        } else if let Some(entry) = entry(member, part.name)? {
+            read += entry.value_size;
+            response.entries.push(entry);
+        }
+    }
+    Ok(response)
+}
+
+/// The number of keys in these ranges that belong to locks or elections.
+fn locks(member: &Member, ranges: &[KeyRange]) -> i64 {
+    let mut locks = 0;
+    for range in ranges {
+        member
+            .store()
+            .visit_leased(range, |key, info| locks += i64::from(api::undo::is_lock(key, info.lease)));
+    }
+    locks
+}
+
+/// The entry of a key; none if it was deleted since it was listed.
+fn entry(member: &Member, key: Bytes) -> Result<Option<BrowseEntry>, ReadError> {
+    let found = member.store().range(&RangeQuery::new(KeyRange::Key(key.clone())))?;
+    let Some(pair) = found.records.first().map(|record| record.decode()) else { return Ok(None) };
+    let object = kubernetes::render(&pair.value, Show::default());
+    let is_secret = object.as_ref().is_some_and(|object| object.has_secrets);
+    let shown = if is_secret { 0 } else { pair.value.len().min(PREVIEW) };
+    Ok(Some(BrowseEntry {
+        name: key,
+        is_key: true,
+        keys: 1,
+        // A slice would keep the whole value in memory.
+        value: Bytes::copy_from_slice(&pair.value[..shown]),
+        value_size: pair.value.len() as i64,
+        is_secret,
+        kind: object.map(|object| kind(&object.yaml)).unwrap_or_default(),
+        time: member.moments().written(pair.mod_revision).unwrap_or(0),
+        lease: pair.lease,
+        ttl: 0,
+    }))
+}
+
+/// The kind of a rendered object; empty if it is encrypted or damaged.
+fn kind(yaml: &str) -> String {
+    let kind = yaml.lines().find_map(|line| line.strip_prefix("kind: "));
+    kind.unwrap_or_default().chars().take(PREVIEW).collect()
+}

@@ -1,0 +1,41 @@
+//! The remaining times of many leases, which only the leader knows.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::etcdserverpb::LeaseTimeToLiveRequest;
+use futures_util::{StreamExt as _, stream};
+use lease::LeaseId;
+use server::Member;
+
+/// The remaining time of a lease that the leader did not report.
+pub(super) const UNKNOWN: i64 = -1;
+
+/// A follower asks the leader about so many leases at once, and for so long in total.
+const PARALLEL: usize = 8;
+const TIME: Duration = Duration::from_secs(1);
+
+/// The remaining seconds of each lease. If the time runs out, the last ones are [`UNKNOWN`].
+pub(super) async fn of(member: &Arc<Member>, leases: Vec<i64>) -> HashMap<i64, i64> {
+    let mut ttls = HashMap::new();
+    let mut unknown = Vec::new();
+    for id in leases {
+        let left = member.lessor().lock().time_to_live(LeaseId(id), member.now());
+        let ttl = left.map_or(UNKNOWN, |left| left.remaining);
+        let is_new = ttls.insert(id, ttl).is_none();
+        if is_new && ttl < 0 {
+            unknown.push(id);
+        }
+    }
+    let ask = |id: i64| {
+        let member = Arc::clone(member);
+        async move {
+            service::leases::leaders_time_to_live(&*member, LeaseTimeToLiveRequest { id, keys: false }).await
+        }
+    };
+    let responses = stream::iter(unknown).map(ask).buffer_unordered(PARALLEL);
+    let responses: Vec<_> = responses.take_until(tokio::time::sleep(TIME)).collect().await;
+    ttls.extend(responses.into_iter().flatten().map(|lease| (lease.id, lease.ttl)));
+    ttls
+}
