@@ -8,121 +8,12 @@ import { createServer, request } from 'node:http';
 import { connect } from 'node:http2';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
-import { after, before, test } from 'node:test';
-import { chromium } from 'playwright-core';
-import { ALONE, BINARY, base64, cluster, freePorts, replica } from './members.js';
+import { test } from 'node:test';
+import { browser, enableAuth, NARROW, names, paste, picture, pictures, sees, signIn, visit, WIDE } from './browser.js';
+import { BINARY, base64, cluster, freePorts, replica } from './members.js';
 import { COMPRESSED, networkPolicy, pod, secret } from './objects.js';
 
-/** The longest wait for anything, in milliseconds. Beside other suites on two cores, opening a page can take 20 s. */
-const TIMEOUT = 120_000;
-const WIDE = { width: 1280, height: 860 };
-const NARROW = { width: 360, height: 740 };
 const SCHEMES = /** @type {const} */ (['light', 'dark']);
-
-/** @typedef {import('playwright-core').Page} Page */
-
-/** @type {import('playwright-core').Browser} */
-let browser;
-before(async () => {
-  browser = await chromium.launch({ executablePath: process.env.CAIRN_CHROMIUM, args: ALONE });
-});
-after(() => browser?.close());
-
-/**
- * A page on which nothing may go wrong: no exception, no breach of the policy, no request to anybody else.
- * @param {import('node:test').TestContext} t
- * @param {import('playwright-core').BrowserContextOptions} [options]
- */
-async function visit(t, options = {}) {
-  const context = await browser.newContext({ viewport: WIDE, ...options });
-  context.setDefaultTimeout(TIMEOUT);
-  // While the console is being changed, its files can come from the working tree instead of the binary.
-  if (process.env.CAIRN_CONSOLE_FILES) {
-    await context.route(/\/console\/\w+\.(js|css)$/, (route) =>
-      route.fulfill({
-        path: join(process.env.CAIRN_CONSOLE_FILES ?? '', route.request().url().split('/').at(-1) ?? ''),
-      }),
-    );
-  }
-  const page = await context.newPage();
-  /** @type {string[]} */
-  const wrong = [];
-  page.on('pageerror', (error) => wrong.push(String(error)));
-  page.on('console', (message) => {
-    // The browser reports refused calls, too, which the page explains.
-    if (message.type() === 'error' && !message.text().startsWith('Failed to load resource')) wrong.push(message.text());
-  });
-  page.on('request', (request) => {
-    if (new URL(request.url()).host !== new URL(page.url()).host && page.url() !== 'about:blank')
-      wrong.push(request.url());
-  });
-  t.after(async () => {
-    await context.close();
-    assert.deepEqual(wrong, []);
-  });
-  return page;
-}
-
-/**
- * Waits until the page shows a text.
- * @param {Page} page
- * @param {string | RegExp} text
- */
-const sees = (page, text) => page.getByText(text).first().waitFor();
-
-/**
- * @param {Page} page
- * @param {string} name
- */
-async function picture(page, name) {
-  if (process.env.CAIRN_PICTURES) await page.screenshot({ path: `${process.env.CAIRN_PICTURES}/${name}.png` });
-}
-
-/**
- * Checks that the page fits a phone, and takes its picture at both widths.
- * @param {Page} page
- * @param {string} name
- */
-async function pictures(page, name) {
-  for (const viewport of [NARROW, WIDE]) {
-    await page.setViewportSize(viewport);
-    assert.ok(await page.evaluate('document.documentElement.scrollWidth <= innerWidth'), `${name} is too wide`);
-    await picture(page, `${name}-${viewport.width}`);
-  }
-}
-
-/** The names in the first column of the table. @param {Page} page */
-const names = (page) => page.locator('tbody td:first-child').allTextContents();
-
-/**
- * @param {Page} page
- * @param {string} user
- * @param {string} password
- */
-async function signIn(page, user, password) {
-  await page.getByLabel('User').fill(user);
-  await page.getByLabel('Password').fill(password);
-  await page.keyboard.press('Enter');
-}
-
-/**
- * Enables authentication with the users root (password r) and ann (password a), who may read `shop/`.
- * @param {import('./members.js').Member} member
- */
-async function enableAuth(member) {
-  const [key, range_end] = [base64('shop/'), base64('shop0')];
-  for (const [path, request] of /** @type {[string, object][]} */ ([
-    ['user/add', { name: 'root', password: 'r' }],
-    ['user/grant', { user: 'root', role: 'root' }],
-    ['role/add', { name: 'reader' }],
-    ['role/grant', { name: 'reader', perm: { permType: 'READ', key, range_end } }],
-    ['user/add', { name: 'ann', password: 'a' }],
-    ['user/grant', { user: 'ann', role: 'reader' }],
-    ['enable', {}],
-  ])) {
-    await member.call(`auth/${path}`, request);
-  }
-}
 
 test('an operator looks at a cluster through a follower', async (t) => {
   // The leader must stay the same on a busy machine.
@@ -207,7 +98,9 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await leading.put('cairn-check/1/reads', 'x');
     await leading.call('kv/deleterange', { key: base64('cairn-check/1/reads') });
     await page.goto(`${console}#keys`);
-    await sees(page, '/old/');
+    await page.getByRole('link', { name: '/shop/' }).waitFor();
+    await page.getByRole('link', { name: 'Sizes and deleted keys' }).click();
+    await sees(page, '/old/ deleted');
     assert.doesNotMatch((await names(page)).join(), /cairn-check/);
   });
 
@@ -305,6 +198,8 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await page.goto(`${console}#leases`);
     await sees(page, '2 leases');
     await page.getByRole('row', { name: lease }).getByRole('link', { name: '/session' }).waitFor();
+    await page.goto(`${console}#keys:/session`);
+    await page.getByRole('row', { name: /session alive \d+ min/ }).waitFor();
     await leading.call('lease/revoke', { ID });
     await lock;
   });
@@ -383,6 +278,7 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await leading.kill();
     await page.goto(`${console}#keys`);
     await sees(page, 'This member has no leader.');
+    await page.getByRole('table', { name: 'Keys' }).waitFor();
     await page.goto(`${console}#cluster`);
     await sees(page, 'Unknown: only the leader writes backups');
     await pictures(page, 'no-leader');
@@ -557,8 +453,6 @@ test('root reads kept history, and other users what is not compacted for them', 
 
 test('printed commands work when they are pasted', async (t) => {
   const [member] = await cluster(t, 1);
-  const paste = (/** @type {string | null} */ line) =>
-    execFileSync('bash', ['-c', `cairn() { "$0" "$@"; }; ${line}`, BINARY], { encoding: 'utf8', stdio: 'pipe' });
   const keys = ["-it's/a", "-it's/b", 'other'];
   for (const key of keys) await member.put(key, 'first');
   await member.put('other', 'second');
@@ -578,7 +472,7 @@ test('printed commands work when they are pasted', async (t) => {
   }
   for (const [place, command, output] of [
     ['cluster', 'status', 'm1'],
-    ['keys', 'du --depth', 'other'],
+    ['keys?by=name', 'du --depth', 'other'],
     ['keys?by=keys', 'du --largest', 'other'],
     ['keys:-it?find=/b', 'find', "-it's/b"],
     ['key:other?rev=5', 'get', 'second'],
@@ -608,6 +502,7 @@ test('the first screen has the restorable range, and the log finds a deletion am
   await page.getByRole('dialog').getByLabel('Value').fill('{"a":1,"b":3}');
   await page.getByRole('button', { name: 'Review' }).click();
   assert.deepEqual(await page.getByRole('dialog').getByRole('insertion').allTextContents(), ['+   "b": 3\n']);
+  page.once('dialog', (question) => question.accept());
 
   await member.call('kv/deleterange', { key: base64('/registry/namespaces/shop') });
   for (let beat = 0; beat < 55; beat++) await member.put('/registry/leases/kube-node-lease/a', 'x');
@@ -776,7 +671,7 @@ test('a client certificate signs its user in', async (t) => {
   const open = async (/** @type {string} */ user) => {
     const clientCertificates = [{ origin, certPath: `${dir}/${user}.crt`, keyPath: `${dir}/${user}.key` }];
     const page = await visit(t, { clientCertificates, ignoreHTTPSErrors: true });
-    await page.goto(`${origin}/console/`);
+    await page.goto(`${origin}/console/#cluster`);
     await sees(page, `${user} (certificate)`);
     return page;
   };
@@ -797,15 +692,14 @@ test('users see what they may', async (t) => {
   const page = await visit(t);
 
   await t.test('a user without root sees its keys, and why the rest is missing', async () => {
-    await page.goto(`${member.url}/console/`);
+    await page.goto(`${member.url}/console/#cluster`);
     await signIn(page, 'ann', 'wrong');
     await sees(page, 'authentication failed, invalid user ID or password.');
     await picture(page, 'sign-in');
     await signIn(page, 'ann', 'a');
     await sees(page, 'More details need the role root');
     await page.getByRole('link', { name: 'the keys that you may read' }).click();
-    await page.getByRole('link', { name: 'shop/…' }).click();
-    await page.getByRole('link', { name: 'a', exact: true }).click();
+    await page.getByRole('link', { name: 'shop/a', exact: true }).click();
     await page.locator('pre').getByText('second').waitFor();
     await page.getByRole('link', { name: /^Changes since/ }).click();
     await page.getByRole('deletion').getByText('first').waitFor();

@@ -21,6 +21,11 @@ test('screenshots for the manual', async (t) => {
   t.after(() => rm(backups, { recursive: true, force: true }));
   const [member] = members;
   const { ID } = await member.call('lease/grant', { TTL: 3600 });
+  const CONFIG = { replicas: 3, currency: 'EUR', features: { coupons: true, gifts: false }, hosts: ['db-1', 'db-2'] };
+  await member.put('/services/checkout/config', JSON.stringify(CONFIG, null, 2));
+  await member.put('/services/checkout/db-password', 'change-me');
+  await member.put('/services/checkout/limits.yaml', 'rate: 200\nburst: 50\n');
+  for (const route of ['cart', 'pay', 'refund']) await member.put(`/services/checkout/routes/${route}`, 'on');
   for (let step = 0, end = Date.now() + LOAD_SECONDS * 1000; Date.now() < end; step++) {
     await members[step % 3].put(`/shop/orders/${step}`, 'x'.repeat(900), step % 9 ? {} : { lease: ID });
     await member.call('kv/range', { key: base64(`/shop/orders/${step}`) });
@@ -31,6 +36,11 @@ test('screenshots for the manual', async (t) => {
   await member.put('/shop/stock/apples', '30');
   await members[1].call('kv/deleterange', { key: base64('/shop/orders/10'), range_end: base64('/shop/orders/103') });
   await member.put('/shop/stock/apples', '29');
+  for (const number of [1, 2, 3, 4]) {
+    const lease = await member.call('lease/grant', { TTL: 100 + 7 * number });
+    const instance = { address: `10.0.4.1${number}:8443`, version: '2.14.0' };
+    await member.put(`/services/checkout/node-${number}`, JSON.stringify(instance), { lease: lease.ID });
+  }
 
   const browser = await chromium.launch({ executablePath: process.env.CAIRN_CHROMIUM, args: ALONE });
   t.after(() => browser.close());
@@ -39,10 +49,12 @@ test('screenshots for the manual', async (t) => {
     ['cluster', 'cluster', 'All 3 members are up'],
     ['key', 'key:/registry/pods/default/web?as=diff', 'nginx:1.29'],
     ['log', 'log:/shop/', 'deleted 4 keys'],
+    ['folder', 'keys:/services/checkout/', 'node-4'],
+    ['editor', 'key:/services/checkout/config', 'version 1'],
   ]) {
     await page.goto(`${member.url}/console/#${place}`);
     await page.getByText(text).first().waitFor();
-    if (name === 'log') await page.getByText('Details and undo').nth(1).click();
+    if (name === 'editor') await page.getByRole('button', { name: 'Edit' }).click();
     await page.screenshot({ path: new URL(`../../docs/pictures/${name}.png`, import.meta.url).pathname });
   }
 });

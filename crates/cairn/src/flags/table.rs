@@ -258,7 +258,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(CAIRNS, "enable-console", Bool, "true", Active,
         "Serve the web console at /console/ on every listener that has the JSON gateway."),
     row(CAIRNS, "enable-console-writes", Bool, "false", Active,
-        "Let users with the role root edit, delete and restore keys in the console."),
+        "Let users change keys in the console, as far as their roles allow."),
     row(CAIRNS, "access-log", Text, "", Active,
         "Destination of the access (audit) log, which records who changed which keys: a file path, stderr, stdout or systemd/journal."),
     row(CAIRNS, "access-log-level", Choice(&["write", "all"]), "write", Active,

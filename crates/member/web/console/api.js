@@ -29,6 +29,10 @@ export const session = {
   certificate: '',
   /** Whether the member runs with --enable-console-writes. */
   writes: false,
+  /** Whether the user has the role root, or authentication is disabled. */
+  isRoot: false,
+  /** The first ranges that the console may change, below the screen's key or prefix. */
+  editable: /** @type {import('./messages').KeyRange[]} */ ([]),
   /** Whether the page is behind a proxy, whose address a command cannot use. */
   proxied: false,
   /** @type {string[]} */
@@ -42,12 +46,28 @@ export const session = {
 export const userName = () => session.user || session.certificate;
 
 /**
- * Loads what the member knows about this browser.
+ * Loads what the member knows about this browser and its user.
+ * @param {string} prefix The screen's key or prefix.
  * @param {AbortSignal} signal
  */
-export async function loadSession(signal) {
-  Object.assign(session, await call('session', {}, signal));
+export async function loadSession(prefix, signal) {
+  /** @type {[object, import('./messages').Permissions]} */
+  const [browser, { is_root = false, editable = [] }] = await Promise.all([
+    call('session', {}, signal),
+    call('inspect/permissions', { prefix: btoa(prefix) }, signal),
+  ]);
+  Object.assign(session, browser);
+  session.isRoot = is_root;
+  session.editable = session.writes ? editable.map((one) => ({ start: atob(one.key), end: atob(one.range_end) })) : [];
 }
+
+/**
+ * Whether to offer a change of all keys in a range. The member checks each write itself.
+ * @param {string} start
+ * @param {string} end
+ */
+export const mayEdit = (start, end) =>
+  session.editable.some((one) => one.start <= start && (one.end === '\0' || (end !== '\0' && end <= one.end)));
 
 /** @type {Promise<void> | undefined} */
 let signingIn;

@@ -1,6 +1,6 @@
 // The whole cluster: its members and their lag, its store, and its backups. The member fetches the reports of its peers.
 
-import { call, Refusal, session } from './api.js';
+import { call, session } from './api.js';
 import { budgets } from './budget.js';
 import { curve } from './chart.js';
 import { ago, bar, empty, h, table } from './dom.js';
@@ -15,18 +15,15 @@ import { address, brief, count, counted, dateTime, duration, id, often, size } f
 export const cluster = {
   title: () => 'Cluster',
   every: () => 2,
-  command: () => ({ words: ['cairn', 'status'] }),
+  command: () => ({ words: session.isRoot ? ['cairn', 'status'] : ['etcdctl', 'member', 'list'] }),
   show: async (_place, signal) => {
-    try {
-      const [{ header, members }, curves] = await Promise.all([
-        call('inspect/members', {}, signal),
-        call('inspect/curves', {}, signal),
-      ]);
-      return whole(members, header.member_id, curves.points ?? []);
-    } catch (error) {
-      if (!(error instanceof Refusal && error.isForbidden)) throw error;
+    if (!session.isRoot)
       return withoutRoot(await call('cluster/member/list', {}, signal), await call('maintenance/status', {}, signal));
-    }
+    const [{ header, members }, curves] = await Promise.all([
+      call('inspect/members', {}, signal),
+      call('inspect/curves', {}, signal),
+    ]);
+    return whole(members, header.member_id, curves.points ?? []);
   },
 };
 
@@ -363,7 +360,7 @@ function withoutRoot({ members }, status) {
   ]);
   return [
     h('h1', {}, 'Cluster'),
-    h('p', { class: 'lead' }, `${counted(members.length, 'member')}; ${size(status.dbSizeInUse)} in use.`),
+    h('p', { class: 'lead' }, counted(members.length, 'member')),
     table('Members', [['Member'], ['Role'], ['Client URLs', 'wide']], rows),
     empty(
       'More details need the role root',

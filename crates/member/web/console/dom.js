@@ -102,6 +102,16 @@ function patchById(list, items) {
 /** Loads the current screen again. */
 export const refresh = () => void dispatchEvent(new Event('refresh'));
 
+/**
+ * @param {string} title
+ * @param {() => void} onclick
+ * @param {'primary' | 'danger'} [kind]
+ */
+export const button = (title, onclick, kind) => h('button', { type: 'button', class: kind, onclick }, title);
+
+/** The attributes of a field whose text the browser must not correct. */
+export const VERBATIM = { autocapitalize: 'none', autocomplete: 'off', autocorrect: 'off', spellcheck: 'false' };
+
 /** The pause in typing after which a search begins, in milliseconds. */
 const TYPING = 200;
 
@@ -125,7 +135,7 @@ export function searchForm(fields, addressOf) {
       dispatchEvent(new HashChangeEvent('hashchange'));
     }, TYPING);
   };
-  const plain = { type: 'search', autocapitalize: 'none', autocomplete: 'off', spellcheck: 'false' };
+  const plain = { ...VERBATIM, type: 'search' };
   const labels = fields.map(([label, bytes]) => h('label', {}, label, h('input', { ...plain, value: name(bytes) })));
   const onsubmit = (/** @type {Event} */ event) => event.preventDefault();
   return h('form', { class: 'search', role: 'search', oninput, onsubmit }, ...labels);
@@ -152,6 +162,26 @@ export function crumbs(prefix, isKey) {
     h('a', { href: address('keys') }, 'All keys'),
     ...links,
   );
+}
+
+const ICONS = { folder: 'M1.5 3h4.5l1.5 2h7v8h-13z', key: 'M3.5 1.5h6l3 3v10h-9zM6 8h4M6 11h4' };
+
+/**
+ * The link to a folder or key in the listing of a prefix.
+ * @param {string} prefix
+ * @param {{ name?: string, is_key?: boolean }} part
+ * @param {Record<string, string>} [set] The settings with which a folder opens.
+ */
+export function partLink(prefix, part, set) {
+  const key = atob(part.name ?? '');
+  const kind = part.is_key ? 'key' : 'folder';
+  const label = name(key.slice(prefix.lastIndexOf('/') + 1) || key) + (part.is_key || /[/:]$/.test(key) ? '' : '…');
+  const icon = svg(
+    'svg',
+    { class: 'icon', viewBox: '0 0 16 16', 'aria-hidden': 'true' },
+    svg('path', { d: ICONS[kind] }),
+  );
+  return h('a', { class: kind, href: part.is_key ? address('key', key) : address('keys', key, set) }, icon, label);
 }
 
 /**

@@ -1,6 +1,6 @@
 // One key: its value, its versions and its lease. The screen follows changes.
 
-import { call, Refusal } from './api.js';
+import { call, Refusal, session } from './api.js';
 import { ago, crumbs, empty, h, table } from './dom.js';
 import { address, count, duration, id, name, size } from './text.js';
 import { valueSection } from './value.js';
@@ -20,18 +20,19 @@ export const key = {
   every: () => 10,
   command: ({ at, set }) => {
     const revision = set.get('rev');
-    const words = set.get('as') === 'diff' ? ['history'] : ['get', ...(revision ? ['--at', revision] : [])];
+    const words =
+      set.get('as') === 'diff' && session.isRoot ? ['history'] : ['get', ...(revision ? ['--at', revision] : [])];
     return { words: ['cairn', ...words], operands: [at] };
   },
   show: async (place, signal) => {
     const revision = Number(place.set.get('rev') ?? 0);
-    const { versions, shown, previous, note, isRoot } = await read(place.at, revision, signal);
+    const { versions, shown, previous, note } = await read(place.at, revision, signal);
     const current = versions[0] ?? shown;
     const ttl = current?.lease ? await timeToLive(current.lease, signal) : '';
     return [
       ...head(place.at, current, ttl),
       shown
-        ? await valueSection(place, { current, shown, previous, isRoot }, signal)
+        ? await valueSection(place, { current, shown, previous }, signal)
         : current &&
           empty(`No value at revision ${count(revision)}`, 'The key did not exist yet, or that version is compacted.'),
       versions.length > 0 && h('h2', {}, 'History'),
@@ -52,35 +53,32 @@ export const key = {
  * @param {string} at
  * @param {number} revision 0 for the newest.
  * @param {AbortSignal} signal
- * @returns {Promise<{ versions: Version[], shown?: Version, previous?: Version, note: string, isRoot: boolean }>}
+ * @returns {Promise<{ versions: Version[], shown?: Version, previous?: Version, note: string }>}
  */
 async function read(at, revision, signal) {
   const key = btoa(at);
-  try {
-    /** @type {import('./messages').History[]} */
-    const [all, two] = await Promise.all([
-      call('inspect/history', { key, limit: VERSIONS }, signal),
-      call('inspect/history', { key, limit: 2, with_values: true, before: revision && revision + 1 }, signal),
-    ]);
-    const [shown, next] = two.versions ?? [];
-    // An answer with long values has fewer of them.
-    const previous = next ?? (shown && two.more ? await version(key, Number(shown.revision), signal) : undefined);
-    const compacted = Number(all.compact_revision ?? 0);
-    const end = compacted ? `Versions that were replaced before revision ${count(compacted)} are compacted.` : '';
-    return {
-      versions: all.versions ?? [],
-      shown,
-      previous,
-      note: all.more ? `Only the newest ${VERSIONS} versions are listed.` : end,
-      isRoot: true,
-    };
-  } catch (error) {
-    if (!(error instanceof Refusal && error.isForbidden)) throw error;
+  if (!session.isRoot) {
     const versions = await plainVersions(key, signal);
     const index = revision ? versions.findIndex((version) => Number(version.revision) <= revision) : 0;
     const note = 'Times, deletions and older versions need the role root.';
-    return { versions, shown: versions[index], previous: versions[index + 1], note, isRoot: false };
+    return { versions, shown: versions[index], previous: versions[index + 1], note };
   }
+  /** @type {import('./messages').History[]} */
+  const [all, two] = await Promise.all([
+    call('inspect/history', { key, limit: VERSIONS }, signal),
+    call('inspect/history', { key, limit: 2, with_values: true, before: revision && revision + 1 }, signal),
+  ]);
+  const [shown, next] = two.versions ?? [];
+  // An answer with long values has fewer of them.
+  const previous = next ?? (shown && two.more ? await version(key, Number(shown.revision), signal) : undefined);
+  const compacted = Number(all.compact_revision ?? 0);
+  const end = compacted ? `Versions that were replaced before revision ${count(compacted)} are compacted.` : '';
+  return {
+    versions: all.versions ?? [],
+    shown,
+    previous,
+    note: all.more ? `Only the newest ${VERSIONS} versions are listed.` : end,
+  };
 }
 
 /**
@@ -145,11 +143,7 @@ async function timeToLive(lease, signal) {
  */
 function head(at, current, ttl) {
   const title = [crumbs(at, true), h('h1', { class: 'key' }, name(at))];
-  if (!current)
-    return [
-      ...title,
-      empty('Key not found', 'It was never written, or its history is compacted. It appears here when it is written.'),
-    ];
+  if (!current) return [...title, empty('Key not found', 'It appears here when it is written.')];
   if (current.deleted) {
     return [
       ...title,

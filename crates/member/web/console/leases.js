@@ -28,17 +28,27 @@ let known = new Map();
  * @returns {Promise<import('./messages').Lease & { attached?: Keys }>}
  */
 async function read(ID, signal) {
-  /** @type {(keys: boolean) => Promise<import('./messages').Lease>} */
-  const ask = (keys) => call('lease/timetolive', { ID, keys }, signal);
   const last = known.get(ID);
-  if (last && last.total > MANY && Date.now() < last.read + MINUTE) return { ...(await ask(false)), attached: last };
+  if (last && last.total > MANY && Date.now() < last.read + MINUTE)
+    return { ...(await call('lease/timetolive', { ID }, signal)), attached: last };
+  const { keys, ...lease } = await withKeys(ID, signal);
+  if (!keys) return lease;
+  const first = keys.map((key) => atob(key)).sort();
+  return { ...lease, attached: { first: first.slice(0, FIRST_KEYS), total: keys.length, read: Date.now() } };
+}
+
+/**
+ * The same with all keys.
+ * @param {string} ID
+ * @param {AbortSignal} signal
+ * @returns {Promise<import('./messages').Lease>}
+ */
+async function withKeys(ID, signal) {
   try {
-    const { keys = [], ...lease } = await ask(true);
-    const first = keys.map((key) => atob(key)).sort();
-    return { ...lease, attached: { first: first.slice(0, FIRST_KEYS), total: keys.length, read: Date.now() } };
+    return { keys: [], ...(await call('lease/timetolive', { ID, keys: true }, signal)) };
   } catch (error) {
     if (!(error instanceof Refusal && error.isForbidden)) throw error;
-    return ask(false);
+    return call('lease/timetolive', { ID }, signal);
   }
 }
 
@@ -109,8 +119,7 @@ export const lease = {
   command: ({ at }) => ({ words: ['etcdctl', 'lease', 'timetolive', '--keys'], operands: [at] }),
   show: async ({ at }, signal) => {
     const ID = /^[0-9a-f]{1,16}$/i.test(at) ? BigInt.asIntN(64, BigInt(`0x${at}`)).toString() : '0';
-    /** @type {import('./messages').Lease} */
-    const { TTL = '0', grantedTTL = '0', keys = [] } = await call('lease/timetolive', { ID, keys: true }, signal);
+    const { TTL = '0', grantedTTL = '0', keys = [] } = await withKeys(ID, signal);
     const title = h('h1', {}, 'Lease ', h('span', { class: 'key' }, at));
     if (Number(TTL) < 0)
       return [title, empty('Lease not found', 'It has expired or was revoked, and its keys were deleted.')];
@@ -122,7 +131,8 @@ export const lease = {
       h(
         'p',
         { class: 'lead' },
-        `Expires in ${duration(Number(TTL))} unless it is renewed. TTL ${duration(Number(grantedTTL))}, ${counted(keys.length, 'key')}.`,
+        `Expires in ${duration(Number(TTL))} unless it is renewed. TTL ${duration(Number(grantedTTL))}`,
+        keys.length ? `, ${counted(keys.length, 'key')}.` : '.',
       ),
       links.length > 0 && table('Keys', [['Key', 'name']], links),
       keys.length > KEYS && h('p', { class: 'faint' }, `Only the first ${count(KEYS)} keys are listed.`),

@@ -128,12 +128,16 @@ async function read(prefix, filter, newest, signal) {
 }
 
 /** @param {LogEntry} entry */
+const totalOf = ({ created = '0', changed = '0', deleted = '0' }) =>
+  Number(created) + Number(changed) + Number(deleted);
+
+/** @param {LogEntry} entry */
 function entry(entry) {
   const { revision, time, keys = [] } = entry;
   const prefix = atob(entry.prefix ?? '');
   const counts = Object.entries({ created: entry.created, changed: entry.changed, deleted: entry.deleted });
   const done = counts.filter(([, keys]) => Number(keys));
-  const total = done.reduce((sum, [, keys]) => sum + Number(keys), 0);
+  const total = totalOf(entry);
   const link = (/** @type {string} */ key) =>
     h('a', { class: 'key', href: address('key', key, { rev: revision, as: 'diff' }) }, name(key));
   const verbs = done.map(([verb, keys]) => (total === 1 ? verb : `${verb} ${counted(keys, 'key')}`)).join(', ');
@@ -147,7 +151,8 @@ function entry(entry) {
     'li',
     // A new entry at the top must not move an open command to another entry.
     { 'data-id': revision },
-    h('span', { class: 'faint' }, `${Number(time) ? dateTime(time) : 'Time unknown'}, revision ${count(revision)}`),
+    h('span', { class: 'faint' }, Number(time) ? dateTime(time) : 'Time unknown'),
+    h('span', { class: 'faint' }, `revision ${count(revision)}`),
     h(
       'p',
       {},
@@ -162,7 +167,7 @@ function entry(entry) {
       h('summary', {}, entry.only_locks ? 'Details' : 'Details and undo'),
       total > 1 && h('ul', {}, ...items),
       entry.author?.user_agent && h('p', { class: 'faint' }, `Client: ${visible(entry.author.user_agent)}`),
-      ...undo(entry, prefix, total),
+      ...undoCommand(entry),
     ),
   );
 }
@@ -176,12 +181,11 @@ function author({ author, lease, lease_expired }) {
   return lease ? `${who} revoked lease ${id(lease)}, which ` : `${who} `;
 }
 
-/**
- * @param {LogEntry} entry
- * @param {string} prefix
- * @param {number} total
- */
-function undo({ revision, plan = 0, only_locks, lease, deleted }, prefix, total) {
+/** @param {LogEntry} entry */
+export function undoCommand(entry) {
+  const { revision, plan = 0, only_locks, lease, deleted } = entry;
+  const prefix = atob(entry.prefix ?? '');
+  const total = totalOf(entry);
   if (only_locks) return [h('p', { class: 'faint' }, 'These keys belong to locks or elections, which undo skips.')];
   const to = ['--to', String(Number(revision) - 1)];
   // The contents of a namespace or definition were deleted in earlier revisions, of which `undo` finds the first.
@@ -193,7 +197,7 @@ function undo({ revision, plan = 0, only_locks, lease, deleted }, prefix, total)
     : { words: ['cairn', 'undo', ...(total === 1 ? ['--exact'] : []), ...to, ...bound], operands: [prefix] };
   return [
     lease && h('p', {}, LOST_LEASE),
-    h('p', { class: 'faint' }, 'This command shows the plan and asks before it writes:'),
+    h('p', { class: 'faint' }, 'This command undoes it. It shows its plan and asks before it writes:'),
     h('div', { class: 'command' }, ...commandLine(command)),
   ];
 }

@@ -23,6 +23,9 @@ const SCREENS = { cluster, tenants, keys, key, log, top, leases, lease, locks };
 const ENTRIES = { cluster: 'Cluster', keys: 'Keys', log: 'Log', top: 'Top', leases: 'Leases', locks: 'Locks' };
 const BELONGS = /** @type {Record<string, string>} */ ({ tenants: 'cluster', key: 'keys', lease: 'leases' });
 
+/** The entries for users without the role root. The others cover all keys. */
+const OPEN_ENTRIES = ['cluster', 'keys'];
+
 /** The shortest time between two loads of a screen, in milliseconds. */
 const PAUSE = 300;
 
@@ -56,9 +59,19 @@ function open() {
   visit.abort();
   visit = new AbortController();
   const place = placeOf(location.hash);
-  if (!Object.hasOwn(SCREENS, place.screen)) place.screen = 'cluster';
+  if (!Object.hasOwn(SCREENS, place.screen)) place.screen = '';
+  setLoading(true);
   frame(place);
   keepShowing(place, visit.signal);
+}
+
+/** Without a screen in the address, root begins at the cluster and other users at their keys. @param {Place} place */
+const screenOf = ({ screen }) => screen || (session.isRoot ? 'cluster' : 'keys');
+
+/** @param {boolean} isLoading */
+function setLoading(isLoading) {
+  element('loading').hidden = !isLoading;
+  main.ariaBusy = String(isLoading);
 }
 
 /**
@@ -66,15 +79,17 @@ function open() {
  * @param {Place} place
  */
 function frame(place) {
-  const screen = SCREENS[place.screen];
+  const screen = SCREENS[screenOf(place)];
   document.title = `${screen.title(place)} · Cairn`;
-  const here = BELONGS[place.screen] ?? place.screen;
-  const links = Object.entries(ENTRIES).map(([name, title]) =>
+  const here = BELONGS[place.screen] ?? screenOf(place);
+  const entries = Object.entries(ENTRIES).filter(([name]) => session.isRoot || OPEN_ENTRIES.includes(name));
+  const links = entries.map(([name, title]) =>
     h('a', { href: address(name), 'aria-current': name === here && 'page' }, title),
   );
   patch(element('screens'), h('nav', { id: 'screens', 'aria-label': 'Screens' }, ...links));
   const signOut = () => {
-    Object.assign(session, { user: '', token: '' });
+    Object.assign(session, { user: '', token: '', isRoot: false });
+    main.replaceChildren();
     open();
   };
   const switchUser = () => signIn().then(open, () => {});
@@ -83,7 +98,8 @@ function frame(place) {
   const user = userName() ? [h('span', {}, label), h('button', { type: 'button', onclick }, title)] : [];
   patch(element('user'), h('div', { id: 'user' }, ...user));
   // Before the first response, a command could not be bound to the cluster.
-  const command = screen.command && session.clusterId ? commandLine(screen.command(place)) : [];
+  const words = session.clusterId && screen.command?.(place);
+  const command = words ? commandLine(words) : [];
   const footer = h(
     'footer',
     { id: 'terminal', class: 'command' },
@@ -99,7 +115,7 @@ function frame(place) {
  * @param {AbortSignal} signal
  */
 async function keepShowing(place, signal) {
-  const screen = SCREENS[place.screen];
+  const screen = () => SCREENS[screenOf(place)];
   let isNew = true;
   let wake = () => {};
   let isDue = false;
@@ -110,19 +126,24 @@ async function keepShowing(place, signal) {
   signal.addEventListener('abort', again);
   document.addEventListener('visibilitychange', again, { signal });
   addEventListener('refresh', again, { signal });
-  const versionOf = async () => screen.version?.(place, signal).catch(() => undefined);
+  const versionOf = async () =>
+    screen()
+      .version?.(place, signal)
+      .catch(() => undefined);
   while (!signal.aborted) {
     isDue = false;
     /** @type {string | undefined} */
     let version;
-    let interval = screen.every(place);
+    let interval = RETRY;
     try {
       // The version is read first, so that no change after the load is missed.
-      const [status] = await Promise.all([call('maintenance/status', {}, signal), loadSession(signal)]);
+      const [status] = await Promise.all([call('maintenance/status', {}, signal), loadSession(place.at, signal)]);
+      interval = screen().every(place);
+      if (isNew) frame(place);
       version = await versionOf();
       // Without a leader the screen takes seconds to load, or fails.
       if (!status.leader && !signal.aborted) element('notice').textContent = doubt(status);
-      const content = await screen.show(place, signal);
+      const content = await screen().show(place, signal);
       if (signal.aborted) return;
       show(content, isNew);
       isNew = false;
@@ -133,6 +154,7 @@ async function keepShowing(place, signal) {
       // A user who closed the sign-in dialog is not asked again.
       interval = error instanceof Refusal && error.code === 16 ? Number.POSITIVE_INFINITY : Math.min(interval, RETRY);
     }
+    setLoading(false);
     frame(place);
     await sleep(PAUSE);
     const next = Date.now() + interval * 1000;

@@ -232,10 +232,45 @@ export interface Waiter {
   value?: string;
 }
 
-export interface Permission {
-  permType?: 'READ' | 'WRITE' | 'READWRITE';
-  key?: string;
-  range_end?: string;
+export interface Permissions {
+  is_root?: boolean;
+  editable?: { key: string; range_end: string }[];
+}
+
+export interface Folder {
+  header: { revision: string };
+  keys?: string;
+  entries?: Entry[];
+  next?: string;
+  locks?: string;
+}
+
+export interface Entry {
+  name: string;
+  is_key?: boolean;
+  keys: string;
+  value?: string;
+  value_size?: string;
+  is_secret?: boolean;
+  kind?: string;
+  time?: string;
+  lease?: string;
+  ttl?: string;
+}
+
+/** The keys from `start` to before `end`, as bytes. An end of one zero means none. */
+export interface KeyRange {
+  start: string;
+  end: string;
+}
+
+/** One view of the keys below a prefix. */
+export interface Listing {
+  /** The listed prefix, after folders with only one other folder were skipped. */
+  inner: string;
+  keys: number;
+  summary: string;
+  content: Child[];
 }
 
 /** What the address names: a screen, the key or prefix it is about, and settings of the screen. */
@@ -256,7 +291,7 @@ export interface Screen {
   /** A cheap request whose result changes with the content. It is polled between loads. */
   version?: (place: Place, signal: AbortSignal) => Promise<string>;
   /** The command that shows the same in a terminal. */
-  command?: (place: Place) => Command;
+  command?: (place: Place) => Command | undefined;
 }
 
 /** A command line, as bytes: the program with its subcommand and flags, and the keys or texts that it works on. */

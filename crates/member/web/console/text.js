@@ -29,7 +29,7 @@ export const encode = (text) =>
 export const isPrintable = (text) => !/[^\P{Cc}\t\n\r]/u.test(text);
 
 /** @param {string} bytes */
-function toArray(bytes) {
+export function toArray(bytes) {
   const array = new Uint8Array(bytes.length);
   for (let at = 0; at < bytes.length; at++) array[at] = bytes.charCodeAt(at);
   return array;
@@ -64,6 +64,16 @@ export function visible(text) {
  */
 export function typedBytes(typed) {
   return encode(typed).replace(/\\x([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(Number.parseInt(digits, 16)));
+}
+
+/**
+ * The seconds in a time such as 90, 30s or 1h30m; 0 if it is none.
+ * @param {string} typed
+ */
+export function typedSeconds(typed) {
+  const [, ...parts] =
+    /^(?:(\d+) ?d ?)?(?:(\d+) ?h ?)?(?:(\d+) ?m(?:in)? ?)?(?:(\d+) ?s)?$|^(\d+)$/.exec(typed.trim()) ?? [];
+  return [86400, 3600, 60, 1, 1].reduce((sum, unit, at) => sum + unit * Number(parts[at] ?? 0), 0);
 }
 
 /**

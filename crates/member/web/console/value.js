@@ -1,16 +1,18 @@
 // The value on a key's screen: its formats, its diff, and the buttons that change it. The member renders Kubernetes objects.
 
-import { call, session } from './api.js';
+import { call, mayEdit } from './api.js';
 import { diffView } from './diff.js';
-import { h, refresh } from './dom.js';
+import { button, h, refresh } from './dom.js';
 import { edit, remove, restore } from './edit.js';
+import { hasMixedLineEndings } from './editor.js';
 import { FORMATS, fitting } from './formats.js';
+import { coloured, languageOf, MAX_COLOURED } from './syntax.js';
 import { address, count, id, place, size } from './text.js';
 
 /** @typedef {import('./messages').Place} Place */
 /** @typedef {import('./messages').Version} Version */
 /** @typedef {import('./messages').Rendered} Rendered */
-/** @typedef {{ current: Version, shown: Version, previous?: Version, isRoot: boolean }} Versions */
+/** @typedef {{ current: Version, shown: Version, previous?: Version }} Versions */
 
 /** This many characters of a value are shown at first. */
 const LONG = 100_000;
@@ -51,6 +53,9 @@ export async function valueSection(place, versions, signal) {
   };
   const text = isDiff ? '' : ((format === 'yaml' ? rendered.yaml : FORMATS[format].write(bytesOf(shown))) ?? '');
   const isCut = !set.has('all') && text.length > LONG;
+  const language = format === 'yaml' || format === 'json' ? format : languageOf(at, text);
+  const hasColours = format !== 'bytes' && text.length <= MAX_COLOURED;
+  const content = text && hasColours ? coloured(text, language) : text || '(empty)';
   const [before, after] = isDiff ? comparable([previous, shown], [rendered.previous_yaml, rendered.yaml]) : [];
   return h(
     'section',
@@ -71,7 +76,7 @@ export async function valueSection(place, versions, signal) {
     ),
     isDiff
       ? diffView(before, after, !shown.deleted && !previous?.deleted && shown.value === previous?.value)
-      : h('pre', { tabindex: 0 }, isCut ? text.slice(0, LONG) : text || '(empty)'),
+      : h('pre', { tabindex: 0 }, isCut ? text.slice(0, LONG) : content),
     isCut &&
       h('p', {}, 'The value is truncated. ', h('a', { href: link({ all: 'yes' }) }, `Show all ${size(text.length)}`)),
     rendered.yaml &&
@@ -120,9 +125,9 @@ function comparable(versions, yamls) {
  * @param {Versions} versions
  * @param {boolean} isMasked
  */
-function actions(place, { current, shown, previous, isRoot }, isMasked) {
-  if (!session.writes || !isRoot) return [];
+function actions(place, { current, shown, previous }, isMasked) {
   const { at } = place;
+  if (!mayEdit(at, `${at}\0`)) return [];
   const source = shown.deleted ? previous : shown;
   // Deleting or restoring such a key could give a lock two holders.
   if ([current, source].some((version) => version?.lease && isLockKey(at, version.lease)))
@@ -143,11 +148,11 @@ function actions(place, { current, shown, previous, isRoot }, isMasked) {
       ),
     ];
   }
-  // A text field would change carriage returns.
   const bytes = bytesOf(shown);
-  const isEditable = !isMasked && FORMATS.text.write(bytes) !== null && !bytes.includes('\r');
+  const isText = !isMasked && FORMATS.text.write(bytes) !== null;
+  const obstacle = hasMixedLineEndings(bytes) && h('span', { class: 'faint' }, 'Mixed line endings cannot be edited.');
   return [
-    isEditable && button('Edit', () => edit(at, shown)),
+    isText && (obstacle || button('Edit', () => edit(at, shown), 'primary')),
     button(
       'Delete',
       withTexts([shown], ([text]) => remove(at, shown, text)),
@@ -161,9 +166,3 @@ function actions(place, { current, shown, previous, isRoot }, isMasked) {
  * @param {string} lease
  */
 const isLockKey = (key, lease) => [id(lease), BigInt(lease).toString(16)].some((hex) => key.endsWith(`/${hex}`));
-
-/**
- * @param {string} title
- * @param {() => void} onclick
- */
-const button = (title, onclick) => h('button', { type: 'button', onclick }, title);

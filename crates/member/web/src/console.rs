@@ -28,7 +28,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The files by their names, with their types.
 #[rustfmt::skip]
-const FILES: [(&str, &str, &str); 23] = [
+const FILES: [(&str, &str, &str); 30] = [
     ("", HTML, include_str!("../console/index.html")),
     ("icon.svg", "image/svg+xml", include_str!("../console/icon.svg")),
     ("style.css", "text/css; charset=utf-8", include_str!("../console/style.css")),
@@ -37,9 +37,13 @@ const FILES: [(&str, &str, &str); 23] = [
     ("chart.js", SCRIPT, include_str!("../console/chart.js")),
     ("cluster.js", SCRIPT, include_str!("../console/cluster.js")),
     ("command.js", SCRIPT, include_str!("../console/command.js")),
+    ("deletion.js", SCRIPT, include_str!("../console/deletion.js")),
+    ("dialog.js", SCRIPT, include_str!("../console/dialog.js")),
     ("diff.js", SCRIPT, include_str!("../console/diff.js")),
     ("dom.js", SCRIPT, include_str!("../console/dom.js")),
     ("edit.js", SCRIPT, include_str!("../console/edit.js")),
+    ("editor.js", SCRIPT, include_str!("../console/editor.js")),
+    ("folder.js", SCRIPT, include_str!("../console/folder.js")),
     ("formats.js", SCRIPT, include_str!("../console/formats.js")),
     ("key.js", SCRIPT, include_str!("../console/key.js")),
     ("keys.js", SCRIPT, include_str!("../console/keys.js")),
@@ -48,9 +52,12 @@ const FILES: [(&str, &str, &str); 23] = [
     ("log.js", SCRIPT, include_str!("../console/log.js")),
     ("main.js", SCRIPT, include_str!("../console/main.js")),
     ("signin.js", SCRIPT, include_str!("../console/signin.js")),
+    ("sizes.js", SCRIPT, include_str!("../console/sizes.js")),
+    ("syntax.js", SCRIPT, include_str!("../console/syntax.js")),
     ("tenants.js", SCRIPT, include_str!("../console/tenants.js")),
     ("text.js", SCRIPT, include_str!("../console/text.js")),
     ("top.js", SCRIPT, include_str!("../console/top.js")),
+    ("undo.js", SCRIPT, include_str!("../console/undo.js")),
     ("value.js", SCRIPT, include_str!("../console/value.js")),
 ];
 
@@ -157,6 +164,6 @@ mod tests {
         let served = FILES.iter().map(|(name, ..)| if name.is_empty() { "index.html" } else { name });
         assert_eq!(served.map(str::to_owned).collect::<BTreeSet<_>>(), there);
         let size: usize = FILES.iter().map(|(.., text)| text.len()).sum();
-        assert!(size < 130_000, "{size} bytes");
+        assert!(size < 170_000, "{size} bytes");
     }
 }

@@ -39,7 +39,7 @@ pub struct Settings {
     /// `--enable-console`: whether browsers get the console, which calls the API as JSON.
     #[serde(rename = "enable-console")]
     pub console: bool,
-    /// `--enable-console-writes`: whether the console can edit, delete and restore keys.
+    /// `--enable-console-writes`: whether the console can create, edit, delete and restore keys.
     #[serde(rename = "enable-console-writes")]
     pub console_writes: bool,
 }

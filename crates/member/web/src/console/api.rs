@@ -24,8 +24,8 @@ const MARKER: &str = "cairn-console";
 /// Headers that show that the certificate of a connection belongs to a proxy.
 const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-proto", "x-real-ip"];
 
-/// Edits are transactions that compare the key's revision.
-const WRITE: &str = "kv/txn";
+/// Edits are transactions that compare the key's revision. A new key with a TTL also needs a lease.
+const WRITES: [&str; 2] = ["kv/txn", "lease/grant"];
 
 /// What decides about a request, besides the request itself.
 #[derive(Clone, Copy)]
@@ -57,13 +57,14 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
         });
         return Some(reply(StatusCode::OK, "application/json", session.to_string()));
     }
-    if path == WRITE && !context.writes {
+    let is_write = WRITES.contains(&path);
+    if is_write && !context.writes {
         return Some(error(
             StatusCode::FORBIDDEN,
             "the console is read-only without --enable-console-writes",
         ));
     }
-    let is_served = path == WRITE
+    let is_served = is_write
         || api::Method::ALL
             .iter()
             .any(|one| one.is_console_read() && one.json_paths().first() == Some(&path));
@@ -109,8 +110,10 @@ mod tests {
         let writable = Context { writes: true, ..READ_ONLY };
         assert_eq!(status(post("inspect/usage"), READ_ONLY), None);
         assert_eq!(status(post("inspect/overview"), READ_ONLY), None);
-        assert_eq!(status(post("kv/txn"), READ_ONLY), Some(403));
-        assert_eq!(status(post("kv/txn"), writable), None);
+        for path in ["kv/txn", "lease/grant"] {
+            assert_eq!(status(post(path), READ_ONLY), Some(403));
+            assert_eq!(status(post(path), writable), None);
+        }
         for path in ["kv/put", "inspect/backup", "auth/disable", "cluster/member/remove", "kv/range/", ""] {
             assert_eq!(status(post(path), writable), Some(404), "{path}");
         }
