@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 /// Every file that a message or a service lives in.
-const FILES: [&str; 13] = [
+const FILES: [&str; 14] = [
     "authpb/auth.proto",
     "cairnpb/inspect.proto",
+    "cairnpb/log.proto",
     "etcdserverpb/etcdserver.proto",
     "etcdserverpb/raft_internal.proto",
     "etcdserverpb/rpc.proto",

@@ -60,7 +60,7 @@ pub mod authpb {
     tonic::include_proto!("authpb");
 }
 
-/// Cairn's own services, which etcd does not have.
+/// Cairn's own services and log entries, which etcd does not have.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod cairnpb {
     tonic::include_proto!("cairnpb");

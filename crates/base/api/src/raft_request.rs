@@ -9,6 +9,8 @@ use bytes::Buf;
 use prost::encoding::{self, DecodeContext, WireType, message};
 use prost::{DecodeError, Message};
 
+use crate::cairnpb::state_change::TenancyChange;
+use crate::cairnpb::{ChangeFence, StateChange};
 use crate::etcdserverpb::{
     AlarmRequest, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
     AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleRevokePermissionRequest,
@@ -97,6 +99,30 @@ commands! {
     ClusterVersionSet: ClusterVersionSetRequest = 1300;
     ClusterMemberAttrSet: ClusterMemberAttrSetRequest = 1301;
     DowngradeInfoSet: DowngradeInfoSetRequest = 1302;
+}
+
+impl Command for StateChange {
+    const FIELD: u32 = LeaseCheckpointRequest::FIELD;
+    // Nearly all of them are the compactions of clients.
+    const OP: Op = Op::Compaction;
+}
+
+impl Command for ChangeFence {
+    const FIELD: u32 = 2000;
+    const OP: Op = Op::Unknown;
+}
+
+impl StateChange {
+    /// The command that gives a cluster the incarnation `incarnation`, if it has the incarnation `replaces`.
+    pub fn new_incarnation(incarnation: u64, replaces: u64) -> StateChange {
+        StateChange { incarnation, replaces, tenancy_change: None }
+    }
+}
+
+impl From<TenancyChange> for StateChange {
+    fn from(change: TenancyChange) -> Self {
+        StateChange { tenancy_change: Some(change), ..StateChange::default() }
+    }
 }
 
 /// The encoding of the `InternalRaftRequest` with this id and command, without a user.

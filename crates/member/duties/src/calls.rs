@@ -4,7 +4,7 @@
 
 pub mod hashes;
 pub(crate) mod join;
-pub mod keep_history;
+pub(crate) mod keep_history;
 pub mod members;
 pub(crate) mod promote;
 pub(crate) mod repair;

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::LocalMember;
-use crate::calls::keep_history::Obstacle;
+use crate::capabilities::Obstacle;
 
 /// What compaction needs.
 pub trait CompactionHost: LocalMember {

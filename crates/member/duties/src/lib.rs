@@ -12,6 +12,8 @@
 //! | [`identity`] | Admits or refuses peers, and stops a member that has the wrong data directory | [`IdentityHost`] |
 //! | [`leadership`] | Ticks, transfers the leadership, and keeps an unfit member from leading or voting | [`MembershipHost`] |
 //! | [`compaction`] | Compacts on schedule and behind the kept history, removes compacted rows, and clears the alarm `NOSPACE` | [`CompactionHost`] |
+//! | [`tenants`] | Creates, changes and removes tenants | [`MembershipHost`] |
+//! | [`capabilities`] | Checks that all members understand one of Cairn's own entries | [`MembershipHost`] |
 //! | [`snapshots`] | Sends and receives snapshots for lagging members | [`engine::Host`] |
 //! | [`corruption`] | Compares the data of all members, and raises the alarm `CORRUPT` | [`CorruptionHost`] |
 //! | [`scrub`] | Checks the checksums of this member's files | [`ScrubHost`] |
@@ -25,6 +27,7 @@
 
 pub mod backups;
 pub mod calls;
+pub mod capabilities;
 pub mod compaction;
 pub mod corruption;
 pub mod identity;
@@ -40,6 +43,7 @@ mod settings;
 pub mod snapshots;
 pub mod start;
 pub mod startup;
+pub mod tenants;
 
 pub use calls::{Signing, Transport};
 pub use compaction::CompactionHost;

@@ -216,6 +216,6 @@ fn random_id() -> u64 {
 }
 
 /// The command that gives a cluster a new incarnation in place of `replaces`.
-pub(crate) fn new_incarnation(replaces: u64) -> apply::SetIncarnation {
-    apply::SetIncarnation { incarnation: random_id(), replaces }
+pub(crate) fn new_incarnation(replaces: u64) -> apply::StateChange {
+    apply::StateChange::new_incarnation(random_id(), replaces)
 }

@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use api::cairnpb::state_change::TenancyChange;
+use api::cairnpb::{ChangeFence, FenceAction, LogExtension, StateChange};
 use api::etcdserverpb::{
     AlarmRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest,
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
@@ -23,8 +25,6 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{self, DecodeContext};
 
-use crate::lineage::{ChangeFence, Extension, FenceAction, SetIncarnation};
-use crate::tenancy::{ChangeTenancy, TenancyChange};
 use crate::{cluster, v2};
 
 /// One command. In etcd's `InternalRaftRequest` it is one of many optional fields.
@@ -42,7 +42,10 @@ pub(crate) enum Command {
     ClusterVersionSet(ClusterVersionSetRequest),
     ClusterMemberAttrSet(ClusterMemberAttrSetRequest),
     DowngradeInfoSet(DowngradeInfoSetRequest),
-    SetIncarnation(SetIncarnation),
+    SetIncarnation {
+        incarnation: u64,
+        replaces: u64,
+    },
     ChangeFence(ChangeFence),
     Tenancy(TenancyChange),
     /// Does nothing; etcd's own tests write it.
@@ -115,7 +118,7 @@ impl Command {
             | Self::Alarm(_)
             | Self::ClusterVersionSet(_)
             | Self::ClusterMemberAttrSet(_)
-            | Self::SetIncarnation(_)
+            | Self::SetIncarnation { .. }
             | Self::ChangeFence(_)
             | Self::DowngradeVersionTest
             | Self::Unsupported(_) => false,
@@ -132,7 +135,7 @@ impl Command {
             Self::Compaction(_) | Self::Tenancy(_) => Op::Compaction,
             Self::LeaseGrant(_) => Op::LeaseGrant,
             Self::LeaseRevoke(_) => Op::LeaseRevoke,
-            Self::LeaseCheckpoint(_) | Self::SetIncarnation(_) => Op::LeaseCheckpoint,
+            Self::LeaseCheckpoint(_) | Self::SetIncarnation { .. } => Op::LeaseCheckpoint,
             Self::Alarm(_) => Op::Alarm,
             Self::ClusterVersionSet(_) => Op::ClusterVersionSet,
             Self::ClusterMemberAttrSet(_) => Op::ClusterMemberAttrSet,
@@ -208,19 +211,14 @@ pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
 
 /// The command in a request, if it is one of Cairn's own.
 fn extension(data: &[u8]) -> Option<Command> {
-    let Extension { incarnation, fence } = Extension::decode(data).ok()?;
-    let fence = fence.filter(|change| FenceAction::try_from(change.action).is_ok());
-    fence
-        .map(Command::ChangeFence)
-        .or(incarnation.filter(|set| set.incarnation != 0).map(Command::SetIncarnation))
-        .or_else(|| TenancyExtension::decode(data).ok()?.tenancy?.change.map(Command::Tenancy))
-}
-
-/// Shares its field with [`SetIncarnation`], so it is decoded apart.
-#[derive(Clone, PartialEq, prost::Message)]
-struct TenancyExtension {
-    #[prost(message, optional, tag = "11")]
-    tenancy: Option<ChangeTenancy>,
+    let LogExtension { state, fence } = LogExtension::decode(data).ok()?;
+    if let Some(change) = fence.filter(|change| FenceAction::try_from(change.action).is_ok()) {
+        return Some(Command::ChangeFence(change));
+    }
+    match state? {
+        StateChange { incarnation: 0, tenancy_change, .. } => tenancy_change.map(Command::Tenancy),
+        StateChange { incarnation, replaces, .. } => Some(Command::SetIncarnation { incarnation, replaces }),
+    }
 }
 
 /// The command in a request. If several fields are set, the first in etcd's order counts.

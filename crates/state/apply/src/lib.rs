@@ -87,8 +87,9 @@ mod v2;
 mod v2_store;
 
 pub use alarms::Alarms;
+pub use api::cairnpb::{ChangeFence, FenceAction, StateChange};
 pub use cluster::Cluster;
-pub use lineage::{ChangeFence, Fence, FenceAction, Lineage, SetIncarnation, Succession};
+pub use lineage::{Fence, Lineage, Succession};
 pub use lists::LongBody;
 pub use machine::{Machine, Options, admit, read_change};
 pub use member::{ChangeContext, Downgrade, Member, from_json, to_json};

@@ -18,10 +18,8 @@
 //! A fence freezes keys, leases and users. So every process that has applied the final fence can compute the first state of the
 //! next incarnation from its own data and a small [`Succession`].
 
-use api::etcdserverpb::LeaseCheckpointRequest;
-use api::raft_request::{Command, Op};
+use api::cairnpb::{ChangeFence, FenceAction};
 use backend::{Table, TableOp};
-use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::member::{Member, to_json};
@@ -87,74 +85,6 @@ pub struct Fence {
     pub peer_urls: Vec<String>,
 }
 
-/// Replaces the incarnation. To etcd and earlier releases it is an empty checkpoint of leases.
-#[derive(Clone, PartialEq, Message)]
-pub struct SetIncarnation {
-    /// The new incarnation.
-    #[prost(fixed64, tag = "2000")]
-    pub incarnation: u64,
-    /// The incarnation that it replaces. The command has no effect on another one.
-    #[prost(fixed64, tag = "2001")]
-    pub replaces: u64,
-}
-
-impl Command for SetIncarnation {
-    const FIELD: u32 = LeaseCheckpointRequest::FIELD;
-    const OP: Op = Op::LeaseCheckpoint;
-}
-
-/// Changes the fence. A member that does not know this command stops at it, and so accepts no writes either.
-#[derive(Clone, PartialEq, Message)]
-pub struct ChangeFence {
-    /// A [`FenceAction`].
-    #[prost(enumeration = "FenceAction", tag = "1")]
-    pub action: i32,
-    /// [`Lineage::fence_number`].
-    #[prost(uint64, tag = "2")]
-    pub number: u64,
-    /// To raise and to hand over: the ID of the replica.
-    #[prost(fixed64, tag = "3")]
-    pub replica: u64,
-    /// To raise: its name.
-    #[prost(string, tag = "4")]
-    pub name: String,
-    /// To raise: the IDs of the members, in order, which have all shown that they know this command.
-    #[prost(fixed64, repeated, tag = "5")]
-    pub members: Vec<u64>,
-    /// To hand over: the new incarnation.
-    #[prost(fixed64, tag = "6")]
-    pub successor: u64,
-    /// To hand over: the peer URLs of the replica.
-    #[prost(string, repeated, tag = "7")]
-    pub peer_urls: Vec<String>,
-}
-
-impl Command for ChangeFence {
-    const FIELD: u32 = 2000;
-    const OP: Op = Op::Unknown;
-}
-
-/// The steps of a planned promotion.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
-#[repr(i32)]
-pub enum FenceAction {
-    /// Stops writes.
-    Raise = 0,
-    /// Allows them again, unless the cluster has handed over.
-    Lift = 1,
-    /// Makes the fence final.
-    HandOver = 2,
-}
-
-/// The fields of a request in the log that etcd's message lacks.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct Extension {
-    #[prost(message, optional, tag = "11")]
-    pub(crate) incarnation: Option<SetIncarnation>,
-    #[prost(message, optional, tag = "2000")]
-    pub(crate) fence: Option<ChangeFence>,
-}
-
 impl Lineage {
     /// The incarnation to which this cluster has handed over.
     pub fn successor(&self) -> Option<u64> {
@@ -162,11 +92,11 @@ impl Lineage {
     }
 
     /// Returns false if the command has no effect.
-    pub(crate) fn set_incarnation(&mut self, command: &SetIncarnation) -> bool {
-        let is_meant = self.incarnation == command.replaces;
+    pub(crate) fn set_incarnation(&mut self, incarnation: u64, replaces: u64) -> bool {
+        let is_meant = self.incarnation == replaces;
         if is_meant {
             let (fence_number, fence) = (self.fence_number, self.fence.take());
-            *self = Lineage { incarnation: command.incarnation, fence_number, fence, ..Lineage::default() };
+            *self = Lineage { incarnation, fence_number, fence, ..Lineage::default() };
         }
         is_meant
     }

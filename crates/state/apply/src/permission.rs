@@ -57,7 +57,7 @@ pub(crate) fn of_command(command: &Command) -> Vec<Need<'_>> {
         | Command::ClusterVersionSet(_)
         | Command::ClusterMemberAttrSet(_)
         | Command::DowngradeInfoSet(_)
-        | Command::SetIncarnation(_)
+        | Command::SetIncarnation { .. }
         | Command::ChangeFence(_)
         | Command::Tenancy(_)
         | Command::DowngradeVersionTest

@@ -49,8 +49,9 @@ impl Machine {
                 let op = self.cluster.set_downgrade(&request);
                 Ok(self.cluster_changed(Some(op)))
             }
-            Command::SetIncarnation(command) => {
-                let op = self.cluster.lineage.set_incarnation(&command).then(|| self.cluster.lineage.row());
+            Command::SetIncarnation { incarnation, replaces } => {
+                let lineage = &mut self.cluster.lineage;
+                let op = lineage.set_incarnation(incarnation, replaces).then(|| lineage.row());
                 Ok(self.cluster_changed(op))
             }
             Command::ChangeFence(command) => {

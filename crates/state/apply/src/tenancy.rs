@@ -13,7 +13,7 @@
 //! Invariants:
 //! - A floor never falls, whatever happens to its tenant.
 //! - Nothing here changes what another entry does. Floors and quotas are enforced before the log (`service/floors.rs`, `service/tenants.rs`), and
-//!   [`ChangeTenancy`] is an empty checkpoint of leases to etcd and earlier releases. So they can read every log, snapshot and
+//!   [`StateChange`] is an empty checkpoint of leases to etcd and earlier releases. So they can read every log, snapshot and
 //!   backup, and their keys cannot diverge.
 
 mod tenants;
@@ -24,10 +24,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::cairnpb::ChangeTenantRequest;
-use api::etcdserverpb::{CompactionRequest, LeaseCheckpointRequest};
+pub use api::cairnpb::RaiseFloor;
+pub use api::cairnpb::state_change::TenancyChange;
+use api::cairnpb::{Cut, StateChange};
+use api::etcdserverpb::CompactionRequest;
 use api::key_range::KeyRange;
-use api::raft_request::{Command, Op};
 use backend::{Table, TableOp};
 use mvcc::Store;
 use prost::Message;
@@ -47,64 +48,6 @@ const SHARED: &str = "";
 
 /// For so long, a client that does not compact holds back the real compaction that others have asked for.
 pub const FLOOR_HOLD: Duration = Duration::from_secs(3_600);
-
-/// Changes the tenancy.
-#[derive(Clone, PartialEq, Message)]
-pub struct ChangeTenancy {
-    /// None if the entry is another command.
-    #[prost(oneof = "TenancyChange", tags = "2002, 2003, 2004, 2005")]
-    pub change: Option<TenancyChange>,
-}
-
-impl Command for ChangeTenancy {
-    const FIELD: u32 = LeaseCheckpointRequest::FIELD;
-    const OP: Op = Op::Compaction;
-}
-
-/// The kinds of [`ChangeTenancy`].
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum TenancyChange {
-    /// Sets the seconds for which history is kept.
-    #[prost(uint64, tag = "2002")]
-    KeepHistory(u64),
-    /// Compacts for one client, with the errors of a real compaction.
-    #[prost(message, tag = "2003")]
-    RaiseFloor(RaiseFloor),
-    /// Notes why the next real compaction removes kept history early.
-    #[prost(message, tag = "2004")]
-    Cut(Cut),
-    /// Creates, changes or removes a tenant.
-    #[prost(message, tag = "2005")]
-    Tenant(ChangeTenantRequest),
-}
-
-impl From<TenancyChange> for ChangeTenancy {
-    fn from(change: TenancyChange) -> Self {
-        ChangeTenancy { change: Some(change) }
-    }
-}
-
-/// A compaction for one client.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct RaiseFloor {
-    /// The user of a tenant; empty for the shared floor.
-    #[prost(string, tag = "1")]
-    pub user: String,
-    /// The new floor.
-    #[prost(int64, tag = "2")]
-    pub revision: i64,
-}
-
-/// A real compaction that came early.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct Cut {
-    /// Its revision.
-    #[prost(int64, tag = "1")]
-    pub revision: i64,
-    /// What was short, for `cairn status`.
-    #[prost(string, tag = "2")]
-    pub reason: String,
-}
 
 #[derive(Clone, PartialEq, Eq, Message)]
 struct History {
@@ -176,7 +119,7 @@ impl Tenancy {
 
     /// The two commands that remove the oldest eighth of history because space is short, as far as a client has compacted it.
     /// None if nothing is kept.
-    pub fn next_cut(&self, store: &Store, reason: &str) -> Option<(ChangeTenancy, CompactionRequest)> {
+    pub fn next_cut(&self, store: &Store, reason: &str) -> Option<(StateChange, CompactionRequest)> {
         let compacted = store.compact_revision();
         let revision = self.highest_floor().min(compacted + 1 + (store.current_revision() - compacted) / 8);
         let note = TenancyChange::Cut(Cut { revision, reason: reason.to_owned() });
@@ -190,7 +133,7 @@ impl Tenancy {
     }
 
     /// The command that compacts for a user, if that is not the real compaction.
-    pub fn raise_floor(&self, user: &str, revision: i64) -> Option<ChangeTenancy> {
+    pub fn raise_floor(&self, user: &str, revision: i64) -> Option<StateChange> {
         let user = if self.tenants.of_user(user).is_some() { user } else { SHARED }.to_owned();
         self.defers_compaction().then(|| TenancyChange::RaiseFloor(RaiseFloor { user, revision }).into())
     }

@@ -4,8 +4,8 @@ use api::cairnpb::ChangeTenantRequest;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, PutRequest};
 use api::raft_request::{self, Command};
-use apply::tenancy::{ChangeTenancy, RaiseFloor, Tenancy, TenancyChange};
-use apply::{ChangeFence, FenceAction, Member, Options, Rejection, Succession};
+use apply::tenancy::{RaiseFloor, Tenancy, TenancyChange};
+use apply::{ChangeFence, FenceAction, Member, Options, Rejection, StateChange, Succession};
 use raft::EntryKind;
 
 use crate::support::TestMember;
@@ -18,21 +18,21 @@ fn put() -> PutRequest {
     PutRequest { key: "/shop/a".into(), ..PutRequest::default() }
 }
 
-fn keep(seconds: u64) -> ChangeTenancy {
+fn keep(seconds: u64) -> StateChange {
     TenancyChange::KeepHistory(seconds).into()
 }
 
-fn raise(user: &str, revision: i64) -> ChangeTenancy {
+fn raise(user: &str, revision: i64) -> StateChange {
     TenancyChange::RaiseFloor(RaiseFloor { user: user.into(), revision }).into()
 }
 
-fn set(name: &str, user: &str) -> ChangeTenancy {
+fn set(name: &str, user: &str) -> StateChange {
     let (prefix, quota, user) = (Some(format!("/{name}/").into()), Some(1 << 20), Some(user.into()));
     TenancyChange::Tenant(ChangeTenantRequest { name: name.into(), prefix, quota, user, remove: false })
         .into()
 }
 
-fn remove(name: &str) -> ChangeTenancy {
+fn remove(name: &str) -> StateChange {
     let request = ChangeTenantRequest { name: name.into(), remove: true, ..ChangeTenantRequest::default() };
     TenancyChange::Tenant(request).into()
 }

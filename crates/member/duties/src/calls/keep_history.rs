@@ -9,8 +9,9 @@ use http::{Response, StatusCode};
 use peer::client;
 use serde::{Deserialize, Serialize};
 
-use super::{JSON, Signing, Transport, addressed};
-use crate::LocalMember;
+use super::JSON;
+use crate::capabilities::{self, Obstacle};
+use crate::{LocalMember, MembershipHost};
 
 pub(super) const KEEP_HISTORY: &str = "/members/keep-history";
 
@@ -18,20 +19,9 @@ pub(super) const KEEP_HISTORY: &str = "/members/keep-history";
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Serialize, Deserialize)]
-struct Wish {
+pub(crate) struct Wish {
     member: u64,
     seconds: u64,
-}
-
-/// Why a member's `--keep-history` is not known.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
-    /// It would ignore tenants and floors.
-    #[error("member {0} runs etcd or an earlier release of Cairn; upgrade it first")]
-    TooOld(String),
-    /// It might.
-    #[error("member {0} does not respond; start it, or remove it from the cluster")]
-    Silent(String),
 }
 
 /// The member's `--keep-history` in whole seconds.
@@ -45,7 +35,7 @@ pub(super) fn respond(member: &impl LocalMember) -> Response<Bytes> {
 }
 
 /// Asks all other members for their `--keep-history`, in seconds.
-pub async fn request_all(host: &(impl LocalMember + Transport)) -> Vec<Result<u64, Obstacle>> {
+pub(crate) async fn request_all(host: &impl MembershipHost) -> Vec<Result<u64, Obstacle>> {
     let cluster = host.cluster();
     let others: Vec<&apply::Member> =
         cluster.members.values().filter(|other| other.id != host.id()).collect();
@@ -53,19 +43,11 @@ pub async fn request_all(host: &(impl LocalMember + Transport)) -> Vec<Result<u6
     for other in others {
         requests.push(request(host, other));
     }
-    join_all(requests).await
+    join_all(requests).await.into_iter().map(|wish| wish.map(|wish| wish.seconds)).collect()
 }
 
-async fn request(transport: &impl Transport, other: &apply::Member) -> Result<u64, Obstacle> {
-    let name = if other.name.is_empty() { format!("{:x}", other.id) } else { other.name.clone() };
-    for url in &other.peer_urls {
-        let request = addressed(other.id, client::get(KEEP_HISTORY));
-        let Ok(response) = transport.send(url, request, Signing::Signed, TIMEOUT).await else { continue };
-        match serde_json::from_slice(response.body()) {
-            Ok(Wish { member, seconds }) if member == other.id => return Ok(seconds),
-            _ if response.status() == StatusCode::NOT_FOUND => return Err(Obstacle::TooOld(name)),
-            _ => {}
-        }
-    }
-    Err(Obstacle::Silent(name))
+pub(crate) async fn request(host: &impl MembershipHost, other: &apply::Member) -> Result<Wish, Obstacle> {
+    let body = capabilities::probe(host, other, client::get(KEEP_HISTORY), TIMEOUT).await?;
+    let wish = serde_json::from_slice::<Wish>(&body).ok().filter(|wish| wish.member == other.id);
+    wish.ok_or_else(|| Obstacle::Silent(capabilities::name(other)))
 }

@@ -7,12 +7,14 @@
 use std::time::Duration;
 
 use api::etcdserverpb::CompactionRequest;
-use apply::tenancy::{ChangeTenancy, TenancyChange};
+use apply::StateChange;
+use apply::tenancy::TenancyChange;
 
 use super::CompactionHost;
 use super::quota::percent;
-use crate::calls::keep_history::{self, Obstacle};
-use crate::{Transport, sleep_until_aligned_tick};
+use crate::calls::keep_history;
+use crate::capabilities::Obstacle;
+use crate::{MembershipHost, sleep_until_aligned_tick};
 
 /// The intervals at which space is checked, and at which flags and times are.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,7 +24,7 @@ const TIME_INTERVAL: Duration = Duration::from_secs(5);
 const QUOTA_PERCENT: u64 = 70;
 
 /// Follows the flags of the members and, on the leader, the time.
-pub(crate) async fn monitor_time(host: &(impl CompactionHost + Transport)) {
+pub(crate) async fn monitor_time(host: &(impl CompactionHost + MembershipHost)) {
     loop {
         sleep_until_aligned_tick(host, TIME_INTERVAL).await;
         if host.cluster().lineage.fence.is_none() {
@@ -33,7 +35,7 @@ pub(crate) async fn monitor_time(host: &(impl CompactionHost + Transport)) {
 }
 
 /// Proposes the longest time of all members, if this member's differs from the cluster's.
-pub(crate) async fn follow_flags(host: &(impl CompactionHost + Transport)) {
+pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) {
     let (own, kept) = (keep_history::own(host), host.cluster().tenancy.keep_history().as_secs());
     let is_due = own > kept || own < kept && host.raft().is_leader();
     let decision = if is_due { decide(own, kept, keep_history::request_all(host).await) } else { Ok(kept) };
@@ -41,7 +43,7 @@ pub(crate) async fn follow_flags(host: &(impl CompactionHost + Transport)) {
     match decision {
         Ok(seconds) if seconds != kept => {
             // After a failure, the next turn tries again.
-            if host.commit(ChangeTenancy::from(TenancyChange::KeepHistory(seconds)), None).await.is_ok() {
+            if host.commit(StateChange::from(TenancyChange::KeepHistory(seconds)), None).await.is_ok() {
                 let time = go::show_duration(Duration::from_secs(seconds));
                 tracing::info!("keep-history" = time, "changed the time for which the cluster keeps history");
             }

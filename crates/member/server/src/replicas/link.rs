@@ -27,11 +27,6 @@ pub(super) fn of(config: &Config) -> PeerClient<'_> {
     PeerClient::new(&config.peer_tls, &config.duties.secret)
 }
 
-/// Whether the process is etcd or an earlier release.
-pub(super) fn is_too_old(error: &Error) -> bool {
-    matches!(error, Error::Refused(refusal) if refusal.text == NO_FEED)
-}
-
 /// The error for a status that no request will get past.
 fn incompatibility(status: StatusCode) -> Option<Error> {
     let text = match status {

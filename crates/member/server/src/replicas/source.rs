@@ -6,8 +6,8 @@ use std::time::Duration;
 use api::etcdserverpb::AlarmType;
 use apply::Lineage;
 use bytes::Bytes;
+use duties::capabilities::{Capability, Obstacle, require_all};
 use engine::{Error, MAX_GAP};
-use futures_util::future::join_all;
 use go::page::{error, not_allowed, reply};
 use http::{Method, StatusCode};
 use prost::Message as _;
@@ -20,7 +20,7 @@ use service::leases::{LeaseError, leaders_time_to_live};
 use service::renewals::{MAX_FORWARDED, Renewed, renew};
 use tokio::time::timeout;
 
-use super::link::{self, CONTENT_TYPE};
+use super::link::CONTENT_TYPE;
 use crate::member::Member;
 use crate::spawn;
 
@@ -160,15 +160,15 @@ impl replica::Host for Member {
             },
             Call::CheckMembers(()) => {
                 self.linearize().await.map_err(no_leader)?;
-                let members = greet_members(self).await.into_iter().map(|(id, name, greeting)| match greeting {
-                    Ok(()) => Ok(id),
-                    Err(replica::Error::Refused(refusal)) => Err(refusal),
-                    Err(error) if link::is_too_old(&error) => Err(too_old(&name, "would not honour a fence")),
-                    Err(error) => Err(unavailable(format!(
-                        "cannot verify that member {name} would honour a fence: it {error}. Start it, or remove it from the cluster"
-                    ))),
-                });
-                Ok(Response { members: members.collect::<Result<_, _>>()?, ..nothing })
+                let members = require_all(self, Capability::Fence).await.map_err(|obstacle| match obstacle {
+                    Obstacle::TooOld(name) => too_old(&name, "would not honour a fence"),
+                    Obstacle::OtherIncarnation(name) => lost_track(&name),
+                    Obstacle::Silent(name) => unavailable(format!(
+                        "cannot verify that member {name} would honour a fence: it does not respond, or lacks the \
+                         cluster secret. Start it, or remove it from the cluster"
+                    )),
+                })?;
+                Ok(Response { members, ..nothing })
             }
             Call::Hash(age) => {
                 let hash = timeout(WAIT, super::hashes::of_cluster(self, Duration::from_millis(age))).await;
@@ -233,52 +233,21 @@ fn propose(member: &Member, commands: Vec<Bytes>) -> Result<Vec<u32>, Refusal> {
     Ok(too_large)
 }
 
-/// The ID and the name of each member, and whether it knows replicas.
-async fn greet_members(member: &Member) -> Vec<(u64, String, Result<(), replica::Error>)> {
-    let cluster = member.cluster();
-    let mut greetings = Vec::new();
-    for other in cluster.members.values() {
-        greetings.push(greet(member, other));
-    }
-    join_all(greetings).await
-}
-
-async fn greet(member: &Member, other: &apply::Member) -> (u64, String, Result<(), replica::Error>) {
-    let name = if other.name.is_empty() { format!("{:x}", other.id) } else { other.name.clone() };
-    let mut greeting = Ok(());
-    for url in duties::membership::urls_of(member, other).into_iter().filter(|_| other.id != member.id()) {
-        greeting = match member.send(&url, Request::default(), WAIT).await {
-            Ok(Response { source, .. }) if source.id == other.id => {
-                let is_alike = source.incarnation == member.cluster().lineage.incarnation;
-                let unlike = replica::Error::Refused(lost_track(&name));
-                return (other.id, name, if is_alike { Ok(()) } else { Err(unlike) });
-            }
-            Ok(_) => Err(replica::Error::Unreachable("another process has its peer URL".to_owned())),
-            Err(error) => Err(error),
-        };
-    }
-    (other.id, name, greeting)
-}
-
 /// Gives the cluster an incarnation, for its first replica.
 async fn begin_incarnation(member: &Member) -> Result<(), Refusal> {
     member.linearize().await.map_err(no_leader)?;
     if member.cluster().lineage.incarnation != 0 {
         return Ok(());
     }
-    for (_, name, greeting) in greet_members(member).await {
-        match greeting {
-            Err(error) if link::is_too_old(&error) => {
-                return Err(too_old(&name, "cannot keep the identity by which replicas know the cluster"));
-            }
-            Err(replica::Error::Refused(refusal)) if refusal == lost_track(&name) => {
-                return Err(unavailable(format!(
-                    "lacks the identity by which replicas know the cluster; member {name} has it"
-                )));
-            }
-            _ => {}
+    require_all(member, Capability::Incarnation).await.map_err(|obstacle| match obstacle {
+        Obstacle::TooOld(name) => {
+            too_old(&name, "cannot keep the identity by which replicas know the cluster")
         }
-    }
+        Obstacle::OtherIncarnation(name) => unavailable(format!(
+            "lacks the identity by which replicas know the cluster; member {name} has it"
+        )),
+        Obstacle::Silent(_) => unavailable(format!("cannot begin: {obstacle}")),
+    })?;
     let outcome = member.propose(super::new_incarnation(0)).await.map_err(no_leader)?;
     outcome.map(drop).map_err(|rejection| unavailable(format!("cannot begin: {rejection}")))
 }

@@ -1,3 +1,5 @@
+use api::cairnpb::ChangeTenantRequest;
+use api::etcdserverpb::LeaseCheckpointRequest;
 use bytes::Bytes;
 use testkit::Random;
 
@@ -89,8 +91,7 @@ fn a_bad_request_is_refused_with_its_reason_and_the_nearest_good_one_is_not() {
 
 #[test]
 fn a_change_is_an_empty_checkpoint_to_etcd() {
-    let change =
-        ChangeTenancy::from(TenancyChange::RaiseFloor(RaiseFloor { user: "ann".into(), revision: 7 }));
+    let change = StateChange::from(TenancyChange::RaiseFloor(RaiseFloor { user: "ann".into(), revision: 7 }));
     let entry = api::raft_request::encode(1, &change);
     let request = api::raft_request::decode(&entry[..]).expect("a valid request");
     assert_eq!(
@@ -98,5 +99,7 @@ fn a_change_is_an_empty_checkpoint_to_etcd() {
         (Some(LeaseCheckpointRequest::default()), None)
     );
     let read = crate::command::read(&entry.into()).expect("a known command").command;
-    assert!(matches!(read, crate::command::Command::Tenancy(read) if Some(&read) == change.change.as_ref()));
+    assert!(
+        matches!(read, crate::command::Command::Tenancy(read) if Some(&read) == change.tenancy_change.as_ref())
+    );
 }

@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use api::cairnpb::LogExtension;
 use apply::Shared;
-use apply::tenancy::{ChangeTenancy, RaiseFloor, Tenancy, TenancyChange};
+use apply::tenancy::{RaiseFloor, Tenancy, TenancyChange};
 use auth::ROOT_USER;
 use prost::Message as _;
 
@@ -27,13 +28,6 @@ pub struct FloorCounts {
     pub spared: u64,
     /// Real compactions that members proposed behind the floors.
     pub expired: u64,
-}
-
-/// The field of a request in the log that changes the tenancy.
-#[derive(Clone, PartialEq, prost::Message)]
-struct LoggedChange {
-    #[prost(message, optional, tag = "11")]
-    tenancy: Option<ChangeTenancy>,
 }
 
 /// The floors after an entry.
@@ -109,7 +103,7 @@ impl FloorHistory {
 
     /// Records an entry that was applied with success, and the real compaction after it.
     pub(crate) fn record(&mut self, index: u64, data: &[u8], compacted: i64) {
-        let change = LoggedChange::decode(data).ok().and_then(|logged| logged.tenancy?.change);
+        let change = LogExtension::decode(data).ok().and_then(|logged| logged.state?.tenancy_change);
         if change.is_none() && compacted == self.current().compacted {
             return;
         }

@@ -116,9 +116,7 @@ pub(crate) fn failover(seed: u64) -> Checked {
     for machine in 0..SIZE {
         let report = Task::new(|thread| {
             Box::pin(async move {
-                let _ = thread
-                    .commit(apply::SetIncarnation { incarnation: INCARNATION, replaces: 0 }, None)
-                    .await;
+                let _ = thread.commit(apply::StateChange::new_incarnation(INCARNATION, 0), None).await;
                 duties::identity::note_standby(thread, vec![peer_url(STANDBY)]).await;
                 Ok(())
             })

@@ -22,13 +22,12 @@ use api::etcdserverpb::{
 };
 use api::mvccpb::KeyValue;
 use api::raft_request::Command;
-use apply::tenancy::{ChangeTenancy, TenancyChange};
 use apply::{Body, Rejection};
 use auth::{ROOT_ROLE, ROOT_USER};
 use bytes::Bytes;
 use prost::Message as _;
 use service::watches::{self, HubStream as _};
-use service::{Call, Credentials, Error, access, consensus, kv, range, users};
+use service::{Call, Credentials, Error, access, kv, range, users};
 
 use super::authentication::add_user;
 use super::checks::{Checked, Violation, ensure};
@@ -122,8 +121,7 @@ async fn change_tenant(thread: &Thread<'_>, user: &str) -> Result<(), Error> {
             remove: random.one_in(4),
         }
     });
-    let _ =
-        consensus::propose_anonymously(thread, ChangeTenancy::from(TenancyChange::Tenant(request))).await?;
+    let _ = duties::tenants::change(thread, request).await;
     Ok(())
 }
 

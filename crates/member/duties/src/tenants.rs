@@ -1,0 +1,46 @@
+//! Creates, changes and removes tenants.
+
+use api::cairnpb::{ChangeTenantRequest, StateChange};
+use apply::tenancy::{TenancyChange, Tenant};
+
+use crate::capabilities::{Capability, Obstacle, require_all};
+use crate::{MembershipHost, ProposalError};
+
+/// Why a tenant was not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum TenantError {
+    /// The request is wrong, as the text explains.
+    #[error("{0}")]
+    Invalid(String),
+    /// A member would not enforce the named feature.
+    #[error("all members must know {0}, but {1}")]
+    Unsupported(&'static str, Obstacle),
+    /// The proposal has failed.
+    #[error("{0}")]
+    Proposal(#[from] ProposalError),
+}
+
+/// Checks a change, proposes it, and waits until it is applied here.
+pub async fn change(host: &impl MembershipHost, request: ChangeTenantRequest) -> Result<(), TenantError> {
+    host.linearize().await.map_err(ProposalError::Failed)?;
+    let cluster = host.cluster();
+    let tenants = cluster.tenancy.tenants();
+    let changed = tenants.check(&request).map_err(TenantError::Invalid)?;
+    if tenants.named(&request.name).is_none() {
+        let checked = require_all(host, Capability::Tenancy).await;
+        checked.map_err(|obstacle| TenantError::Unsupported("tenants", obstacle))?;
+    }
+    let change = TenancyChange::Tenant(changed.map_or(request, with_all_fields));
+    Ok(host.commit(StateChange::from(change), None).await?)
+}
+
+/// Such a request also repairs a member that missed a change while it ran an earlier release.
+fn with_all_fields(tenant: Tenant) -> ChangeTenantRequest {
+    ChangeTenantRequest {
+        name: tenant.name,
+        prefix: Some(tenant.prefix),
+        quota: Some(tenant.quota.cast_signed()),
+        user: Some(tenant.user),
+        remove: false,
+    }
+}
