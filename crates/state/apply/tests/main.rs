@@ -5,6 +5,7 @@ mod against_model;
 mod authentication;
 mod golden;
 mod limits;
+mod own_entries;
 mod repairs;
 mod replicas;
 mod support;
