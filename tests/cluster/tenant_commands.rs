@@ -300,6 +300,44 @@ async fn status_names_the_tenant_that_shortens_history() -> Result<()> {
     let page = wait_for("history is cut", async || cairn("status").ok()?.ok().ok().filter(names_it)).await?;
     let line = row(&page, "History:")?;
     ensure!(line.contains("back to revision") && line.contains("--keep-history is 1h0m, but "), "{page}");
+    ensure!(cairn("tenant list")?.err.contains("`cairn tenant set busy --write-rate SIZE`"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_rate_holds_back_only_large_writes_after_a_burst() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let (cairn, client) = (at(server.endpoint()), &mut server.client().await?);
+    cairn("tenant set shop --prefix /shop/ --quota 9MiB --write-rate 200")?.fails_with("with a unit")?;
+    cairn("tenant set shop --prefix /shop/ --quota 9MiB --write-rate 1KiB")?.ok()?;
+    ensure!(cairn("tenant set shop --quota 10MiB")?.ok()?.ends_with("write rate 1.0 KiB/s\n"));
+    ensure!(row(&cairn("tenant list")?.ok()?, "shop")?.ends_with("1.0 KiB/s"));
+
+    // The rate pays for this in ten minutes.
+    let large = "x".repeat(600_000);
+    let before = put(client, "/shop/state", &large).await?;
+    let refusal = put(client, "/shop/state", &large).await.unwrap_err().to_string();
+    ensure!(refusal.contains("too many requests"), "{refusal}");
+    put(client, "/shop/lease", "renewed").await?;
+    put(client, "/other", &large).await?;
+    client.delete("/shop/state", None).await?;
+    cairn(&format!("undo /shop/ --to {before} --yes"))?.ok()?;
+    cairn("tenant set shop --write-rate 0")?.ok()?;
+    put(client, "/shop/state", &large).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quotas_that_exceed_the_database_are_reported() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let cairn = at(server.endpoint());
+    let warning = "The quotas of the tenants add up to";
+    for (name, prefix) in [("a", "/a/"), ("nested", "/a/b/"), ("b", "/b/"), ("excess", "/c/")] {
+        let ran = cairn(&format!("tenant set {name} --prefix {prefix} --quota 1GiB"))?;
+        assert_eq!(ran.err.contains(warning), name == "excess", "{ran:?}");
+        assert_eq!(cairn("status")?.ok()?.contains(warning), name == "excess");
+    }
     Ok(())
 }
 

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use api::cairnpb::inspect_client::InspectClient;
-use api::cairnpb::{ChangeTenantRequest, OverviewRequest, OverviewResponse};
+use api::cairnpb::{ChangeTenantRequest, MomentRequest, OverviewRequest, OverviewResponse};
 use api::etcdserverpb::RangeRequest;
 use api::etcdserverpb::kv_client::KvClient;
 use api::tenants::KEPT_HISTORY_HEADER;
 use etcd_client::{
     AlarmAction, AlarmType, Client, CompactionOptions, Compare, CompareOp, GetOptions, Permission, Txn,
-    TxnOp, WatchOptions,
+    TxnOp, TxnOpResponse, WatchOptions,
 };
 use tests::support::refusal;
 use tests::{Cluster, Plan, Proxy, System, TIMEOUT, connect_as, wait_for};
@@ -311,11 +311,95 @@ async fn compact_as_kubernetes(client: &mut Client, version: i64, revision: i64)
         .when([Compare::version("compact_rev_key", CompareOp::Equal, version)])
         .and_then([TxnOp::put("compact_rev_key", revision.to_string(), None)])
         .or_else([TxnOp::get("compact_rev_key", None)]);
-    let succeeded = client.txn(txn).await?.succeeded();
-    if succeeded {
-        client.compact(revision, None).await?;
+    let response = client.txn(txn).await?;
+    if let [TxnOpResponse::Get(found)] = &response.op_responses()[..] {
+        ensure!(found.count() == 1, "kube-apiserver panics");
+        return Ok(false);
     }
-    Ok(succeeded)
+    client.compact(revision, None).await?;
+    Ok(true)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_api_server_finds_a_counter_whenever_its_alias_changes() -> Result<()> {
+    let cluster = Cluster::start(plan(1, &["--bcrypt-cost=4"])).await?;
+    let mut client = cluster.client(&[0]).await?;
+    assert!(compact_as_kubernetes(&mut client, 7, 1).await.is_err(), "without tenants, it is as in etcd");
+    for name in ["root", "a"] {
+        client.user_add(name, "secret", None).await?;
+        client.user_grant_role(name, "root").await?;
+    }
+    change(&cluster, 0, ChangeTenantRequest { user: Some("a".to_owned()), ..tenant("a", 50_000) }).await?;
+    client.auth_enable().await?;
+    let mut a = connect_as(Some(("a", "secret")), &[cluster.endpoint(0)], TIMEOUT).await?;
+    assert!(!compact_as_kubernetes(&mut a, 7, 1).await? && compact_as_kubernetes(&mut a, 1, 1).await?);
+    a.auth_disable().await?;
+    change(&cluster, 0, removal("a")).await?;
+    assert!(
+        !compact_as_kubernetes(&mut client, 2, 2).await? && compact_as_kubernetes(&mut client, 1, 2).await?
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_updates_through_all_members_leave_room_for_other_tenants() -> Result<()> {
+    let cluster = Cluster::start(plan(3, &["--quota-backend-bytes=4000000"])).await?;
+    for name in ["loud", "quiet"] {
+        change(&cluster, 0, tenant(name, 1_000_000)).await?;
+    }
+    let mut client = cluster.client(&[0]).await?;
+    client.put("/loud/state", vec![0; 50_000], None).await?;
+    let mut writers = tokio::task::JoinSet::new();
+    for member in cluster.indexes() {
+        let mut client = cluster.client(&[member]).await?;
+        client.get("k", None).await?;
+        for mut client in vec![client; 40] {
+            writers.spawn(async move { client.put("/loud/state", vec![0; 50_000], None).await.is_ok() });
+        }
+    }
+    assert!(writers.join_all().await.contains(&false));
+    client.put("/quiet/object", vec![0; 50_000], None).await?;
+    client.put("/loud/lease", vec![0; 600], None).await?;
+    let OverviewResponse { tenants, alarms, .. } = overview(&cluster, 0).await?;
+    assert!(alarms.is_empty() && tenants[0].delays > 0 && tenants[1].delays == 0, "{tenants:?}");
+    Ok(())
+}
+
+/// The revision at a time, as one process knows it.
+async fn revision_at(cluster: &Cluster, member: usize, time: i64) -> Option<i64> {
+    let mut inspect = InspectClient::new(channel(cluster, member).await.ok()?);
+    Some(inspect.moment(MomentRequest { time, revision: 0 }).await.ok()?.into_inner().revision)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn times_and_history_outlive_the_members_that_have_seen_them() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(plan(1, &[KEEP, "--replica-max-lag=60s"])).await?;
+    let mut client = cluster.client(&[0]).await?;
+    write_history(&mut client).await?;
+    let known_time = async || {
+        let time = overview(&cluster, 0).await.ok()?.clock / 1_000 - 1;
+        (revision_at(&cluster, 0, time).await? == 9).then_some(time)
+    };
+    let time = wait_for("the history is in the past", known_time).await?;
+    client.put("k", "later", None).await?;
+    let inherited = async |cluster: &Cluster, member| {
+        wait_for("it knows the time", async || revision_at(cluster, member, time).await).await
+    };
+
+    let second = cluster.add(System::Cairn, false).await?;
+    cluster.restart(second).await?;
+    assert_eq!(inherited(&cluster, second).await?, 9);
+    let standby = cluster.add_replica(&[second]).await?;
+    assert_eq!(inherited(&cluster, standby).await?, 9);
+    cluster.kill(0)?;
+    cluster.kill(second)?;
+    let (is_ok, text) = cairn(&cluster, standby, "replica promote --force")?;
+    ensure!(is_ok, "{text}");
+    assert_eq!(inherited(&cluster, standby).await?, 9);
+    assert_eq!(kept(&cluster, standby, 9).await?, "9");
+    assert!(kept(&cluster, standby, 11).await.is_err(), "the lost members may have used that revision");
+    assert_eq!(refusal(cluster.client(&[standby]).await?.get("k", at(10)).await).1, COMPACTED);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -405,6 +489,8 @@ async fn rules_and_floors_survive_restarts_snapshots_backups_and_a_promotion() -
     restored.restore(0, &backup, &[])?;
     restored.restart(0).await?;
     has_rules_and_floors(&restored, 0).await?;
+    let (_, status) = cairn(&restored, 0, "status")?;
+    assert!(status.contains("History: all revisions (times are known only for the last "), "{status}");
 
     let standby = cluster.add_replica(&[0, 1, 2]).await?;
     has_rules_and_floors(&cluster, standby).await?;
@@ -497,6 +583,29 @@ async fn with_two_releases_nothing_is_switched_on() -> Result<()> {
     let mut cluster = Cluster::prepare(plan(3, &[]))?;
     cluster.set_binary(2, released()?);
     is_refused_beside(start_with_flag_on_two(cluster).await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "scripts/soak runs it: it needs release 0.2.0 in CAIRN_RELEASED_BIN"]
+async fn write_rates_wait_for_the_upgrade_and_allow_a_rollback() -> Result<()> {
+    let mut cluster = Cluster::start(plan(3, &[KEEP])).await?;
+    let limited = ChangeTenantRequest { write_rate: Some(100_000), ..tenant("a", 10_000) };
+    change(&cluster, 0, limited.clone()).await?;
+    cluster.terminate(2).await?;
+    cluster.set_binary(2, released()?);
+    cluster.restart(2).await?;
+    let refusal = change(&cluster, 0, limited).await.unwrap_err().to_string();
+    assert!(refusal.contains("write rates, but member m2 runs etcd or an earlier release"), "{refusal}");
+    assert!(!cairn(&cluster, 2, "tenant set a --write-rate 1MB")?.0);
+    change(&cluster, 0, tenant("b", 10_000)).await?;
+    let mut client = cluster.client(&[2]).await?;
+    write_history(&mut client).await?;
+    client.compact(5, None).await?;
+    for member in cluster.indexes() {
+        has_rules_and_floors(&cluster, member).await?;
+    }
+    assert_eq!(overview(&cluster, 0).await?.tenants[0].write_rate, 100_000);
+    cluster.wait_for_same_data(&[0, 1, 2]).await.map(drop)
 }
 
 /// A cluster that has kept history and had a tenant, and has switched both off as the manual says.

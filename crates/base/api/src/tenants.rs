@@ -2,8 +2,11 @@
 
 use bytes::Bytes;
 
+use crate::binary_size;
+use crate::cairnpb::{OverviewResponse, Tenant};
+
 /// The metadata with which a user with the role `root` reads below its compaction floor, as far as history is kept. Its value is
-/// ignored. It applies to ranges and transactions.
+/// ignored. It applies to ranges and transactions, and exempts writes from write rates.
 pub const KEPT_HISTORY_HEADER: &str = "cairn-kept-history";
 
 /// The key with which kube-apiservers agree on compactions. It is the only one outside of their `--etcd-prefix`.
@@ -22,9 +25,42 @@ pub fn is_compaction_counter(key: &[u8]) -> bool {
     matches!(key.strip_prefix(COMPACTION_COUNTER), Some([] | [b'/', ..]))
 }
 
-impl crate::cairnpb::Tenant {
+impl Tenant {
     /// The used percentage of the quota.
     pub fn percent(&self) -> i64 {
         self.bytes.saturating_mul(100) / self.quota.max(1)
+    }
+}
+
+/// The sum of the quotas of tenants, which are in the order of their prefixes. One inside another does not count.
+pub fn total_quota(tenants: &[Tenant]) -> i64 {
+    let mut outermost: Vec<&Tenant> = tenants.iter().collect();
+    outermost.dedup_by(|next, outer| next.prefix.starts_with(&outer.prefix));
+    outermost.iter().map(|tenant| tenant.quota).fold(0, i64::saturating_add)
+}
+
+impl OverviewResponse {
+    /// A warning if the tenants can fill the database without exceeding their quotas.
+    pub fn quota_warning(&self) -> Option<String> {
+        let total = total_quota(&self.tenants);
+        (1..total).contains(&self.quota).then(|| {
+            format!(
+                "The quotas of the tenants add up to {}, and the database may have {}. Lower them, or raise \
+                 --quota-backend-bytes.",
+                binary_size(total.unsigned_abs()),
+                binary_size(self.quota.unsigned_abs())
+            )
+        })
+    }
+
+    /// A warning that names the tenant that shortens the kept history.
+    pub fn history_warning(&self) -> Option<String> {
+        let name = &self.history.as_ref()?.shortened_by;
+        (!name.is_empty()).then(|| {
+            format!(
+                "The writes of tenant {name} shorten everybody's history. Limit them with \
+                 `cairn tenant set {name} --write-rate SIZE`."
+            )
+        })
     }
 }

@@ -16,6 +16,9 @@ use replica::wire;
 use crate::calls::{addressed, keep_history};
 use crate::{MembershipHost, Signing, membership};
 
+/// Members report this number, which rises with each new [`Capability`]. Release 0.2.0 has 0.
+pub(crate) const LOG_LEVEL: u32 = 1;
+
 /// How long a member may take to return a greeting. The replica that has caused it waits twice as long.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -28,6 +31,8 @@ pub enum Capability {
     Fence,
     /// Tenants, floors and kept history.
     Tenancy,
+    /// The write rate of a tenant.
+    WriteRate,
 }
 
 impl Capability {
@@ -38,7 +43,7 @@ impl Capability {
             Capability::Incarnation => true,
             Capability::Fence => false,
             // The member has shown before that it knows tenants. `cairn status` reports a rule that it lacks.
-            Capability::Tenancy => cluster.tenancy.is_on(),
+            Capability::Tenancy | Capability::WriteRate => cluster.tenancy.is_on(),
         }
     }
 }
@@ -79,6 +84,10 @@ async fn require(host: &impl MembershipHost, other: &Member, capability: Capabil
     match capability {
         Capability::Incarnation | Capability::Fence => greet(host, other).await,
         Capability::Tenancy => keep_history::request(host, other).await.map(drop),
+        Capability::WriteRate => match keep_history::request(host, other).await?.log_level {
+            0 => Err(Obstacle::TooOld(name(other))),
+            1.. => Ok(()),
+        },
     }
 }
 

@@ -26,7 +26,10 @@ pub async fn change(host: &impl MembershipHost, request: ChangeTenantRequest) ->
     let cluster = host.cluster();
     let tenants = cluster.tenancy.tenants();
     let changed = tenants.check(&request).map_err(TenantError::Invalid)?;
-    if tenants.named(&request.name).is_none() {
+    if request.write_rate.is_some_and(|rate| rate > 0) {
+        let checked = require_all(host, Capability::WriteRate).await;
+        checked.map_err(|obstacle| TenantError::Unsupported("write rates", obstacle))?;
+    } else if tenants.named(&request.name).is_none() {
         let checked = require_all(host, Capability::Tenancy).await;
         checked.map_err(|obstacle| TenantError::Unsupported("tenants", obstacle))?;
     }
@@ -41,6 +44,7 @@ fn with_all_fields(tenant: Tenant) -> ChangeTenantRequest {
         prefix: Some(tenant.prefix),
         quota: Some(tenant.quota.cast_signed()),
         user: Some(tenant.user),
+        write_rate: Some(tenant.write_rate.cast_signed()),
         remove: false,
     }
 }

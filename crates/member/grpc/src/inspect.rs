@@ -182,7 +182,7 @@ pub(crate) async fn history(
         header: Some(member.header(found.revision)),
         compact_revision: found.compact_revision.max(0),
         more: found.more,
-        times_since: moments.first().unwrap_or(0),
+        times_since: moments.first().map_or(0, |first| first.time),
     })
 }
 

@@ -123,9 +123,13 @@ pub use settings::Settings;
 pub use snapshot::Database;
 pub use waiting::answer_all;
 
+/// The extension of a request whose signature is right. The simulator, which has no connections, sets it itself.
+#[derive(Clone, Copy)]
+pub struct KnowsSecret;
+
 /// True if a request came from somebody who knows the secret of this cluster's members.
 pub fn is_signed<B>(request: &Request<B>) -> bool {
-    request.extensions().get::<signature::Signed>().is_some()
+    request.extensions().get::<KnowsSecret>().is_some()
 }
 
 /// True if a request was signed, or came from a client with a certificate that the peer port has verified.

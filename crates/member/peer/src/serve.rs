@@ -181,6 +181,7 @@ fn admit(
     let why = match signed {
         Ok(Some(signed)) => {
             request.extensions_mut().insert(signed);
+            request.extensions_mut().insert(crate::KnowsSecret);
             return Ok(request);
         }
         Ok(None) if !is_demanded => return Ok(request),

@@ -5,6 +5,7 @@ pub(crate) mod authors;
 pub(crate) mod leases;
 pub(crate) mod members;
 pub(crate) mod reports;
+pub(crate) mod times;
 
 use std::sync::Arc;
 
@@ -54,6 +55,8 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
     let (path, method) = (request.uri().path(), request.method());
     match path {
         replica::wire::PATH => crate::replicas::source::answer(member, &request).await,
+        times::TIMES if method != Method::POST => not_allowed(&Method::POST),
+        times::TIMES => times::answer(member, request.body()).await,
         _ if member.replication.is_replica() => {
             let was_member = member.replication.follower.as_ref().is_some_and(|follower| follower.was_member);
             duties::calls::members::of_replica(

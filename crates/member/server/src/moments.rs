@@ -1,4 +1,5 @@
-//! Keeps on disk when revisions were written, so that a member knows it after a restart too.
+//! Keeps on disk when revisions were written, so that a member knows it after a restart too. `calls/times.rs` gets
+//! the times that it has missed from its peers.
 //!
 //! The file is not synced while it grows. Damage is logged and makes times unknown, but never prevents a start.
 //! Each note has its own checksum, so a torn end is left out. A note of an entry that the log does not have
@@ -56,7 +57,7 @@ pub(crate) fn resume(member: &Member, last: u64) {
             moments.restore(read(notes, last));
         }
     }
-    begin(member);
+    *member.moments_file.lock() = begin(member);
 }
 
 /// True unless a crash explains the contents: it may cut the file, or leave zeros at its end.
@@ -106,12 +107,12 @@ fn decode(bytes: &[u8]) -> Option<Note> {
 }
 
 /// Writes the file anew, with all notes that are kept.
-fn begin(member: &Member) {
+fn begin(member: &Member) -> Option<MomentsFile> {
     let written = write_anew(member);
     if let Err(error) = &written {
         tracing::warn!(%error, "times of revisions are not kept for the next start");
     }
-    *member.moments_file.lock() = written.ok();
+    written.ok()
 }
 
 fn write_anew(member: &Member) -> io::Result<MomentsFile> {
@@ -123,9 +124,28 @@ fn write_anew(member: &Member) -> io::Result<MomentsFile> {
     Ok(MomentsFile { file, notes: notes.len(), made })
 }
 
-/// Whether the file lacks notes.
+/// The notes for a peer that lacks the times after an entry, encoded as in the file.
+pub(crate) fn share(member: &Member, after: u64) -> Vec<u8> {
+    member.moments().share(after).iter().flat_map(encode).collect()
+}
+
+/// Fills the gaps of this member from what a peer has shared.
+pub(crate) fn inherit(member: &Member, shared: &[u8]) {
+    let notes = read(shared, u64::MAX);
+    let is_time = |time: i64| (0..i64::MAX / 2).contains(&time);
+    if !notes.iter().all(|note| is_time(note.since) && is_time(note.moment.time)) {
+        return;
+    }
+    // Nothing is appended meanwhile.
+    let mut open = member.moments_file.lock();
+    if !member.phases.stopping.is_set() && member.moments().inherit(notes) {
+        *open = begin(member);
+    }
+}
+
+/// Whether the file lacks notes. It does not wait for a thread that writes the file.
 fn is_outdated(member: &Member) -> bool {
-    let open = member.moments_file.lock();
+    let Some(open) = member.moments_file.try_lock() else { return false };
     open.as_ref().is_some_and(|open| member.moments().made() != open.made)
 }
 
@@ -141,9 +161,8 @@ fn add(member: &Member, running: i64) {
         tracing::warn!(%error, "times of revisions are no longer kept for the next start");
         *open = None;
     }
-    drop(open);
     if is_long {
-        begin(member);
+        *open = begin(member);
     }
 }
 
@@ -204,8 +223,13 @@ pub(crate) fn finish(member: &Member) {
     add(member, i64::MAX);
 }
 
-/// Writes notes as they are made, and finds out when this member knows everything again, until it stops.
+/// Keeps the map and its file complete, until the member stops.
 pub(crate) async fn monitor(member: &Arc<Member>) {
+    tokio::join!(observe(member), crate::calls::times::collect(member));
+}
+
+/// Writes notes as they are made, and finds out when this member knows everything again.
+async fn observe(member: &Arc<Member>) {
     loop {
         duties::sleep_until_aligned_tick(&**member, INTERVAL).await;
         member.moments().note(unix_time());

@@ -2,9 +2,11 @@
 //!
 //! A request is checked or rewritten before it is read or proposed, so the store and the log need not know its client.
 
+use api::etcdserverpb::compare::{CompareResult, TargetUnion};
 use api::etcdserverpb::request_op::Request;
-use api::etcdserverpb::{RangeRequest, TxnRequest};
-use api::tenants::{COMPACTION_COUNTER, compaction_counter};
+use api::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use api::key_range::KeyRange;
+use api::tenants::{COMPACTION_COUNTER, compaction_counter, is_compaction_counter};
 use apply::Rejection;
 use apply::permission::Need;
 use auth::Caller;
@@ -25,13 +27,25 @@ pub fn of_user(host: &impl ServiceHost, user: &str) -> Option<i64> {
 
 /// The same for a call, which may ask for the kept history.
 fn of_call(host: &impl ServiceHost, call: &Call, caller: &Caller) -> Option<i64> {
-    let may_read_kept = || call.wants_kept_history && access::allow(host, caller, &[Need::Root]).is_ok();
-    of_user(host, &caller.user).filter(|_| !may_read_kept())
+    of_user(host, &caller.user).filter(|_| !is_from_tool(host, call))
+}
+
+/// Whether a call asks for the kept history and may do so, as those of `cairn undo` do.
+pub(crate) fn is_from_tool(host: &impl ServiceHost, call: &Call) -> bool {
+    let is_root = |caller: Caller| access::allow(host, &caller, &[Need::Root]).is_ok();
+    call.wants_kept_history && access::caller(host, call).is_ok_and(is_root)
+}
+
+/// Refuses a revision that a restore or a promotion has skipped. The store would return the state before it.
+pub fn check_not_skipped(host: &impl ServiceHost, revision: i64) -> Result<(), Rejection> {
+    let is_skipped = host.shared().cluster.read(|cluster| cluster.tenancy.is_skipped(revision));
+    if is_skipped { Err(Rejection::Compacted) } else { Ok(()) }
 }
 
 /// Refuses a range below the caller's floor. Call it after the read round.
 pub(crate) fn check_range(host: &impl ServiceHost, call: &Call, request: &RangeRequest) -> Result<(), Error> {
     if request.revision > 0 && has_floors(host) {
+        check_not_skipped(host, request.revision)?;
         let floor = of_call(host, call, &access::caller(host, call)?);
         if floor.is_some_and(|floor| request.revision < floor) {
             return Err(Rejection::Compacted.into());
@@ -90,6 +104,29 @@ pub(crate) fn rename_in_txn(host: &impl ServiceHost, call: &Call, txn: &mut TxnR
         }
     }
     reads_history
+}
+
+/// The transaction that creates a compaction counter, if `txn` expects one that is missing because of an alias.
+///
+/// A client gets another counter whenever its tenant or authentication changes. kube-apiserver accepts any version of it, but
+/// panics if the key is gone. The value 0 means that nothing is compacted.
+pub(crate) fn missing_counter(host: &impl ServiceHost, txn: &TxnRequest) -> Option<TxnRequest> {
+    let compare = txn.compare.first().filter(|compare| is_compaction_counter(&compare.key))?;
+    let store = &host.shared().store;
+    let is_expected = matches!(compare.target_union, Some(TargetUnion::Version(1..)));
+    let has_aliases =
+        compare.key != COMPACTION_COUNTER || store.sizes(&KeyRange::prefix(&compaction_counter(""))).keys > 0;
+    if !is_expected || !has_aliases || !apply::quota::counts(txn) || store.latest(&compare.key).is_some() {
+        return None;
+    }
+    let is_missing = Compare {
+        result: CompareResult::Equal.into(),
+        target_union: Some(TargetUnion::Version(0)),
+        ..compare.clone()
+    };
+    let put = PutRequest { key: compare.key.clone(), value: "0".into(), ..PutRequest::default() };
+    let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+    Some(TxnRequest { compare: vec![is_missing], success, ..TxnRequest::default() })
 }
 
 /// Makes the ranges of a transaction that read below the caller's floor fail as compacted. Call it after a read round.

@@ -60,7 +60,7 @@ pub async fn put(host: &impl ServiceHost, call: &Call, mut request: PutRequest) 
     call.record_operation(|| operations::put(&request.key));
     apply::check::put(&request)?;
     let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
-    let _reserved = tenants::admit(host, Write::Put(&request)).await?;
+    let _reserved = tenants::admit(host, call, Write::Put(&request)).await?;
     quota::check(host, apply::quota::put_cost(&request)).await?;
     let kept = cost::kept_by_put(&host.shared().store, &request);
     let permits = flow::admit_write(host, call, &request.key, cost::copy(kept)).await?;
@@ -235,8 +235,11 @@ async fn write_txn(
         Box::pin(host.read_index()).await?;
         floors::hide_history(host, call, &mut request)?;
     }
+    if let Some(creation) = floors::missing_counter(host, &request) {
+        Box::pin(quota::execute_txn(host, call, creation)).await?;
+    }
     let cost = check_memory(host, call, &request, cost, kept).await?;
-    let _reserved = tenants::admit(host, Write::Txn(&request)).await?;
+    let _reserved = tenants::admit(host, call, Write::Txn(&request)).await?;
     let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
     if call.memory.as_ref().is_some_and(|memory| memory.0.lock().is_shared()) || kept > 0 {
         Box::pin(flow::wait_for_flush(host)).await;

@@ -50,7 +50,7 @@ fn alarmed(host: &impl ServiceHost) -> Vec<u64> {
 
 /// Refuses a request if the quota has less than `cost` bytes left, and raises the alarm, as etcd does.
 pub(crate) async fn check(host: &impl ServiceHost, cost: u64) -> Result<(), Error> {
-    if has_room(host, cost) || Box::pin(cut_history(host, cost)).await? {
+    if has_room(host, cost) || Box::pin(make_room(host, cost)).await? {
         return Ok(());
     }
     let id = host.service().settings.member_id;
@@ -64,26 +64,31 @@ pub(crate) async fn check(host: &impl ServiceHost, cost: u64) -> Result<(), Erro
 
 /// Removes kept history until `cost` bytes fit. False if they do not fit without it either. The write waits meanwhile, which
 /// happens only if writes have outrun `duties/compaction/kept_history.rs`.
-async fn cut_history(host: &impl ServiceHost, cost: u64) -> Result<bool, Error> {
+async fn make_room(host: &impl ServiceHost, cost: u64) -> Result<bool, Error> {
     let store = &host.shared().store;
     while floors::has_floors(host) {
         host.remove_compacted(store.compact_revision(), true).await;
         if has_room(host, cost) {
             return Ok(true);
         }
-        let cut = host
-            .shared()
-            .cluster
-            .read(|cluster| cluster.tenancy.next_cut(store, "a member has reached its quota"));
-        let Some((note, compaction)) = cut else { break };
-        propose_anonymously(host, note).await??;
-        match propose_anonymously(host, compaction).await? {
-            // Another write may have been faster.
-            Ok(_) | Err(Rejection::Compacted) => {}
-            Err(rejection) => return Err(rejection.into()),
+        if !cut_history(host).await? {
+            break;
         }
     }
     Ok(false)
+}
+
+/// Compacts the oldest part of the kept history. False if there is none.
+pub(crate) async fn cut_history(host: &impl ServiceHost) -> Result<bool, Error> {
+    let shared = host.shared();
+    let cut = shared.cluster.get().tenancy.next_cut(&shared.store, "a member has reached its quota");
+    let Some((note, compaction)) = cut else { return Ok(false) };
+    propose_anonymously(host, note).await??;
+    match propose_anonymously(host, compaction).await? {
+        // Another write may have been faster.
+        Ok(_) | Err(Rejection::Compacted) => Ok(true),
+        Err(rejection) => Err(rejection.into()),
+    }
 }
 
 /// Executes a transaction that writes, within the quota or as the exception for a compaction's counter.

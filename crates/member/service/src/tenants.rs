@@ -1,4 +1,5 @@
-//! The quotas of tenants, which are checked before the log and raise no alarm.
+//! The limits of tenants, which are checked before the log and raise no alarm. The quota limits what a tenant has, and `throttle`
+//! how fast it adds versions.
 //!
 //! A tenant's size is that of its existing keys in the index, plus the writes of this process that are in flight. Several members
 //! can therefore exceed a quota together, by what they have in flight.
@@ -13,10 +14,13 @@
 //! Measuring a prefix takes as long as a tenth of a put. So a tenant is measured again only once all writes since, of any tenant,
 //! could have filled it.
 
+mod throttle;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::time::Duration;
 
 use api::Error as Etcd;
 use api::etcdserverpb::request_op::Request;
@@ -31,7 +35,11 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use prost::Message as _;
 use smallvec::SmallVec;
 
-use crate::{Call, Error, ServiceHost, access};
+use self::throttle::{Attempt, LONGEST_WAIT, Throttle};
+use crate::{Call, Error, ServiceHost, access, floors, quota};
+
+/// The interval at which a write that waits is tried again.
+const RETRY: Duration = Duration::from_millis(50);
 
 /// The bytes that a write may add to a full tenant, such as the status of a namespace that is being deleted.
 const SMALL_GROWTH: u64 = 1_024;
@@ -61,6 +69,10 @@ struct Meter {
     safe_until: AtomicU64,
     /// The most that the writes in flight add.
     in_flight: AtomicU64,
+    /// The bytes of their versions.
+    writing: AtomicU64,
+    throttle: Throttle,
+    delays: AtomicU64,
     refusals: AtomicU64,
 }
 
@@ -89,12 +101,28 @@ impl Meters {
 
 /// The bytes that a write counts for in its tenants, until this is dropped.
 #[derive(Default)]
-pub(crate) struct Reservation(SmallVec<[(Arc<Meter>, u64); 1]>);
+pub(crate) struct Reservation(SmallVec<[Share; 1]>);
 
-impl Drop for Reservation {
+struct Share {
+    meter: Arc<Meter>,
+    growth: u64,
+    written: u64,
+}
+
+impl Drop for Share {
     fn drop(&mut self) {
-        self.0.iter().for_each(|(meter, bytes)| _ = meter.in_flight.fetch_sub(*bytes, Release));
+        self.meter.in_flight.fetch_sub(self.growth, Release);
+        self.meter.writing.fetch_sub(self.written, Release);
     }
+}
+
+/// What keeps a write out of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Limit {
+    Quota,
+    /// The database is nearly full.
+    Space,
+    WriteRate,
 }
 
 /// A request that may put keys.
@@ -118,22 +146,67 @@ impl Write<'_> {
     }
 }
 
-/// Counts a write in the quotas of its tenants. Keep the result until the write is applied.
-pub(crate) async fn admit(host: &impl ServiceHost, write: Write<'_>) -> Result<Reservation, Error> {
-    if let Ok(reservation) = reserve(host, write) {
+/// Waits until the tenants of a write may make it, and counts it in their limits. Keep the result until the write is applied.
+pub(crate) async fn admit(
+    host: &impl ServiceHost,
+    call: &Call,
+    write: Write<'_>,
+) -> Result<Reservation, Error> {
+    if let Ok(reservation) = reserve(host, call, write, Duration::ZERO) {
         return Ok(reservation);
     }
-    // Through another member, the client may have made room or created the key.
-    Box::pin(host.read_index()).await?;
-    reserve(host, write).map_err(|full| {
-        full.refusals.fetch_add(1, Relaxed);
-        Etcd::NoSpace.into()
-    })
+    Box::pin(admit_later(host, call, write)).await
 }
 
-/// The error is the meter of a tenant that has no room.
-fn reserve(host: &impl ServiceHost, write: Write<'_>) -> Result<Reservation, Arc<Meter>> {
+/// Whether removing kept history would make room. Nobody is slowed for space then.
+fn has_kept_history(shared: &Shared) -> bool {
+    shared.cluster.read(|cluster| cluster.tenancy.highest_floor()) > shared.store.compact_revision()
+}
+
+async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> Result<Reservation, Error> {
+    // Through another member, the client may have made room or created the key.
+    host.read_index().await?;
+    let began = host.now();
+    let shared = host.shared();
+    let mut is_delayed = false;
+    loop {
+        let waited = host.now().saturating_sub(began);
+        let can_cut = has_kept_history(shared);
+        let (limit, meter) = match reserve(host, call, write, if can_cut { LONGEST_WAIT } else { waited }) {
+            Ok(reservation) => return Ok(reservation),
+            Err(held) => held,
+        };
+        match limit {
+            Limit::Space | Limit::WriteRate if waited < LONGEST_WAIT => {
+                meter.delays.fetch_add(u64::from(!is_delayed), Relaxed);
+                is_delayed = true;
+                host.sleep(RETRY).await;
+            }
+            // Space wins over history.
+            Limit::Space if can_cut => {
+                quota::cut_history(host).await?;
+                host.remove_compacted(shared.store.compact_revision(), true).await;
+            }
+            _ => {
+                meter.refusals.fetch_add(1, Relaxed);
+                let error =
+                    if limit == Limit::WriteRate { Etcd::RequestTooManyRequests } else { Etcd::NoSpace };
+                return Err(error.into());
+            }
+        }
+    }
+}
+
+/// The error has the meter of the tenant that holds the write back.
+fn reserve(
+    host: &impl ServiceHost,
+    call: &Call,
+    write: Write<'_>,
+    waited: Duration,
+) -> Result<Reservation, (Limit, Arc<Meter>)> {
     let (shared, mut reservation) = (host.shared(), Reservation::default());
+    // An undo must not stop halfway.
+    let ignores_rates = floors::is_from_tool(host, call);
     let Some(metered) = host.service().meters.current(shared) else { return Ok(reservation) };
     // The position of each tenant of the write, and the most that the write can add to it.
     let mut costs: SmallVec<[(usize, u64); 2]> = SmallVec::new();
@@ -156,10 +229,19 @@ fn reserve(host: &impl ServiceHost, write: Write<'_>) -> Result<Reservation, Arc
             let size = shared.store.sizes(&KeyRange::prefix(&tenant.prefix)).bytes;
             meter.safe_until.store((growth + tenant.quota).saturating_sub(size), Relaxed);
             cost = admitted_growth(&shared.store, tenant, size + in_flight, write)
-                .ok_or_else(|| Arc::clone(meter))?;
+                .ok_or_else(|| (Limit::Quota, Arc::clone(meter)))?;
         }
+        let attempt = Attempt {
+            bytes: most,
+            in_flight: meter.writing.load(Acquire),
+            waited,
+            has_rate: tenant.write_rate > 0 && !ignores_rates,
+        };
+        let admitted = meter.throttle.admit(host, &metered.tenants, tenant, &attempt);
+        admitted.map_err(|limit| (limit, Arc::clone(meter)))?;
+        meter.writing.fetch_add(most, Relaxed);
         meter.in_flight.fetch_add(cost, Relaxed);
-        reservation.0.push((Arc::clone(meter), cost));
+        reservation.0.push(Share { meter: Arc::clone(meter), growth: cost, written: most });
     }
     Ok(reservation)
 }
@@ -188,6 +270,9 @@ fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) 
             limit = limit.min(tenant.ceiling);
         }
     });
+    if planted::is("quota-ignored") {
+        return Some(growth);
+    }
     (growth == 0 || size + growth <= limit).then_some(growth)
 }
 
@@ -203,6 +288,7 @@ pub fn list(host: &impl ServiceHost) -> Vec<api::cairnpb::Tenant> {
     else {
         return Vec::new();
     };
+    let waived = if has_kept_history(shared) { LONGEST_WAIT } else { Duration::ZERO };
     let described = tenants.iter().zip(meters).map(|(tenant, meter)| {
         let sizes = shared.store.sizes(&KeyRange::prefix(&tenant.prefix));
         api::cairnpb::Tenant {
@@ -215,6 +301,9 @@ pub fn list(host: &impl ServiceHost) -> Vec<api::cairnpb::Tenant> {
             old_bytes: sizes.old_bytes().cast_signed(),
             refusals: meter.refusals.load(Relaxed).cast_signed(),
             floor: cluster.tenancy.floor(&shared.store, &tenant.user).max(0),
+            write_rate: tenant.write_rate.cast_signed(),
+            delays: meter.delays.load(Relaxed).cast_signed(),
+            is_short_of_space: throttle::delay_for_space(host, &tenants, tenant, 0) > waived,
         }
     });
     described.collect()

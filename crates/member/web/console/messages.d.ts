@@ -46,7 +46,7 @@ export interface Overview {
   budget?: MemoryBudget;
   is_replica?: boolean;
   replicas?: Replica[];
-  history?: { seconds?: string; floor?: string; oldest_time?: string; shortfall?: string };
+  history?: { seconds?: string; floor?: string; oldest_time?: string; shortfall?: string; shortened_by?: string };
   tenants?: Tenant[];
 }
 
@@ -56,6 +56,8 @@ export interface Tenant {
   quota: string;
   bytes?: string;
   refusals?: string;
+  write_rate?: string;
+  is_short_of_space?: boolean;
 }
 
 export interface Backup {

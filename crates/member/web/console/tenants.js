@@ -20,9 +20,9 @@ export const tenants = {
   every: () => 5,
   command: () => ({ words: ['cairn', 'tenant', 'list'] }),
   show: async (_place, signal) => {
-    const { all } = merge((await call('inspect/members', {}, signal)).members);
+    const { all, shortenedBy } = merge((await call('inspect/members', {}, signal)).members);
     const none = empty('There are no tenants', 'Create one with ', h('code', {}, 'cairn tenant set'));
-    return [h('h1', {}, 'Tenants'), all.length ? tenantTable(all) : none];
+    return [h('h1', {}, 'Tenants'), ...limits(all, shortenedBy), all.length ? tenantTable(all) : none];
   },
 };
 
@@ -47,7 +47,8 @@ function merge(reports) {
   for (const { name, refusals = '0' } of overviews.flatMap(({ tenants = [] }) => tenants))
     sums.set(name, (sums.get(name) ?? 0) + Number(refusals));
   const all = (newest?.tenants ?? []).map((tenant) => ({ ...tenant, refusals: String(sums.get(tenant.name)) }));
-  return { all: all.sort((one, other) => shareOf(other) - shareOf(one)), advice: newest?.advice ?? [] };
+  all.sort((one, other) => shareOf(other) - shareOf(one));
+  return { all, advice: newest?.advice ?? [], shortenedBy: newest?.history?.shortened_by };
 }
 
 /**
@@ -84,13 +85,25 @@ export function fullestTenants(reports) {
   return [h('h2', {}, 'Tenants'), tenantTable(all.slice(0, ROWS)), all.length > ROWS && more];
 }
 
+/**
+ * A sentence for each tenant whose old versions take the room of the others.
+ * @param {Tenant[]} all
+ * @param {string} [shortenedBy]
+ */
+function limits(all, shortenedBy) {
+  const slowed = all.filter((tenant) => tenant.is_short_of_space).slice(0, WARNINGS);
+  const sentences = slowed.map(({ name }) => `Tenant ${name} is slowed, because the database is nearly full.`);
+  if (shortenedBy) sentences.push(`The writes of tenant ${shortenedBy} shorten everybody's history.`);
+  return sentences.map((text) => h('p', { class: 'bad' }, text));
+}
+
 /** @param {Tenant[]} all */
 function tenantTable(all) {
   const rows = all.map((tenant) => [
     h('a', { href: address('keys', atob(tenant.prefix)) }, tenant.name),
     h('code', {}, name(atob(tenant.prefix))),
     size(tenant.bytes),
-    size(tenant.quota),
+    tenant.write_rate ? `${size(tenant.quota)}, ${size(tenant.write_rate)}/s` : size(tenant.quota),
     h(
       'span',
       { class: isNearlyFull(tenant) ? 'share bad' : 'share' },

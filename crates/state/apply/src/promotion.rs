@@ -31,7 +31,7 @@ impl Succession {
 
 impl Machine {
     /// Begins `incarnation` with `member` alone, durably and in one transaction. Every lease gets its whole time again. Unless the
-    /// source has handed over to it, revisions are raised by `bump` and marked as compacted. Open the machine again to use it.
+    /// source has handed over to it, revisions are raised by `bump` and compacted for clients. Open the machine again to use it.
     ///
     /// # Errors
     /// The disk failed, or the revision would be too high. The disk has the state from before.
@@ -92,10 +92,11 @@ impl Machine {
         drop(lessor);
 
         if let Some(bump) = bump {
-            let raised = self.writer.current_revision().checked_add_unsigned(bump);
+            let last = self.writer.current_revision();
+            let raised = last.checked_add_unsigned(bump);
             let revision = raised.filter(|revision| *revision < i64::MAX).ok_or(Failure::NoRevision)?;
             self.backend.insert_row(row_key(revision, 0), Row { tombstone: false, record: Bytes::new() });
-            ops.push(mvcc::compacted_to(revision));
+            ops.extend(old.tenancy.clone().skip_revisions(self.store.compact_revision(), last, revision));
         }
         let conf_state = Some(write_conf_state(&succession.meta().conf_state));
         self.backend.seal(Seal { index: succession.index, term: succession.term, conf_state, ops });

@@ -17,6 +17,7 @@ use raft::{ConfState, Index, NodeId, SnapshotMeta, Term};
 use crate::cluster::{self, CLUSTER_VERSION};
 use crate::member::Member;
 use crate::rejection::Failure;
+use crate::tenancy::Tenancy;
 
 /// The result of a restore.
 #[derive(Clone, Debug)]
@@ -32,7 +33,7 @@ pub struct Restored {
 ///
 /// `bump` raises the revision by so much above the newest one and compacts everything before. So clients that
 /// have seen later revisions than the backup's do not see different data at the same revisions, and their
-/// watches end.
+/// watches end. A cluster that keeps history compacts only for its clients.
 ///
 /// # Errors
 /// The body is damaged or of a cluster with a later version, the disk failed, or the revision would be too
@@ -64,7 +65,8 @@ pub fn restore(
     if let Some(revision) = bumped_to {
         // etcd's restore writes the same row, so members restored by either have equal hashes.
         backend.insert_row(row_key(revision, 0), Row { tombstone: false, record: Bytes::new() });
-        ops.push(mvcc::compacted_to(revision));
+        let last = newest.max(compacted).max(1);
+        ops.extend(Tenancy::load(backend)?.skip_revisions(compacted, last, revision));
     }
     ops.extend(members.iter().map(cluster::member_row));
     let voters: BTreeSet<NodeId> = members.iter().map(|member| NodeId(member.id)).collect();

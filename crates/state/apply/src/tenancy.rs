@@ -55,6 +55,33 @@ struct History {
     seconds: u64,
     #[prost(message, optional, tag = "2")]
     cut: Option<Cut>,
+    /// In ascending order.
+    #[prost(message, repeated, tag = "3")]
+    gaps: Vec<Gap>,
+}
+
+/// A restore or an unplanned promotion has skipped the revisions between these two.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+struct Gap {
+    #[prost(int64, tag = "1")]
+    from: i64,
+    #[prost(int64, tag = "2")]
+    to: i64,
+}
+
+impl History {
+    /// The revision after the first eighth of those that were written between two others.
+    fn first_eighth(&self, compacted: i64, current: i64) -> i64 {
+        let length = |gap: &Gap| (gap.to - gap.from.max(compacted)).max(0);
+        let skipped: i64 = self.gaps.iter().map(length).sum();
+        let mut revision = compacted + 1 + (current - compacted - skipped) / 8;
+        for gap in &self.gaps {
+            if revision > gap.from {
+                revision += length(gap);
+            }
+        }
+        revision
+    }
 }
 
 /// The tenants, the floors, and the time for which history is kept.
@@ -121,7 +148,11 @@ impl Tenancy {
     /// None if nothing is kept.
     pub fn next_cut(&self, store: &Store, reason: &str) -> Option<(StateChange, CompactionRequest)> {
         let compacted = store.compact_revision();
-        let revision = self.highest_floor().min(compacted + 1 + (store.current_revision() - compacted) / 8);
+        let eighth = self.history.first_eighth(compacted, store.current_revision());
+        let mut revision = eighth.min(self.highest_floor());
+        if planted::is("cut-passes-floors") {
+            revision = eighth;
+        }
         let note = TenancyChange::Cut(Cut { revision, reason: reason.to_owned() });
         (revision > compacted).then(|| (note.into(), CompactionRequest { revision, physical: false }))
     }
@@ -136,6 +167,24 @@ impl Tenancy {
     pub fn raise_floor(&self, user: &str, revision: i64) -> Option<StateChange> {
         let user = if self.tenants.of_user(user).is_some() { user } else { SHARED }.to_owned();
         self.defers_compaction().then(|| TenancyChange::RaiseFloor(RaiseFloor { user, revision }).into())
+    }
+
+    /// Whether a restore or a promotion has skipped a revision. The lost cluster may have used it for another state.
+    pub fn is_skipped(&self, revision: i64) -> bool {
+        self.history.gaps.iter().any(|gap| gap.from < revision && revision < gap.to)
+    }
+
+    /// The rows that make clients see all as compacted when revisions jump `from` one `to` another. Kept history stays.
+    pub(crate) fn skip_revisions(mut self, compacted: i64, from: i64, to: i64) -> Vec<TableOp> {
+        if self.history.seconds == 0 {
+            return vec![mvcc::compacted_to(to)];
+        }
+        self.history.gaps.retain(|gap| gap.to > compacted);
+        self.history.gaps.push(Gap { from, to });
+        let mut ops = vec![self.set_history(self.history.seconds, self.history.cut.clone())];
+        let tenants = Arc::clone(&self.tenants);
+        ops.extend(tenants.users().chain([SHARED]).map(|user| self.set_floor(user.to_owned(), to)));
+        ops
     }
 
     /// Applies a change, and returns its rows.
@@ -180,7 +229,8 @@ impl Tenancy {
     }
 
     fn set_history(&mut self, seconds: u64, cut: Option<Cut>) -> TableOp {
-        self.history = if seconds > 0 { History { seconds, cut } } else { History::default() };
+        let gaps = std::mem::take(&mut self.history.gaps);
+        self.history = if seconds > 0 { History { seconds, cut, gaps } } else { History::default() };
         row(HISTORY, "", (seconds > 0).then(|| self.history.encode_to_vec()))
     }
 

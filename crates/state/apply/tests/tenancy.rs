@@ -28,8 +28,14 @@ fn raise(user: &str, revision: i64) -> StateChange {
 
 fn set(name: &str, user: &str) -> StateChange {
     let (prefix, quota, user) = (Some(format!("/{name}/").into()), Some(1 << 20), Some(user.into()));
-    TenancyChange::Tenant(ChangeTenantRequest { name: name.into(), prefix, quota, user, remove: false })
-        .into()
+    TenancyChange::Tenant(ChangeTenantRequest {
+        name: name.into(),
+        prefix,
+        quota,
+        user,
+        ..Default::default()
+    })
+    .into()
 }
 
 fn remove(name: &str) -> StateChange {
@@ -104,13 +110,33 @@ fn tenants_and_floors_survive_restarts_snapshots_restores_and_planned_promotions
 }
 
 #[test]
-fn raised_revisions_keep_the_tenants_and_raise_all_floors() {
-    let expected = tenancy(&with_tenants());
-    for member in
-        [with_tenants().promote(&founder(), 9, 1_000), with_tenants().restore(founder(), Some(1_000))]
-    {
-        assert_eq!((&tenancy(&member), floors(&member)), (&expected, [1_010; 3]));
+fn raised_revisions_raise_all_floors_and_keep_the_history_that_is_asked_for() {
+    for (seconds, compacted) in [(60, -1), (0, 1_010)] {
+        let source = || {
+            let mut member = with_tenants();
+            run(&mut member, keep(seconds)).unwrap();
+            member
+        };
+        for member in [source().promote(&founder(), 9, 1_000), source().restore(founder(), Some(1_000))] {
+            assert_eq!(tenancy(&member).tenants(), tenancy(&source()).tenants());
+            assert_eq!((floors(&member), member.shared.store.compact_revision()), ([1_010; 3], compacted));
+            let skipped = [10, 11, 1_009, 1_010].map(|revision| tenancy(&member).is_skipped(revision));
+            assert_eq!(skipped, [false, seconds > 0, seconds > 0, false]);
+        }
     }
+}
+
+#[test]
+fn a_shortage_does_not_count_skipped_revisions_as_history() {
+    let mut member = with_tenants().restore(founder(), Some(1_000));
+    run(&mut member, put()).unwrap();
+    let mut member = member.restore(founder(), Some(1_000));
+    let mut cuts = Vec::new();
+    while let Some((_, compaction)) = tenancy(&member).next_cut(&member.shared.store, "") {
+        cuts.push(compaction.revision);
+        run(&mut member, compaction).unwrap();
+    }
+    assert_eq!(cuts, [1, 3, 5, 6, 7, 8, 9, 10, 1_011, 2_011]);
 }
 
 #[test]

@@ -4,7 +4,10 @@
 //! state never includes a later write.
 //!
 //! Notes are in the order of the log. The map records where it has no data: while the member was down, paused, without a leader
-//! or lagging. Those times are refused, and so are the times that `clock` finds unreliable.
+//! or lagging. Those times are refused until another member supplies them (`sharing`). So are the times that `clock` finds
+//! unreliable.
+
+mod sharing;
 
 use std::collections::VecDeque;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -92,6 +95,11 @@ impl Note {
         if self.since > self.moment.time { i64::MAX } else { self.moment.time - self.since }
     }
 
+    /// Whether the member has no data for the time before it.
+    fn ends_gap(&self) -> bool {
+        self.uncertainty() > RESOLUTION && self.since < self.moment.time
+    }
+
     /// The span of its state from the next second on.
     fn span(&self, until: i64) -> Span {
         let time = self.moment.time + 1;
@@ -137,6 +145,8 @@ struct Noted {
     kept: VecDeque<Note>,
     /// How many notes this process has made.
     made: u64,
+    /// How many of them follow a time without data.
+    gaps: u64,
     /// The last time at which the last note was known to be current.
     current_at: i64,
     /// Whether the cluster may have entries that this member has not applied.
@@ -254,9 +264,9 @@ impl Moments {
         self.0.lock().made
     }
 
-    /// The time of the first note.
-    pub fn first(&self) -> Option<i64> {
-        self.0.lock().kept.front().map(|first| first.moment.time)
+    /// The first state that is noted.
+    pub fn first(&self) -> Option<Moment> {
+        self.0.lock().kept.front().map(|first| first.moment)
     }
 
     /// The state at the beginning of the second `time`, and when it was written.
@@ -361,7 +371,9 @@ impl Noted {
             Some(last) if last.moment.index == index && !even_if_unchanged => {}
             _ if index == 0 => {}
             _ => {
-                self.kept.push_back(Note { moment, since: self.current_at });
+                let note = Note { moment, since: self.current_at };
+                self.kept.push_back(note);
+                self.gaps += u64::from(note.ends_gap());
                 self.made += 1;
                 if self.kept.len() > KEPT {
                     self.thin();
@@ -547,6 +559,49 @@ mod tests {
         run(&moments, 1_014..1_016);
         assert_eq!((revision_at(&moments, 1_012), moments.written(101)), (None, None));
         assert_eq!((revision_at(&moments, 1_009), revision_at(&moments, 1_015)), (Some(100), Some(101)));
+    }
+
+    /// A member that runs in these periods.
+    fn present_in(periods: &[(i64, i64)]) -> Moments {
+        let moments = Moments::default();
+        for &(from, until) in periods {
+            moments.fall_behind();
+            run(&moments, from..until);
+        }
+        moments
+    }
+
+    #[test]
+    fn a_member_inherits_the_times_that_any_other_has_observed_and_invents_none() {
+        let others =
+            [present_in(&[(1_000, 1_205), (1_400, 1_705)]), present_in(&[(1_103, 1_305), (1_600, 2_000)])];
+        for order in [[0, 1], [1, 0]] {
+            let new = present_in(&[(1_655, 1_755), (1_855, 2_000)]);
+            for other in order {
+                assert!(new.inherit(others[other].share(0)));
+                assert!(!new.inherit(others[other].share(0)), "nothing is new the second time");
+            }
+            for time in 990..2_000 {
+                let known = others.iter().find_map(|other| revision_at(other, time));
+                assert_eq!(revision_at(&new, time), known, "at {time} after {order:?}");
+            }
+            for revision in 90..200 {
+                let known = others.iter().find_map(|other| other.written(revision));
+                assert_eq!(new.written(revision), known, "revision {revision} after {order:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn times_that_contradict_a_members_own_are_not_inherited() {
+        for offset in [-500, 500] {
+            let other = Moments::default();
+            run_with(&other, 1_000..1_300, offset);
+            let own = present_in(&[(1_000, 1_100), (1_200, 1_300)]);
+            own.inherit(other.share(100));
+            assert_eq!([1_055, 1_155].map(|time| revision_at(&own, time)), [Some(105), None]);
+            assert_eq!(own.written(115), None);
+        }
     }
 
     #[test]

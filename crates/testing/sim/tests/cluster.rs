@@ -100,6 +100,11 @@ fn no_floor_falls_and_no_client_reads_below_its_own() {
 }
 
 #[test]
+fn no_tenant_stops_another_and_a_full_database_recovers() {
+    run_scenario("quotas", 1..5);
+}
+
+#[test]
 fn a_lease_expires_although_leaders_keep_changing() {
     run_scenario("lease-expiry", 1..5);
 }

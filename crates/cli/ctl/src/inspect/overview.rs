@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use api::cairnpb::{Backup, KeptHistory, OverviewResponse, UsageRequest};
+use api::cairnpb::{Backup, KeptHistory, OverviewResponse};
 use api::etcdserverpb::{AlarmRequest, AlarmType};
 use go::json_string;
 use when::Time;
@@ -55,7 +55,7 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
             text(&members_behind(members))?;
         }
         tenant::show_fullest(&cluster, &Vec::from_iter(answers(&asked)))?;
-        let history = history(&asked) + &largest_history(&cluster, &asked).await;
+        let history = history(&asked);
         let budget = |one: &Row| Some((one.name.clone(), one.said.as_ref().ok()?.budget.clone()?));
         let budgets = Budgets(asked.iter().filter_map(budget).collect());
         // A terminal has no room for a table of zeros.
@@ -315,24 +315,18 @@ fn history(asked: &[Row]) -> String {
     };
     let why =
         if history.shortfall.is_empty() { String::new() } else { format!(", but {}", history.shortfall) };
-    format!("History: {reach}; --keep-history is {wanted}{why}\n")
-}
-
-/// Names the innermost tenant with more than half of all old versions, while history is short of space.
-async fn largest_history(cluster: &Cluster, asked: &[Row]) -> String {
-    let is_cut = |(_, history): &(_, &KeptHistory)| {
-        let is_recent = history.shortfall.contains("--keep-history was set");
-        !history.shortfall.is_empty() && history.asked_seconds <= history.seconds && !is_recent
+    // Commands ask all members for a time.
+    let times_since = answers(asked).filter_map(|one| Some(one.history.as_ref()?.times_since)).min();
+    let times = match times_since {
+        Some(time @ 1..) => format!(" (times are known only for the last {})", up(time)),
+        _ => String::new(),
     };
-    let Some((one, _)) = kept(asked).filter(is_cut) else { return String::new() };
-    let request = UsageRequest { depth: 1, limit: 1, ..UsageRequest::default() };
-    let Some(all) = cluster.ask(request).await.ok().and_then(|usage| usage.total) else {
-        return String::new();
-    };
-    let dominant = one.tenants.iter().filter(|tenant| tenant.old_bytes > all.old_bytes / 2);
-    dominant.max_by_key(|tenant| tenant.prefix.len()).map_or(String::new(), |tenant| {
+    let heaviest = one.tenants.iter().find(|tenant| tenant.name == history.shortened_by);
+    let heaviest = heaviest.map_or(String::new(), |tenant| {
         format!("  tenant {} has most of the old versions: {}\n", tenant.name, sheet::size(tenant.old_bytes))
-    })
+    });
+    let reach = if one.compact_revision <= 0 && !times.is_empty() { "all revisions" } else { reach.as_str() };
+    format!("History: {reach}{times}; --keep-history is {wanted}{why}\n{heaviest}")
 }
 
 /// The part of a sentence that identifies a problem. Members measure a tenant at different moments.

@@ -27,6 +27,9 @@ are left out keep their values. Prefixes may nest.
 At its quota, the tenant's new keys are refused with "database space exceeded".
 No alarm is raised, and its keys can still be deleted.
 
+--write-rate protects the kept history of all tenants. It allows bursts of ten
+seconds. Faster writes wait, and get "too many requests" after two seconds.
+
 The tenant's user has a compaction of its own. It gets the role tenant-NAME,
 which can read and write the prefix. A missing user is added without a password,
 and can only log in with a client certificate. For a password, add the user
@@ -37,13 +40,13 @@ Here --user is not the login. Log in with a client certificate, ETCDCTL_USER or
 
 const SET_EXAMPLE: &str = r#"  cairn tenant set reports --prefix /registry/reports.kyverno.io/ --quota 500MiB
   cairn tenant set shop --prefix /shop/ --quota 400MiB --user shop
-  cairn tenant set shop --quota 1GiB --login root"#;
+  cairn tenant set shop --quota 1GiB --write-rate 200KiB --login root"#;
 
 const LIST: &str = r#"Lists the tenants in the order of their prefixes.
 
 SIZE is that of the existing keys, as in `cairn du`. REFUSALS are the writes that
-the members have refused for the quota since they started. A ! marks a tenant
-that has used 80% of its quota."#;
+the members have refused since they started. A ! marks a tenant that has used
+80% of its quota."#;
 
 const EXPORT: &str = r#"Writes the keys of a tenant and their leases as an etcd snapshot, for `etcdutl
 snapshot restore` or `cairn snapshot restore`.
@@ -66,6 +69,10 @@ pub(super) const COMMAND: Command = Command {
                 text("prefix", "the beginning of the tenant's keys, such as /shop/"),
                 text("quota", "the size that its keys may have, such as 500MiB"),
                 text("user", "the tenant's user, or \"\" for none"),
+                text(
+                    "write-rate",
+                    "the size that it may write per second, such as 200KiB, or 0 for no limit",
+                ),
             ],
             run: Some(Run::Client(|call| Box::pin(set(call)))),
             ..Command::NONE
@@ -99,10 +106,13 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     }
     let [name] = &call.args[..] else { return Err(Failure::args("tenant set needs one name")) };
     let given = |flag| call.flags.is_given(flag).then(|| call.flags.text(flag));
+    let write_rate =
+        given("write-rate").map(|text| size("write-rate", text.trim_end_matches("/s"))).transpose()?;
     let request = ChangeTenantRequest {
         name: name.clone(),
         prefix: given("prefix").map(go::text::bytes),
-        quota: given("quota").map(quota).transpose()?,
+        quota: given("quota").map(|text| size("quota", text)).transpose()?,
+        write_rate,
         user: given("user").map(str::to_owned),
         remove: false,
     };
@@ -117,7 +127,8 @@ async fn set(mut call: Call) -> Result<(), Failure> {
         output::message("cairnpb.ChangeTenantResponse", &response)
     } else {
         let user = if user.is_empty() { "no user".to_owned() } else { format!("user {}", sheet::name(user)) };
-        format!("Tenant {name}: prefix {shown}, {size} of {quota} ({}%), {user}", tenant.percent())
+        let rate = shown_rate(tenant).map(|rate| format!(", write rate {rate}")).unwrap_or_default();
+        format!("Tenant {name}: prefix {shown}, {size} of {quota} ({}%), {user}{rate}", tenant.percent())
     })?;
     if !prefix.ends_with(b"/") {
         let longer = sheet::key(&[prefix, &b"2/"[..]].concat());
@@ -125,6 +136,9 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     }
     if tenant.bytes >= tenant.quota {
         eprintln!("The tenant is over its quota already: its new keys are refused.");
+    }
+    if let Some(warning) = cluster.link().overview().await.ok().and_then(|own| own.quota_warning()) {
+        eprintln!("{warning}");
     }
     let previous = match &response.before {
         Some(before) => vec![before.user.clone()],
@@ -139,12 +153,21 @@ async fn set(mut call: Call) -> Result<(), Failure> {
             ERROR,
             format!("the tenant is set, but not its user's role: {why}; run the command again"),
         )
-    })
+    })?;
+    if write_rate.is_some_and(|rate| rate > 0) && tenant.write_rate == 0 {
+        let why = "the tenant is set, but not its write rate: the member runs an earlier release of Cairn";
+        return Err(Failure::new(ERROR, why));
+    }
+    Ok(())
 }
 
-fn quota(text: &str) -> Result<i64, Failure> {
+fn shown_rate(tenant: &Tenant) -> Option<String> {
+    (tenant.write_rate > 0).then(|| format!("{}/s", sheet::size(tenant.write_rate)))
+}
+
+fn size(flag: &str, text: &str) -> Result<i64, Failure> {
     let bytes = admission::parse_size(text.trim()).and_then(|bytes| i64::try_from(bytes).ok());
-    bytes.ok_or_else(|| Failure::args(format!("--quota: {text:?} is not a size such as 500MiB or 2GB")))
+    bytes.ok_or_else(|| Failure::args(format!("--{flag}: {text:?} is not a size such as 500MiB or 2GB")))
 }
 
 async fn remove(mut call: Call) -> Result<(), Failure> {
@@ -174,12 +197,16 @@ async fn list(mut call: Call) -> Result<(), Failure> {
     let own = cluster.ask(api::cairnpb::OverviewRequest {}).await.map_err(refusal)?;
     let all = OverviewResponse {
         header: own.header,
+        history: own.history.clone(),
         tenants: of_all_members(&cluster, &own).await,
         ..OverviewResponse::default()
     };
     table(&all.tenants).show(&cluster.output, || output::message("cairnpb.OverviewResponse", &all))?;
     if all.tenants.is_empty() {
         eprintln!("There are no tenants. `cairn tenant set` creates one.");
+    }
+    for warning in own.history_warning().into_iter().chain(own.quota_warning()) {
+        eprintln!("{warning}");
     }
     cluster.finish()
 }
@@ -253,8 +280,10 @@ pub(super) fn disagreement<'a>(
         });
     }
     let has_rule = |one: &Tenant| {
-        let rule = (&one.name, &one.prefix, one.quota, &one.user);
-        own.tenants.iter().any(|known| (&known.name, &known.prefix, known.quota, &known.user) == rule)
+        let rule = (&one.name, &one.prefix, one.quota, &one.user, one.write_rate);
+        own.tenants
+            .iter()
+            .any(|known| (&known.name, &known.prefix, known.quota, &known.user, known.write_rate) == rule)
     };
     let peers = all.filter(|other| other.applied_index == own.applied_index);
     let Tenant { name, .. } = peers.flat_map(|other| &other.tenants).find(|one| !has_rule(one))?;
@@ -275,15 +304,18 @@ fn merged(overviews: &[&OverviewResponse]) -> Vec<Tenant> {
     let mut tenants = newest.map(|newest| newest.tenants.clone()).unwrap_or_default();
     for tenant in &mut tenants {
         let reports = overviews.iter().flat_map(|one| &one.tenants).filter(|other| other.name == tenant.name);
-        tenant.refusals = reports.map(|other| other.refusals).sum();
+        let reports: Vec<&Tenant> = reports.collect();
+        tenant.refusals = reports.iter().map(|other| other.refusals).sum();
+        tenant.delays = reports.iter().map(|other| other.delays).sum();
     }
     tenants
 }
 
 fn table(tenants: &[Tenant]) -> Sheet {
+    let has_rates = tenants.iter().any(|tenant| tenant.write_rate > 0);
     let row = |tenant: &Tenant| {
         let mark = if tenant.percent() >= WARN_PERCENT { "! " } else { "" };
-        vec![
+        let mut cells = vec![
             tenant.name.clone(),
             sheet::key(&tenant.prefix),
             sheet::size(tenant.bytes),
@@ -292,9 +324,12 @@ fn table(tenants: &[Tenant]) -> Sheet {
             sheet::number(tenant.keys),
             sheet::number(tenant.refusals),
             sheet::name(&tenant.user),
-        ]
+        ];
+        cells.extend(has_rates.then(|| shown_rate(tenant).unwrap_or_default()));
+        cells
     };
-    let heads = [" tenant", " prefix", "size", "quota", "used", "keys", "refusals", " user"];
+    let mut heads = vec![" tenant", " prefix", "size", "quota", "used", "keys", "refusals", " user"];
+    heads.extend(has_rates.then_some("write rate"));
     Sheet { rows: tenants.iter().map(row).collect(), ..Sheet::new(&heads) }
 }
 

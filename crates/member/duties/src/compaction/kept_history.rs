@@ -79,6 +79,9 @@ async fn compact_expired(host: &impl CompactionHost) {
 
 /// Removes kept history while this member or replica is short of space.
 pub async fn monitor_space(host: &impl CompactionHost) {
+    if planted::is("history-never-cut") {
+        return;
+    }
     loop {
         sleep_until_aligned_tick(host, SPACE_INTERVAL).await;
         let (cluster, compacted) = (host.cluster(), host.store().compact_revision());

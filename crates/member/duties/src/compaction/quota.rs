@@ -42,6 +42,7 @@ pub(crate) async fn monitor(member: &impl CompactionHost) {
                 "size-in-use-bytes" = used,
                 "the database has reached {WARN}% of its quota; writes will be rejected at 100%"
             ),
+            QuotaAction::ClearAlarm if planted::is("nospace-stays") => {}
             QuotaAction::ClearAlarm => {
                 match set_alarm(member, AlarmType::Nospace, raised[0], AlarmAction::Deactivate).await {
                     Ok(()) => {

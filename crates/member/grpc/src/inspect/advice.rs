@@ -79,6 +79,9 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     }
     let sizes = member.store().sizes(&KeyRange::all());
     advice.extend(overview.tenants.iter().filter_map(about_tenant));
+    advice.extend(about_slowed_tenants(&overview.tenants));
+    advice.extend(overview.history_warning());
+    advice.extend(overview.quota_warning());
     if let Some(history) = overview.history.as_ref().filter(|history| history.asked_seconds > history.seconds)
         && !history.shortfall.is_empty()
     {
@@ -112,6 +115,16 @@ fn about_tenant(tenant: &Tenant) -> Option<String> {
             tenant.percent()
         )
     })
+}
+
+fn about_slowed_tenants(tenants: &[Tenant]) -> Option<String> {
+    let slowed: Vec<&Tenant> = tenants.iter().filter(|tenant| tenant.is_short_of_space).collect();
+    let name = &slowed.iter().max_by_key(|tenant| tenant.old_bytes)?.name;
+    let others = if slowed.len() > 1 { " and others" } else { "" };
+    Some(format!(
+        "The database is nearly full, so large writes of tenant {name}{others} are slowed or refused until a \
+         compaction makes room. `cairn top` shows who writes."
+    ))
 }
 
 fn about_fence(Fence { replica_name: name, is_final, .. }: &Fence) -> String {

@@ -39,6 +39,9 @@ pub(crate) async fn diff(
         keys_only: request.keys_only,
         bytes: ANSWER,
     };
+    for revision in [query.from, query.to] {
+        service::floors::check_not_skipped(&**member, revision).map_err(status::of)?;
+    }
     let differing = Differing {
         member: Arc::clone(member),
         caller,

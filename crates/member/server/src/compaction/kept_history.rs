@@ -61,6 +61,29 @@ impl RecentPeak {
     }
 }
 
+/// The tenant with the most old versions outside the tenants in it, unless the keys without a tenant have more.
+fn heaviest_tenant(member: &Member) -> Option<String> {
+    let cluster = member.cluster();
+    let tenants = cluster.tenancy.tenants();
+    let weigh = |range: KeyRange| {
+        let sizes = member.store().sizes(&range);
+        sizes.old_bytes() + sizes.old_versions() * VERSION_BYTES
+    };
+    let mut outside = weigh(KeyRange::all());
+    let mut weights: Vec<u64> = Vec::new();
+    for tenant in tenants.iter() {
+        let weight = weigh(KeyRange::prefix(&tenant.prefix));
+        let outer = match tenants.containing(&tenant.prefix).nth(1) {
+            Some(at) => &mut weights[at],
+            None => &mut outside,
+        };
+        *outer = outer.saturating_sub(weight);
+        weights.push(weight);
+    }
+    let (tenant, weight) = tenants.iter().zip(weights).max_by_key(|(_, weight)| *weight)?;
+    (weight > outside).then(|| tenant.name.clone())
+}
+
 /// Describes the kept history, if this member asks for some or the cluster has some.
 pub fn kept_history(member: &Member) -> Option<KeptHistory> {
     let (cluster, store, asked) = (member.cluster(), member.store(), member.config().duties.keep_history);
@@ -80,11 +103,15 @@ pub fn kept_history(member: &Member) -> Option<KeptHistory> {
         }
         _ => String::new(),
     };
+    let is_cut = is_short && cut.is_some();
+    let late_start = member.moments().first().filter(|first| first.revision > compacted.max(1));
     Some(KeptHistory {
         seconds: kept,
         asked_seconds: seconds(asked),
         floor: tenancy.floor(store, "").max(0),
         oldest_time: oldest_time.unwrap_or(0),
+        shortened_by: is_cut.then(|| heaviest_tenant(member)).flatten().unwrap_or_default(),
+        times_since: late_start.map_or(0, |first| first.time + 1),
         shortfall,
     })
 }

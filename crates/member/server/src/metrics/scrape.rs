@@ -208,7 +208,8 @@ fn store(member: &Member, to: &Readings) {
 
 /// The kept history and the tenants, if there are any.
 fn tenancy(member: &Member, to: &Readings) {
-    if let Some(history) = crate::kept_history(member) {
+    let history = crate::kept_history(member);
+    if let Some(history) = &history {
         to.gauge(
             "cairn_history_keep_seconds",
             "How long the cluster keeps compacted versions.",
@@ -227,23 +228,50 @@ fn tenancy(member: &Member, to: &Readings) {
         );
     }
     let tenants = service::tenants::list(member);
-    let gauge = |name: &str, help: &str, value: fn(&Tenant) -> f64| {
+    let gauge = |name: &str, help: &str, value: &dyn Fn(&Tenant) -> f64| {
         let gauge = GaugeVec::new(Opts::new(name, help), &["tenant"]).expect("a valid metric name");
         tenants.iter().for_each(|tenant| gauge.with_label_values(&[&tenant.name]).set(value(tenant)));
         to.0.register(Box::new(gauge)).expect("a metric name used once");
     };
-    gauge("cairn_tenant_size_bytes", "The size of a tenant's existing keys.", |tenant| tenant.bytes as f64);
-    gauge("cairn_tenant_quota_bytes", "The quota of a tenant.", |tenant| tenant.quota as f64);
-    gauge("cairn_tenant_quota_nearly_reached", "Whether a tenant has reached 80% of its quota.", |tenant| {
+    gauge("cairn_tenant_size_bytes", "The size of a tenant's existing keys.", &|tenant| tenant.bytes as f64);
+    gauge("cairn_tenant_quota_bytes", "The quota of a tenant.", &|tenant| tenant.quota as f64);
+    gauge("cairn_tenant_quota_nearly_reached", "Whether a tenant has reached 80% of its quota.", &|tenant| {
         flag(tenant.percent() >= api::tenants::WARN_PERCENT)
     });
-    let options =
-        Opts::new("cairn_tenant_refusals_total", "Writes that this member has refused for a tenant's quota.");
-    let refusals = IntCounterVec::new(options, &["tenant"]).expect("a valid metric name");
-    for tenant in &tenants {
-        refusals.with_label_values(&[&tenant.name]).inc_by(tenant.refusals.unsigned_abs());
+    gauge("cairn_tenant_old_versions_bytes", "The size of a tenant's old versions.", &|tenant| {
+        tenant.old_bytes as f64
+    });
+    gauge(
+        "cairn_tenant_short_of_space",
+        "Whether a tenant is slowed because the database is nearly full.",
+        &|tenant| flag(tenant.is_short_of_space),
+    );
+    gauge(
+        "cairn_tenant_shortens_history",
+        "Whether a tenant is the main cause of a short history.",
+        &|tenant| flag(history.as_ref().is_some_and(|history| history.shortened_by == tenant.name)),
+    );
+    if !tenants.is_empty() {
+        let total = api::tenants::total_quota(&tenants);
+        to.gauge(
+            "cairn_tenants_quota_bytes",
+            "The sum of the quotas of the outermost tenants.",
+            total as f64,
+        );
     }
-    to.0.register(Box::new(refusals)).expect("a metric name used once");
+    let counter = |name: &str, help: &str, value: fn(&Tenant) -> i64| {
+        let counter = IntCounterVec::new(Opts::new(name, help), &["tenant"]).expect("a valid metric name");
+        for tenant in &tenants {
+            counter.with_label_values(&[&tenant.name]).inc_by(value(tenant).unsigned_abs());
+        }
+        to.0.register(Box::new(counter)).expect("a metric name used once");
+    };
+    counter("cairn_tenant_refusals_total", "Writes of a tenant that this member has refused.", |tenant| {
+        tenant.refusals
+    });
+    counter("cairn_tenant_delays_total", "Writes of a tenant that this member has slowed.", |tenant| {
+        tenant.delays
+    });
 }
 
 fn versions(member: &Member, to: &Readings) {

@@ -16,6 +16,9 @@ const MAX_TEXT: usize = 1_024;
 /// The smallest quota, in bytes. A smaller one is most likely a size without its unit.
 const MIN_QUOTA: i64 = 10_000;
 
+/// The same for a write rate, per second.
+const MIN_WRITE_RATE: i64 = 1_000;
+
 /// A prefix with a quota.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Tenant {
@@ -34,6 +37,9 @@ pub struct Tenant {
     /// Up to this size its keys may still grow a little, since Kubernetes updates an object in order to delete it.
     #[prost(uint64, tag = "5")]
     pub ceiling: u64,
+    /// The bytes that it may write per second; 0 for no limit.
+    #[prost(uint64, tag = "6")]
+    pub write_rate: u64,
 }
 
 impl Tenant {
@@ -130,6 +136,15 @@ impl Tenants {
         if request.quota.is_some_and(|quota| quota < MIN_QUOTA) {
             return Err("a quota is at least 10kB; give it with a unit, such as 500MiB".to_owned());
         }
+        let write_rate = match request.write_rate {
+            None => old.map_or(0, |old| old.write_rate),
+            Some(rate @ (0 | MIN_WRITE_RATE..)) => rate.unsigned_abs(),
+            Some(_) => {
+                return Err(
+                    "a write rate is 0 or at least 1kB; give it with a unit, such as 200KiB".to_owned()
+                );
+            }
+        };
         let prefix = request.prefix.as_deref().or(old.map(|old| &old.prefix[..]));
         let quota = request.quota.map(i64::unsigned_abs).or(old.map(|old| old.quota));
         let (Some(prefix), Some(quota)) = (prefix, quota) else {
@@ -154,6 +169,6 @@ impl Tenants {
             }
         }
         let (name, prefix, user) = (name.clone(), Bytes::copy_from_slice(prefix), user.to_owned());
-        Ok(Some(Tenant { name, prefix, quota, user, ceiling: 0 }))
+        Ok(Some(Tenant { name, prefix, quota, user, ceiling: 0, write_rate }))
     }
 }

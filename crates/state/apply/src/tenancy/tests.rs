@@ -7,7 +7,7 @@ use super::*;
 
 fn tenant(name: &str, prefix: &[u8], user: &str) -> Tenant {
     let (name, prefix, user) = (name.to_owned(), Bytes::copy_from_slice(prefix), user.to_owned());
-    Tenant { name, prefix, quota: 1 << 20, user, ceiling: 0 }
+    Tenant { name, prefix, quota: 1 << 20, user, ..Tenant::default() }
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn history_expires_when_neither_the_flag_nor_a_floor_holds_it() {
     let expired = |minutes: u64, floors: &[(&str, i64)], revision_ago: &dyn Fn(Duration) -> Option<i64>| {
         let users = floors.iter().filter(|(user, _)| !user.is_empty());
         let tenancy = Tenancy {
-            history: History { seconds: 60 * minutes, cut: None },
+            history: History { seconds: 60 * minutes, ..History::default() },
             tenants: Arc::new(Tenants::new(
                 users.map(|(user, _)| tenant(user, user.as_bytes(), user)).collect(),
             )),
@@ -62,7 +62,7 @@ fn a_bad_request_is_refused_with_its_reason_and_the_nearest_good_one_is_not() {
     let tenants = Tenants::new(vec![tenant("shop", b"/shop/", "ann")]);
     let check = |name: &str, prefix: Option<&'static str>, quota: Option<i64>, user: Option<&str>| {
         let (name, prefix, user) = (name.to_owned(), prefix.map(Bytes::from), user.map(str::to_owned));
-        tenants.check(&ChangeTenantRequest { name, prefix, quota, user, remove: false })
+        tenants.check(&ChangeTenantRequest { name, prefix, quota, user, ..ChangeTenantRequest::default() })
     };
     let (prefix, quota) = (Some("/b/"), Some(10_000));
     let refused = [

@@ -341,8 +341,8 @@ impl Checks {
         let by = self.durable.iter().map(|log| log.hard_state.term.0).max().unwrap_or_default();
         self.committed.push(Committed { term, by, at: now, hash, outcome, revision, changes });
         if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
-            // The model has no users. `authentication` checks these rejections.
-            if !matches!(applied.outcome, Err(Rejection::Auth(_))) {
+            // The model has no users and no alarms. `authentication` and `quotas` check these rejections.
+            if !matches!(applied.outcome, Err(Rejection::Auth(_) | Rejection::NoSpace)) {
                 self.model.apply(&entry.data);
             }
             if let (Ok(_), Ok(request)) = (&applied.outcome, InternalRaftRequest::decode(&*entry.data)) {

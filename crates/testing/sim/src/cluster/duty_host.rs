@@ -109,7 +109,11 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         join: (0..plan.members).filter(|_| joins).map(peer_url).collect(),
         initial_cluster: BTreeMap::new(),
         lone_start_delay: Duration::from_millis(250),
-        secret: peer::Secret::default(),
+        // With authentication, machines need it to join and to be repaired.
+        secret: match plan.tenants {
+            true => peer::Secret::parse("the-secret-of-a-simulated-cluster").expect("a valid secret"),
+            false => peer::Secret::default(),
+        },
         heartbeat: Duration::from_micros(plan.tick),
         election_timeout: Duration::from_micros(plan.election_timeout()),
         pre_vote: true,
@@ -124,7 +128,7 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         max_learners,
         downgrade_check: Duration::from_secs(5),
         auto_compaction: plan.retention.map_or(AutoCompaction::Off, AutoCompaction::Periodic),
-        keep_history: Duration::ZERO,
+        keep_history: Duration::from_secs(if plan.quota.is_some() { 3_600 } else { 0 }),
         compaction_batch: plan.compaction_batch,
         compact_hash_check: true,
         compact_hash_check_time: Duration::from_secs(20),
@@ -180,7 +184,11 @@ pub(crate) fn unavailable(body: Bytes) -> Response<Bytes> {
 }
 
 /// Handles a request on the peer port.
-pub(crate) async fn respond(thread: &Thread<'_>, request: Request<Bytes>) -> Response<Bytes> {
+pub(crate) async fn respond(thread: &Thread<'_>, mut request: Request<Bytes>) -> Response<Bytes> {
+    // All machines of a run have the same one.
+    if thread.member.duties.settings.secret.is_set() {
+        request.extensions_mut().insert(peer::KnowsSecret);
+    }
     duties::calls::respond(thread, &request).await.expect("only duties send such requests")
 }
 
@@ -290,6 +298,9 @@ impl CompactionHost for Thread<'_> {
     }
 
     fn revision_ago(&self, ago: Duration) -> Option<i64> {
+        if self.env(|env| env.plan.quota.is_some()) {
+            return None;
+        }
         let revision = self.env(|env| env.checks.revision_ago(env.now(), ago.min(LONGEST_AGO)))?;
         Some(revision.min(self.store().current_revision()))
     }

@@ -296,7 +296,8 @@ impl Member {
             checkpoint_interval: Some(Duration::from_micros(plan.checkpoint)),
             ..lease::Config::for_elections(plan.election_ticks, Duration::from_micros(plan.tick))
         };
-        let machine_options = apply::Options { lease, ..apply::Options::default() };
+        let quota = apply::quota::Quota::from_flag(plan.quota.unwrap_or(0));
+        let machine_options = apply::Options { lease, quota, ..apply::Options::default() };
         let mut flags = duty_host::settings(plan, process_id.0, identity.name.as_deref());
         if plan.tenants {
             flags.keep_history = Duration::from_secs([0, 0, 0, 3, 10][random.below(5) as usize]);

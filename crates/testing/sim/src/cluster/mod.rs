@@ -67,6 +67,7 @@
 //! | `late_members` | runs of their own: a member that needs a snapshot, leaders that resume after an election |
 //! | `histories`, `operator` | runs of their own: machines that are restored, emptied or run alone, and a promoted standby |
 //! | `locks` | a run of its own: clients of a lock and an election |
+//! | `quotas` | a run of its own: the limits of tenants, the early removal of history, and the alarm NOSPACE |
 //! | `tenants` | a run of its own, and part of some runs of `repairs` and `backups`: kept history, and tenants that compact and read it |
 //! | `seeds` | many seeds, and planted bugs |
 //!
@@ -109,6 +110,7 @@ mod peers;
 mod pending;
 mod permissions;
 mod plan;
+mod quotas;
 mod repairs;
 mod request_handler;
 mod requests;
@@ -133,7 +135,7 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 25] = [
+const SCENARIOS: [(&str, Scenario); 26] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("replicas", |seed| crate::replicas::run(seed, 20).map(drop).map_err(checks::Violation)),
     ("slow-link", |seed| crate::replicas::slow_link(seed).map(drop).map_err(checks::Violation)),
@@ -155,6 +157,7 @@ const SCENARIOS: [(&str, Scenario); 25] = [
     ("backups", backups::run),
     ("locks", locks::run),
     ("tenants", |seed| tenants::run(seed).map(drop)),
+    ("quotas", quotas::run),
     ("operator", operator::mistakes),
     ("incomplete-restore", operator::incomplete_restore),
     ("growth", operator::growth),

@@ -168,6 +168,8 @@ pub struct Plan {
     pub authentication: bool,
     /// Members keep history, and tenants compact and read it. They enable authentication, so `authentication` must be false.
     pub tenants: bool,
+    /// A small `--quota-backend-bytes`. History is then kept until space is short.
+    pub quota: Option<i64>,
     /// The machines of `--preferred-leaders`.
     pub preferred_leaders: Vec<usize>,
 }
@@ -215,6 +217,7 @@ impl Plan {
             scrub_interval: (10 + random.below(50)) * SECOND,
             authentication: false,
             tenants: false,
+            quota: None,
             preferred_leaders: Vec::new(),
         }
     }

@@ -327,11 +327,9 @@ impl RepairDriver<'_> {
         let votes =
             |machine: usize| voters.iter().any(|id| self.world.env.machines.get(id) == Some(&machine));
         let undamaged = voters.iter().filter(|id| !damaged.contains(*id)).count();
-        // With authentication, a repair needs a cluster secret, and simulated members have none.
-        let is_blocked = 2 * undamaged <= voters.len() || leader.shared().auth.is_enabled();
         cluster.unfinished_repair().is_none()
             && (0..founders).all(|machine| votes(machine) || dismissed == Some(machine))
-            && (damaged.is_empty() || is_blocked)
+            && (damaged.is_empty() || 2 * undamaged <= voters.len())
             && named == damaged
     }
 }

@@ -154,6 +154,13 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("canceled-call-unlocks", "locks", "a canceled call deletes a key with which another call has returned"),
     ("floor-falls", "tenants", "a compaction below its caller's floor lowers that floor"),
     ("floor-ignored", "tenants", "a client reads the kept history below its floor"),
+    ("quota-ignored", "quotas", "a full tenant gets new keys"),
+    ("write-rate-ignored", "quotas", "a tenant writes faster than its rate"),
+    ("runaway-not-slowed", "quotas", "the old versions of one tenant fill the database"),
+    ("small-writes-held", "quotas", "a tenant that is slowed cannot renew its Leases"),
+    ("history-never-cut", "quotas", "kept history stays although space is short"),
+    ("cut-passes-floors", "quotas", "a shortage removes versions that no client has compacted"),
+    ("nospace-stays", "quotas", "the alarm NOSPACE stays although there is room again"),
 ];
 
 /// Searches for every planted bug, or only one, for at most so many seconds each. Returns true if all were found.

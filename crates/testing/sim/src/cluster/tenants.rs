@@ -118,6 +118,7 @@ async fn change_tenant(thread: &Thread<'_>, user: &str) -> Result<(), Error> {
             name,
             quota: Some(10_000 + random.below(10_000) as i64),
             user: (!random.one_in(6)).then(|| if user == ROOT_USER { "" } else { user }.to_owned()),
+            write_rate: random.one_in(4).then(|| 10_000 * random.below(2) as i64),
             remove: random.one_in(4),
         }
     });
@@ -269,6 +270,13 @@ pub(crate) fn check_proposal<C: Command>(thread: &Thread<'_>, command: &C) {
             return Ok(());
         }
         let (floors, now) = (env.checks.floors.current(), env.now());
+        if env.plan.quota.is_some() {
+            ensure!(
+                revision <= floors.highest(),
+                "member {id} compacts to {revision}, beyond all of {floors:?}"
+            );
+            return Ok(());
+        }
         let ago = |time| env.checks.revision_ago(now, time).unwrap_or(-1);
         let most = floors.highest().min(floors.lowest().max(ago(LONGEST_AGO)));
         ensure!(revision <= most, "member {id} compacts to {revision}, beyond {most} with {floors:?}");

@@ -1,0 +1,215 @@
+//! Slows a tenant that writes faster than its rate, or whose old versions are about to fill the database.
+//!
+//! **Space.** Tenants may fill 95% of the database, less a *margin* each. A tenant is slowed when twice its margin is left, and
+//! refused at its margin. That is a tenth of the database for the tenant with the most old versions for its quota, and less in
+//! proportion for the others, so two runaways cannot take turns at being second. It is at most half of the tenant's old versions:
+//! a database that is full of existing keys slows nobody.
+//!
+//! **Write rate.** A tenant's writes are measured in the index, so those through other members count too.
+//!
+//! Under both limits, small writes have an allowance of their own, so that a control plane keeps its Leases.
+
+use std::time::Duration;
+
+use api::key_range::KeyRange;
+use apply::tenancy::Tenant;
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::Limit;
+use crate::ServiceHost;
+
+/// A write that would have to wait longer is refused. etcdctl waits five seconds for a response.
+pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(2);
+
+/// A burst may have the bytes of so many seconds.
+const BURST_SECONDS: f64 = 10.0;
+
+/// The most bytes of a small write. A Lease of Kubernetes has less than half of that.
+const SMALL_WRITE: u64 = 2_048;
+
+/// The allowance for small writes would fill the database in so many seconds. Kubernetes frees a version within 600.
+const FILL_SECONDS: u64 = 1_800;
+
+/// Clients spread their writes over about so many members, and each member sees only its own in flight.
+const MEMBERS: u64 = 3;
+
+/// A write, for one of its tenants.
+pub(super) struct Attempt {
+    pub(super) bytes: u64,
+    /// The bytes of the tenant's other writes that this process has admitted, and not applied yet.
+    pub(super) in_flight: u64,
+    pub(super) waited: Duration,
+    /// Whether a write rate applies.
+    pub(super) has_rate: bool,
+}
+
+/// The recent writes of a tenant.
+#[derive(Default)]
+pub(super) struct Throttle(Mutex<Recent>);
+
+#[derive(Default)]
+struct Recent {
+    /// The prefix and the rate at the last measurement, and the bytes of the versions then.
+    measured: Option<(Bytes, u64, u64)>,
+    all: Bucket,
+    small: Bucket,
+}
+
+/// A leaky bucket.
+#[derive(Default)]
+struct Bucket {
+    bytes: f64,
+    drained_at: Duration,
+}
+
+impl Bucket {
+    /// Drains `rate` bytes per second until `now`. Returns whether the rest and `in_flight` are less than a burst.
+    fn has_room(&mut self, now: Duration, rate: u64, in_flight: u64) -> bool {
+        let elapsed = now.saturating_sub(std::mem::replace(&mut self.drained_at, now));
+        self.bytes = (self.bytes - rate as f64 * elapsed.as_secs_f64()).max(0.0);
+        self.bytes + in_flight as f64 <= rate as f64 * BURST_SECONDS
+    }
+}
+
+impl Throttle {
+    /// Decides whether a write may enter the log now.
+    pub(super) fn admit(
+        &self,
+        host: &impl ServiceHost,
+        all: &[Tenant],
+        tenant: &Tenant,
+        attempt: &Attempt,
+    ) -> Result<(), Limit> {
+        let pending = attempt.bytes + MEMBERS * attempt.in_flight;
+        let (limit, allowance) = if attempt.waited < delay_for_space(host, all, tenant, pending) {
+            let free = host.shared().quota.limit().unwrap_or(0).saturating_sub(host.bytes_in_use());
+            (Limit::Space, free / FILL_SECONDS)
+        } else if attempt.has_rate && self.exceeds_rate(host, tenant, attempt.in_flight) {
+            // The allowances of all members together stay below the rate.
+            (Limit::WriteRate, tenant.write_rate / (2 * MEMBERS))
+        } else {
+            return Ok(());
+        };
+        if planted::is("small-writes-held") {
+            return Err(limit);
+        }
+        let small = &mut self.0.lock().small;
+        if attempt.bytes > SMALL_WRITE || !small.has_room(host.now(), allowance, 0) {
+            return Err(limit);
+        }
+        small.bytes += attempt.bytes as f64;
+        Ok(())
+    }
+
+    fn exceeds_rate(&self, host: &impl ServiceHost, tenant: &Tenant, in_flight: u64) -> bool {
+        if planted::is("write-rate-ignored") {
+            return false;
+        }
+        let mut recent = self.0.lock();
+        let sizes = host.shared().store.sizes(&KeyRange::prefix(&tenant.prefix));
+        let written = sizes.version_bytes.saturating_sub(sizes.deleted_bytes);
+        match recent.measured.replace((tenant.prefix.clone(), tenant.write_rate, written)) {
+            // A compaction hides the writes between two measurements.
+            Some((prefix, rate, before)) if prefix == tenant.prefix && rate == tenant.write_rate => {
+                recent.all.bytes += written.saturating_sub(before) as f64;
+            }
+            _ => recent.all = Bucket::default(),
+        }
+        !recent.all.has_room(host.now(), tenant.write_rate, in_flight)
+    }
+}
+
+/// How long a write of a tenant has to wait for lack of space, if `pending` bytes are added. [`Duration::MAX`] refuses it.
+pub(super) fn delay_for_space(
+    host: &impl ServiceHost,
+    all: &[Tenant],
+    tenant: &Tenant,
+    pending: u64,
+) -> Duration {
+    let Some(capacity) = host.shared().quota.limit() else { return Duration::ZERO };
+    if planted::is("runaway-not-slowed") {
+        return Duration::ZERO;
+    }
+    let holding = |tenant: &Tenant, pending: u64| Holding {
+        old_bytes: host.shared().store.sizes(&KeyRange::prefix(&tenant.prefix)).old_bytes() + pending,
+        quota: tenant.quota,
+    };
+    let all = all.iter().map(|other| holding(other, 0));
+    delay(capacity, host.bytes_in_use() + pending, || holding(tenant, pending), all)
+}
+
+/// The old versions of a tenant.
+#[derive(Clone, Copy)]
+struct Holding {
+    old_bytes: u64,
+    quota: u64,
+}
+
+impl Holding {
+    fn ratio(self) -> f64 {
+        self.old_bytes as f64 / self.quota as f64
+    }
+}
+
+/// The rule for space. It measures tenants only as far as necessary, and none while there is room.
+fn delay(
+    capacity: u64,
+    used: u64,
+    own: impl FnOnce() -> Holding,
+    all: impl Iterator<Item = Holding>,
+) -> Duration {
+    let left = (capacity - capacity / 20).saturating_sub(used);
+    let widest_margin = capacity / 10;
+    if left >= 2 * widest_margin {
+        return Duration::ZERO;
+    }
+    if left == 0 {
+        return Duration::MAX;
+    }
+    let own = own();
+    let matters = |holding: &Holding| holding.old_bytes > left;
+    if !matters(&own) {
+        return Duration::ZERO;
+    }
+    let highest = all.filter(matters).map(Holding::ratio).fold(own.ratio(), f64::max);
+    let margin = (widest_margin as f64 * own.ratio() / highest).min(own.old_bytes as f64 / 2.0);
+    let pressure = 2.0 - left as f64 / margin;
+    if pressure >= 1.0 { Duration::MAX } else { LONGEST_WAIT.mul_f64(pressure.max(0.0)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What happens to each tenant, given by its old bytes and its quota, in a database of 1,000 bytes.
+    fn verdicts<const N: usize>(used: u64, tenants: [(u64, u64); N]) -> [&'static str; N] {
+        let all = tenants.map(|(old_bytes, quota)| Holding { old_bytes, quota });
+        all.map(|own| match delay(1_000, used, || own, all.into_iter()) {
+            Duration::ZERO => "passes",
+            Duration::MAX => "refused",
+            _ => "slowed",
+        })
+    }
+
+    #[test]
+    fn the_tenant_with_the_most_old_versions_for_its_quota_is_slowed_and_then_refused() {
+        assert_eq!(verdicts(750, [(700, 100), (10, 100)]), ["passes", "passes"]);
+        assert_eq!(verdicts(760, [(710, 100), (10, 100)]), ["slowed", "passes"]);
+        assert_eq!(verdicts(851, [(800, 100), (10, 100)]), ["refused", "passes"]);
+        assert_eq!(verdicts(851, [(300, 50), (500, 500)]), ["refused", "passes"]);
+        assert_eq!(verdicts(851, [(700, 500), (50, 1)]), ["refused", "passes"], "too small to matter");
+    }
+
+    #[test]
+    fn several_runaways_leave_room_for_the_others() {
+        assert_eq!(verdicts(860, [(420, 100), (410, 100), (10, 100)]), ["refused", "refused", "passes"]);
+        assert_eq!(verdicts(940, [(830, 100), (90, 100), (10, 100)]), ["refused", "refused", "passes"]);
+    }
+
+    #[test]
+    fn existing_keys_slow_nobody_and_leave_room_for_small_writes() {
+        assert_eq!(verdicts(940, [(10, 900), (0, 900)]), ["passes", "passes"]);
+        assert_eq!(verdicts(950, [(10, 900), (0, 900)]), ["refused", "refused"]);
+    }
+}
