@@ -74,6 +74,9 @@ persistentVolumeClaimRetentionPolicy:
   whenScaled: Delete
   whenDeleted: Retain
 
+# The flag --keep-history of members and read replicas, such as 6h: `cairn undo` reaches so far back, although clients compact.
+keepHistory: ""
+
 backup:
   # Enables backups: s3://bucket/path?region=…, gs://bucket/path or az://container/path?account_name=…
   url: ""

@@ -13,6 +13,7 @@ auth:
 backup: {keyNames: [key]}
 serviceAccount: {name: ""}
 readReplicas: 0
+keepHistory: ""
 {{- end -}}
 
 {{/* A value as a text. Whole numbers keep all their digits: YAML's come here as 1.2345678e+07. */}}

@@ -152,6 +152,9 @@ yes
 {{- end -}}
 
 {{- define "cairn.extraVariables" -}}
+{{- with .Values.keepHistory }}
+- {{ toJson (dict "name" "ETCD_KEEP_HISTORY" "value" (toString .)) }}
+{{- end }}
 {{- range .Values.extraEnvVars }}
 {{- $variable := . }}
 {{- if hasKey . "value" }}
