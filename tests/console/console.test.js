@@ -472,6 +472,7 @@ test('printed commands work when they are pasted', async (t) => {
   }
   for (const [place, command, output] of [
     ['cluster', 'status', 'm1'],
+    ['keys:-it', 'ls -l', "-it's/"],
     ['keys?by=name', 'du --depth', 'other'],
     ['keys?by=keys', 'du --largest', 'other'],
     ['keys:-it?find=/b', 'find', "-it's/b"],

@@ -27,6 +27,9 @@ export const keys = {
   command: (place) => {
     const view = viewOf(place);
     const operands = place.at ? [place.at] : [];
+    // The command must be able to read the whole prefix.
+    const isReadable = session.isRoot || mayEdit(place.at, prefixEnd(place.at));
+    if (!view && isReadable) return { words: ['cairn', 'ls', '-l'], operands };
     if (!session.isRoot) return undefined;
     if (view === 'search') return { words: ['cairn', 'find'], operands: [place.set.get('find') ?? '', ...operands] };
     return { words: ['cairn', 'du', ...(view === 'keys' ? ['--largest'] : ['--depth', '1', '--all'])], operands };
