@@ -137,7 +137,8 @@ for (const user of ['root', 'ann']) {
         await begin('Delete folder');
         await press('Delete 205 keys');
         const command = (await dialog.locator('code').textContent()) ?? '';
-        paste(command.replace('--user root', '--user root:r --yes'));
+        // Without the last flag, the command leaves the key with the TTL alone, and names that flag.
+        paste(command.replace('--user root', '--user root:r --yes --include-leased'));
         assert.equal((await stored(key)).value, MARKUP);
         await press('Close');
       });
