@@ -87,6 +87,8 @@ for (const user of ['root', 'ann']) {
       await row(/onerror.* <img.* 1 h \d+ min/).waitFor();
       await put(`${folder}db`, secret('hunter2'));
       await put(`${folder}db-password`, 'hunter2');
+      await put(`${folder}taken`, 'postgres://shop:hunter2@db/shop');
+      await row(/^taken •+ hidden/).waitFor();
       await put(`${folder}web`, pod('nginx'));
       await put(`${folder}long`, '€'.repeat(500));
       await put(`${folder}taken`, 'two\nlines');
@@ -285,6 +287,7 @@ test('a user without root gets only its keys, and only what works', async (t) =>
     for (const [place, ...buttons] of [
       ['keys:shop/', 'New key'],
       ['keys:shop/app/', 'Delete folder', 'New key'],
+      ['keys:shop/app/it', 'New key'],
       ['keys:shop/prices/'],
       ['key:shop/prices/item'],
       ['key:shop/app/item', 'Edit', 'Delete'],

@@ -41,7 +41,8 @@ export function close() {
   dialog.replaceChildren();
 }
 
-function leave() {
+/** Closes the dialog, after a question if it is protected. */
+export function leave() {
   if (!hasDraft() || confirm('Discard your unsaved changes?')) close();
   else if (!dialog.open) dialog.showModal();
 }

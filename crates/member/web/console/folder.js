@@ -15,7 +15,10 @@ const ROWS = 100;
 const REQUESTS = 10;
 
 /** Keys whose values are not shown in passing: by the last part of their name, or by a folder. */
-const SENSITIVE = /(passw(or)?d|secret|token|credential|(api|private)[-_]?key)[^/]*$|(^|\/)secrets?\//i;
+const SENSITIVE = /(passw(or)?d|secret|token|credential|(api|private)[-_]?key)[^/]*$|(^|\/)secrets?\/|[._-]pass$/i;
+
+/** The same for values: such a field, a URL with a password, or a private key. */
+const HAS_CREDENTIAL = /(passw(or)?d|secret|token|api[-_]?key)["']?\s*[:=]|:\/\/[^\s/@]*:[^\s/@]+@|PRIVATE KEY-/i;
 
 /**
  * @param {Place} place
@@ -106,8 +109,8 @@ const badge = (/** @type {string} */ text) => h('span', { class: 'badge' }, text
 
 /** @param {Entry} entry */
 function preview({ name, value = '', value_size = '0', is_secret, kind }) {
-  if (is_secret || SENSITIVE.test(atob(name))) return badge('•••••• hidden');
   const bytes = atob(value);
+  if (is_secret || SENSITIVE.test(atob(name)) || (!kind && HAS_CREDENTIAL.test(bytes))) return badge('•••••• hidden');
   if (!bytes) return faint('empty');
   if (bytes.startsWith('k8s:enc:')) return badge('encrypted');
   const isCut = bytes.length < Number(value_size);

@@ -45,8 +45,8 @@ export const keys = {
       ],
       ([prefix, find]) => address('keys', prefix, { find }),
     );
-    // Beside a search, the button would seem to delete only the matches.
-    const isFolder = at !== '' && view !== 'search' && Boolean(listing?.keys);
+    // Beside a search, the button would seem to delete only the matches. /prod would include /prod-eu/.
+    const isFolder = /[^a-z\d\x80-\xff]$/i.test(at) && view !== 'search' && Boolean(listing?.keys);
     const buttons = h(
       'div',
       { class: 'buttons' },

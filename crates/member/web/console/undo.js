@@ -1,7 +1,7 @@
 // Undoes a deletion that the user has just made. It uses plain reads and writes, and so needs no further permissions.
 
 import { call, Refusal, session } from './api.js';
-import { alertLine, close, open, reason } from './dialog.js';
+import { alertLine, leave, open, protect, reason } from './dialog.js';
 import { button, h, refresh } from './dom.js';
 import { undoCommand } from './log.js';
 import { count, counted } from './text.js';
@@ -48,8 +48,10 @@ export async function offerUndo({ start, end }, revision, keys) {
     refresh();
   };
   const submit = button('Undo', undo);
-  const buttons = h('div', { class: 'buttons' }, submit, button('Close', close, 'primary'));
+  const buttons = h('div', { class: 'buttons' }, submit, button('Close', leave, 'primary'));
   open('Deletion of', start, state, hint, failure, buttons);
+  // Leaving the page would stop a running undo halfway.
+  protect(() => submit.disabled && submit.isConnected);
   if (!session.isRoot) return;
   const request = { ...range, from_revision: revision, to_revision: revision };
   // The screen Log has the command too.
