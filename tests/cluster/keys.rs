@@ -179,7 +179,10 @@ async fn an_export_is_imported_elsewhere_and_undone() -> Result<()> {
     desk.ok("ctl get /a/ --prefix -w json > etcdctl")?;
     for file in ["own", "etcdctl --from-prefix /a/"] {
         let plan = desk.ok(&format!("import {file} --to-prefix /b/"))?;
-        ensure!(plan.contains("change     /b/x\n17 would be created, 1 changed, 0 unchanged."), "{plan}");
+        ensure!(
+            plan.contains("change     /b/x\n17 would be created, 1 would be changed, 0 unchanged."),
+            "{plan}"
+        );
         assert_eq!(contents(client, "/").await?, before);
         let done = desk.paste(&plan, "To write it: ")?;
         assert_eq!(contents(client, "/b/").await?, contents(client, "/a/").await?);
@@ -187,6 +190,9 @@ async fn an_export_is_imported_elsewhere_and_undone() -> Result<()> {
         desk.paste(&done, "To undo it: ")?;
         assert_eq!(contents(client, "/").await?, before);
     }
+    ensure!(!desk.ok("import own --dry-run 2>&1")?.contains("after the export"));
+    put(client, "/a/x", "a colleague's").await?;
+    ensure!(desk.ok("import own --dry-run 2>&1")?.contains("1 key that changed after the export"));
     desk.ok("del /a/ --prefix")?;
     let own = fs::read_to_string(desk.folder.path().join("own"))?;
     assert_eq!(desk.ok(&format!("export /a/ --at {revision}"))?, own);

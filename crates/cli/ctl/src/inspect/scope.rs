@@ -172,6 +172,10 @@ impl Scope {
         let is_unknown = |one: Selection| !folders.parts.iter().any(|folder| one.contains(&folder.name));
         if is_unknown(Selection { namespace: namespace.clone(), ..all.clone() }) && !namespace.is_empty() {
             eprintln!("No stored object is in the namespace {}.", sheet::name(namespace));
+            eprintln!(
+                "If the API server's --etcd-prefix is not {}, give it as the argument, or use --tenant.",
+                sheet::key(root)
+            );
         }
         for kind in
             kinds.iter().filter(|kind| is_unknown(Selection { kinds: vec![(*kind).clone()], ..all.clone() }))

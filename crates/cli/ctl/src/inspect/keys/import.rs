@@ -80,6 +80,7 @@ pub(super) async fn import(mut call: Call) -> Result<(), Failure> {
         tenants: tenant::known(&cluster).await.into_iter().map(|tenant| (tenant, 0)).collect(),
     };
     import.plan().await?;
+    import.warn();
     match consent::obtain(&call, &cluster, is_json, &import).await? {
         Consent::Withheld => Ok(()),
         Consent::InAdvance | Consent::Answered => import.run(ttl).await,
@@ -125,6 +126,20 @@ impl<'a> Import<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Points out what the user may not expect of the plan.
+    fn warn(&self) {
+        let is_newer = |one: &&Decision| one.action == Action::Change && self.source.predates(one.seen);
+        if let keys @ 1.. = self.decisions.iter().filter(is_newer).count() {
+            let keys = sheet::count(keys, "key", "keys");
+            eprintln!(
+                "Note: if the file is from this cluster, it overwrites {keys} that changed after the export."
+            );
+        }
+        if self.call.flags.is_given("ttl") && self.has_writes() && !self.has_leased {
+            eprintln!("Note: --ttl has no effect. It applies only to keys that have a lease in the file.");
+        }
     }
 
     fn decide(&mut self, entry: &Entry, now: Option<&KeyValue>) -> Result<(), Failure> {

@@ -32,6 +32,8 @@ pub(super) struct Entry {
 #[derive(Default)]
 pub(super) struct About {
     pub(super) prefix: Bytes,
+    /// That of an export of Cairn.
+    pub(super) revision: Option<i64>,
     /// False for the output of `etcdctl get --keys-only`.
     pub(super) has_values: bool,
     pub(super) notes: BTreeSet<&'static str>,
@@ -91,6 +93,7 @@ pub(super) fn read(
         about.notes.insert("the file was written with --limit, and lacks the keys beyond it");
     }
     about.prefix = either(&outer, "prefix").ok().flatten().unwrap_or_default();
+    about.revision = outer.get("revision").and_then(Value::as_i64);
     Ok(about)
 }
 

@@ -39,8 +39,8 @@ pub(super) fn count(decisions: &[Decision], action: Action) -> usize {
 pub(super) fn summary(decisions: &[Decision], is_written: bool) -> String {
     let [created, changed, same] = [Action::PutBack, Action::Change, Action::AlreadyDone]
         .map(|action| sheet::number(count(decisions, action) as i64));
-    let verb = if is_written { "created" } else { "would be created" };
-    format!("{created} {verb}, {changed} changed, {same} unchanged.\n")
+    let mood = if is_written { "" } else { "would be " };
+    format!("{created} {mood}created, {changed} {mood}changed, {same} unchanged.\n")
 }
 
 /// The keys that are not imported; none if there are none.

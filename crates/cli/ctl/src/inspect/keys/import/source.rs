@@ -80,10 +80,21 @@ impl Source {
             let [from, to] = [&from, &to].map(|prefix| sheet::key(prefix));
             eprintln!("Note: {to} replaces {from}, and only one of them ends with a slash.");
         }
+        if from.is_empty() && !to.is_empty() {
+            eprintln!(
+                "Note: {} is put before each whole key. --from-prefix names a part to replace.",
+                sheet::key(&to)
+            );
+        }
         about.notes.iter().for_each(|note| eprintln!("Note: {note}."));
         let copy = RefCell::new(copy.into_inner().map_err(|error| no_copy(error.error()))?);
         let moved = (!to.is_empty()).then_some((from, to));
         Ok(Source { name: name.to_owned(), copy, about, count: seen.len(), moved })
+    }
+
+    /// Whether a key of this revision was written after the export, supposing that the file is from the same cluster.
+    pub(super) fn predates(&self, revision: i64) -> bool {
+        self.moved.is_none() && self.about.revision.is_some_and(|exported| exported < revision)
     }
 
     /// The failure for a key that cannot be imported.
