@@ -499,6 +499,25 @@ async fn rules_and_floors_survive_restarts_snapshots_backups_and_a_promotion() -
     has_rules_and_floors(&cluster, standby).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_log_crosses_the_revisions_that_restores_have_skipped() -> Result<()> {
+    let mut cluster = Cluster::start(plan(1, &[KEEP])).await?;
+    let keeps = async || overview(&cluster, 0).await.ok()?.history.filter(|history| history.seconds > 0);
+    tests::wait_for("history is kept", keeps).await?;
+    for key in ["/first", "/second"] {
+        cluster.client(&[0]).await?.put(key, "", None).await?;
+        let backup = cluster.directory().join("backup.db");
+        ensure!(cairn(&cluster, 0, &format!("ctl snapshot save {}", backup.display()))?.0);
+        let mut restored = Cluster::prepare(plan(1, &[KEEP]))?;
+        restored.restore(0, &backup, &["--bump-revision=10000000000", "--mark-compacted"])?;
+        restored.restart(0).await?;
+        cluster = restored;
+    }
+    let (_, log) = cairn(&cluster, 0, "log /")?;
+    ensure!(log.contains("/first") && log.contains("/second"), "{log}");
+    Ok(())
+}
+
 /// Member 2 runs another program while the others ask for history.
 async fn is_refused_beside(mut cluster: Cluster) -> Result<()> {
     let is_refused = |overview: &OverviewResponse| {

@@ -106,7 +106,9 @@ fn read(store: &Store, request: &LogRequest, current: i64) -> Result<LogResponse
                 }
             })?;
         }
+        let mut is_gap = true;
         store.visit_changes(window, &mut |change| {
+            is_gap = false;
             read += change.length;
             if range.contains(change.key) && (filter.is_none() || passed.contains(&change.revision)) {
                 if summaries.last().is_none_or(|last| last.entry.revision != change.revision) {
@@ -115,10 +117,11 @@ fn read(store: &Store, request: &LogRequest, current: i64) -> Result<LogResponse
                 read += summaries.last_mut().map_or(0, |last| last.add(store, change));
             }
         })?;
+        let gap = if is_gap { gap_length(store, oldest, newest, request.oldest_first)? } else { 0 };
         if request.oldest_first {
-            oldest += WINDOW;
+            oldest += gap.max(WINDOW);
         } else {
-            newest -= WINDOW;
+            newest -= gap.max(WINDOW);
             summaries.reverse();
         }
         for summary in summaries {
@@ -132,6 +135,28 @@ fn read(store: &Store, request: &LogRequest, current: i64) -> Result<LogResponse
         }
     }
     Ok(response)
+}
+
+/// The number of revisions without a change at one end of a range. A restore or a promotion skips billions.
+fn gap_length(store: &Store, oldest: i64, newest: i64, at_oldest: bool) -> Result<i64, ReadError> {
+    let mut at_least = 0;
+    let mut at_most = newest - oldest + 1;
+    while at_least < at_most {
+        let length = at_most - (at_most - at_least) / 2;
+        let from = if at_oldest { oldest } else { newest - length + 1 };
+        let to = from + length - 1;
+        let mut has_change = false;
+        let history = store.short_history(from, to, KEY_BYTES, &mut |_| {
+            has_change = true;
+            true
+        })?;
+        if has_change || history.next <= to {
+            at_most = length - 1;
+        } else {
+            at_least = length;
+        }
+    }
+    Ok(at_least)
 }
 
 fn selection(filter: &LogFilter) -> Selection {
