@@ -481,7 +481,7 @@ async fn the_disk_of_a_lone_member_grows_on_another_of_its_machines() -> Result<
     let directory = TempDir::new()?;
     let ports = [Port::reserve()?, Port::reserve()?];
     let path = directory.path();
-    drop(machine(path, "a", &ports[0], &ports[0].url()).await?);
+    drop(machine_with(path, "a", &ports[0], &ports[0].url(), &["--cluster-size=1"], "").await?);
     let join = format!("{},{}", ports[0].url(), ports[1].url());
     let moved = machine(path, "a", &ports[1], &join).await?;
     let _new = machine(path, "b", &ports[0], &join).await?;
