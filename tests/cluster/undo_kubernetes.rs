@@ -203,6 +203,8 @@ async fn an_object_of_a_dropped_encryption_key_needs_force() -> Result<()> {
         ("autumn", "secrets/a/1 secrets/a/2", "winter", "secrets/a/1", ""),
         ("autumn", "secrets/a/1 pods/a/1", "winter", "secrets/a/1", "autumn"),
         ("autumn", "pods/a/1", "winter", "pods/a/1", "autumn"),
+        ("autumn", "pods/a/1 pods/a/2", "winter", "pods/a/1", "autumn"),
+        ("autumn", "pods/a/1", "autumn", "pods/a/1", ""),
         ("autumn", "secrets/a/1", "", "secrets/a/1", "autumn"),
         ("autumn", "", "", "pods/a/1", ""),
         ("", "secrets/a/1", "winter", "secrets/a/1", "identity"),

@@ -2,8 +2,9 @@
 //! becoming ready.
 //!
 //! The API server's configuration is not in the store. But a rotation rewrites all objects before it drops a key. So a key counts as
-//! dropped if no object of the kind has it, and one was written later in another way. If the kind has no objects, the encrypted ones
-//! of all kinds decide. Plain text counts as a key, because the provider `identity` can be dropped too.
+//! dropped if no object of the kind has it, and one was written later in another way. If the kind has no objects, a later one of
+//! any kind with another key decides, since kinds can have keys of their own.
+//! Plain text counts as a key, because the provider `identity` can be dropped too.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +50,7 @@ pub(super) async fn find(
         if matches!(usage, Usage::Unused(newest) if undo.may_be_later(newest, wanted.mod_revision)) {
             let name =
                 key.map_or("the provider identity".to_owned(), |key| format!("the key {}", sheet::key(key)));
-            found.add(&wanted.key, format!("needs {name}, which is no longer in use"), ADVICE);
+            found.add(&wanted.key, format!("needs {name}, which later objects do not use"), ADVICE);
         }
     }
     Ok(())
@@ -59,13 +60,13 @@ async fn read_usage(
     cluster: &Cluster,
     prefix: &[u8],
     key: Option<&[u8]>,
-    only_encrypted: bool,
+    only_other_keys: bool,
 ) -> Result<Usage, Failure> {
     let mut usage = Usage::NoObjects;
     scan(cluster, prefix, |pair| {
         match encryption_key(&pair.value) {
+            other if only_other_keys && (other.is_none() || other == key) => {}
             other if other == key => usage = Usage::Used,
-            None if only_encrypted => {}
             _ => usage = usage.max(Usage::Unused(pair.mod_revision)),
         }
         usage != Usage::Used
