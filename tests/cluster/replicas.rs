@@ -398,6 +398,8 @@ async fn another_incarnation_another_history_and_a_circle_are_refused() -> Resul
     let upper = cluster.add_replica(&[0]).await?;
     let lower = cluster.add_replica(&[upper]).await?;
     cluster.kill(upper)?;
+    // A replica that could turn to the member would never close the circle.
+    cluster.kill(0)?;
     cluster.set_sources(upper, &[lower]);
     cluster.start_member(upper)?;
     let is_refused = async || {
