@@ -582,11 +582,12 @@ mod tests {
                 assert!(!new.inherit(others[other].share(0)), "nothing is new the second time");
             }
             for time in 990..2_000 {
-                let known = others.iter().find_map(|other| revision_at(other, time));
+                // The first one takes any time after its last for the present.
+                let known = others.iter().rev().find_map(|other| revision_at(other, time));
                 assert_eq!(revision_at(&new, time), known, "at {time} after {order:?}");
             }
             for revision in 90..200 {
-                let known = others.iter().find_map(|other| other.written(revision));
+                let known = others.iter().rev().find_map(|other| other.written(revision));
                 assert_eq!(new.written(revision), known, "revision {revision} after {order:?}");
             }
         }
