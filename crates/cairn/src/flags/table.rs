@@ -225,7 +225,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(CAIRNS, "learner-reads", Bool, "false", Active,
         "While this member is a learner, serve watches, linearizable ranges and logins, which etcd's learners refuse."),
     row(CAIRNS, "scrub-interval", Duration, "30s", Active,
-        "Minimum time between background checks of the database and the WAL against their checksums. A check reads 256 KiB of the database per second; a large database waits longer between checks, up to a day. 0 disables the checks."),
+        "Minimum time between background checks of the database and the WAL against their checksums. A check reads 256 KiB of the database per second, or what covers it in four hours. A large database waits longer, but is checked daily. 0 disables the checks."),
     row(CAIRNS, "keep-history", Duration, "0s", Active,
         "Time for which versions are kept for cairn log, diff and undo although clients have compacted them. The longest time of all members counts. Less is kept when the quota, memory or disk is short."),
     row(CAIRNS, "memory-limit", Text, "auto", Active,

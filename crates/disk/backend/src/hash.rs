@@ -1,10 +1,19 @@
-//! The checksum of the whole store, for the Hash RPC.
+//! The checksums of rows and of the whole store, as etcd computes them.
 
-use crate::Backend;
 use crate::error::{Error, failed};
-use crate::tables::{CONSISTENT_INDEX, STORAGE_VERSION, TERM, Table};
-use crate::view::Durable;
+use crate::tables::{CONSISTENT_INDEX, RowKey, STORAGE_VERSION, Stored, TERM, Table, decode_row};
+use crate::view::{Durable, RowReader};
+use crate::{Backend, crc};
 use redb::ReadableTable;
+
+/// How a hash treats values that are stored apart from their rows. The result is the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LongValues {
+    /// It reads them, and fails if one is damaged.
+    Read,
+    /// It uses their checksums, which are in the rows.
+    Unread,
+}
 
 impl Backend {
     /// Flushes everything that is sealed and returns the CRC-32C over the names, keys and values of all
@@ -47,12 +56,38 @@ fn hash_rows(mut hash: u32, durable: &Durable) -> Result<u32, Error> {
     let mut reader = durable.reader();
     for entry in durable.rows.iter().map_err(failed)? {
         let (key, value) = entry.map_err(failed)?;
-        let (tombstone, record) = reader.record(key.value(), value.value())?;
-        hash = crc32c::crc32c_append(hash, key.value());
-        if tombstone {
-            hash = crc32c::crc32c_append(hash, b"t");
-        }
-        hash = crc32c::crc32c_append(hash, record);
+        hash = append_stored(hash, key.value(), value.value(), LongValues::Read, &mut reader)?;
     }
     Ok(hash)
+}
+
+/// Continues a hash with a row.
+pub(crate) fn append_row(mut hash: u32, key: &RowKey, tombstone: bool, record: &[u8]) -> u32 {
+    hash = crc32c::crc32c_append(hash, key);
+    if tombstone {
+        hash = crc32c::crc32c_append(hash, b"t");
+    }
+    crc32c::crc32c_append(hash, record)
+}
+
+/// Continues a hash with an encoded row.
+pub(crate) fn append_stored(
+    hash: u32,
+    key: &RowKey,
+    stored: &[u8],
+    long_values: LongValues,
+    reader: &mut RowReader<'_>,
+) -> Result<u32, Error> {
+    if long_values == LongValues::Read {
+        let (tombstone, record) = reader.record(key, stored)?;
+        return Ok(append_row(hash, key, tombstone, record));
+    }
+    Ok(match decode_row(key, stored)? {
+        Stored::Whole { tombstone, record } => append_row(hash, key, tombstone, record),
+        Stored::Apart { rest, field, checksum, at } => {
+            let hash = append_row(hash, key, false, &rest[..at]);
+            let hash = crc::concatenate(hash, checksum, field.length);
+            crc32c::crc32c_append(hash, &rest[at..])
+        }
+    })
 }

@@ -6,6 +6,7 @@
 
 use crate::buffer::Generation;
 use crate::error::{Error, failed};
+use crate::hash::{LongValues, append_row, append_stored};
 use crate::health::Health;
 use crate::tables::{ROWS, Row, RowKey, Stored, Table, decode_row, row_damaged};
 use crate::values::{self, VALUES};
@@ -334,6 +335,32 @@ impl View {
     ) -> Result<(), Error> {
         let range = (Bound::Included(from), Bound::Excluded(to));
         self.health.guard(|| self.snapshot.scan_heads(range, visit))
+    }
+
+    /// etcd's CRC-32C over those rows in `from..to` that `is_included` accepts. It is called in their order.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn hash_rows(
+        &self,
+        from: RowKey,
+        to: RowKey,
+        long_values: LongValues,
+        mut is_included: impl FnMut(&RowKey) -> bool,
+    ) -> Result<u32, Error> {
+        let mut hash = crc32c::crc32c(b"key");
+        let mut reader = self.snapshot.durable.reader();
+        let append = |key: &RowKey, found: RowLocation<'_>| {
+            if is_included(key) {
+                hash = match found {
+                    RowLocation::Buffered(row) => append_row(hash, key, row.tombstone, &row.record),
+                    RowLocation::Stored(row) => append_stored(hash, key, row, long_values, &mut reader)?,
+                };
+            }
+            Ok(ControlFlow::Continue(()))
+        };
+        self.health.guard(|| self.snapshot.walk((Bound::Included(from), Bound::Excluded(to)), append))?;
+        Ok(hash)
     }
 
     /// The number of rows. A row that is both in the buffer and in redb counts twice.

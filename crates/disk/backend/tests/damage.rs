@@ -3,7 +3,8 @@
 
 use crate::common::{MemoryDisk, record};
 use backend::{
-    Backend, Error, Options, Row, ScrubCursor, Seal, Storage, StorageBackend, Table, TableOp, row_key,
+    Backend, Error, LongValues, Options, Row, ScrubCursor, Seal, Storage, StorageBackend, Table, TableOp,
+    row_key,
 };
 use std::fs::File;
 use std::io;
@@ -98,6 +99,20 @@ fn damage_in_any_table_of_an_open_store_fails_the_read_or_the_copy_that_meets_it
             assert!(matches!(store.get(&row_key(1, 0)), Err(Error::Poisoned(_))));
         }
     }
+}
+
+#[test]
+fn a_hash_of_the_checksums_leaves_a_damaged_value_to_the_scrub() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
+    let store = filled(&path, true);
+    let view = store.view().unwrap();
+    let hash = |long_values| view.hash_rows(row_key(0, 0), row_key(i64::MAX, 0), long_values, |_| true);
+    let truth = hash(LongValues::Read).unwrap();
+    damage(&path, b'V');
+    assert_eq!(hash(LongValues::Unread), Ok(truth));
+    assert_names(scrub(&store, 40_000), &path);
+    assert_names(hash(LongValues::Read), &path);
 }
 
 /// A flush copies the page that it changes, and would give the damage a valid checksum.

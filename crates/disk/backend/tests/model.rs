@@ -2,7 +2,7 @@
 //! complete flushes, restarts, defragmentations, repacking, and old views.
 
 use crate::common::{MemoryDisk, Model, all_rows, entries_of, rows_of};
-use backend::{Backend, Options, Repacking, RowKey, Storage, View, row_key};
+use backend::{Backend, LongValues, Options, Repacking, RowKey, Storage, View, row_key};
 use std::collections::BTreeMap;
 use std::path::Path;
 use testkit::Random;
@@ -43,6 +43,8 @@ fn check_reads(store: &Backend, model: &Model, rng: &mut Random) {
     for (key, row) in sealed.rows.iter().filter(|(key, _)| from <= **key && **key < to) {
         assert_eq!(seen.get(key), Some(row), "a row is missing from a scan");
     }
+    let hash = |long_values| view.hash_rows(from, to, long_values, |_| true).unwrap();
+    assert_eq!(hash(LongValues::Unread), hash(LongValues::Read));
     let open: BTreeMap<_, _> = model.open.iter().cloned().collect();
     for main in 0..model.next_main {
         let key = row_key(main, 0);

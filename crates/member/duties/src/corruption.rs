@@ -9,7 +9,7 @@
 //!
 //! The first two hash the whole store on every member when they run. The third compares the hashes that each member made at
 //! its last compactions: the compactor hashes the history that it is about to compact, so a member that compacts every five
-//! minutes reads its store once in that time, in the background. The last one reads nothing: each member sums up what it
+//! minutes reads its rows once in that time, in the background. The last one reads nothing: each member sums up what it
 //! applies, and keeps a checksum of its users, roles, leases, member list and revision ([`apply::Sums`]). Members of etcd
 //! have no such sums.
 //!
@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use api::etcdserverpb::AlarmType;
 use api::etcdserverpb::alarm_request::AlarmAction;
+use backend::LongValues;
 use http::HeaderValue;
 use mvcc::{HashKv, ReadError};
 use parking_lot::Mutex;
@@ -51,7 +52,8 @@ const PAUSE_FACTOR: u32 = 4;
 
 /// What the comparison of members needs.
 pub trait CorruptionHost: LocalMember + Transport {
-    /// Hashes the store at a revision, where 0 is the current one. It reads all data, and must not block the caller.
+    /// Hashes the store at a revision, where 0 is the current one. It treats values as [`long_values`] says,
+    /// and must not block the caller.
     fn hash_kv(&self, revision: i64) -> impl Future<Output = Result<HashKv, ReadError>>;
 
     /// The state with which this member's log began, if it is known. Members that began with different ones are not compared.
@@ -208,6 +210,12 @@ impl<H: RepairHost> Monitor<'_, H> {
             tracing::warn!("member-id" = format!("{id:x}"), %error, ?action, "failed to change the alarm CORRUPT");
         }
     }
+}
+
+/// A comparison needs only the checksums of long values, whose damage the scrub finds. During an alarm it decides
+/// which data a repair discards, so a member must show that it can read its own.
+pub fn long_values(host: &impl LocalMember) -> LongValues {
+    if raised(host).is_empty() { LongValues::Unread } else { LongValues::Read }
 }
 
 /// The members that an alarm names.

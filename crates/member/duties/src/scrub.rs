@@ -15,18 +15,26 @@ use wal::{LogReader, LogScrub, WalError};
 
 use crate::{Measurement, RepairHost};
 
-/// Bytes of the store per step: 64 pages, in any order.
+/// The least bytes of the store per step: 64 pages, in any order.
 const STORE_STEP: usize = 256 << 10;
 
-/// Bytes of the WAL per step, which are read in order.
-const LOG_STEP: u64 = 1 << 20;
+/// The time in which a large store is read once.
+const STORE_TIME: Duration = Duration::from_secs(4 * 3600);
+
+/// The most time that one step makes up for. It pins a commit, and a member that stops waits for it.
+const MAX_DELAY: Duration = Duration::from_secs(8);
+
+/// A step reads this many times as much of the WAL, which is read in order.
+const LOG_FACTOR: u64 = 4;
 
 /// The pause after a step, unless `--scrub-interval` is shorter.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The time between two passes is this many times that of a pass, if `--scrub-interval` is not longer.
 const REST_FACTOR: u32 = 10;
-const MAX_REST: Duration = Duration::from_secs(24 * 3600);
+
+/// The longest time from the start of a pass to that of the next one.
+const MAX_CYCLE: Duration = Duration::from_secs(24 * 3600);
 
 /// What a pass checks next.
 enum Next {
@@ -71,6 +79,9 @@ pub struct Scrubber {
     next: Option<Next>,
     /// The steps of this pass.
     steps: u32,
+    /// When this pass began, and its last step.
+    pass_began: Duration,
+    step_began: Duration,
     /// The damage that was logged last.
     logged: String,
 }
@@ -79,7 +90,16 @@ impl Scrubber {
     /// A scrub with this `--scrub-interval`, which must not be zero. Its first step is due after that interval.
     pub fn new(log: LogReader, interval: Duration) -> Scrubber {
         assert!(!interval.is_zero(), "an interval of zero disables the scrub");
-        Scrubber { log, interval, rest: Duration::ZERO, next: None, steps: 0, logged: String::new() }
+        Scrubber {
+            log,
+            interval,
+            rest: Duration::ZERO,
+            next: None,
+            steps: 0,
+            pass_began: Duration::ZERO,
+            step_began: Duration::ZERO,
+            logged: String::new(),
+        }
     }
 
     /// Checks the next part if that is due, and reports damage. Returns the time until the next call.
@@ -89,10 +109,17 @@ impl Scrubber {
         if self.rest.is_zero() {
             self.steps = self.steps.saturating_add(1);
             let from = self.next.take();
-            checked = checked.and_then(|()| self.check_part(host, from)).map(|more| self.next = more);
+            let now = host.now();
+            if from.is_none() {
+                self.pass_began = now;
+            }
+            let elapsed = now.saturating_sub(std::mem::replace(&mut self.step_began, now));
+            let bytes = step_bytes(host.engine().backend().size(), elapsed);
+            checked = checked.and_then(|()| self.check_part(host, from, bytes)).map(|more| self.next = more);
             if self.next.is_none() {
                 let pass = pause * std::mem::take(&mut self.steps);
-                self.rest = (pass * REST_FACTOR).min(MAX_REST).max(self.interval);
+                let until_due = (self.pass_began + MAX_CYCLE).saturating_sub(now);
+                self.rest = (pass * REST_FACTOR).min(until_due).max(self.interval);
                 if checked.is_ok() {
                     host.measure(Measurement::ScrubFinished);
                 }
@@ -118,9 +145,9 @@ impl Scrubber {
     /// Runs a whole pass without pauses, and reports nothing.
     pub fn check_all(&self, host: &impl ScrubHost) -> Result<(), ScrubError> {
         self.check_names(host)?;
-        let mut next = self.check_part(host, None)?;
+        let mut next = self.check_part(host, None, STORE_STEP)?;
         while next.is_some() {
-            next = self.check_part(host, next)?;
+            next = self.check_part(host, next, STORE_STEP)?;
         }
         Ok(())
     }
@@ -131,15 +158,43 @@ impl Scrubber {
     }
 
     /// Checks the first part of a pass, or the one at `from`. Returns `None` at the end of the pass.
-    fn check_part(&self, host: &impl ScrubHost, from: Option<Next>) -> Result<Option<Next>, ScrubError> {
+    fn check_part(
+        &self,
+        host: &impl ScrubHost,
+        from: Option<Next>,
+        bytes: usize,
+    ) -> Result<Option<Next>, ScrubError> {
         Ok(match from.unwrap_or(Next::Store(ScrubCursor::default())) {
             Next::Store(cursor) => {
-                let more = host.scrub_store(&cursor, STORE_STEP)?;
+                let more = host.scrub_store(&cursor, bytes)?;
                 Some(more.map_or_else(|| Next::Log(self.log.scrub().into()), Next::Store))
             }
             // Planted: scrub-skips-the-wal.
             Next::Log(_) if planted::is("scrub-skips-the-wal") => None,
-            Next::Log(mut scrub) => scrub.step(LOG_STEP)?.then_some(Next::Log(scrub)),
+            Next::Log(mut scrub) => scrub.step(LOG_FACTOR * bytes as u64)?.then_some(Next::Log(scrub)),
         })
+    }
+}
+
+/// The bytes to check in a store of `size` bytes, if the last step began `elapsed` ago.
+fn step_bytes(size: u64, elapsed: Duration) -> usize {
+    let share = elapsed.min(MAX_DELAY).div_duration_f64(STORE_TIME);
+    STORE_STEP.max((size as f64 * share).ceil() as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_of_any_size_is_read_in_time_although_steps_are_slow() {
+        for size in [1 << 20, 4 << 30, 30 << 30, 1 << 40] {
+            for elapsed in [PAUSE, 5 * PAUSE] {
+                let steps = u64::div_ceil(size, step_bytes(size, elapsed) as u64);
+                assert!(elapsed * steps as u32 <= STORE_TIME, "{steps} steps for {size} bytes");
+            }
+        }
+        assert_eq!(step_bytes(2 << 30, PAUSE), STORE_STEP);
+        assert!(step_bytes(30 << 30, MAX_CYCLE) < 20 << 20);
     }
 }

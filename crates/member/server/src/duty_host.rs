@@ -188,7 +188,8 @@ impl CorruptionHost for Member {
         let (store, began) = (self.store().clone(), Instant::now());
         // Another member waits for it, with a timeout of some seconds.
         let pace = self.backend().pace().hurry_after(Duration::from_secs(1));
-        let hash = background::run("hash", pace, move || store.hash_kv(revision)).await;
+        let long_values = duties::corruption::long_values(self);
+        let hash = background::run("hash", pace, move || store.hash_kv_with(revision, long_values)).await;
         let hash = hash.map_err(|error| ReadError::Storage(backend::Error::Storage(error.to_string())))??;
         self.jobs().completed(Job::Hash);
         self.metrics().hash_rev.observe(began.elapsed().as_secs_f64());

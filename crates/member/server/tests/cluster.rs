@@ -259,6 +259,8 @@ fn a_member_behind_the_log_gets_one_snapshot() {
     ] {
         assert!(samples(&members[0], name) > 0, "{name}: the log was let go of, so that was noted");
     }
+    let hash_limit = duties::calls::hashes::time_limit(&**back.member());
+    assert!(hash_limit > back.member().config().request_timeout(), "it grows with the data");
     back.put("after", "1").unwrap();
     let hash = |running: &RunningMember| running.member().store().hash_kv(0).unwrap();
     let all: Vec<&RunningMember> = members.iter().chain([&back]).collect();

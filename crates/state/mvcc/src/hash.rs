@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use api::key_range::KeyRange;
-use backend::View;
+use backend::{LongValues, View};
 
 use crate::error::ReadError;
 use crate::index::Index;
@@ -43,6 +43,15 @@ impl Store {
     /// # Errors
     /// [`ReadError::Future`], [`ReadError::Compacted`] or [`ReadError::Storage`].
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
+        self.hash_kv_with(revision, LongValues::Read)
+    }
+
+    /// As [`Store::hash_kv`], which reads the long values. Without that, the time depends on the number of rows
+    /// alone.
+    ///
+    /// # Errors
+    /// Those of [`Store::hash_kv`].
+    pub fn hash_kv_with(&self, revision: i64, long_values: LongValues) -> Result<HashKv, ReadError> {
         if revision > 0 {
             if revision == self.compact_revision() {
                 self.hash_before_compaction()?;
@@ -60,12 +69,13 @@ impl Store {
             return Err(ReadError::Compacted { compact_revision: compact });
         }
         let at = if revision == 0 { current } else { revision };
-        snapshot.hash(at, compact, false)
+        snapshot.hash(at, compact, false, long_values)
     }
 
     /// Hashes everything up to the revision of the scheduled compaction and keeps the result for
     /// [`Store::compacted_hashes`]. Call it before [`Store::compact_step`] removes the first row. Members
-    /// that execute the same compactions get the same hashes, whatever their current revision.
+    /// that execute the same compactions get the same hashes, whatever their current revision. It reads no long
+    /// values.
     ///
     /// `None` if no compaction is scheduled, one has begun already, or one was interrupted by a restart. A
     /// compaction to revision 0 has no hash, since that number stands for the current revision.
@@ -84,9 +94,8 @@ impl Store {
             return Ok(None);
         }
         let revision = snapshot.compact;
-        self.shared.backend.file().read_ahead()?;
         let ends = snapshot.has_tombstone_at(revision)?;
-        let hash = snapshot.hash(revision, finished, ends)?;
+        let hash = snapshot.hash(revision, finished, ends, LongValues::Unread)?;
         let mut kept = self.shared.compacted_hashes.lock();
         // Another caller may have hashed the same revision meanwhile.
         if kept.last().is_some_and(|last| last.revision >= revision) {
@@ -129,7 +138,13 @@ struct Snapshot {
 impl Snapshot {
     /// Hashes up to `at`, as if `compact` were the last compaction. `leaves_rows` is true if a compaction to
     /// `at` leaves a row even when no key exists then.
-    fn hash(self, at: i64, compact: i64, leaves_rows: bool) -> Result<HashKv, ReadError> {
+    fn hash(
+        self,
+        at: i64,
+        compact: i64,
+        leaves_rows: bool,
+        long_values: LongValues,
+    ) -> Result<HashKv, ReadError> {
         // etcd treats this row as the latest version of a key without a name, which no compaction removes.
         let bump = self.bump.filter(|bump| bump.main <= at);
         let mut kept = kept(&self.index, self.current, at, compact, leaves_rows || bump.is_some());
@@ -138,7 +153,7 @@ impl Snapshot {
             kept.insert(place, bump);
         }
         drop(self.index);
-        let hash = hash_rows(&self.view, &kept, at, compact)?;
+        let hash = hash_rows(&self.view, &kept, at, compact, long_values)?;
         Ok(HashKv { hash, compact_revision: compact, revision: at })
     }
 
@@ -146,7 +161,7 @@ impl Snapshot {
     fn has_tombstone_at(&self, main: i64) -> Result<bool, ReadError> {
         let mut found = false;
         let (from, to) = (Revision::new(main, 0).to_row_key(), Revision::new(main + 1, 0).to_row_key());
-        self.view.for_each_row(from, to, |_, tombstone, _| {
+        self.view.for_each_head(from, to, |_, tombstone, _, _| {
             found = tombstone;
             if found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
@@ -154,24 +169,19 @@ impl Snapshot {
     }
 }
 
-fn hash_rows(view: &View, kept: &[Revision], at: i64, compact: i64) -> Result<u32, ReadError> {
-    let mut hash = crc32c::crc32c(b"key");
+fn hash_rows(
+    view: &View,
+    kept: &[Revision],
+    at: i64,
+    compact: i64,
+    long_values: LongValues,
+) -> Result<u32, ReadError> {
     let mut kept = kept.iter().peekable();
     let (from, to) = (Revision::default().to_row_key(), Revision::new(at.max(-1) + 1, 0).to_row_key());
-    view.for_each_row(from, to, |key, tombstone, record| {
+    let hash = view.hash_rows(from, to, long_values, |key| {
         let revision = Revision::from_row_key(key);
-        if revision.main <= compact {
-            while kept.next_if(|&&kept| kept < revision).is_some() {}
-            if kept.peek() != Some(&&revision) {
-                return ControlFlow::Continue(());
-            }
-        }
-        hash = crc32c::crc32c_append(hash, key);
-        if tombstone {
-            hash = crc32c::crc32c_append(hash, b"t");
-        }
-        hash = crc32c::crc32c_append(hash, record);
-        ControlFlow::Continue(())
+        while kept.next_if(|&&kept| kept < revision).is_some() {}
+        revision.main > compact || kept.peek() == Some(&&revision)
     })?;
     Ok(hash)
 }

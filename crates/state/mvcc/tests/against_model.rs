@@ -5,7 +5,7 @@
 use crate::common::model::{Model, Refusal};
 use crate::common::{Disk, seal};
 use api::mvccpb::KeyValue;
-use backend::{Backend, Options};
+use backend::{Backend, LongValues, Options};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use mvcc::{
     CompactError, Event, HashKv, KeyRange, Progress, ProgressState, RangeQuery, RangeResult, ReadError,
@@ -30,7 +30,7 @@ struct World {
 }
 
 fn small_flushes() -> Options {
-    Options { flush_rows: 3, ..Options::default() }
+    Options { flush_rows: 3, apart_bytes: 4, ..Options::default() }
 }
 
 impl World {
@@ -213,6 +213,8 @@ impl World {
             None => self.model.hash(at),
         };
         assert_eq!(output, expected, "hash at {at}");
+        let output = self.store.hash_kv_with(at, LongValues::Unread).map_err(refusal);
+        assert_eq!(output, expected, "hash of the checksums at {at}");
     }
 
     fn compare_history(&mut self) {

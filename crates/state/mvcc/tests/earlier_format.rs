@@ -6,7 +6,7 @@
 use std::io::Read as _;
 use std::path::Path;
 
-use backend::{Backend, Options, Storage};
+use backend::{Backend, LongValues, Options, Storage};
 use mvcc::{HashKv, KeyRange, RangeQuery, Store};
 
 /// The member's answer to HashKV before it was stopped.
@@ -40,6 +40,7 @@ fn a_store_of_format_1_is_read_and_rewritten() {
     let (backend, store) = open(&path);
     let everything = |backend: &Backend, store: &Store| {
         let records = store.range(&RangeQuery::new(KeyRange::all())).unwrap().records;
+        assert_eq!(store.hash_kv_with(0, LongValues::Unread), Ok(HASH));
         let hashes = (store.hash_kv(0).unwrap(), backend.hash_tables().unwrap());
         (records, hashes, backend.size_in_use(), backend.consistent())
     };

@@ -1,5 +1,7 @@
 //! The hash of a member's data, in etcd's JSON.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use go::page::{error, reply};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
@@ -116,7 +118,16 @@ pub async fn request(
     first_state: Option<HeaderValue>,
     revision: i64,
 ) -> Result<RemoteHash, HashError> {
-    request_within(host, (url, id), first_state, revision, host.settings().request_timeout()).await
+    request_within(host, (url, id), first_state, revision, time_limit(host)).await
+}
+
+/// How long another member may take for a hash. etcd and earlier releases read all values for it. A member
+/// that starts does not wait for that, since a frozen peer would keep it from serving.
+pub fn time_limit(host: &impl CorruptionHost) -> Duration {
+    const BYTES_PER_SECOND: u64 = 50_000_000;
+    let is_serving = host.phases().checked.is_set();
+    let bytes = if is_serving { host.engine().backend().size_in_use() } else { 0 };
+    host.settings().request_timeout() + Duration::from_secs(bytes / BYTES_PER_SECOND)
 }
 
 /// As [`request`], with another time limit.
@@ -125,7 +136,7 @@ pub async fn request_within(
     (url, id): (&str, u64),
     first_state: Option<HeaderValue>,
     revision: i64,
-    limit: std::time::Duration,
+    limit: Duration,
 ) -> Result<RemoteHash, HashError> {
     let body = serde_json::to_vec(&HashRequestJson { revision }).expect("numbers make JSON");
     let mut request = client::post(HASH_KV, JSON, body);

@@ -87,7 +87,7 @@ pub(super) async fn of_cluster(member: &Member, age: Duration) -> Result<Hash, R
 async fn agree(member: &Member) -> Result<Agreed, String> {
     let (began, cluster) = (member.now(), member.cluster());
     let own = member.hash_kv(0).await.map_err(|error| error.to_string())?;
-    let limit = member.config().request_timeout() + 4 * (member.now() - began);
+    let limit = duties::calls::hashes::time_limit(member) + 4 * (member.now() - began);
     let (voters, revision) = (cluster.voters(), asked_revision(own.revision, own.compact_revision));
     let mut requests = Vec::new();
     for id in &voters {

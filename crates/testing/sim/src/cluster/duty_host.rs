@@ -308,7 +308,7 @@ impl CompactionHost for Thread<'_> {
 
 impl CorruptionHost for Thread<'_> {
     async fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
-        let hash = self.store().hash_kv(revision)?;
+        let hash = self.store().hash_kv_with(revision, duties::corruption::long_values(self))?;
         let is_wrong = self.env(|env| env.wrong_hashes == Some(self.member.id));
         Ok(HashKv { hash: hash.hash ^ u32::from(is_wrong), ..hash })
     }
