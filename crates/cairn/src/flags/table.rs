@@ -224,6 +224,8 @@ pub(crate) const FLAGS: &[Flag] = &[
         "Time after which a replica that is cut off or behind fails /readyz, writes, linearizable reads and watches that require a leader."),
     row(CAIRNS, "learner-reads", Bool, "false", Active,
         "While this member is a learner, serve watches, linearizable ranges and logins, which etcd's learners refuse."),
+    row(CAIRNS, "compression", Choice(&["none", "zstd"]), "none", Active,
+        "Compression of large values in this member's database. Quotas and reported sizes count uncompressed bytes. After a change, a defragmentation converts the stored values."),
     row(CAIRNS, "scrub-interval", Duration, "30s", Active,
         "Minimum time between background checks of the database and the WAL against their checksums. A check reads 256 KiB of the database per second, or what covers it in four hours. A large database waits longer, but is checked daily. 0 disables the checks."),
     row(CAIRNS, "keep-history", Duration, "0s", Active,

@@ -15,11 +15,11 @@ use super::stopped;
 pub fn defragment(data_dir: &Path, mut progress: impl FnMut(u64, u64)) -> Result<(u64, u64), Error> {
     let (path, _alone) = stopped::store(data_dir)?;
     let backend = Backend::open(Storage::File(path), backend::Options::default()).map_err(Error::Backend)?;
-    let before = backend.size();
+    let before = backend.file().disk_bytes();
     let done = |rows: u64, of: u64| (before as f64 * rows as f64 / of.max(1) as f64) as u64;
     backend
         .file()
         .defragment_with_progress(|rows, of| progress(done(rows, of), before))
         .map_err(Error::Backend)?;
-    Ok((before, backend.size()))
+    Ok((before, backend.file().disk_bytes()))
 }

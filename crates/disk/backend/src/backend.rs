@@ -14,7 +14,7 @@
 use crate::advice::RandomReads;
 use crate::buffer::{Generation, Item, Overlay, Queue};
 use crate::error::{Error, failed};
-use crate::flush::{self, Live};
+use crate::flush::{self, Live, Packing};
 use crate::health::{Closing, Health};
 use crate::open::{self, Opened};
 use crate::pace::{Clients, GivingWay, Pace};
@@ -66,7 +66,9 @@ pub(crate) struct Shared {
     pub(crate) promised: AtomicU64,
     /// Live bytes in redb.
     pub(crate) live: AtomicU64,
-    /// File bytes per live byte, as the bits of an `f64`.
+    /// How many of them compression saves.
+    pub(crate) saved: AtomicU64,
+    /// File bytes per live byte after compression, as the bits of an `f64`.
     pub(crate) density: AtomicU64,
     /// How long flushes waited for the last defragmentation, in nanoseconds.
     pub(crate) defragment_blocked: AtomicU64,
@@ -92,6 +94,7 @@ pub(crate) struct Writer {
     pub(crate) written: Arc<AtomicU64>,
     pub(crate) counted: u64,
     pub(crate) live: Live,
+    pub(crate) packing: Packing,
     /// Keys that flushes changed since the last round of a running copy.
     pub(crate) touched: Option<Touched>,
     /// Replaced generations that a reader still uses. They are dropped here later, so that no reader has to
@@ -146,6 +149,7 @@ impl Backend {
             counted: written.load(Ordering::Relaxed),
             written,
             live,
+            packing: Packing::new(&options),
             touched: None,
             retired: Vec::new(),
             closed: Vec::new(),
@@ -166,7 +170,8 @@ impl Backend {
             buffered: Arc::default(),
             removed_bytes: AtomicUsize::new(0),
             promised: AtomicU64::new(0),
-            live: AtomicU64::new(live.0),
+            live: AtomicU64::new(live.bytes),
+            saved: AtomicU64::new(live.saved),
             density: crate::copy::unknown_density(),
             defragment_blocked: AtomicU64::new(0),
             commit_steps: AtomicU64::new(0),
@@ -365,8 +370,7 @@ impl Backend {
             writer.live = early.finish()?;
         }
         let commit = shared.health.guard(|| {
-            let apart = shared.options.apart_bytes;
-            flush::write(&writer.database, &generations, &work, writer.live, apart)
+            flush::write(&writer.database, &generations, &work, writer.live, &mut writer.packing)
         })?;
         let (rows, bytes) = (commit.rows, commit.bytes);
         failpoints::hit("beforeCommit");
@@ -391,7 +395,7 @@ impl Backend {
             }
             Flushed { rows, bytes, more: work.more, ..Flushed::at(&consistent) }
         };
-        shared.live.store(writer.live.0, Ordering::Relaxed);
+        shared.publish_live(writer.live);
         shared.promised.fetch_sub(work.disk, Ordering::Relaxed);
         shared.buffered.fetch_sub(work.memory, Ordering::Relaxed);
         shared.queue.lock().finished();
@@ -502,7 +506,7 @@ impl Backend {
     }
 
     /// The store's size on disk, or [`size_in_use`](Backend::size_in_use) if that is greater because of the
-    /// buffer.
+    /// buffer. Operators compare it with the quota, so it includes the [saved bytes](StoreFile::saved_bytes).
     ///
     /// The size of a file is that of its allocated blocks, since redb doubles its length without writing to
     /// the new half.
@@ -512,7 +516,7 @@ impl Backend {
             Some(metadata) => metadata.blocks() * 512,
             None => self.shared.snapshot.read().durable.length.load(Ordering::Relaxed),
         };
-        size.max(self.size_in_use())
+        (size + self.file().saved_bytes()).max(self.size_in_use())
     }
 
     /// Bytes of live data with its overhead in pages, including buffered rows. A quota should count these,
@@ -561,6 +565,11 @@ impl Shared {
         let finished = self.health.guard(|| commit.finish());
         self.commit_steps.fetch_add(1, Ordering::Relaxed);
         finished
+    }
+
+    pub(crate) fn publish_live(&self, live: Live) {
+        self.live.store(live.bytes, Ordering::Relaxed);
+        self.saved.store(live.saved, Ordering::Relaxed);
     }
 
     /// The last commit.

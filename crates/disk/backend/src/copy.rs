@@ -13,7 +13,7 @@ use crate::Backend;
 use crate::advice::read_ahead;
 use crate::backend::{Touched, Writer};
 use crate::error::{Error, failed, io_failed};
-use crate::flush::{Commit, Live};
+use crate::flush::{Commit, Live, Packing};
 use crate::hash::hash_of;
 use crate::open::{self, COPYING, Opened};
 use crate::pace::{self, timed};
@@ -49,6 +49,9 @@ const MIN_GAIN: u64 = 1 << 20;
 
 /// Minimum live bytes for a meaningful density; smaller stores consist mostly of redb's own pages.
 const MIN_DENSITY_SAMPLE: u64 = 1 << 20;
+
+/// The memory that zstd needs to train a dictionary.
+const TRAINING_BYTES: usize = 12 << 20;
 
 /// Receives the number of copied rows and of all rows.
 type Progress<'a> = &'a mut dyn FnMut(u64, u64);
@@ -109,14 +112,14 @@ impl StoreFile<'_> {
 
     /// Whether the free space exceeds half of what the live data needs, which is more than repacking leaves.
     pub fn is_sparse(&self) -> bool {
-        let needed = self.bytes_in_use();
-        self.0.shared.path.is_some() && self.0.size().saturating_sub(needed) > needed / 2 + MIN_FREE_BYTES
+        let needed = self.needed_bytes();
+        self.0.shared.path.is_some() && self.disk_bytes().saturating_sub(needed) > needed / 2 + MIN_FREE_BYTES
     }
 
     /// Whether a copy would be noticeably smaller than the store's file.
     pub fn has_free_space(&self) -> bool {
-        let size = self.0.size();
-        size.saturating_sub(self.bytes_in_use()) > size / 50 + MIN_GAIN
+        let size = self.disk_bytes();
+        size.saturating_sub(self.needed_bytes()) > size / 50 + MIN_GAIN
     }
 
     /// Whether the process that had the store before ended during a defragmentation.
@@ -127,7 +130,8 @@ impl StoreFile<'_> {
     /// The memory of a defragmentation, in bytes: a second cache, a chunk, its pages, and the checksums of the copy.
     pub fn defragment_memory(&self) -> usize {
         let options = self.0.shared.options;
-        options.cache_bytes + 2 * options.flush_bytes + (self.0.size_in_use() / 256) as usize
+        let training = if options.compresses { 2 * options.sample_bytes + TRAINING_BYTES } else { 0 };
+        options.cache_bytes + 2 * options.flush_bytes + training + (self.copy_bytes() / 256) as usize
     }
 
     /// The disk space of unfinished copies and received states beside the store.
@@ -141,11 +145,43 @@ impl StoreFile<'_> {
         Duration::from_nanos(self.0.shared.defragment_blocked.load(Ordering::Relaxed))
     }
 
-    /// Bytes of the file that are in use: the live data at its density, and the size of an empty file. The
-    /// rest is free for new data, or for the file system after a defragmentation.
+    /// The part of [`Backend::size`] that is in use. The rest is free for new data, or for the file system after
+    /// a defragmentation.
     pub fn bytes_in_use(&self) -> u64 {
-        let live = self.0.size_in_use() as f64 * self.0.shared.density();
-        (live as u64).saturating_add(EMPTY_FILE_BYTES).min(self.0.size())
+        (self.needed_bytes() + self.saved_bytes()).min(self.0.size())
+    }
+
+    /// The bytes that compression saves.
+    pub fn saved_bytes(&self) -> u64 {
+        self.0.shared.saved.load(Ordering::Relaxed)
+    }
+
+    /// [`Backend::size`] after compression.
+    pub fn disk_bytes(&self) -> u64 {
+        self.0.size().saturating_sub(self.saved_bytes())
+    }
+
+    /// The live bytes that a copy is expected to store.
+    pub fn copy_bytes(&self) -> u64 {
+        if self.0.shared.options.compresses { self.stored_bytes() } else { self.0.size_in_use() }
+    }
+
+    /// Whether the store has the format for compressed values, which earlier releases refuse.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn is_compressed(&self) -> Result<bool, Error> {
+        self.0.shared.health.guard(|| open::is_compressed(self.0.shared.durable().transaction()))
+    }
+
+    /// The live bytes after compression.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.0.size_in_use().saturating_sub(self.saved_bytes())
+    }
+
+    /// The same at their density, and the size of an empty file.
+    fn needed_bytes(&self) -> u64 {
+        (self.stored_bytes() as f64 * self.0.shared.density()) as u64 + EMPTY_FILE_BYTES
     }
 
     /// Reads the store's file into the page cache, sequentially, before it is read in key order. This delays
@@ -239,8 +275,8 @@ impl StoreFile<'_> {
         path: &Path,
         temporary: &Path,
     ) -> Result<(), Error> {
-        let Copy { database, length, written, live, density, .. } = copy;
-        assert_eq!(live, writer.live, "live bytes of the copy, and as counted by the store");
+        let Copy { database, length, written, live, packing, density, .. } = copy;
+        assert_eq!(live.bytes, writer.live.bytes, "live bytes of the copy, and as counted by the store");
         let durable = Durable::of(&database, &length)?;
         failpoints::hit("defragBeforeRename");
         std::fs::rename(temporary, path).map_err(|error| io_failed("cannot rename", temporary, &error))?;
@@ -249,6 +285,9 @@ impl StoreFile<'_> {
         self.0.shared.health.guard(|| open::sync_parent(path))?;
         self.0.shared.density.store(density.to_bits(), Ordering::Relaxed);
         writer.inode = crate::scrub::inode(path);
+        writer.live = live;
+        writer.packing = packing;
+        self.0.shared.publish_live(live);
         writer.length = length;
         writer.counted = written.load(Ordering::Relaxed);
         writer.written = written;
@@ -265,6 +304,7 @@ struct Copy<'a> {
     length: Arc<AtomicU64>,
     written: Arc<AtomicU64>,
     live: Live,
+    packing: Packing,
     /// File bytes per live byte.
     density: f64,
 }
@@ -273,7 +313,8 @@ impl<'a> Copy<'a> {
     fn create(path: &Path, of: &'a Backend) -> Result<Copy<'a>, Error> {
         let Opened { database, length, written, .. } = open::create_at(path, of.shared.options.cache_bytes)?;
         let database = Arc::new(database);
-        Ok(Copy { of, database, length, written, live: Live::default(), density: 1.0 })
+        let packing = Packing::new(&of.shared.options);
+        Ok(Copy { of, database, length, written, live: Live::default(), packing, density: 1.0 })
     }
 
     /// Fails if a received snapshot waits to be installed.
@@ -281,10 +322,13 @@ impl<'a> Copy<'a> {
         if self.of.shared.installs.load(Ordering::Relaxed) > 0 { Err(Error::Busy) } else { Ok(()) }
     }
 
-    fn commit(&mut self, fill: impl FnOnce(&mut Commit) -> Result<(), Error>) -> Result<(), Error> {
+    fn commit(
+        &mut self,
+        fill: impl FnOnce(&mut Commit, &mut Packing) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         self.check_installs()?;
         let mut commit = Commit::begin_draft(&self.database, self.live)?;
-        fill(&mut commit)?;
+        fill(&mut commit, &mut self.packing)?;
         self.live = commit.finish()?;
         Ok(())
     }
@@ -308,7 +352,7 @@ impl<'a> Copy<'a> {
             let Some((end, _)) = chunk.last() else { return Ok(()) };
             from = Bound::Excluded(*end);
             copied += chunk.len() as u64;
-            self.commit(|commit| commit.put_rows(chunk.into_iter(), options.apart_bytes))?;
+            self.commit(|commit, packing| commit.put_rows(chunk.into_iter(), packing))?;
             if let Some(progress) = progress {
                 progress(copied, all);
             }
@@ -326,7 +370,7 @@ impl<'a> Copy<'a> {
                     let (key, value) = health.guard(|| entry.map_err(failed))?;
                     ops.push(TableOp::put(table, key.value().to_vec(), value.value().to_vec()));
                 }
-                self.commit(|commit| commit.change_tables(&ops))?;
+                self.commit(|commit, _| commit.change_tables(&ops))?;
             }
         }
         Ok(())
@@ -334,13 +378,13 @@ impl<'a> Copy<'a> {
 
     /// Truncates the copy, whose file was doubled as it grew, and measures its density.
     fn compact(&mut self, path: &Path) -> Result<(), Error> {
-        if self.live.0 <= MAX_TRUNCATED || !pace::is_background() {
+        if self.live.stored() <= MAX_TRUNCATED || !pace::is_background() {
             let database = Arc::get_mut(&mut self.database);
             let database = database.ok_or_else(|| Error::Storage("the copy is being read".into()))?;
             database.compact().map_err(failed)?;
         }
-        if self.live.0 >= MIN_DENSITY_SAMPLE {
-            self.density = allocated(path) as f64 / self.live.0 as f64;
+        if self.live.stored() >= MIN_DENSITY_SAMPLE {
+            self.density = allocated(path) as f64 / self.live.stored() as f64;
         }
         Ok(())
     }
@@ -365,7 +409,6 @@ impl<'a> Copy<'a> {
 
     /// Copies these keys again, as they are now.
     fn copy_again(&mut self, touched: &Touched) -> Result<(), Error> {
-        let apart = self.of.shared.options.apart_bytes;
         let health = &self.of.shared.health;
         let mut keys = touched.rows.clone();
         keys.sort_unstable();
@@ -385,8 +428,8 @@ impl<'a> Copy<'a> {
                     None => gone.push(key),
                 }
             }
-            self.commit(|commit| {
-                commit.put_rows(present.into_iter(), apart)?;
+            self.commit(|commit, packing| {
+                commit.put_rows(present.into_iter(), packing)?;
                 commit.remove_rows(&gone)
             })?;
         }
@@ -403,7 +446,7 @@ impl<'a> Copy<'a> {
                 })?;
                 ops.push(TableOp { table: *table, key: key.clone(), value });
             }
-            self.commit(|commit| commit.change_tables(&ops))?;
+            self.commit(|commit, _| commit.change_tables(&ops))?;
         }
         Ok(())
     }

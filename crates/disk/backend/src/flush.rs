@@ -6,13 +6,15 @@
 //! effects always become durable together.
 
 use crate::buffer::{Generation, Work, main_of};
+use crate::compressor::Compressor;
+use crate::dictionaries::Uses;
 use crate::error::{Error, failed};
-use crate::pace;
 use crate::tables::{
-    LIVE_BYTES, OWN, ROWS, Row, RowKey, Table, TableOp, decode_row, encode_row, encode_row_apart,
-    entry_bytes, field_apart, position, row_bytes,
+    Field, LIVE_BYTES, OWN, ROWS, Row, RowKey, SAVED_BYTES, Table, TableOp, decode_row, encode_row,
+    encode_row_apart, entry_bytes, field_apart, position, row_bytes,
 };
 use crate::values::{self, Appender, DEAD_VALUES, Span, VALUES};
+use crate::{Options, pace};
 use bytes::Bytes;
 use redb::{Database, Durability, ReadableTable, WriteTransaction};
 use std::ops::Bound;
@@ -23,13 +25,35 @@ const ROW_WORK: usize = 512;
 
 /// The count of live bytes, updated with every change and stored in the same commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Live(pub(crate) u64);
+pub(crate) struct Live {
+    /// As without compression.
+    pub(crate) bytes: u64,
+    /// How many of them compression saves.
+    pub(crate) saved: u64,
+}
 
 impl Live {
+    /// The bytes after compression.
+    pub(crate) fn stored(self) -> u64 {
+        self.bytes.saturating_sub(self.saved)
+    }
+
     pub(crate) fn change(&mut self, old: Option<u64>, new: Option<u64>) {
         let gone = old.unwrap_or(0);
-        assert!(self.0 >= gone, "{gone} bytes removed from a store that counts {}", self.0);
-        self.0 = self.0 - gone + new.unwrap_or(0);
+        assert!(self.bytes >= gone, "{gone} bytes removed from a store that counts {}", self.bytes);
+        self.bytes = self.bytes - gone + new.unwrap_or(0);
+    }
+}
+
+/// How the long values of one file are written.
+pub(crate) struct Packing {
+    apart_bytes: usize,
+    compressor: Option<Compressor>,
+}
+
+impl Packing {
+    pub(crate) fn new(options: &Options) -> Packing {
+        Packing { apart_bytes: options.apart_bytes, compressor: Compressor::new(options) }
     }
 }
 
@@ -40,7 +64,8 @@ pub(crate) struct Commit {
     pub(crate) rows: usize,
     pub(crate) bytes: usize,
     /// Values of rows that are gone.
-    dead: Vec<Span>,
+    dead: Vec<Field>,
+    uses: Uses,
 }
 
 impl Commit {
@@ -58,15 +83,15 @@ impl Commit {
     pub(crate) fn begin_draft(database: &Database, live: Live) -> Result<Commit, Error> {
         let mut transaction = database.begin_write().map_err(failed)?;
         transaction.set_durability(Durability::Immediate).map_err(failed)?;
-        Ok(Commit { transaction, live, rows: 0, bytes: 0, dead: Vec::new() })
+        Ok(Commit { transaction, live, rows: 0, bytes: 0, dead: Vec::new(), uses: Uses::default() })
     }
 
     /// Writes rows. Rows above all stored ones, such as new revisions, are appended, which fills pages
-    /// completely; others are inserted. Values of at least `apart` bytes are packed beside the rows.
+    /// completely; others are inserted. Long values are packed beside the rows.
     pub(crate) fn put_rows(
         &mut self,
         rows: impl Iterator<Item = (RowKey, Row)>,
-        apart: usize,
+        packing: &mut Packing,
     ) -> Result<(), Error> {
         let mut table = self.transaction.open_table(ROWS).map_err(failed)?;
         let mut last = table.last().map_err(failed)?.map(|(key, _)| *key.value());
@@ -74,16 +99,29 @@ impl Commit {
         let mut value = Vec::new();
         let transaction = &self.transaction;
         let mut values = None;
+        let mut saved = 0;
         let mut encode = |key: &RowKey, row: &Row, value: &mut Vec<u8>| {
             pace::worked(row.record.len().max(ROW_WORK));
-            match field_apart(row, apart) {
-                Some(field) => {
+            match field_apart(row, packing.apart_bytes) {
+                Some(range) => {
                     let values = match &mut values {
                         Some(values) => values,
                         none => none.insert(Appender::new(transaction)?),
                     };
-                    let span = values.push(&row.record[field.clone()])?;
-                    encode_row_apart(key, &row.record, &field, span, value);
+                    let plain = &row.record[range.clone()];
+                    let (dictionary, frame) = match &mut packing.compressor {
+                        Some(compressor) => {
+                            compressor.compress(transaction, &mut self.uses, key, plain)?.unzip()
+                        }
+                        None => (None, None),
+                    };
+                    let span = values.push(frame.unwrap_or(plain))?;
+                    let field = Field { span, length: values::length_of(plain)?, dictionary };
+                    if let Some(dictionary) = dictionary {
+                        self.uses.change(dictionary, 1);
+                        saved += field.saved();
+                    }
+                    encode_row_apart(key, &row.record, &range, field, value);
                 }
                 None => encode_row(key, row, value),
             }
@@ -110,11 +148,12 @@ impl Commit {
         for (key, row) in stragglers {
             encode(&key, &row, &mut value)?;
             let old = table.insert(&key, value.as_slice()).map_err(failed)?;
-            let old = old.map(|old| decode_row(&key, old.value()).map(|old| (old.record_len(), old.span())));
+            let old = old.map(|old| decode_row(&key, old.value()).map(|old| (old.record_len(), old.field())));
             let old = old.transpose()?;
-            self.dead.extend(old.and_then(|(_, span)| span));
+            self.dead.extend(old.and_then(|(_, field)| field));
             self.live.change(old.map(|(len, _)| row_bytes(len)), Some(row_bytes(row.record.len())));
         }
+        self.live.saved += saved;
         values.map_or(Ok(()), Appender::finish)
     }
 
@@ -132,7 +171,7 @@ impl Commit {
                 }
                 match decode_row(key, value) {
                     Ok(old) => {
-                        self.dead.extend(old.span());
+                        self.dead.extend(old.field());
                         gone += row_bytes(old.record_len());
                     }
                     Err(error) => damage = Some(error),
@@ -183,13 +222,25 @@ impl Commit {
         Ok(())
     }
 
-    pub(crate) fn finish(self) -> Result<Live, Error> {
+    pub(crate) fn finish(mut self) -> Result<Live, Error> {
         if !self.dead.is_empty() {
-            values::mark_dead(&self.transaction, &self.dead)?;
+            let spans: Vec<Span> = self.dead.iter().map(|field| field.span).collect();
+            values::mark_dead(&self.transaction, &spans)?;
         }
+        for field in &self.dead {
+            if let Some(dictionary) = field.dictionary {
+                self.uses.change(dictionary, -1);
+                self.live.saved = self.live.saved.saturating_sub(field.saved());
+            }
+        }
+        self.uses.write(&self.transaction)?;
         {
             let mut own = self.transaction.open_table(OWN).map_err(failed)?;
-            own.insert(LIVE_BYTES, self.live.0.to_be_bytes().as_slice()).map_err(failed)?;
+            own.insert(LIVE_BYTES, self.live.bytes.to_be_bytes().as_slice()).map_err(failed)?;
+            match self.live.saved {
+                0 => own.remove(SAVED_BYTES).map_err(failed)?,
+                saved => own.insert(SAVED_BYTES, saved.to_be_bytes().as_slice()).map_err(failed)?,
+            };
         }
         self.transaction.commit().map_err(failed)?;
         Ok(self.live)
@@ -217,13 +268,13 @@ pub(crate) fn write(
     generations: &[Arc<Generation>],
     work: &Work,
     live: Live,
-    apart: usize,
+    packing: &mut Packing,
 ) -> Result<Commit, Error> {
     failpoints::hit("beforeStartDBTxn");
     let mut commit = Commit::begin(database, live)?;
     failpoints::hit("afterStartDBTxn");
     let rows = generations.iter().flat_map(|generation| generation.rows_of(work));
-    commit.put_rows(rows, apart)?;
+    commit.put_rows(rows, packing)?;
     assert!(commit.rows <= work.rows, "{} rows flushed of {} sealed", commit.rows, work.rows);
     commit.change_tables(&work.ops)?;
     if let Some(consistent) = &work.consistent {

@@ -15,7 +15,7 @@ use crate::backend::{Shared, Writer};
 use crate::buffer::Generation;
 use crate::error::{Error, failed, io_failed};
 use crate::export::{ROW_BUCKET, TOMBSTONE_MARK};
-use crate::flush::{Commit, Live};
+use crate::flush::{Commit, Live, Packing};
 use crate::open::{self, INSTALLING, Opened};
 use crate::pace::{self, Pace};
 use crate::tables::{
@@ -265,12 +265,13 @@ impl Installed<'_> {
             queue.reset(young.clone(), at.index, &mut overlay);
             shared.buffered.store(0, Ordering::Relaxed);
             shared.promised.store(0, Ordering::Relaxed);
-            shared.live.store(live.0, Ordering::Relaxed);
+            shared.publish_live(live);
             *shared.consistent.lock() = at;
             let snapshot = Arc::new(Snapshot { generations: vec![young], durable });
             std::mem::replace(&mut *shared.snapshot.write(), snapshot)
         };
         self.writer.take_over(database, (length, written), live, old.generations.iter().cloned());
+        self.writer.packing = Packing::new(&shared.options);
         shared.forget_density();
         drop(old);
         shared.flush_signal.notify_writer();
@@ -305,7 +306,8 @@ fn fill(
     std::thread::scope(|scope| {
         let writing = scope.spawn(move || {
             let _giving_way = pace.enter();
-            read.into_iter().try_fold(live, |live, chunk| chunk.write(database, live, options.apart_bytes))
+            let mut packing = Packing::new(&options);
+            read.into_iter().try_fold(live, |live, chunk| chunk.write(database, live, &mut packing))
         });
         let (mut chunk, mut newest) = (Chunk::default(), None);
         let walked = walk(body, at, |pair| {
@@ -435,9 +437,9 @@ impl Chunk {
         self.rows.len() + self.ops.len() >= CHUNK || self.bytes >= bytes
     }
 
-    fn write(self, database: &Database, live: Live, apart: usize) -> Result<Live, Error> {
+    fn write(self, database: &Database, live: Live, packing: &mut Packing) -> Result<Live, Error> {
         let mut commit = Commit::begin_draft(database, live)?;
-        commit.put_rows(self.rows.into_iter(), apart)?;
+        commit.put_rows(self.rows.into_iter(), packing)?;
         commit.change_tables(&self.ops)?;
         commit.finish()
     }

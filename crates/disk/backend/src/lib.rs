@@ -50,6 +50,12 @@
 //! space at its end, so [`StoreFile::defragment`] returns space to the file system by copying the live data to a
 //! new file while reads and writes continue. The same copy converts a store of the previous format.
 //!
+//! # Compression
+//!
+//! With [`Options::compresses`], long values are compressed on their way into redb (`compressor.rs`). A row keeps
+//! the length and the checksum of its uncompressed value, so hashes, live bytes and exports do not change. Such a
+//! store has a format that earlier releases refuse. A copy that is made without the option has theirs again.
+//!
 //! # Damage
 //!
 //! Every commit of redb stores a hash tree over all tables (`page.rs`), and every page is checked against it when
@@ -71,8 +77,10 @@ mod advice;
 mod backend;
 mod buffer;
 mod checksums;
+mod compressor;
 mod copy;
 mod crc;
+mod dictionaries;
 mod error;
 mod export;
 mod flush;
@@ -140,6 +148,10 @@ pub struct Options {
     pub flush_rows: usize,
     /// Values of at least this length in bytes are packed beside the rows.
     pub apart_bytes: usize,
+    /// Whether those values are compressed when they are written. Compressed ones can be read in any case.
+    pub compresses: bool,
+    /// The bytes of values from which a dictionary is trained. It has a 32nd of that size.
+    pub sample_bytes: usize,
 }
 
 impl Default for Options {
@@ -150,6 +162,8 @@ impl Default for Options {
             buffer_bytes: 128 << 20,
             flush_rows: 16_384,
             apart_bytes: 512,
+            compresses: false,
+            sample_bytes: 2 << 20,
         }
     }
 }

@@ -10,8 +10,8 @@ use crate::medium::Medium;
 use crate::page::{Damage, HEADER, Header, MAGIC, PAGE};
 use crate::scrub::read_format;
 use crate::tables::{
-    CONF_STATE, CONSISTENT_INDEX, Consistent, FORMAT, LIVE_BYTES, OWN, TAKEN_OVER, TERM, Table,
-    WHOLE_ROWS_FORMAT,
+    COMPRESSED_FORMAT, CONF_STATE, CONSISTENT_INDEX, Consistent, FORMAT, LIVE_BYTES, OWN, SAVED_BYTES,
+    TAKEN_OVER, TERM, Table, WHOLE_ROWS_FORMAT,
 };
 use bytes::Bytes;
 use redb::backends::FileBackend;
@@ -232,11 +232,11 @@ fn check_marker(database: &Database, place: &str) -> Result<(), Error> {
 
 fn check_format(format: Option<Vec<u8>>, place: &str) -> Result<(), Error> {
     match format {
-        Some(format) if format == FORMAT.1 || format == WHOLE_ROWS_FORMAT => Ok(()),
+        Some(format) if [WHOLE_ROWS_FORMAT, FORMAT.1, COMPRESSED_FORMAT].contains(&&format[..]) => Ok(()),
         Some(format) => Err(Error::NotOurs(format!(
-            "{place} has format {:?}; this version reads format {:?}",
+            "{place} has format {:?}; this version reads formats up to {:?}",
             String::from_utf8_lossy(&format),
-            String::from_utf8_lossy(FORMAT.1)
+            String::from_utf8_lossy(COMPRESSED_FORMAT)
         ))),
         None => Err(Error::NotOurs(format!("{place} is a redb file of another program"))),
     }
@@ -262,6 +262,11 @@ pub(crate) fn is_taken_over(reads: &ReadTransaction) -> Result<bool, Error> {
     Ok(own(reads, TAKEN_OVER)?.is_some())
 }
 
+/// Whether the store may have compressed values and dictionaries.
+pub(crate) fn is_compressed(reads: &ReadTransaction) -> Result<bool, Error> {
+    Ok(own(reads, FORMAT.0)?.as_deref() == Some(COMPRESSED_FORMAT))
+}
+
 fn own(reads: &ReadTransaction, key: &str) -> Result<Option<Vec<u8>>, Error> {
     match reads.open_table(OWN) {
         Ok(table) => Ok(table.get(key).map_err(failed)?.map(|value| value.value().to_vec())),
@@ -273,8 +278,8 @@ fn own(reads: &ReadTransaction, key: &str) -> Result<Option<Vec<u8>>, Error> {
 /// Reads the position and the count of live bytes.
 pub(crate) fn read_position(database: &Database) -> Result<(Consistent, Live), Error> {
     let reads = database.begin_read().map_err(failed)?;
-    let live = own(&reads, LIVE_BYTES)?;
-    let live = Live(number(LIVE_BYTES, live.as_deref())?);
+    let count = |name| number(name, own(&reads, name)?.as_deref());
+    let live = Live { bytes: count(LIVE_BYTES)?, saved: count(SAVED_BYTES)? };
     Ok((position(&reads)?, live))
 }
 

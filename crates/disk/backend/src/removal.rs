@@ -66,7 +66,8 @@ impl Backend {
     /// If the disk fails.
     pub fn plan_repacking(&self, repacking: &mut Repacking) -> Result<(), Error> {
         let dead = self.shared.health.guard(|| values::dead_bytes(self.shared.durable().transaction()))?;
-        let allowed = (self.size_in_use() / LIVE_PER_DEAD).max(self.shared.options.flush_bytes as u64);
+        let allowed =
+            (self.file().stored_bytes() / LIVE_PER_DEAD).max(self.shared.options.flush_bytes as u64);
         repacking.surplus = dead.saturating_sub(allowed);
         repacking.laps = 2;
         Ok(())
@@ -107,9 +108,11 @@ impl Backend {
             }
         }
         let mut commit = Commit::begin(&writer.database, writer.live)?;
-        commit.put_rows(existing.into_iter(), shared.options.apart_bytes)?;
-        assert_eq!(commit.live, writer.live, "live bytes after and before values were moved");
-        shared.finish(commit)?;
+        // A failure is recorded under the lock: the next flush must not use a dictionary of this commit.
+        shared.health.guard(|| commit.put_rows(existing.into_iter(), &mut writer.packing))?;
+        assert_eq!(commit.live.bytes, writer.live.bytes, "live bytes after and before values were moved");
+        writer.live = shared.finish(commit)?;
+        shared.publish_live(writer.live);
         shared.disk.add(Cause::Compaction, writer.take_written());
         let durable = Durable::of(&writer.database, &writer.length)?;
         shared.publish(&mut writer, durable, 0);

@@ -124,7 +124,8 @@ pub struct Consistent {
 /// Rows under their 17-byte key. The value is a tag byte, a CRC-32C (4 bytes, big endian) of key, tag and the
 /// rest, and the record. The value field of a long record is stored apart (see `values.rs`): then the tag is
 /// another one, and the checksum is followed by the field's position, its checksum, its offset in the record,
-/// and the rest of the record.
+/// and the rest of the record. A compressed field has a third tag, and before the rest of the record its
+/// uncompressed length and the number of its dictionary. Its checksum is that of the uncompressed bytes.
 ///
 /// A tombstone is marked by the tag and not by an 18th byte of the key, because keys of one width take less
 /// space, and a row can be found without knowing its kind. Every read checks the checksum. Unlike that of the
@@ -135,6 +136,7 @@ pub(crate) const ROWS: redb::TableDefinition<&'static RowKey, &'static [u8]> =
 const LIVE: u8 = b'p';
 const TOMBSTONE: u8 = b't';
 const APART: u8 = b'v';
+const COMPRESSED: u8 = b'z';
 const ROW_PREFIX: usize = 5;
 
 /// A decoded row.
@@ -143,7 +145,24 @@ pub(crate) enum Stored<'a> {
     Whole { tombstone: bool, record: &'a [u8] },
     /// A put whose value field is stored apart. `rest` is the record without it, which is an encoded
     /// `KeyValue` too.
-    Apart { rest: &'a [u8], field: Span, checksum: u32, at: usize },
+    Apart { rest: &'a [u8], field: Field, checksum: u32, at: usize },
+}
+
+/// A value field that is stored apart.
+#[derive(Clone, Copy)]
+pub(crate) struct Field {
+    pub(crate) span: Span,
+    /// Its length in the record.
+    pub(crate) length: u32,
+    /// The number of its dictionary, if it is compressed.
+    pub(crate) dictionary: Option<u64>,
+}
+
+impl Field {
+    /// The bytes that its compression saves.
+    pub(crate) fn saved(self) -> u64 {
+        self.length.saturating_sub(self.span.length).into()
+    }
 }
 
 impl Stored<'_> {
@@ -155,12 +174,17 @@ impl Stored<'_> {
         }
     }
 
-    /// The part of the value stream that belongs to this row.
-    pub(crate) fn span(&self) -> Option<Span> {
+    /// Its value field, if that is stored apart.
+    pub(crate) fn field(&self) -> Option<Field> {
         match self {
             Stored::Whole { .. } => None,
             Stored::Apart { field, .. } => Some(*field),
         }
+    }
+
+    /// The part of the value stream that belongs to this row.
+    pub(crate) fn span(&self) -> Option<Span> {
+        self.field().map(|field| field.span)
     }
 }
 
@@ -192,19 +216,24 @@ pub(crate) fn encode_row_apart(
     key: &RowKey,
     record: &[u8],
     range: &std::ops::Range<usize>,
-    field: Span,
+    field: Field,
     value: &mut Vec<u8>,
 ) {
+    let tag = if field.dictionary.is_some() { COMPRESSED } else { APART };
     value.clear();
-    value.resize(ROW_PREFIX, APART);
-    value.extend_from_slice(&field.begin.to_be_bytes());
-    value.extend_from_slice(&field.length.to_be_bytes());
+    value.resize(ROW_PREFIX, tag);
+    value.extend_from_slice(&field.span.begin.to_be_bytes());
+    value.extend_from_slice(&field.span.length.to_be_bytes());
     value.extend_from_slice(&crc32c::crc32c(&record[range.clone()]).to_be_bytes());
     // The record is shorter than 4 GiB, since its field is and no other is as long.
     value.extend_from_slice(&(range.start as u32).to_be_bytes());
+    if let Some(dictionary) = field.dictionary {
+        value.extend_from_slice(&field.length.to_be_bytes());
+        value.extend_from_slice(&dictionary.to_be_bytes());
+    }
     value.extend_from_slice(&record[..range.start]);
     value.extend_from_slice(&record[range.end..]);
-    let checksum = row_checksum(key, APART, &value[ROW_PREFIX..]);
+    let checksum = row_checksum(key, tag, &value[ROW_PREFIX..]);
     value[1..ROW_PREFIX].copy_from_slice(&checksum);
 }
 
@@ -215,8 +244,8 @@ pub(crate) fn decode_row<'a>(key: &RowKey, value: &'a [u8]) -> Result<Stored<'a>
     {
         match tag {
             LIVE | TOMBSTONE => return Ok(Stored::Whole { tombstone: tag == TOMBSTONE, record: rest }),
-            APART => {
-                if let Some(stored) = decode_apart(rest) {
+            APART | COMPRESSED => {
+                if let Some(stored) = decode_apart(tag, rest) {
                     return Ok(stored);
                 }
             }
@@ -226,12 +255,20 @@ pub(crate) fn decode_row<'a>(key: &RowKey, value: &'a [u8]) -> Result<Stored<'a>
     Err(row_damaged(key))
 }
 
-fn decode_apart(bytes: &[u8]) -> Option<Stored<'_>> {
+fn decode_apart(tag: u8, bytes: &[u8]) -> Option<Stored<'_>> {
     let (begin, bytes) = bytes.split_first_chunk()?;
     let (length, bytes) = bytes.split_first_chunk()?;
     let (checksum, bytes) = bytes.split_first_chunk()?;
-    let (at, rest) = bytes.split_first_chunk()?;
-    let field = Span { begin: u64::from_be_bytes(*begin), length: u32::from_be_bytes(*length) };
+    let (at, mut rest) = bytes.split_first_chunk()?;
+    let span = Span { begin: u64::from_be_bytes(*begin), length: u32::from_be_bytes(*length) };
+    let mut field = Field { span, length: span.length, dictionary: None };
+    if tag == COMPRESSED {
+        let (length, bytes) = rest.split_first_chunk()?;
+        let (dictionary, bytes) = bytes.split_first_chunk()?;
+        field.length = u32::from_be_bytes(*length);
+        field.dictionary = Some(u64::from_be_bytes(*dictionary));
+        rest = bytes;
+    }
     let at = u32::from_be_bytes(*at) as usize;
     (at <= rest.len()).then_some(Stored::Apart { rest, field, checksum: u32::from_be_bytes(*checksum), at })
 }
@@ -244,8 +281,11 @@ pub(crate) fn row_damaged(key: &RowKey) -> Error {
 pub(crate) const OWN: redb::TableDefinition<&'static str, &'static [u8]> =
     redb::TableDefinition::new("cairn");
 
-/// The key in `OWN` of the store's format, and its value for this version.
+/// The key in `OWN` of the store's format, and its value for a new store.
 pub(crate) const FORMAT: (&str, &[u8]) = ("format", b"2");
+
+/// The format of a store that may have compressed values and dictionaries.
+pub(crate) const COMPRESSED_FORMAT: &[u8] = b"3";
 
 /// The previous format, in which every row holds its whole record.
 pub(crate) const WHOLE_ROWS_FORMAT: &[u8] = b"1";
@@ -255,6 +295,9 @@ pub(crate) const TAKEN_OVER: &str = "taken_over";
 
 /// The key in `OWN` of the count of live bytes, 8 bytes big endian.
 pub(crate) const LIVE_BYTES: &str = "live_bytes";
+
+/// The key in `OWN` of the bytes that compression saves, in the same encoding. It is absent if there are none.
+pub(crate) const SAVED_BYTES: &str = "saved_bytes";
 
 /// etcd's keys in `meta` that this crate writes.
 pub(crate) const CONSISTENT_INDEX: &[u8] = b"consistent_index";

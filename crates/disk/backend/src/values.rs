@@ -103,6 +103,10 @@ fn varint(bytes: &[u8], mut at: usize) -> Option<(u64, usize)> {
     None
 }
 
+pub(crate) fn length_of(value: &[u8]) -> Result<u32, Error> {
+    u32::try_from(value.len()).map_err(|_| Error::Storage("a value has 4 GiB or more".into()))
+}
+
 /// Appends to the stream, in one transaction.
 pub(crate) struct Appender<'t> {
     table: Table<'t, u64, &'static [u8]>,
@@ -124,8 +128,7 @@ impl<'t> Appender<'t> {
 
     /// Appends these bytes and returns their position.
     pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<Span, Error> {
-        let length = u32::try_from(bytes.len());
-        let length = length.map_err(|_| Error::Storage("a value has 4 GiB or more".into()))?;
+        let length = length_of(bytes)?;
         let begin = self.block * BLOCK as u64 + self.open.len() as u64;
         let mut rest = bytes;
         while !rest.is_empty() {

@@ -5,6 +5,7 @@
 //! flushed while its generation was still growing.
 
 use crate::buffer::Generation;
+use crate::dictionaries::Decompressor;
 use crate::error::{Error, failed};
 use crate::hash::{LongValues, append_row, append_stored};
 use crate::health::Health;
@@ -27,6 +28,7 @@ pub(crate) struct Durable {
     pub(crate) rows: ReadOnlyTable<&'static RowKey, &'static [u8]>,
     pub(crate) values: ReadOnlyTable<u64, &'static [u8]>,
     transaction: ReadTransaction,
+    decompressor: Decompressor,
     pub(crate) length: Arc<AtomicU64>,
     database: Arc<Database>,
 }
@@ -36,7 +38,14 @@ impl Durable {
         let transaction = database.begin_read().map_err(failed)?;
         let rows = transaction.open_table(ROWS).map_err(failed)?;
         let values = transaction.open_table(VALUES).map_err(failed)?;
-        Ok(Durable { rows, values, transaction, length: length.clone(), database: database.clone() })
+        Ok(Durable {
+            rows,
+            values,
+            transaction,
+            decompressor: Decompressor::default(),
+            length: length.clone(),
+            database: database.clone(),
+        })
     }
 
     pub(crate) fn is_of(&self, database: &Arc<Database>) -> bool {
@@ -44,7 +53,12 @@ impl Durable {
     }
 
     pub(crate) fn reader(&self) -> RowReader<'_> {
-        RowReader { values: values::Reader::new(&self.values), room: Vec::new() }
+        RowReader {
+            durable: self,
+            frame: Vec::new(),
+            values: values::Reader::new(&self.values),
+            room: Vec::new(),
+        }
     }
 
     /// The number of durable parts of the same database. Each holds a reference to it, and so does the
@@ -64,6 +78,9 @@ impl Durable {
 
 /// Reads the whole records of stored rows.
 pub(crate) struct RowReader<'t> {
+    durable: &'t Durable,
+    /// The last compressed value.
+    frame: Vec<u8>,
     values: values::Reader<'t, ReadOnlyTable<u64, &'static [u8]>>,
     /// The last record that had to be assembled.
     room: Vec<u8>,
@@ -84,7 +101,17 @@ impl RowReader<'_> {
         self.room.clear();
         self.room.reserve_exact(row.record_len());
         self.room.extend_from_slice(&rest[..at]);
-        self.values.read(field, &mut self.room)?;
+        if let Some(dictionary) = field.dictionary {
+            self.frame.clear();
+            self.values.read(field.span, &mut self.frame)?;
+            self.room.resize(at + field.length as usize, 0);
+            let Durable { decompressor, transaction, .. } = self.durable;
+            if !decompressor.decompress(transaction, dictionary, &self.frame, &mut self.room[at..])? {
+                return Err(row_damaged(key));
+            }
+        } else {
+            self.values.read(field.span, &mut self.room)?;
+        }
         if crc32c::crc32c(&self.room[at..]) != checksum {
             return Err(row_damaged(key));
         }

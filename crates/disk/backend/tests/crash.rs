@@ -5,16 +5,19 @@ use crate::common::{MemoryDisk, Model};
 use backend::{Backend, Error, Options, Seal, Storage, row_key};
 use testkit::Random;
 
-fn open(disk: &MemoryDisk) -> Result<Backend, Error> {
+/// The seed whose workload compresses its values.
+const COMPRESSED_SEED: u64 = 11;
+
+fn open(disk: &MemoryDisk, compresses: bool) -> Result<Backend, Error> {
     // Half of the values are stored apart from their rows.
-    let options = Options { flush_rows: 12, apart_bytes: 60, ..Options::default() };
+    let options = Options { flush_rows: 12, apart_bytes: 60, compresses, ..Options::default() };
     Backend::open(Storage::Custom(disk.boxed()), options)
 }
 
 /// Runs the steps of a seed until the disk fails. Checks that every call fails after that.
 fn workload(disk: &MemoryDisk, seed: u64, model: &mut Model) -> Result<(), Error> {
     let rng = &mut Random::new(seed);
-    let store = open(disk)?;
+    let store = open(disk, seed == COMPRESSED_SEED)?;
     for _ in 0..60 {
         let done = match rng.below(10) {
             0..4 => {
@@ -59,7 +62,7 @@ fn check_that_all_calls_fail(store: &Backend, model: &mut Model) {
 
 /// Opens the store after a crash, checks its contents, and writes to it.
 fn recover(disk: &MemoryDisk, mut model: Model) {
-    let store = open(disk).unwrap();
+    let store = open(disk, false).unwrap();
     model.reopened(&store);
     let rng = &mut Random::new(7);
     model.next_index += 2_000;
@@ -68,7 +71,7 @@ fn recover(disk: &MemoryDisk, mut model: Model) {
     store.flush_all().unwrap();
     model.all_durable();
     drop(store);
-    model.reopened(&open(disk).unwrap());
+    model.reopened(&open(disk, false).unwrap());
 }
 
 fn calls_of(seed: u64) -> u64 {
@@ -97,7 +100,7 @@ fn every_call_fails_once() {
 
 #[test]
 fn the_power_fails_at_every_call() {
-    for seed in [3, 11] {
+    for seed in [3, COMPRESSED_SEED] {
         let calls = calls_of(seed);
         for call in 1..=calls {
             let disk = MemoryDisk::default();
@@ -127,7 +130,7 @@ fn the_power_fails_again_during_recovery() {
         for again in 1..40 {
             let second = first.after_restart();
             second.fail(again, true);
-            let opened = open(&second);
+            let opened = open(&second, false);
             let done = opened.is_ok();
             drop(opened);
             recover(&second.after_power_loss(rng), model.clone());

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod common;
+mod compression;
 mod crash;
 mod damage;
 mod golden;

@@ -73,8 +73,13 @@ fn check_reads(store: &Backend, model: &Model, rng: &mut Random) {
 fn run(seed: u64, steps: usize, location: Location) {
     let rng = &mut Random::new(seed);
     let mut model = Model::default();
-    let mut options =
-        Options { flush_rows: 1 + rng.below(24), flush_bytes: 500, apart_bytes: 60, ..Options::default() };
+    let mut options = Options {
+        flush_rows: 1 + rng.below(24),
+        flush_bytes: 500,
+        apart_bytes: 60,
+        compresses: seed.is_multiple_of(2),
+        ..Options::default()
+    };
     let mut store = location.open(options);
     let mut old: Vec<Old> = Vec::new();
     let mut repacking = Repacking::default();
@@ -110,6 +115,7 @@ fn run(seed: u64, steps: usize, location: Location) {
                 old.clear();
                 drop(store);
                 options.flush_rows = 1 + rng.below(24);
+                options.compresses = rng.one_in(2);
                 store = location.open(options);
                 let before = store.size_in_use();
                 model.reopened(&store);

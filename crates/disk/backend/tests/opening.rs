@@ -66,11 +66,11 @@ fn another_format_of_ours_is_refused_with_its_number() {
     let own = redb::TableDefinition::<&str, &[u8]>::new("cairn");
     let database = redb::Database::open(&path).unwrap();
     let write = database.begin_write().unwrap();
-    write.open_table(own).unwrap().insert("format", b"3".as_slice()).unwrap();
+    write.open_table(own).unwrap().insert("format", b"4".as_slice()).unwrap();
     write.commit().unwrap();
     drop(database);
     let error = open(&path).err().unwrap();
-    assert!(matches!(&error, Error::NotOurs(what) if what.contains("format \"3\"")), "{error}");
+    assert!(matches!(&error, Error::NotOurs(what) if what.contains("format \"4\"")), "{error}");
 }
 
 #[test]

@@ -18,11 +18,11 @@ fn put(store: &Backend, revisions: Range<i64>, size: usize) {
     }
 }
 
-fn keys(revisions: impl IntoIterator<Item = i64>) -> Vec<RowKey> {
+pub(crate) fn keys(revisions: impl IntoIterator<Item = i64>) -> Vec<RowKey> {
     revisions.into_iter().map(|main| row_key(main, 0)).collect()
 }
 
-fn repack(store: &Backend, repacking: &mut Repacking) -> Result<(), Error> {
+pub(crate) fn repack(store: &Backend, repacking: &mut Repacking) -> Result<(), Error> {
     store.plan_repacking(repacking)?;
     while store.repack_step(repacking)? {}
     Ok(())
@@ -46,7 +46,7 @@ fn a_flush_beside_clients_syncs_in_steps_until_another_one_is_due() {
 }
 
 /// Runs `work` beside clients with a power loss at every `stride`th call, and passes each result to `check`.
-fn with_power_losses(
+pub(crate) fn with_power_losses(
     prepare: impl Fn(&MemoryDisk) -> Backend,
     work: impl Fn(&Backend) -> Result<(), Error>,
     stride: usize,

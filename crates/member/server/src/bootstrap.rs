@@ -41,7 +41,7 @@ use replica::wire::Position;
 use wal::{Disk, Guard, Wal, WalError};
 
 use crate::bootstrap::first_start::FirstStart;
-use crate::config::Config;
+use crate::config::{Compression, Config};
 use crate::membership::shared_secret;
 use crate::repair::{check_forced_start, move_record};
 use crate::snapshots;
@@ -384,6 +384,7 @@ pub(crate) fn backend_options(config: &Config) -> Options {
         cache_bytes: shares.cache,
         buffer_bytes: shares.write_buffer,
         flush_bytes,
+        compresses: config.compression == Compression::Zstd,
         ..Options::default()
     }
 }

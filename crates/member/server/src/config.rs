@@ -27,6 +27,17 @@ pub enum ClusterState {
     Existing,
 }
 
+/// `--compression`: how long values are written to the database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Compression {
+    /// As they are.
+    #[default]
+    None,
+    /// With zstd, and dictionaries that the member trains.
+    Zstd,
+}
+
 /// The settings of one member. Each field has the name and the default of its flag, or is left out (`skip`) and set by
 /// the binary, since several flags or none decide it.
 #[derive(Clone, Debug, Deserialize, SmartDefault)]
@@ -108,6 +119,8 @@ pub struct Config {
     /// `--scrub-interval`: the shortest time between two background checks of the store and the WAL; zero means never.
     #[default(Duration::from_secs(30))]
     pub scrub_interval: Duration,
+    /// `--compression`.
+    pub compression: Compression,
     /// `--watch-progress-notify-interval`.
     #[serde(rename = "watch-progress-notify-interval")]
     #[default(Duration::from_secs(600))]

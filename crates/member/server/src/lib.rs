@@ -88,7 +88,7 @@ pub use calls::serve_peers;
 pub use compaction::defragment::{Defragmentations, defragment};
 pub use compaction::free_space::disk_free;
 pub use compaction::kept_history::kept_history;
-pub use config::{Backups, ClusterState, Config, Feature, Traces};
+pub use config::{Backups, ClusterState, Compression, Config, Feature, Traces};
 pub use duties::calls::versions::respond as answer_version;
 pub use duties::membership::ChangeError;
 pub use duties::membership::downgrade::DowngradeError;

@@ -71,7 +71,8 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
             binary_size(overview.quota.unsigned_abs())
         ));
     }
-    if (1..overview.db_size_in_use / 4 * 5 + SPARE).contains(&overview.disk_free) {
+    let copy = member.backend().file().copy_bytes().cast_signed();
+    if (1..copy / 4 * 5 + SPARE).contains(&overview.disk_free) {
         advice.push(format!(
             "The disk has {} left. The WAL and a copy of the store, which defragmentation makes, may need more.",
             binary_size(overview.disk_free.unsigned_abs())

@@ -33,7 +33,9 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
     finish_compaction(member)?;
     loop {
         if let Err(error) = check_room_on_request(member) {
-            if member.backend().file().has_free_space() {
+            // A rollback, or the erasure of a dictionary, may depend on this copy.
+            let file = member.backend().file();
+            if file.has_free_space() || file.is_compressed()? {
                 return Err(error);
             }
             tracing::warn!(%error, "skipped a defragmentation that would free hardly any space");

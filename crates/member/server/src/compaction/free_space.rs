@@ -142,7 +142,7 @@ fn give_back(member: &Member) -> Result<(), Error> {
 
 /// The disk space that a copy of the store may need.
 pub(super) fn copy_bytes(member: &Member) -> u64 {
-    member.backend().size_in_use() / 4 * 5
+    member.backend().file().copy_bytes() / 4 * 5
 }
 
 /// The free bytes on the store's disk; none if the file system does not say.

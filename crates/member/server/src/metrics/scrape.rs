@@ -195,6 +195,11 @@ fn store(member: &Member, to: &Readings) {
         member.backend().file().bytes_in_use() as f64,
     );
     to.gauge(
+        "cairn_compression_saved_bytes",
+        "Bytes by which compression makes the database file smaller than its reported size.",
+        member.backend().file().saved_bytes() as f64,
+    );
+    to.gauge(
         "etcd_mvcc_db_open_read_transactions",
         "Open read transactions, including the current state.",
         member.backend().open_reads() as f64,

@@ -1,0 +1,161 @@
+//! Compresses long values one by one with zstd, and trains the dictionaries for that.
+//!
+//! Most of what a Kubernetes object repeats is in other objects, so the gain comes from the dictionary. The
+//! compressor samples what it is given. Whenever it has [`Options::sample_bytes`], it trains a dictionary, and
+//! stores it if it is clearly better on samples that it was not trained on. Samples are then taken more rarely.
+//!
+//! Samples and dictionaries contain user data. So a compressor belongs to one file, and a defragmentation's
+//! copy begins with a new one, which sees live rows only.
+
+use crate::Options;
+use crate::dictionaries::{DICTIONARIES, NO_DICTIONARY, Uses, damaged};
+use crate::error::{Error, failed};
+use crate::tables::{COMPRESSED_FORMAT, FORMAT, OWN, RowKey};
+use redb::{ReadableTable as _, ReadableTableMetadata as _, WriteTransaction};
+use zstd::zstd_safe::{CCtx, CDict, compress_bound};
+
+const LEVEL: i32 = 1;
+
+/// The bytes of samples for each byte of a dictionary.
+const SAMPLES_PER_BYTE: usize = 32;
+
+/// The least number of samples for a dictionary. Longer values are truncated.
+const MIN_SAMPLES: usize = 64;
+
+/// What redb adds to a value that fills its pages.
+const PAGE_OVERHEAD: usize = 16;
+
+/// At least one of this many values is sampled.
+const MAX_STRIDE: u32 = 256;
+
+/// Readers may hold all dictionaries in memory, so none is added to this many.
+const MAX_DICTIONARIES: u64 = 32;
+
+/// The compression of one file.
+pub(crate) struct Compressor {
+    context: CCtx<'static>,
+    /// The last compressed value.
+    frame: Vec<u8>,
+    /// The newest dictionary, once it has been read. No commit follows one that has failed, so it is stored.
+    newest: Option<Dictionary>,
+    samples: Vec<Vec<u8>>,
+    sampled_bytes: usize,
+    wanted_bytes: usize,
+    /// One of this many values is sampled.
+    stride: u32,
+}
+
+struct Dictionary {
+    number: u64,
+    /// `None` for [`NO_DICTIONARY`].
+    prepared: Option<CDict<'static>>,
+}
+
+impl Compressor {
+    /// `None` without [`Options::compresses`].
+    pub(crate) fn new(options: &Options) -> Option<Compressor> {
+        options.compresses.then(|| Compressor {
+            context: CCtx::create(),
+            frame: Vec::new(),
+            newest: None,
+            samples: Vec::new(),
+            sampled_bytes: 0,
+            wanted_bytes: options.sample_bytes,
+            stride: 1,
+        })
+    }
+
+    /// The number of a dictionary and the compressed value, unless that saves too little.
+    pub(crate) fn compress(
+        &mut self,
+        transaction: &WriteTransaction,
+        uses: &mut Uses,
+        key: &RowKey,
+        value: &[u8],
+    ) -> Result<Option<(u64, &[u8])>, Error> {
+        if looks_random(value) {
+            return Ok(None);
+        }
+        let mut newest = self.newest.take().map_or_else(|| begin(transaction), Ok)?;
+        // By a hash, since writes of different kinds often alternate.
+        if crc32c::crc32c(key).is_multiple_of(self.stride) {
+            let sample = &value[..value.len().min(self.wanted_bytes / MIN_SAMPLES)];
+            self.sampled_bytes += sample.len();
+            self.samples.push(sample.to_vec());
+        }
+        if self.sampled_bytes >= self.wanted_bytes
+            && let Some(better) = self.train(transaction, &newest)?
+        {
+            uses.change(better.number, 0);
+            newest = better;
+        }
+        let length = self.fill_frame(&newest, value);
+        let number = self.newest.insert(newest).number;
+        Ok(is_clearly_less(length, value.len()).then_some((number, &self.frame[..])))
+    }
+
+    /// Returns the length of the frame, or that of the value if zstd fails.
+    fn fill_frame(&mut self, dictionary: &Dictionary, value: &[u8]) -> usize {
+        self.frame.clear();
+        self.frame.reserve(compress_bound(value.len()));
+        let length = match &dictionary.prepared {
+            Some(prepared) => self.context.compress_using_cdict(&mut self.frame, value, prepared),
+            None => self.context.compress(&mut self.frame, value, LEVEL),
+        };
+        length.unwrap_or(value.len())
+    }
+
+    /// Uses up the samples. Stores and returns a dictionary if it is better than `newest`.
+    fn train(
+        &mut self,
+        transaction: &WriteTransaction,
+        newest: &Dictionary,
+    ) -> Result<Option<Dictionary>, Error> {
+        let samples = std::mem::take(&mut self.samples);
+        self.sampled_bytes = 0;
+        self.stride = (4 * self.stride).min(MAX_STRIDE);
+        let mut table = transaction.open_table(DICTIONARIES).map_err(failed)?;
+        if table.len().map_err(failed)? >= MAX_DICTIONARIES {
+            return Ok(None);
+        }
+        let (training, trial) = samples.split_at(samples.len() / 8 * 7);
+        let size = (self.wanted_bytes / SAMPLES_PER_BYTE).saturating_sub(PAGE_OVERHEAD);
+        // zstd refuses samples of which it can make no dictionary.
+        let Ok(bytes) = zstd::dict::from_samples(training, size) else { return Ok(None) };
+        let Some(prepared) = CDict::try_create(&bytes, LEVEL) else { return Ok(None) };
+        let candidate = Dictionary { number: newest.number + 1, prepared: Some(prepared) };
+        let [new, old]: [usize; 2] = [&candidate, newest]
+            .map(|dictionary| trial.iter().map(|sample| self.fill_frame(dictionary, sample)).sum());
+        if !is_clearly_less(new, old) {
+            return Ok(None);
+        }
+        table.insert(candidate.number, bytes.as_slice()).map_err(failed)?;
+        Ok(Some(candidate))
+    }
+}
+
+/// Marks the store as compressed, and reads its newest dictionary.
+fn begin(transaction: &WriteTransaction) -> Result<Dictionary, Error> {
+    transaction.open_table(OWN).map_err(failed)?.insert(FORMAT.0, COMPRESSED_FORMAT).map_err(failed)?;
+    let table = transaction.open_table(DICTIONARIES).map_err(failed)?;
+    let Some((number, bytes)) = table.last().map_err(failed)? else {
+        return Ok(Dictionary { number: NO_DICTIONARY, prepared: None });
+    };
+    let number = number.value();
+    let prepared = CDict::try_create(bytes.value(), LEVEL).ok_or_else(|| damaged(number))?;
+    Ok(Dictionary { number, prepared: Some(prepared) })
+}
+
+fn is_clearly_less(new: usize, old: usize) -> bool {
+    new < old - old / 8
+}
+
+/// Whether a value seems to be encrypted or compressed already, at a cost that does not depend on its length.
+/// Of 256 random bytes, 162 ± 5 differ from each other. Text has fewer than 100 different ones.
+fn looks_random(value: &[u8]) -> bool {
+    let mut is_seen = [false; 256];
+    for byte in value.iter().step_by((value.len() / 256).max(1)).take(256) {
+        is_seen[usize::from(*byte)] = true;
+    }
+    is_seen.iter().filter(|is_seen| **is_seen).count() >= 135
+}
